@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from dance.data import ImageData
-from dance.gan.output.folder import STEPS, interpolated, real_images
+from dance.gan.output.folder import STEPS, interpolate, real_images
 from dance.gan.output.pictures import beside_png, column_names, columns_for
 
 Image = pytest.importorskip("PIL.Image")
@@ -28,7 +28,7 @@ class Told(nn.Module):
 
 @pytest.mark.parametrize("classes", [0, 3])
 def test_interpolation_keeps_the_length_and_what_chooses(classes: int) -> None:
-    images = interpolated(Told(), 0, classes).unflatten(0, (-1, STEPS))
+    images = interpolate(Told(), 0, classes).unflatten(0, (-1, STEPS))
     noise = images[:, :, 0, 0]
     ends = noise[:, [0, -1], :6].double()
     # Points of the arc between two vectors: every step turns by the same angle.

@@ -23,7 +23,7 @@ from dance import cli
 from dance.data import Fit, ImageData, load
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator, run
-from dance.gan.output.sampling import as_files_have_them, png, write_sample
+from dance.gan.output.sampling import png, to_pixel_values, write_sample
 from dance.gan.output.trained import TrainedGenerator
 
 Image = pytest.importorskip("PIL.Image")
@@ -168,7 +168,7 @@ def test_values_are_those_of_the_data(
     value_range: tuple[float, float] | None, dtype: type, most: int
 ) -> None:
     ramp = torch.linspace(-1, 1, 20).view(1, 1, 4, 5)
-    image = as_files_have_them(ramp, value_range)[0]
+    image = to_pixel_values(ramp, value_range)[0]
     assert image.dtype == dtype
     assert image[0, 0] == (value_range or (0,))[0]
     assert image[-1, -1] == most

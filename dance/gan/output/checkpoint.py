@@ -2,6 +2,9 @@
 
 FOLDER/round-00000040/node-003.safetensors     the node's tensors
 FOLDER/round-00000040/node-003.json            length and SHA-256 of that file, and the node's other state
+
+The JSON file is the manifest; its field "check" is the SHA-256 of its other fields. A node's two files are
+its part of a round. `nodes_of` returns the nodes that have a part in a round's folder.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from dance.base.store import CheckpointStore, digest_of, read_verified
 from dance.errors import DanceError
@@ -25,6 +28,19 @@ _FORMAT = 1
 GENERATOR_ONLY = "generator_only"  # in `meta`: it has no training state to resume
 STORE = CheckpointStore("round", "node", 3)
 nodes_of = STORE.ranks
+
+
+class _Manifest(TypedDict, total=False):
+    """A manifest without its "check". Only "together" may be missing from a file."""
+
+    format: int
+    node: int
+    round: int
+    num_nodes: int
+    meta: dict[str, Any]
+    together: bool
+    num_bytes: int
+    sha256: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,15 +79,23 @@ def save(
         raise ValueError(f"checkpoint: expected to keep at least 1 round, got {keep}")
     target = STORE.folder(folder, round)
     # A copy each: safetensors refuses tensors that share memory, which views of one flat vector do.
-    payload = to_bytes({name: t.detach().cpu().clone().contiguous() for name, t in tensors.items()})
-    head = {"format": _FORMAT, "node": node_id, "round": round, "num_nodes": num_nodes, "meta": dict(meta)}
-    head |= {"together": True} if together else {}
-    head |= {"num_bytes": len(payload), "sha256": digest_of(payload)}
+    payload = to_bytes({name: tensor.detach().cpu().clone().contiguous() for name, tensor in tensors.items()})
+    manifest = _Manifest(
+        format=_FORMAT,
+        node=node_id,
+        round=round,
+        num_nodes=num_nodes,
+        meta=dict(meta),
+        num_bytes=len(payload),
+        sha256=digest_of(payload),
+    )
+    if together:
+        manifest["together"] = True
     try:
-        text = json.dumps(head, sort_keys=True)
+        text = json.dumps(manifest, sort_keys=True)
     except (TypeError, ValueError) as error:
         raise ValueError(f"checkpoint: meta must be JSON values ({error})") from error
-    text = json.dumps({**head, "check": digest_of(text.encode())}, sort_keys=True, indent=1)
+    text = json.dumps({**manifest, "check": digest_of(text.encode())}, sort_keys=True, indent=1)
     STORE.write(target, node_id, {_tensor_file(target, node_id).name: payload}, text)
     _prune(folder, node_id, round, keep, round if common is None else common)
     return target
@@ -84,9 +108,12 @@ def load(path: Path, node_id: int) -> Checkpoint:
 
     file = _tensor_file(path, node_id)
     try:
-        head = _read_head(STORE.manifest(path, node_id), node_id)
-        if (payload := read_verified(file, head["sha256"])) is None:
-            raise _corrupt(file, f"does not have the {head['num_bytes']} bytes that were written")
+        manifest = _read_manifest(STORE.manifest(path, node_id), node_id)
+        payload = read_verified(file, manifest["sha256"])
+        if payload is None:
+            raise _corruption_error(
+                file, f"does not have the {manifest['num_bytes']} bytes that were written"
+            )
         tensors = from_bytes(payload)
     except FileNotFoundError as error:
         remedy = "resume from another round's folder beside it, or start without --resume"
@@ -95,8 +122,10 @@ def load(path: Path, node_id: int) -> Checkpoint:
         name = error.filename or path
         raise DanceError(f"checkpoint {name} cannot be read: {error.strerror}; check the disk") from error
     except (SafetensorError, ValueError, KeyError, struct.error) as error:
-        raise _corrupt(file, f"is no safetensors file ({error})") from error
-    return Checkpoint(tensors=tensors, meta=head["meta"], round=head["round"], num_nodes=head["num_nodes"])
+        raise _corruption_error(file, f"is no safetensors file ({error})") from error
+    return Checkpoint(
+        tensors=tensors, meta=manifest["meta"], round=manifest["round"], num_nodes=manifest["num_nodes"]
+    )
 
 
 def rounds(path: Path, node_id: int | None = None) -> list[Path]:
@@ -106,30 +135,34 @@ def rounds(path: Path, node_id: int | None = None) -> list[Path]:
     where no round has the parts of all, one is complete with those of all nodes that write there, unless one
     process writes them `together`.
     """
-    for folder in (path / "checkpoints", path):
-        found = [*STORE.folders(folder).values()] if STORE.step_of(path) is None else [path]
-        if whole := [each for each in found if _is_complete(each, node_id)]:
-            return whole
-        here = set().union(*map(nodes_of, found))
-        if here and node_id is None:
-            return [each for each in found if nodes_of(each) == here and not _head(each).get("together")]
+    for parent in (path / "checkpoints", path):
+        folders = list(STORE.folders(parent).values()) if STORE.step_of(path) is None else [path]
+        complete_folders = [folder for folder in folders if _is_complete(folder, node_id)]
+        if complete_folders:
+            return complete_folders
+        local_nodes = set().union(*map(nodes_of, folders))
+        if local_nodes and node_id is None:
+            candidates = [folder for folder in folders if nodes_of(folder) == local_nodes]
+            return [folder for folder in candidates if not _first_manifest(folder).get("together")]
     return []
 
 
 def latest(path: Path, node_id: int | None = None) -> Path | None:
-    return next(reversed(rounds(path, node_id)), None)
+    """Returns the newest of `rounds`, or None if there is none."""
+    folders = rounds(path, node_id)
+    return folders[-1] if folders else None
 
 
 def find(path: Path, node_id: int | None = None) -> Path:
     """Returns the newest of `rounds`. Raises DanceError with the remedy if there is none."""
-    found = latest(path, node_id)
-    if found is None:
-        state = "holds no complete checkpoint" if path.exists() else "does not exist"
+    folder = latest(path, node_id)
+    if folder is None:
+        problem = "holds no complete checkpoint" if path.exists() else "does not exist"
         raise DanceError(
-            f"resume: {path} {state}; give the --out folder of a run that wrote checkpoints "
+            f"resume: {path} {problem}; give the --out folder of a run that wrote checkpoints "
             "(round-*/node-*.json), or start without --resume"
         )
-    return found
+    return folder
 
 
 def config_of(path: Path, saved: Checkpoint, file: Path | None = None) -> RunConfig:
@@ -137,7 +170,8 @@ def config_of(path: Path, saved: Checkpoint, file: Path | None = None) -> RunCon
 
     Early checkpoints hold none; theirs are in the run's config.json, which only node 0's machine has.
     """
-    if not (file and file.is_file()) and "config" in saved.meta:
+    file_exists = file is not None and file.is_file()
+    if not file_exists and "config" in saved.meta:
         return RunConfig.from_json(saved.meta["config"])
     file = file or path.parent.parent / "config.json"
     try:
@@ -154,21 +188,27 @@ def newest_readable(
 
     tell: called with a line for each damaged round. Raises DanceError if no round is left.
     """
-    for found in reversed(complete := rounds(path, node_id) or [find(path, node_id)]):
+    folders = rounds(path, node_id)
+    if not folders:
+        folders = [find(path, node_id)]  # which raises the error with the remedy
+    for folder in reversed(folders):
         try:
-            for node in nodes_of(found) if node_id is None else [node_id]:
-                if load(found, node).meta.get(GENERATOR_ONLY):
+            nodes = nodes_of(folder) if node_id is None else [node_id]
+            for node in nodes:
+                if load(folder, node).meta.get(GENERATOR_ONLY):
                     raise DanceError(f"resume: {path} holds only a generator; give the folder of its run")
             break
         except DanceError as error:
-            if found == complete[0]:
+            if folder == folders[0]:
                 raise
-            tell(f"{str(error).partition(';')[0]}; resuming from the round before it")
-    return found
+            problem, _, _remedy = str(error).partition(";")
+            tell(f"{problem}; resuming from the round before it")
+    return folder
 
 
 def round_of(path: Path) -> int:
-    if (number := STORE.step_of(path)) is None:
+    number = STORE.step_of(path)
+    if number is None:
         raise ValueError(f"{path} is not the folder of a checkpoint; expected a name like round-00000040")
     return number
 
@@ -177,54 +217,65 @@ def _tensor_file(path: Path, node_id: int) -> Path:
     return STORE.manifest(path, node_id).with_suffix(".safetensors")
 
 
-def _read_head(file: Path, node_id: int) -> dict[str, Any]:
+def _read_manifest(file: Path, node_id: int) -> _Manifest:
+    """Reads a manifest. Raises DanceError if its checksum, format or node is wrong."""
     try:
-        head: dict[str, Any] = json.loads(file.read_bytes())
-        check = head.pop("check")
-        text = json.dumps(head, sort_keys=True)
+        fields = json.loads(file.read_bytes())
+        check = fields.pop("check")
+        manifest: _Manifest = fields
+        text = json.dumps(manifest, sort_keys=True)
     except (ValueError, KeyError, AttributeError, TypeError) as error:
-        raise _corrupt(file, "is no complete JSON file") from error
+        raise _corruption_error(file, "is no complete JSON file") from error
     if digest_of(text.encode()) != check:
-        raise _corrupt(file, "does not have the content that was written")
-    if head["format"] != _FORMAT:
+        raise _corruption_error(file, "does not have the content that was written")
+    if manifest["format"] != _FORMAT:
         raise DanceError(
-            f"checkpoint {file} has format {head['format']}, this version reads format {_FORMAT}; "
+            f"checkpoint {file} has format {manifest['format']}, this version reads format {_FORMAT}; "
             "resume with the version that wrote it"
         )
-    if head["node"] != node_id:
-        raise _corrupt(file, f"belongs to node {head['node']}, not {node_id}")
-    return head
+    if manifest["node"] != node_id:
+        raise _corruption_error(file, f"belongs to node {manifest['node']}, not {node_id}")
+    return manifest
 
 
-def _corrupt(file: Path, what: str) -> DanceError:
+def _corruption_error(file: Path, problem: str) -> DanceError:
     return DanceError(
-        f"checkpoint {file} is corrupt: it {what}; delete {file.parent} and resume from the round before it, "
-        "or start without --resume"
+        f"checkpoint {file} is corrupt: it {problem}; delete {file.parent} and resume from the round "
+        "before it, or start without --resume"
     )
 
 
 def _is_complete(path: Path, node_id: int | None) -> bool:
-    # Without a readable manifest it counts, so that `load` names the corrupt file.
+    """Returns whether a round has the part of `node_id`, or without one the parts of all nodes."""
     nodes = nodes_of(path)
-    return len(nodes) >= _head(path).get("num_nodes", 1) if node_id is None else node_id in nodes
+    if node_id is not None:
+        return node_id in nodes
+    # Without a readable manifest it counts, so that `load` names the corrupt file.
+    return len(nodes) >= _first_manifest(path).get("num_nodes", 1)
 
 
-def _head(path: Path) -> dict[str, Any]:
+def _first_manifest(path: Path) -> _Manifest:
     """Returns the first readable manifest of a round; empty if there is none."""
     for node_id in sorted(nodes_of(path)):
         with suppress(DanceError, OSError):
-            return _read_head(STORE.manifest(path, node_id), node_id)
+            return _read_manifest(STORE.manifest(path, node_id), node_id)
     return {}
 
 
-def _prune(folder: Path, node_id: int, newest: int, keep: int, common: int) -> None:
-    found = STORE.folders(folder)
-    parts = {number: nodes_of(path) for number, path in found.items() if number <= newest}
-    here = set().union(*parts.values())
-    whole = [number for number, nodes in parts.items() if nodes == here]
-    oldest = min(whole[-keep] if len(whole) >= keep else 0, common)
-    for number, path in found.items():
-        if number < oldest:  # also the parts of nodes that saved before the newest round was complete
+def _prune(folder: Path, node_id: int, newest_round: int, keep: int, common_round: int) -> None:
+    """Removes old rounds and this node's stale files, as `save` describes."""
+    round_folders = STORE.folders(folder)
+    nodes_by_round = {
+        number: nodes_of(path) for number, path in round_folders.items() if number <= newest_round
+    }
+    local_nodes = set().union(*nodes_by_round.values())
+    complete_rounds = [number for number, nodes in nodes_by_round.items() if nodes == local_nodes]
+    oldest_round = complete_rounds[-keep] if len(complete_rounds) >= keep else 0
+    oldest_round = min(oldest_round, common_round)
+    for number, path in round_folders.items():
+        if number < oldest_round:  # also the parts of nodes that saved before the newest round was complete
             STORE.remove(path)
         else:
-            STORE.remove(path, node_id, only_temporary=node_id in parts.get(number, ()))
+            # This node's part of a later round, or one without a manifest, is stale.
+            has_valid_part = number <= newest_round and node_id in nodes_by_round[number]
+            STORE.remove(path, node_id, only_temporary=has_valid_part)

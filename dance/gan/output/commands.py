@@ -1,4 +1,8 @@
-"""The commands that messages recommend for a run, in the form that works for how it was started."""
+"""The commands that messages recommend for a run, in the form that works for how it was started.
+
+Data or networks that were passed as Python objects (`is_here_only`) cannot be named on a command line, so
+their runs get a Python call.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""`RunFolder`: evaluates node 0's generator and writes the results, for network runs and offline ones."""
+"""`RunFolder`: evaluates node 0's generator and writes the results, for network runs and offline ones.
+
+A line is one evaluation in metrics.jsonl. The raw generator is the one without the moving average of its
+weights. A request to stop arrives as KeyboardInterrupt inside `guard.dropping()`. In an offline run the nodes
+exchange files instead of messages.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +32,11 @@ from dance.gan.output.pictures import are_points, beside_png, column_names, colu
 from dance.gan.output.progress import say
 from dance.gan.output.report import RunWriter, write_file
 from dance.gan.output.rows import scores
-from dance.gan.output.trained import in_words
+from dance.gan.output.trained import describe_error
 
 _ACCURACY_ROUNDS = 1000  # from which a run ends with a classifier trained on its samples
-_IMAGES, _POINTS = 100, 2000  # in samples.png
+_IMAGES = 100  # in samples.png
+_POINTS = 2000  # likewise, for data in the plane
 _ROWS = 8  # beside real images
 # Fields of metrics.jsonl that summary.json has under other names, or leaves out.
 _NOT_SUMMARISED = {"round", "wall_s", "bytes_sent_by_node", "d_loss", "g_loss", "link_rate_mbps", "entropy"}
@@ -63,13 +69,17 @@ class RunFolder(RunWriter):
         shown: ImageData | None,
         resume_round: int | None,
     ) -> None:
-        self.config, self.images, self.guard = config, images, guard
-        self.scored, self.shown = scored, shown
+        self.config = config
+        self.image_meta = images
+        self.guard = guard
+        self.score_data = scored
+        self.picture_data = shown
         self.evaluator = None if scored is None else _evaluator(config, scored)
         self.fid_real = None if self.evaluator is None else self.evaluator.anchor()
         self.evaluation: Evaluation | None = None
         self.last: dict[str, Any] = {}
-        self.evaluated, self.stopped = -1, False
+        self.evaluated = -1
+        self.stopped = False
         self.on_evaluation: OnEvaluation | None = None
         with guard.saving():
             super().__init__(config.folder, config.to_json(), resume_round)
@@ -82,37 +92,36 @@ class RunFolder(RunWriter):
 
         A failure is reported, and a stop drops the evaluation; only NonFiniteError is raised.
         """
-        done, self.last = line["round"], dict(line)
+        rounds_done = line["round"]
+        self.last = dict(line)
         if generator is not None:
             with self.guard.saving():
-                self.last["variety"] = collapse.variety(self._draw_beside_real(generator, done))
+                samples = self._draw_beside_real(generator, rounds_done)
+                self.last["variety"] = collapse.variety(samples)
         try:
             if generator is not None and self.evaluator is not None:
-                with self.guard.dropping():
-                    averaged = self._score(self.evaluator, generator, raw=False)
-                    raw = self._score(self.evaluator, generator, raw=True) if generator.has_raw else averaged
-                self.evaluation = averaged
-                self.last |= scores(averaged, raw, self.fid_real)
-                if doubt := self.evaluator.doubt(averaged):
-                    self.last["fid_doubt"] = doubt
-                self.last |= self._accuracy(self.evaluator, generator, done) if final else {}
+                self._add_scores(self.evaluator, generator)
+                if final:
+                    self.last |= self._measure_accuracy(self.evaluator, generator, rounds_done)
         except KeyboardInterrupt:
             if final:
                 self.stopped = True
-                say(f"the images after round {done} were not evaluated")
+                say(f"the images after round {rounds_done} were not evaluated")
             return
         except NonFiniteError:
             raise
         except Exception as error:
-            self.last["evaluation_error"] = in_words(error)
-            say(f"the evaluation after round {done} failed, the run continues: {in_words(error)}")
+            self.last["evaluation_error"] = describe_error(error)
+            say(
+                f"the evaluation after round {rounds_done} failed, the run continues: {describe_error(error)}"
+            )
         if generator is not None and "evaluation_error" not in self.last:
             with self.guard.saving():
-                self._watch(generator, final=final)
+                self._check_collapse(generator, final=final)
         self.metrics(self.last)
-        self.evaluated = done
+        self.evaluated = rounds_done
         if self.board is not None:
-            self.board.add(plain(self.last), self._picture(done))
+            self.board.add(plain(self.last), self._picture_path(rounds_done))
         if self.on_evaluation is not None:
             self.on_evaluation(plain(self.last))
 
@@ -126,102 +135,148 @@ class RunFolder(RunWriter):
         """
         with self.guard.saving():
             self._draw_samples(generator)
-        if reuse and (written := self.lines()) and written[-1]["round"] == line["round"]:
-            self.last, self.evaluated = written[-1], line["round"]
+        if reuse:
+            history = self.lines()
+            if history and history[-1]["round"] == line["round"]:
+                self.last = history[-1]
+                self.evaluated = line["round"]
         if self.evaluated != line["round"]:
             if about["interrupted"]:  # the process may be killed during the evaluation
                 self._summarise(line, about)
             self.evaluate(generator, line, final=True)
         return self._summarise(self.last, about)
 
-    def _summarise(self, line: Mapping[str, Any], about: Mapping[str, Any]) -> dict[str, Any]:
+    def _summarise(self, line: Mapping[str, Any], extra_fields: Mapping[str, Any]) -> dict[str, Any]:
+        """Writes summary.json and the curves, and returns the summary."""
         config = self.config
-        values: dict[str, Any] = {name: getattr(config, name) for name in ("algorithm", "data", "partition")}
-        values |= {"nodes": config.num_nodes, "rounds": line["round"], "seconds": line["wall_s"]}
-        values |= {name: value for name, value in line.items() if name not in _NOT_SUMMARISED}
-        values |= {"seed": config.seed, **about, "interrupted": about["interrupted"] or self.stopped}
-        if self.shown is not None and self.shown.class_names:
-            values["class_names"] = list(self.shown.class_names)
+        summary: dict[str, Any] = {
+            "algorithm": config.algorithm,
+            "data": config.data,
+            "partition": config.partition,
+            "nodes": config.num_nodes,
+            "rounds": line["round"],
+            "seconds": line["wall_s"],
+        }
+        summary |= {name: value for name, value in line.items() if name not in _NOT_SUMMARISED}
+        summary |= {
+            "seed": config.seed,
+            **extra_fields,
+            "interrupted": extra_fields["interrupted"] or self.stopped,
+        }
+        if self.picture_data is not None and self.picture_data.class_names:
+            summary["class_names"] = list(self.picture_data.class_names)
         with self.guard.saving():
-            self.summary(values)
-            if "missing" not in about:  # an offline merge has no rounds to plot
+            self.summary(summary)
+            is_offline = "missing" in extra_fields  # only an offline merge has this field
+            if not is_offline:  # it has no rounds to plot
                 self.curves()
-        return values
+        return summary
 
-    def _watch(self, generator: Evaluated, *, final: bool) -> None:
+    def _check_collapse(self, generator: Evaluated, *, final: bool) -> None:
         """Notes in `last` if the generator has collapsed, and keeps it if it is the best so far."""
-        done, real = self.last["round"], self._real(_IMAGES)
-        earlier = [line for line in self.lines() if line["round"] < done]
-        if how := collapse.collapse(self.last, earlier, None if real is None else collapse.variety(real)):
-            self.last["collapsed"] = how
-            if not final and not (earlier and "collapsed" in earlier[-1]):
-                say(f"the generator has collapsed after round {done}: {how}; {collapse.remedy(self.out)}")
-        elif collapse.is_best(self.last, earlier) and not self.config.spec.private:  # which trains once
+        rounds_done = self.last["round"]
+        real_batch = self._pick_real_images(_IMAGES)
+        history = [line for line in self.lines() if line["round"] < rounds_done]
+        real_variety = None if real_batch is None else collapse.variety(real_batch)
+        symptom = collapse.collapse(self.last, history, real_variety)
+        if symptom is not None:
+            self.last["collapsed"] = symptom
+            was_reported = bool(history) and "collapsed" in history[-1]
+            if not final and not was_reported:
+                remedy = collapse.remedy(self.out)
+                say(f"the generator has collapsed after round {rounds_done}: {symptom}; {remedy}")
+        elif collapse.is_best(self.last, history) and not self.config.spec.private:  # which trains once
             try:
-                meta = {"config": self.config.to_json(), "images": self.images}
-                collapse.keep(self.out, generator.state_dict(), meta, done)
+                meta = {"config": self.config.to_json(), "images": self.image_meta}
+                collapse.keep(self.out, generator.state_dict(), meta, rounds_done)
             except DanceError as error:  # a full disk
                 say(f"the best generator so far is not kept: {error}")
 
+    def _add_scores(self, evaluator: Evaluator, generator: Evaluated) -> None:
+        """Adds the scores of the generator and of its raw version to `last`, with any caveat on the FID."""
+        with self.guard.dropping():
+            evaluation = self._score(evaluator, generator, raw=False)
+            raw_evaluation = self._score(evaluator, generator, raw=True) if generator.has_raw else evaluation
+        self.evaluation = evaluation
+        self.last |= scores(evaluation, raw_evaluation, self.fid_real)
+        doubt = evaluator.doubt(evaluation)
+        if doubt:
+            self.last["fid_doubt"] = doubt
+
     def _score(self, evaluator: Evaluator, generator: Evaluated, *, raw: bool) -> Evaluation:
+        """Samples all images at once, and hands them to the evaluator batch by batch."""
         batches = iter(torch.split(generator.sample(evaluator.num_images, raw=raw), BATCH))
         return evaluator.evaluate(lambda _: next(batches))
 
-    def _accuracy(self, evaluator: Evaluator, generator: Evaluated, done: int) -> dict[str, float]:
+    def _measure_accuracy(
+        self, evaluator: Evaluator, generator: Evaluated, rounds_done: int
+    ) -> dict[str, float]:
         """Returns the test accuracy of a classifier trained on samples, and the membership test."""
-        config, real = self.config, self.scored
-        auto = config.evaluate_accuracy == "auto" and (done >= _ACCURACY_ROUNDS or config.spec.one_round)
-        if real is None or not (auto or config.evaluate_accuracy == "on"):
+        config = self.config
+        real_data = self.score_data
+        is_trained = rounds_done >= _ACCURACY_ROUNDS or config.spec.one_round
+        is_due = config.evaluate_accuracy == "auto" and is_trained
+        if real_data is None or not (is_due or config.evaluate_accuracy == "on"):
             return {}
         try:
             with self.guard.dropping():
                 images = generator.sample(2 * MOST_IMAGES)  # of which some classes may be rare
-                if (labels := evaluator.labelled(images)) is None:
+                labels = evaluator.labelled(images)
+                if labels is None:
                     return {}
                 if config.conditional:
                     labels = shown_labels(len(images), config.num_classes)
-                found = usefulness(images, labels, real)
-                values = {"accuracy": found.generated, "accuracy_real": found.real}
+                accuracies = usefulness(images, labels, real_data)
+                values = {"accuracy": accuracies.generated, "accuracy_real": accuracies.real}
                 # Under "folders" node 0 has none of the training images.
-                attack = None if config.partition == FOLDERS else membership(images[:MOST_IMAGES], real)
-                return values if attack is None else {**values, "membership": attack}
+                if config.partition != FOLDERS:
+                    attack_score = membership(images[:MOST_IMAGES], real_data)
+                    if attack_score is not None:
+                        values["membership"] = attack_score
+                return values
         except KeyboardInterrupt:
             self.stopped = True
         except Exception as error:  # the run's other metrics remain valid
-            say(f"the accuracy was not measured: {in_words(error)}")
+            say(f"the accuracy was not measured: {describe_error(error)}")
         return {}
 
-    def _picture(self, done: int) -> Path:
-        return self.out / "pictures" / f"round-{done:08d}.png"
+    def _picture_path(self, rounds_done: int) -> Path:
+        return self.out / "pictures" / f"round-{rounds_done:08d}.png"
 
-    def _real(self, count: int) -> Tensor | None:
-        by_class = bool(self.images["class_names"])
-        return None if self.shown is None else real_images(self.shown, count, by_class=by_class)
+    def _pick_real_images(self, count: int) -> Tensor | None:
+        if self.picture_data is None:
+            return None
+        return real_images(self.picture_data, count, by_class=bool(self.image_meta["class_names"]))
 
-    def _draw_beside_real(self, generator: Evaluated, done: int) -> Tensor:
+    def _draw_beside_real(self, generator: Evaluated, rounds_done: int) -> Tensor:
         """Writes latest.png, and a copy of it in pictures/. Returns the generated images."""
-        names, title = self.images["class_names"], f"generated, after round {done}"
-        if are_points(self.images["shape"]):
+        names = self.image_meta["class_names"]
+        title = f"generated, after round {rounds_done}"
+        if are_points(self.image_meta["shape"]):
             images = generator.sample(_POINTS)
-            data = scatter_png(images, self._real(_POINTS), f"{title} (grey: real)")
+            data = scatter_png(images, self._pick_real_images(_POINTS), f"{title} (grey: real)")
         else:
             columns = columns_for(len(names))
             images = generator.sample(columns * _ROWS)
-            data = beside_png(images, self._real(len(images)), title, columns, column_names(names))
-        write_file(self._picture(done), data)
+            data = beside_png(
+                images, self._pick_real_images(len(images)), title, columns, column_names(names)
+            )
+        write_file(self._picture_path(rounds_done), data)
         write_atomic(self.out / "latest.png", data)
         return images
 
     def _draw_samples(self, generator: Evaluated) -> None:
         """Writes samples.png, real.png and interpolation.png."""
-        names, points = self.images["class_names"], are_points(self.images["shape"])
+        names = self.image_meta["class_names"]
+        is_scatter_plot = are_points(self.image_meta["shape"])
         columns = columns_for(len(names), about=10)
-        count = _POINTS if points else _IMAGES // columns * columns
-        for name, images in (("samples.png", generator.sample(count)), ("real.png", self._real(count))):
-            if images is not None:
-                self.samples(images, name, columns, column_names(names))
-        if not points:
-            rows = interpolated(generator.module(), self.config.seed, len(names))
+        count = _POINTS if is_scatter_plot else _IMAGES // columns * columns
+        self.samples(generator.sample(count), "samples.png", columns, column_names(names))
+        real_batch = self._pick_real_images(count)
+        if real_batch is not None:
+            self.samples(real_batch, "real.png", columns, column_names(names))
+        if not is_scatter_plot:
+            rows = interpolate(generator.module(), self.config.seed, len(names))
             self.samples(rows, "interpolation.png", STEPS)
 
 
@@ -237,7 +292,7 @@ def _evaluator(config: RunConfig, real: ImageData) -> Evaluator | None:
     except ImportError:  # it takes a minute to install what is missing, and nothing is lost yet
         raise
     except Exception as error:
-        say(f"images are drawn, score and FID are not measured: {in_words(error)}")
+        say(f"images are drawn, score and FID are not measured: {describe_error(error)}")
         return None
 
 
@@ -246,26 +301,32 @@ def real_images(data: ImageData, num_images: int, *, by_class: bool) -> Tensor:
     order = torch.randperm(len(data.test_images), generator=rng(0, 0, 0, "real", "picture"))
     if by_class and data.test_labels is not None:
         labels = data.test_labels[order]
-        places = [order[labels == number] for number in range(data.num_classes)]
-        if all(map(len, places)):
-            turns = [(k % data.num_classes, k // data.num_classes) for k in range(num_images)]
-            order = torch.stack([places[number][turn % len(places[number])] for number, turn in turns])
+        class_indices = [order[labels == label] for label in range(data.num_classes)]
+        if all(len(indices) > 0 for indices in class_indices):
+            picks = []
+            for position in range(num_images):
+                turn, label = divmod(position, data.num_classes)
+                indices = class_indices[label]
+                picks.append(indices[turn % len(indices)])  # a small class repeats its images
+            order = torch.stack(picks)
     return data.test_images[order[:num_images]]
 
 
-def interpolated(module: nn.Module, seed: int, num_classes: int) -> Tensor:
+def interpolate(module: nn.Module, seed: int, num_classes: int) -> Tensor:
     """Returns rows of spherical interpolations between two noise vectors; a row keeps its class or expert."""
     rows = columns_for(num_classes)
-    size = int(module.noise_size)  # type: ignore[arg-type]
-    latent = int(getattr(module, "latent", size))
-    both = torch.randn(2, rows, 1, size, generator=rng(seed, 0, 0, "noise", "interpolation"))
-    (first, last), noise = both[..., :latent], both[0].repeat(1, STEPS, 1)
-    share = torch.linspace(0, 1, STEPS).view(1, -1, 1)
-    angle = torch.cosine_similarity(first, last, -1).acos().unsqueeze(-1).clamp_min(1e-4)
-    noise[..., :latent] = (((1 - share) * angle).sin() * first + (share * angle).sin() * last) / angle.sin()
-    given = [noise.flatten(0, 1)]
+    noise_size = int(module.noise_size)  # type: ignore[arg-type]
+    latent = int(getattr(module, "latent", noise_size))
+    endpoints = torch.randn(2, rows, 1, noise_size, generator=rng(seed, 0, 0, "noise", "interpolation"))
+    start, end = endpoints[..., :latent]
+    # The columns after `latent` choose the class or expert, and keep their values from the start.
+    noise = endpoints[0].repeat(1, STEPS, 1)
+    t = torch.linspace(0, 1, STEPS).view(1, -1, 1)
+    angle = torch.cosine_similarity(start, end, -1).acos().unsqueeze(-1).clamp_min(1e-4)
+    noise[..., :latent] = (((1 - t) * angle).sin() * start + (t * angle).sin() * end) / angle.sin()
+    inputs = [noise.flatten(0, 1)]
     if num_classes:
-        given.append((torch.arange(rows) % num_classes).repeat_interleave(STEPS))
+        inputs.append((torch.arange(rows) % num_classes).repeat_interleave(STEPS))
     with torch.no_grad(), seeded(seed):
-        images: Tensor = module(*given)
+        images: Tensor = module(*inputs)
     return images

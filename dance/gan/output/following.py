@@ -9,6 +9,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from dance.errors import UnavailableError
 
 # Called with a line of metrics.jsonl.
@@ -23,40 +25,41 @@ class Follower:
     """
 
     def __init__(self, file: Path, call: OnEvaluation, done: int = 0) -> None:
-        self._file, self._call, self._done = file, call, done
-        self._before = file.stat().st_ino if file.exists() else None
-        self._place = 0
+        self._file = file
+        self._callback = call
+        self._resume_round = done
+        self._old_inode = file.stat().st_ino if file.exists() else None
+        self._offset = 0
 
     def __call__(self) -> None:
         """Reads the new lines; call it periodically, and once after the run ends."""
         try:
             with open(self._file, "rb") as file:
-                if os.fstat(file.fileno()).st_ino == self._before:
+                if os.fstat(file.fileno()).st_ino == self._old_inode:
                     return
-                file.seek(self._place)
+                file.seek(self._offset)
                 text = file.read()
         except FileNotFoundError:
             return
-        whole = text[: text.rfind(b"\n") + 1]  # the rest is being written
-        self._place += len(whole)
-        for line in map(json.loads, whole.splitlines()):
-            if line["round"] > self._done:
-                self._call(line)
+        complete_lines = text[: text.rfind(b"\n") + 1]  # the rest is being written
+        self._offset += len(complete_lines)
+        for line in map(json.loads, complete_lines.splitlines()):
+            if line["round"] > self._resume_round:
+                self._callback(line)
 
 
 class Board:
     """Writes evaluations and pictures for TensorBoard: `tensorboard --logdir FOLDER`."""
 
-    def __init__(self, folder: Path, done: int = 0) -> None:
+    def __init__(self, folder: Path, resume_round: int = 0) -> None:
         check_tensorboard()
         from torch.utils.tensorboard import SummaryWriter
 
         # Hide the events that a stopped run wrote after its checkpoint.
-        self._writer: Any = SummaryWriter(str(folder), purge_step=done + 1 if done else None)
+        self._writer: Any = SummaryWriter(str(folder), purge_step=resume_round + 1 if resume_round else None)
 
     def add(self, line: Mapping[str, Any], picture: Path) -> None:
         """Adds the numbers in a line of metrics.jsonl, and the picture of the same round, if there is one."""
-        import numpy as np
         from PIL import Image
 
         step = line["round"]

@@ -1,4 +1,9 @@
-"""`evaluate`: runs, exported generators and sets of images, scored by DINOv2 beside real images."""
+"""`evaluate`: runs, exported generators and sets of images, scored by DINOv2 beside real images.
+
+A source is anything that gives generated images. A `Fit` says how images in files are resized and scaled.
+With the partition "folders" every node has a folder node-N of its own, and the hub, node 0, may have only the
+test images.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,7 @@ from dance.gan.output.pictures import are_points, rows_png
 from dance.gan.output.trained import ABOUT, PROGRAM, TrainedGenerator, load_generator
 
 Source = str | Path | TrainedGenerator | Tensor
-_SHOWN = 16  # images of each row in the sheet
+_NUM_PREVIEWS = 16  # images of each row in the sheet
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,36 +121,42 @@ def evaluate(
         raise ValueError(f"--image-fit: expected crop or pad, got {image_fit!r}")
     if device == "auto":
         device = "cuda" if torch.cuda.is_available() else "cpu"
-    if not isinstance(sources, Mapping):
-        listed = [sources] if isinstance(sources, (str, Path, TrainedGenerator, Tensor)) else sources
-        sources = {str(x) if isinstance(x, (str, Path)) else f"source {k}": x for k, x in enumerate(listed)}
+
     fit = Fit(size=image_size, value_range=image_range, pad=image_fit == "pad")
-    opened = {name: _opened(source, fit) for name, source in sources.items()}
-    configs = [config for _, config in opened.values() if config is not None]
-    first = _first_alike({name: source for name, (source, _) in opened.items()})
+    candidates = {}
+    configs = []
+    for name, source in _name_sources(sources).items():
+        candidates[name], run_config = _open_source(source, fit)
+        if run_config is not None:
+            configs.append(run_config)
+    first_source = _check_shapes(candidates)
+
     if data is None:
-        if not configs:
-            raise ValueError("only the folder of a run names its real images; add --data FOLDER")
-        data = configs[0].data
-        if data not in names() and not Path(data).exists():
-            raise ValueError(f"the run's images, {data}, are not here; name them with --data FOLDER")
+        data = _find_run_data(configs)
     config = configs[0] if configs else RunConfig()
     try:
-        train, held_out = _real(data, first, config, value_range=data_range, image_fit=image_fit)
+        train_images, test_images = _load_real_images(
+            data, first_source, config, value_range=data_range, image_fit=image_fit
+        )
     except UnclearRangeError as error:
         raise _with_option(error, "data_range") from None
-    judge = Judge(train, held_out, count=count, side=side, network=network, device=device)
-    rows, shown, notes = {}, {}, list(judge.notes)
-    for name, (source, _) in opened.items():
+    judge = Judge(train_images, test_images, count=count, side=side, network=network, device=device)
+
+    rows = {}
+    previews = {}
+    notes = list(judge.notes)
+    for name, source in candidates.items():
         images = source if isinstance(source, Tensor) else source.sample(judge.num_images, seed=seed)
         try:
             rows[name] = judge.evaluate(images)
         except ValueError as error:
             raise type(error)(f"{name}: {error}") from error
-        shown[name] = images[torch.randperm(len(images), generator=torch.Generator().manual_seed(0))[:_SHOWN]]
+        order = torch.randperm(len(images), generator=torch.Generator().manual_seed(0))
+        previews[name] = images[order[:_NUM_PREVIEWS]]
         if rows[name].num_images < judge.count:
             notes.append(f"{name} has only {len(images)} images, which changes its coverage and recall")
-    if private := any(map(is_private, configs)):
+    has_private_run = any(map(is_private, configs))
+    if has_private_run:
         notes.append("these figures come from real images, and the privacy guarantee does not cover them")
     settings = {"data": data.name if isinstance(data, ImageData) else str(data), "network": str(network)}
     return Judged(
@@ -153,14 +164,40 @@ def evaluate(
         real=judge.evaluate_real(),
         notes=tuple(notes),
         settings={**settings, "count": judge.count, "side": judge.side, "seed": seed},
-        private=private,
-        images=shown,
+        private=has_private_run,
+        images=previews,
     )
 
 
-def _check_range(flag: str, span: tuple[float, float] | None) -> None:
-    if span is not None and not -math.inf < span[0] < span[1] < math.inf:
-        raise ValueError(f"{flag}: expected finite values, black below white, got {span[0]:g} {span[1]:g}")
+def _name_sources(sources: Source | Sequence[Source] | Mapping[str, Source]) -> Mapping[str, Source]:
+    """Returns the sources by name. Paths name themselves, and objects are named by their position."""
+    if isinstance(sources, Mapping):
+        return sources
+    if isinstance(sources, (str, Path, TrainedGenerator, Tensor)):
+        sources = [sources]
+    sources_by_name = {}
+    for index, source in enumerate(sources):
+        name = str(source) if isinstance(source, (str, Path)) else f"source {index}"
+        sources_by_name[name] = source
+    return sources_by_name
+
+
+def _find_run_data(configs: Sequence[RunConfig]) -> str:
+    """Returns the name or path of the first run's data. Raises ValueError if it is not available."""
+    if not configs:
+        raise ValueError("only the folder of a run names its real images; add --data FOLDER")
+    data = configs[0].data
+    if data not in names() and not Path(data).exists():
+        raise ValueError(f"the run's images, {data}, are not here; name them with --data FOLDER")
+    return data
+
+
+def _check_range(flag: str, value_range: tuple[float, float] | None) -> None:
+    if value_range is None:
+        return
+    black, white = value_range
+    if not -math.inf < black < white < math.inf:
+        raise ValueError(f"{flag}: expected finite values, black below white, got {black:g} {white:g}")
 
 
 def _with_option(error: UnclearRangeError, option: str) -> UnclearRangeError:
@@ -170,18 +207,20 @@ def _with_option(error: UnclearRangeError, option: str) -> UnclearRangeError:
     return UnclearRangeError(message.replace("Fit(value_range=(low, high))", f"{option}=(low, high)"))
 
 
-def _opened(source: Source, fit: Fit) -> tuple[TrainedGenerator | Tensor, RunConfig | None]:
+def _open_source(source: Source, fit: Fit) -> tuple[TrainedGenerator | Tensor, RunConfig | None]:
     """Returns a generator or images, and the settings of a run."""
     if isinstance(source, (TrainedGenerator, Tensor)):
         return source, None
     path = Path(source).expanduser()
     if not path.exists():
         raise DanceError(f"{path} does not exist; give a run's folder, a {PROGRAM}, or generated images")
-    if path.is_dir() and (newest := checkpoint.latest(path, 0)) is not None:
-        return load_generator(path), checkpoint.config_of(newest, checkpoint.load(newest, 0))
+    round_folder = checkpoint.latest(path, 0) if path.is_dir() else None
+    if round_folder is not None:
+        generator = load_generator(path)
+        return generator, checkpoint.config_of(round_folder, checkpoint.load(round_folder, 0))
     program = path / PROGRAM if path.is_dir() else path.with_suffix(".pt2")
     if program.is_file() and (path.is_dir() or path.suffix in (".pt2", ".safetensors")):
-        return _exported(program), None
+        return _load_exported(program), None
     if (path / "config.json").exists() or (path / "checkpoints").exists():
         return load_generator(path), None  # which says why the run has no generator
     try:
@@ -190,38 +229,43 @@ def _opened(source: Source, fit: Fit) -> tuple[TrainedGenerator | Tensor, RunCon
         raise _with_option(error, "image_range") from None
 
 
-def _exported(file: Path) -> TrainedGenerator:
-    extra = {ABOUT: ""}
+def _load_exported(file: Path) -> TrainedGenerator:
+    """Loads a generator.pt2 with the description that is embedded in it."""
+    extra_files = {ABOUT: ""}
     with reading(file, "export it again with `dance sample RUN --out FILE.pt2`"), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch warns about its own internals
-        module: Any = torch.export.load(file, extra_files=extra).module()
-        about = json.loads(extra[ABOUT])
-    module.noise_size = about["noise_size"]
-    span = about["value_range"] and tuple(about["value_range"])
-    return TrainedGenerator(module, about["image_shape"], class_names=about["class_names"], value_range=span)
+        module: Any = torch.export.load(file, extra_files=extra_files).module()
+        description = json.loads(extra_files[ABOUT])
+    module.noise_size = description["noise_size"]
+    value_range = tuple(description["value_range"]) if description["value_range"] else None
+    return TrainedGenerator(
+        module, description["image_shape"], class_names=description["class_names"], value_range=value_range
+    )
 
 
-def _shape(source: TrainedGenerator | Tensor) -> tuple[int, ...]:
+def _image_shape(source: TrainedGenerator | Tensor) -> tuple[int, ...]:
     return tuple(source.shape[1:] if isinstance(source, Tensor) else source.image_shape)
 
 
-def _first_alike(sources: Mapping[str, TrainedGenerator | Tensor]) -> TrainedGenerator | Tensor:
+def _check_shapes(sources: Mapping[str, TrainedGenerator | Tensor]) -> TrainedGenerator | Tensor:
     """Returns the first source. Raises ValueError unless all give images of one shape."""
     if not sources:
         raise ValueError("nothing to evaluate; give the folder of a run")
-    first_name, first = next(iter(sources.items()))
+    first_name, first_source = next(iter(sources.items()))
+    first_shape = _image_shape(first_source)
     for name, source in sources.items():
-        if len(_shape(source)) != 3 or are_points(_shape(source)):
-            raise ValueError(f"{name}: expected images (channels, height, width), got {_shape(source)}")
-        if _shape(source) != _shape(first):
+        shape = _image_shape(source)
+        if len(shape) != 3 or are_points(shape):
+            raise ValueError(f"{name}: expected images (channels, height, width), got {shape}")
+        if shape != first_shape:
             raise ValueError(
-                f"{name} has images of {shape_text(_shape(source))}, {first_name} of "
-                f"{shape_text(_shape(first))}; their figures do not compare, so evaluate them one at a time"
+                f"{name} has images of {shape_text(shape)}, {first_name} of {shape_text(first_shape)}; "
+                "their figures do not compare, so evaluate them one at a time"
             )
-    return first
+    return first_source
 
 
-def _real(
+def _load_real_images(
     data: str | Path | ImageData,
     source: TrainedGenerator | Tensor,
     config: RunConfig,
@@ -232,18 +276,29 @@ def _real(
     """Returns the training and the held-out images, converted as the run did; None: there are none here."""
     if isinstance(data, ImageData):
         return data.images, data.test_images
-    (channels, height, width), root = _shape(source), Path(data).expanduser()
+    channels, height, width = _image_shape(source)
+    root = Path(data).expanduser()
+    if value_range is None:
+        value_range = config.image_range
+    if value_range is None and isinstance(source, TrainedGenerator):
+        value_range = source.value_range
     fit = Fit(
         size=height if height == width else None,
         channels=channels,
-        value_range=value_range or config.image_range or getattr(source, "value_range", None),
+        value_range=value_range,
         pad=(image_fit or config.image_fit) == "pad",
     )
     if str(data) not in names() and root.is_dir():
-        nodes, test = sorted(path for path in root.glob("node-*") if path.is_dir()), test_folder(root)
-        is_hub = config.partition == FOLDERS and [path for path in root.iterdir() if path.is_dir()] == [test]
-        if nodes or is_hub:
-            train = torch.cat([load(node, fit).images for node in nodes]) if nodes else None
-            return train, None if test is None else load(test, fit).images
-    found = load(data, None if str(data) in BUILT_IN else fit)
-    return found.images, found.test_images
+        node_folders = sorted(path for path in root.glob("node-*") if path.is_dir())
+        test_path = test_folder(root)
+        is_hub = False
+        if config.partition == FOLDERS:
+            subfolders = [path for path in root.iterdir() if path.is_dir()]
+            is_hub = subfolders == [test_path]
+        if node_folders or is_hub:
+            node_images = [load(folder, fit).images for folder in node_folders]
+            train_images = torch.cat(node_images) if node_images else None
+            test_images = None if test_path is None else load(test_path, fit).images
+            return train_images, test_images
+    dataset = load(data, None if str(data) in BUILT_IN else fit)
+    return dataset.images, dataset.test_images

@@ -1,4 +1,8 @@
-"""The pictures of a run: a grid of images and the curves of its metrics, as PNG bytes."""
+"""The pictures of a run: a grid of images and the curves of its metrics, as PNG bytes.
+
+A sheet is a grid of images, which are its tiles. A line is one evaluation in metrics.jsonl. Pillow and
+matplotlib are optional, so functions import them.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,12 @@ from dance.data.images import short_name
 
 if TYPE_CHECKING:
     import torch
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+    from PIL.Image import Image as PilImage
+    from PIL.ImageFont import FreeTypeFont
+
+_Curve = list[tuple[int, float]]  # points (round, value)
 
 # The minimum side of a tile. Smaller images are enlarged by bicubic interpolation, as an 8 x 8 digit drawn as
 # squares is hard to recognise.
@@ -22,11 +32,16 @@ _TILE_PIXELS = 56
 # The height of a grid's title, and the gap between two grids.
 _TITLE_PIXELS = 26
 _NAME_PIXELS = 18  # of the line with a class above each column
-_SENT = "sent by all nodes, MB"
+_TRAFFIC_TITLE = "sent by all nodes, MB"
 # Colours that people with any colour vision can tell apart (Okabe and Ito).
 _COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
+_GREY = "#888888"
+_GAP = 4  # pixels between tiles, and beside a title
+_TITLE_FONT_SIZE = 14
+_NAME_FONT_SIZE = 11
+_MAX_MARKERS = 40  # a curve with this many points is only a line
 _COLUMNS = 8
-_MOST_CLASSES = 12  # that have a column each
+_MAX_CLASSES = 12  # that have a column each
 
 
 def grid_png(images: torch.Tensor, columns: int | None = None, names: Sequence[str] = ()) -> bytes:
@@ -34,7 +49,7 @@ def grid_png(images: torch.Tensor, columns: int | None = None, names: Sequence[s
 
     columns: None: as many as make it nearly square. names: the column headings, cycled.
     """
-    return png_of(_sheet(images, columns, names))
+    return png_of(_draw_sheet(images, columns, names))
 
 
 def samples_png(images: torch.Tensor, columns: int | None = None, names: Sequence[str] = ()) -> bytes:
@@ -45,40 +60,54 @@ def beside_png(
     generated: torch.Tensor, real: torch.Tensor | None, title: str, columns: int, names: Sequence[str] = ()
 ) -> bytes:
     """Returns the PNG of generated images with `title` above them, and to their right real ones."""
-    from PIL import Image, ImageDraw
+    from PIL import Image
 
-    first, font = _sheet(generated, columns, names), _font(14)
-    parts = [(title, first)] if real is None else [(title, first), ("real", _sheet(real, columns, names))]
-    widths = [max(sheet.width, 8 + math.ceil(font.getlength(text))) + _TITLE_PIXELS for text, sheet in parts]
-    height = max(sheet.height for _, sheet in parts) + _TITLE_PIXELS
-    page = Image.new(first.mode, (sum(widths) - _TITLE_PIXELS, height), "white")
-    for (text, sheet), left in zip(parts, (0, widths[0]), strict=False):
-        page.paste(sheet, (left, _TITLE_PIXELS))
-        ImageDraw.Draw(page).text((left + 4, 5), text, fill="black", font=font)
+    titles = [title]
+    sheets = [_draw_sheet(generated, columns, names)]
+    if real is not None:
+        titles.append("real")
+        sheets.append(_draw_sheet(real, columns, names))
+    widths = []  # including the gap after each sheet
+    for text, sheet in zip(titles, sheets, strict=True):
+        title_width = math.ceil(_load_font(_TITLE_FONT_SIZE).getlength(text)) + 2 * _GAP
+        widths.append(max(sheet.width, title_width) + _TITLE_PIXELS)
+    height = max(sheet.height for sheet in sheets) + _TITLE_PIXELS
+    page = Image.new(sheets[0].mode, (sum(widths) - _TITLE_PIXELS, height), "white")
+    left = 0
+    for text, sheet, width in zip(titles, sheets, widths, strict=True):
+        _paste_with_title(page, sheet, text, left=left, top=0)
+        left += width
     return png_of(page)
 
 
 def rows_png(rows: Mapping[str, torch.Tensor]) -> bytes:
     """Returns the PNG of a row of images (n, c, h, w) under each title."""
-    from PIL import Image, ImageDraw
+    from PIL import Image
 
-    strips = {title: _sheet(images, len(images), ()) for title, images in rows.items()}
-    step = _TITLE_PIXELS + max(strip.height for strip in strips.values())
-    page = Image.new("RGB", (max(strip.width for strip in strips.values()), step * len(strips)), "white")
-    for k, (title, strip) in enumerate(strips.items()):
-        page.paste(strip, (0, k * step + _TITLE_PIXELS))
-        ImageDraw.Draw(page).text((4, k * step + 5), visible(title), fill="black", font=_font(14))
+    sheets = {title: _draw_sheet(images, len(images), ()) for title, images in rows.items()}
+    width = max(sheet.width for sheet in sheets.values())
+    row_height = _TITLE_PIXELS + max(sheet.height for sheet in sheets.values())
+    page = Image.new("RGB", (width, row_height * len(sheets)), "white")
+    for index, (title, sheet) in enumerate(sheets.items()):
+        _paste_with_title(page, sheet, visible(title), left=0, top=index * row_height)
     return png_of(page)
 
 
-def png_of(image: Any) -> bytes:
+def _paste_with_title(page: PilImage, sheet: PilImage, title: str, *, left: int, top: int) -> None:
+    from PIL import ImageDraw
+
+    page.paste(sheet, (left, top + _TITLE_PIXELS))
+    ImageDraw.Draw(page).text((left + _GAP, top + 5), title, fill="black", font=_load_font(_TITLE_FONT_SIZE))
+
+
+def png_of(image: PilImage) -> bytes:
     buffer = io.BytesIO()
     # Samples repeat no strings of pixels, so a search for them takes many times as long and saves little.
     image.save(buffer, format="PNG", compress_type=zlib.Z_RLE)
     return buffer.getvalue()
 
 
-def _sheet(images: torch.Tensor, columns: int | None, names: Sequence[str]) -> Any:
+def _draw_sheet(images: torch.Tensor, columns: int | None, names: Sequence[str]) -> PilImage:
     """Returns a grid of images as a PIL image, with names above its columns."""
     from PIL import Image, ImageDraw
 
@@ -86,25 +115,32 @@ def _sheet(images: torch.Tensor, columns: int | None, names: Sequence[str]) -> A
         raise ValueError(f"samples: expected images (n, 1 or 3, h, w), got {tuple(images.shape)}")
     pixels = images.detach().cpu().float().nan_to_num(0.0, 1.0, -1.0).clamp(-1.0, 1.0)
     tiles = ((pixels + 1.0) * 127.5).round().byte().permute(0, 2, 3, 1).squeeze(3).numpy()
-    scale = max(1, -(-_TILE_PIXELS // max(images.shape[2:])))
-    height, width = images.shape[2] * scale, images.shape[3] * scale
-    columns = columns or math.ceil(math.sqrt(len(tiles) * height / width))
-    gap, top = 4, _NAME_PIXELS if names else 0
-    size = columns * (width + gap) + gap, top + -(-len(tiles) // columns) * (height + gap) + gap
+    image_height, image_width = images.shape[2:]
+    scale = math.ceil(_TILE_PIXELS / max(image_height, image_width))
+    height = image_height * scale
+    width = image_width * scale
+    if not columns:
+        columns = math.ceil(math.sqrt(len(tiles) * height / width))
+    rows = math.ceil(len(tiles) / columns)
+    top = _NAME_PIXELS if names else 0
+    size = (columns * (width + _GAP) + _GAP, top + rows * (height + _GAP) + _GAP)
     sheet = Image.new("L" if tiles.ndim == 3 else "RGB", size, "#404040")
     for index, tile in enumerate(tiles):
         row, column = divmod(index, columns)
-        enlarged = Image.fromarray(tile).resize((width, height), Image.Resampling.BICUBIC)
-        sheet.paste(enlarged, (gap + column * (width + gap), top + gap + row * (height + gap)))
-    for column, text in zip(range(columns), cycle(map(short_name, names)), strict=False):
-        while _font(11).getlength(text) > width:
-            text = text[:-1]
-        ImageDraw.Draw(sheet).text((gap + column * (width + gap), 3), text, fill="white", font=_font(11))
+        picture = Image.fromarray(tile).resize((width, height), Image.Resampling.BICUBIC)
+        sheet.paste(picture, (_GAP + column * (width + _GAP), top + _GAP + row * (height + _GAP)))
+    if names:
+        font = _load_font(_NAME_FONT_SIZE)
+        for column in range(columns):
+            text = short_name(names[column % len(names)])
+            while font.getlength(text) > width:
+                text = text[:-1]
+            ImageDraw.Draw(sheet).text((_GAP + column * (width + _GAP), 3), text, fill="white", font=font)
     return sheet
 
 
 @cache
-def _font(size: int) -> Any:
+def _load_font(size: int) -> FreeTypeFont:
     """Returns matplotlib's font; pillow's own is small in its older versions."""
     import matplotlib
     from PIL import ImageFont
@@ -112,7 +148,8 @@ def _font(size: int) -> Any:
     return ImageFont.truetype(f"{matplotlib.get_data_path()}/fonts/ttf/DejaVuSans.ttf", size)
 
 
-def _figure(width: float, height: float) -> Any:
+def _new_figure(width: float, height: float) -> Figure:
+    """Returns a figure of this size in inches, which needs neither pyplot nor a display."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -138,11 +175,11 @@ def are_points(image_shape: Sequence[int]) -> bool:
 
 def scatter_png(points: torch.Tensor, real: torch.Tensor | None = None, title: str = "") -> bytes:
     """Returns the PNG of points (n, 1, 1, 2) in the square [-1, 1], over real ones in grey."""
-    figure = _figure(6, 6)
+    figure = _new_figure(6, 6)
     axes = figure.subplots()
-    for each, colour, size in ((real, "#888888", 2), (points, _COLOURS[0], 4)):
-        if each is not None:
-            x, y = each.detach().cpu().float().flatten(1).T.tolist()
+    for cloud, colour, size in ((real, _GREY, 2), (points, _COLOURS[0], 4)):
+        if cloud is not None:
+            x, y = cloud.detach().cpu().float().flatten(1).T.tolist()
             axes.scatter(x, y, s=size, alpha=0.3, color=colour, linewidths=0)
     axes.set_title(title, loc="left", fontsize=11)
     axes.set(xlim=(-1.1, 1.1), ylim=(-1.1, 1.1), aspect="equal")
@@ -153,32 +190,29 @@ def curves_png(lines: Sequence[Mapping[str, Any]]) -> bytes:
     """Returns the PNG of the metrics over rounds: losses, score, FID, bytes with and without codecs."""
     from matplotlib.ticker import MaxNLocator
 
-    last = lines[-1] if lines else {}
-    by_kind: Mapping[str, float] = last.get("bytes_sent_by_kind") or {}
-    # The largest first, without those of less than a thousandth of all bytes.
-    kinds = sorted(by_kind, key=lambda kind: -by_kind[kind])
-    kinds = [kind for kind in kinds if by_kind[kind] * 1000 > sum(by_kind.values())]
-    sent = {kind: _series(lines, "bytes_sent_by_kind", kind, scale=1e-6) for kind in kinds}
-    sent = {"all": _series(lines, "bytes_sent", scale=1e-6), **(sent if len(kinds) > 1 else {})}
-    losses = {"discriminator": _series(lines, "d_loss"), "generator": _series(lines, "g_loss")}
-    raw = _series(lines, "raw_bytes", scale=1e-6)
-    panels = [
-        ("losses", losses),
-        ("score (higher is better)", {"score": _series(lines, "score")}),
-        ("FID (lower is better)", {"FID": _series(lines, "fid")}),
-        (_SENT, sent if any(y > 0 for _, y in raw) else {}),
-    ]
-    panels = [panel for panel in panels if any(panel[1].values())] or panels[:1]
+    raw_curve = _read_curve(lines, "raw_bytes", scale=1e-6)
+    loss_curves = {"discriminator": _read_curve(lines, "d_loss"), "generator": _read_curve(lines, "g_loss")}
+    panels = {
+        "losses": loss_curves,
+        "score (higher is better)": {"score": _read_curve(lines, "score")},
+        "FID (lower is better)": {"FID": _read_curve(lines, "fid")},
+    }
+    if any(megabytes > 0 for _, megabytes in raw_curve):
+        panels[_TRAFFIC_TITLE] = _read_traffic_curves(lines)
+    panels = {title: curves for title, curves in panels.items() if any(curves.values())}
+    if not panels:
+        panels = {"losses": loss_curves}  # it will say "not measured"
+
     rows = 2 if len(panels) == 4 else 1
     columns = len(panels) // rows
-    figure = _figure(3 + 4 * columns, 3.5 * rows)  # the last panel has its legend beside it
-    places = figure.subplots(rows, columns, squeeze=False).flatten()
-    for axes, (title, curves) in zip(places, panels, strict=True):
-        _draw(axes, title, curves)
-        if title == _SENT:
-            marker = "o" if len(raw) < 2 else ""  # one point has no line
-            uncompressed = {"color": "#888888", "label": "uncompressed", "marker": marker, "ms": 4}
-            axes.plot(*zip(*raw, strict=True), "--", **uncompressed)
+    figure = _new_figure(3 + 4 * columns, 3.5 * rows)  # the last panel has its legend beside it
+    subplots = figure.subplots(rows, columns, squeeze=False).flatten()
+    for axes, (title, curves) in zip(subplots, panels.items(), strict=True):
+        _draw_panel(axes, title, curves)
+        if title == _TRAFFIC_TITLE:
+            marker = "o" if len(raw_curve) < 2 else ""  # one point has no line
+            rounds, values = zip(*raw_curve, strict=True)
+            axes.plot(rounds, values, "--", color=_GREY, label="uncompressed", marker=marker, ms=4)
             axes.set_yscale("log")
             axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1.0, 0.5))
         axes.set_xlabel("round")
@@ -186,7 +220,21 @@ def curves_png(lines: Sequence[Mapping[str, Any]]) -> bytes:
     return _png(figure)
 
 
-def _series(lines: Sequence[Mapping[str, Any]], *keys: str, scale: float = 1.0) -> list[tuple[int, float]]:
+def _read_traffic_curves(lines: Sequence[Mapping[str, Any]]) -> dict[str, _Curve]:
+    """Returns the megabytes sent in total and, if several kinds of message matter, by kind."""
+    bytes_by_kind: Mapping[str, float] = lines[-1].get("bytes_sent_by_kind") or {}
+    # The largest first, without those of less than a thousandth of all bytes.
+    kinds = sorted(bytes_by_kind, key=lambda kind: -bytes_by_kind[kind])
+    kinds = [kind for kind in kinds if bytes_by_kind[kind] * 1000 > sum(bytes_by_kind.values())]
+    curves = {"all": _read_curve(lines, "bytes_sent", scale=1e-6)}
+    if len(kinds) > 1:
+        for kind in kinds:
+            curves[kind] = _read_curve(lines, "bytes_sent_by_kind", kind, scale=1e-6)
+    return curves
+
+
+def _read_curve(lines: Sequence[Mapping[str, Any]], *keys: str, scale: float = 1.0) -> _Curve:
+    """Returns the scaled value under these nested keys, from every line that has it."""
     points = []
     for line in lines:
         value: Any = line
@@ -197,17 +245,17 @@ def _series(lines: Sequence[Mapping[str, Any]], *keys: str, scale: float = 1.0) 
     return points
 
 
-def _draw(axes: Any, title: str, curves: Mapping[str, Sequence[tuple[int, float]]]) -> None:
+def _draw_panel(axes: Axes, title: str, curves: Mapping[str, _Curve]) -> None:
     axes.set_title(title, loc="left", fontsize=11)
-    drawn = {label: points for label, points in curves.items() if points}
-    for colour, (label, points) in zip(cycle(_COLOURS), drawn.items(), strict=False):
-        marker = "o" if len(points) < 40 else ""
-        axes.plot(*zip(*points, strict=True), color=colour, label=label, marker=marker, ms=4)
-    if len(drawn) > 1:
+    curves = {label: points for label, points in curves.items() if points}
+    for colour, (label, points) in zip(cycle(_COLOURS), curves.items(), strict=False):
+        marker = "o" if len(points) < _MAX_MARKERS else ""
+        rounds, values = zip(*points, strict=True)
+        axes.plot(rounds, values, color=colour, label=label, marker=marker, ms=4)
+    if len(curves) > 1:
         axes.legend(frameon=False)
-    if not drawn:
-        place = {"ha": "center", "va": "center", "transform": axes.transAxes}
-        axes.text(0.5, 0.5, "not measured", color="#888888", **place)
+    if not curves:
+        axes.text(0.5, 0.5, "not measured", color=_GREY, ha="center", va="center", transform=axes.transAxes)
 
 
 def columns_for(num_classes: int, about: int = _COLUMNS) -> int:
@@ -215,9 +263,12 @@ def columns_for(num_classes: int, about: int = _COLUMNS) -> int:
 
     num_classes: 0 for an unconditional run. With more than 12 classes, columns do not follow classes.
     """
-    return num_classes * max(1, about // num_classes) if 2 <= num_classes <= _MOST_CLASSES else about
+    if not 2 <= num_classes <= _MAX_CLASSES:
+        return about
+    columns_per_class = max(1, about // num_classes)
+    return num_classes * columns_per_class
 
 
 def column_names(class_names: Sequence[str]) -> Sequence[str]:
     """Returns the headings to cycle over the columns of `columns_for`."""
-    return class_names if len(class_names) <= _MOST_CLASSES else ()
+    return class_names if len(class_names) <= _MAX_CLASSES else ()

@@ -7,6 +7,11 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, TaskID, TextColumn, TimeRemainingColumn
+from rich.progress import Progress as Bar
+from rich.table import Column
+
 from dance.base.write_text import in_terminal, visible
 from dance.gan.config.process import SILENT
 from dance.gan.config.process import mute as mute
@@ -17,9 +22,11 @@ if TYPE_CHECKING:
 
 
 # No speed is shown before this time: node 0 may just have started earlier than the others.
-_SETTLED_S = 2.0
+_WARMUP_S = 2.0
 # A higher rate is that of one machine's memory, or of a simulation without links.
 _FASTEST_MBPS = 1e6
+_PLAIN_LINES = 20  # per run, besides those of evaluations
+_MAX_SILENCE_S = 30
 
 
 class Progress:
@@ -35,33 +42,42 @@ class Progress:
     def __init__(
         self, total: int, *, start: int = 0, title: str = "", show: bool = True, terminal: bool | None = None
     ) -> None:
-        from rich.console import Console
-
-        self._total, self._start, self._done = total, start, start
+        self._total = total
+        self._start = start
+        self._rounds_done = start
         self._title = visible(title)
-        self._show = show = show and SILENT not in os.environ
+        self._show = show and SILENT not in os.environ
         self._console = Console(stderr=False, highlight=False, soft_wrap=True)
-        self._live = show and (self._console.is_terminal if terminal is None else terminal)
+        if terminal is None:
+            terminal = self._console.is_terminal
+        self._is_live = self._show and terminal
         self._fields: dict[str, Any] = {}
-        self._news = False  # whether a field has come since the last plain line
-        self._bar: Any = None
-        self._task: Any = None
-        self._began = self._printed_at = 0.0
-        self._printed = start
-        self._printed_codecs: Any = None
+        self._has_new_fields = False  # whether a field has come since the last plain line
+        self._bar: Bar | None = None
+        self._task = TaskID(0)
+        self._start_time = 0.0
+        # The time, the round and the codecs of the last plain line.
+        self._print_time = 0.0
+        self._printed_round = start
+        self._printed_codecs: str | Mapping[str, str] | None = None
 
     def __enter__(self) -> Self:
-        self._began = self._printed_at = time.monotonic()
-        if self._live:
-            from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeRemainingColumn
-            from rich.progress import Progress as Bar
-            from rich.table import Column
-
+        self._start_time = time.monotonic()
+        self._print_time = self._start_time
+        if self._is_live:
             title = TextColumn("{task.description}", markup=False)
             text = TextColumn("{task.fields[text]}", markup=False, table_column=Column(no_wrap=True))
-            middle = BarColumn(bar_width=20), MofNCompleteColumn(), TimeRemainingColumn(compact=True)
-            self._bar = Bar(title, *middle, text, console=self._console)
-            self._task = self._bar.add_task(self._title or "round", True, self._total, self._start, text="")
+            self._bar = Bar(
+                title,
+                BarColumn(bar_width=20),
+                MofNCompleteColumn(),
+                TimeRemainingColumn(compact=True),
+                text,
+                console=self._console,
+            )
+            self._task = self._bar.add_task(
+                self._title or "round", total=self._total, completed=self._start, text=""
+            )
             self._bar.start()
         return self
 
@@ -69,23 +85,25 @@ class Progress:
         if self._bar is not None:
             try:
                 self._bar.stop()
-            except OSError:
+            except OSError:  # the terminal is gone, so later output is discarded
                 mute()
-        elif self._show and self._printed != self._done:
+        elif self._show and self._printed_round != self._rounds_done:
             self._print_line()
 
     def update(self, done: int, **fields: Any) -> None:
         """Shows that `done` rounds are done; None leaves a field as it is."""
-        self._done = done
-        fresh = {name: value for name, value in fields.items() if value is not None}
-        self._fields.update(fresh)
-        self._news = self._news or bool(fresh)
+        self._rounds_done = done
+        new_fields = {name: value for name, value in fields.items() if value is not None}
+        self._fields.update(new_fields)
+        if new_fields:
+            self._has_new_fields = True
         if self._bar is not None:
             self._bar.update(self._task, completed=done, text=self.text())
-        elif self._show:
-            evaluated = fields.get("score") is not None or fields.get("fid") is not None
-            often = done - self._printed >= max(1, self._total // 20) or done >= self._total
-            if done != self._printed and (evaluated or often or time.monotonic() - self._printed_at > 30):
+        elif self._show and done != self._printed_round:
+            has_scores = "score" in new_fields or "fid" in new_fields
+            is_due = done - self._printed_round >= max(1, self._total // _PLAIN_LINES)
+            silence_s = time.monotonic() - self._print_time
+            if has_scores or is_due or done >= self._total or silence_s > _MAX_SILENCE_S:
                 self._print_line()
 
     def line(self, text: str) -> None:
@@ -97,7 +115,8 @@ class Progress:
 
     def text(self, *, codecs: bool = True) -> str:
         """Returns the fields as one line."""
-        fields, parts = self._fields, []
+        fields = self._fields
+        parts = []
         if "d_loss" in fields and "g_loss" in fields:
             parts.append(f"loss D {fields['d_loss']:.2f} G {fields['g_loss']:.2f}")
         if "score" in fields:
@@ -105,40 +124,60 @@ class Progress:
         if "fid" in fields:
             parts.append(f"FID {fields['fid']:.3g}")
         if fields.get("bytes_sent"):
-            raw = fields.get("raw_bytes")
-            parts.append(f"sent {megabytes(fields['bytes_sent'])}" + (f" of {megabytes(raw)}" if raw else ""))
-        rate = _slowest(fields.get("link_rate_mbps"))
+            traffic = f"sent {megabytes(fields['bytes_sent'])}"
+            if fields.get("raw_bytes"):
+                traffic += f" of {megabytes(fields['raw_bytes'])}"
+            parts.append(traffic)
+        rate = _slowest_rate(fields.get("link_rate_mbps"))
         if rate is not None and rate < _FASTEST_MBPS:
             parts.append(f"slowest link {rate:.3g} Mbit/s")
-        used = fields.get("codecs")
-        if used and codecs:
-            named = used.items() if isinstance(used, Mapping) else [("codec", used)]
-            parts.append(", ".join(f"{kind} {'exact' if text == 'none' else text}" for kind, text in named))
+        if codecs and fields.get("codecs"):
+            parts.append(_describe_codecs(fields["codecs"]))
         return "  ".join(parts)
 
     def _print_line(self) -> None:
-        rounds = self._done - self._start
-        seconds = time.monotonic() - self._began
+        rounds = self._rounds_done - self._start
+        seconds = time.monotonic() - self._start_time
         pace = ""
-        if rounds and seconds > _SETTLED_S:
+        if rounds and seconds > _WARMUP_S:
             speed = rounds / seconds
-            pace = f"  {speed:.1f} rounds/s  {(self._total - self._done) / speed:.0f} s left"
-        head = f"{self._title + ' ' if self._title else ''}round {self._done}/{self._total}"
-        text = self.text(codecs=self._fields.get("codecs") != self._printed_codecs) if self._news else ""
-        self._news = False
+            pace = f"  {speed:.1f} rounds/s  {(self._total - self._rounds_done) / speed:.0f} s left"
+        head = f"round {self._rounds_done}/{self._total}"
+        if self._title:
+            head = f"{self._title} {head}"
+        codecs_changed = self._fields.get("codecs") != self._printed_codecs
+        text = self.text(codecs=codecs_changed) if self._has_new_fields else ""
+        self._has_new_fields = False
         say(f"{head}{pace}  {text}".rstrip())
         self._printed_codecs = self._fields.get("codecs")
-        self._printed, self._printed_at = self._done, time.monotonic()
+        self._printed_round = self._rounds_done
+        self._print_time = time.monotonic()
 
 
 def megabytes(num_bytes: float) -> str:
     """Returns a number of bytes as text: 12.3 kB, 4.56 MB, 1.20 GB; 1 kB is 1,000 bytes."""
     for unit, size in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
         if num_bytes >= size:
-            return f"{num_bytes / size:{'.3g' if num_bytes < 100 * size else '.0f'}} {unit}"
+            number_format = ".3g" if num_bytes < 100 * size else ".0f"
+            return f"{num_bytes / size:{number_format}} {unit}"
     return f"{num_bytes:.0f} B"
 
 
-def _slowest(rate: Any) -> float | None:
-    values = [value for value in rate.values() if value] if isinstance(rate, Mapping) else [rate]
-    return min((float(value) for value in values if value is not None), default=None)
+def _describe_codecs(codecs: str | Mapping[str, str]) -> str:
+    """Returns one codec, or those of several kinds of message, as in "image int8, gossip exact"."""
+    if not isinstance(codecs, Mapping):
+        codecs = {"codec": codecs}
+    descriptions = []
+    for kind, codec in codecs.items():
+        name = "exact" if codec == "none" else codec
+        descriptions.append(f"{kind} {name}")
+    return ", ".join(descriptions)
+
+
+def _slowest_rate(rates: float | Mapping[str, float | None] | None) -> float | None:
+    """Returns a single rate, or the lowest of the links that have been measured."""
+    if rates is None:
+        return None
+    if isinstance(rates, Mapping):
+        return min((float(rate) for rate in rates.values() if rate), default=None)
+    return float(rates)

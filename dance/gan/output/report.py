@@ -26,9 +26,20 @@ if TYPE_CHECKING:
 EVALUATION = "evaluation.json"  # of `dance train --judge`
 # What a run writes, besides sent*.json.
 _FILES = (
-    *("config.json", "metrics.jsonl", "summary.json", "checkpoints", "best"),
-    *("generator.pt2", "generator.safetensors"),
-    *("samples.png", "curves.png", "latest.png", "real.png", "interpolation.png", "pictures", "tensorboard"),
+    "config.json",
+    "metrics.jsonl",
+    "summary.json",
+    "checkpoints",
+    "best",
+    "generator.pt2",
+    "generator.safetensors",
+    "samples.png",
+    "curves.png",
+    "latest.png",
+    "real.png",
+    "interpolation.png",
+    "pictures",
+    "tensorboard",
     EVALUATION,
 )
 
@@ -46,23 +57,29 @@ class RunWriter:
             if find_spec(module) is None:  # found before hours of training
                 raise UnavailableError(f"the pictures of a run need {package}; pip install 'dance-gan[gan]'")
         self.out = Path(out)
-        self._metrics = self.out / "metrics.jsonl"
-        self._last: Any = None  # the round of the last line
+        self._metrics_path = self.out / "metrics.jsonl"
+        self._last_round: int | None = None  # the round of the last line
         self.set_aside: Path | None = None  # where an earlier run's results went, if there were any
         with writing(self.out):
             self.out.mkdir(parents=True, exist_ok=True)
             clear_leftovers(self.out)
             if resume_round is None:
                 self._set_aside()
-            elif self._metrics.exists():
-                kept = [line for line in self.lines() if line.get("round", 0) <= resume_round]
-                write_atomic(self._metrics, "".join(json.dumps(line) + "\n" for line in kept).encode())
-                self._last = kept[-1].get("round") if kept else None
+            else:
+                self._drop_rounds_after(resume_round)
             (self.out / EVALUATION).unlink(missing_ok=True)  # of a generator that is about to change
-            for path in self.out.glob("pictures/round-*.png"):
-                if resume_round is not None and path.stem > f"round-{resume_round:08d}":
-                    path.unlink()
         self._write_json("config.json", config)
+
+    def _drop_rounds_after(self, resume_round: int) -> None:
+        """Removes the metrics and pictures of the rounds that a resumed run will repeat."""
+        if self._metrics_path.exists():
+            lines = [line for line in self.lines() if line.get("round", 0) <= resume_round]
+            text = "".join(json.dumps(line) + "\n" for line in lines)
+            write_atomic(self._metrics_path, text.encode())
+            self._last_round = lines[-1].get("round") if lines else None
+        for path in self.out.glob("pictures/round-*.png"):
+            if path.stem > f"round-{resume_round:08d}":
+                path.unlink()
 
     def metrics(self, values: Mapping[str, Any]) -> None:
         """Appends a line to metrics.jsonl, or replaces the last one if that is of the same round.
@@ -70,19 +87,19 @@ class RunWriter:
         Numbers that are not finite become null.
         """
         line = json.dumps(plain(values), allow_nan=False) + "\n"
-        if self._last is not None and self._last == values.get("round"):
-            kept = [json.dumps(each) + "\n" for each in self.lines()[:-1]]
-            write_atomic(self._metrics, "".join([*kept, line]).encode())
+        if self._last_round is not None and self._last_round == values.get("round"):
+            earlier_lines = [json.dumps(old_line) + "\n" for old_line in self.lines()[:-1]]
+            write_atomic(self._metrics_path, "".join([*earlier_lines, line]).encode())
             return
-        self._last = values.get("round")
-        with writing(self._metrics), open(self._metrics, "a", encoding="utf-8") as file:
+        self._last_round = values.get("round")
+        with writing(self._metrics_path), open(self._metrics_path, "a", encoding="utf-8") as file:
             file.write(line)
             file.flush()
             os.fsync(file.fileno())
 
     def lines(self) -> list[dict[str, Any]]:
         """Returns the lines of metrics.jsonl, oldest first."""
-        return read_metrics(self._metrics)
+        return read_metrics(self._metrics_path)
 
     def samples(
         self,
@@ -115,14 +132,15 @@ class RunWriter:
         return path
 
     def _set_aside(self) -> None:
-        old = [self.out / name for name in _FILES if (self.out / name).exists()]
-        old += self.out.glob("sent*.json")
-        if not any(path.name != "config.json" for path in old):
+        """Moves an earlier run's files into the first free previous-N, unless it left only its config."""
+        old_paths = [self.out / name for name in _FILES if (self.out / name).exists()]
+        old_paths += self.out.glob("sent*.json")
+        if all(path.name == "config.json" for path in old_paths):
             return
         folders = (self.out / f"previous-{number}" for number in count(1))
         folder = next(path for path in folders if not path.exists())
         folder.mkdir()
-        for path in old:
+        for path in old_paths:
             path.rename(folder / path.name)
         self.set_aside = folder
 

@@ -4,6 +4,9 @@
     RUN/generator.safetensors   its parameters by name, for your own network
 
 Both embed the same description (`TrainedGenerator.about`).
+
+Node 0 of a run holds its generator. A mixture has one generator (expert) per node, and its `Choice` selects
+one by the last column of noise. A painter refines sketches, which are samples from the nodes' `Gaussians`.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ import torch
 from torch import Tensor, nn
 
 from dance.codecs.packet import derive_seed
+from dance.data import ImageData
 from dance.errors import DanceError
 from dance.gan.algorithms.base import build_evaluated
 from dance.gan.algorithms.experts.hub import Mixture
@@ -32,7 +36,7 @@ from dance.gan.models.custom import is_known, registered
 from dance.gan.models.from_noise import Choice
 from dance.gan.models.gaussians import LEAST, Gaussians
 from dance.gan.models.torch_defaults import plain_torch, rng, seeded
-from dance.gan.nodes.node_data import RunData, declared_range, is_private, run_data
+from dance.gan.nodes.node_data import NodeData, RunData, declared_range, is_private, run_data
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
 from dance.gan.output.report import write_file
@@ -43,7 +47,7 @@ ABOUT = "about.json"  # the description's name within generator.pt2
 RELATIVE = "relative_choice"
 # The fixed batch size of sampling: a batch of another size may round differently.
 BLOCK = 100
-_MOST_AT_ONCE = 2**31 - 1  # of the exported program; torch 2.6 refuses to export one without a bound
+_MAX_BATCH_SIZE = 2**31 - 1  # of the exported program; torch 2.6 refuses to export one without a bound
 _LARGEST_SIDE = 1024  # of images whose size an old checkpoint does not tell
 
 
@@ -114,26 +118,38 @@ class TrainedGenerator(nn.Module):
         """Yields the images of `sample` with their labels, None without classes, up to 100 at a time."""
         if num_images < 1:
             raise ValueError(f"sample: expected at least 1 image, got {num_images}")
-        known = range(len(self.class_names))
-        if wrong := [number for number in classes if number not in known]:
-            raise ValueError(f"sample: class {wrong[0]}: the generator has {len(known)} classes, from 0")
-        fits = [each.labels.tolist() for each in self.module.modules() if isinstance(each, Gaussians)]
-        learned = sorted({*known}.intersection(*fits))  # a class without sketches would get those of others
-        if wrong := [number for number in classes if number not in learned]:
-            raise ValueError(
-                f"sample: class {self.class_names[wrong[0]]!r} was not learned; add the generator of a node "
-                f"with {LEAST} images of it, or choose another class"
-            )
+        classes = self._select_classes(classes)
         # Noise is sampled on the CPU, so it is the same for all devices.
         device = next((tensor.device for tensor in self.state_dict().values()), None)
-        shown = torch.tensor(list(classes or learned), device=device)
+        label_cycle = torch.tensor(classes, device=device)
         for start in range(0, num_images, BLOCK):
             noise = torch.randn(BLOCK, self.noise_size, generator=rng(seed, start, 0, "noise", "sample"))
-            labels = shown[torch.arange(start, start + BLOCK) % len(shown)] if len(shown) else None
+            labels = None
+            if classes:
+                labels = label_cycle[torch.arange(start, start + BLOCK) % len(classes)]
             count = min(BLOCK, num_images - start)
             with torch.no_grad(), seeded(derive_seed(seed, start, 0, "layers", "sample"), device):
                 images = self(noise.to(device), labels)[:count]
             yield images, None if labels is None else labels[:count]
+
+    def _select_classes(self, classes: Sequence[int]) -> list[int]:
+        """Returns these classes, or all learned ones. Raises ValueError for one that cannot be sampled."""
+        num_classes = len(self.class_names)
+        for label in classes:
+            if label not in range(num_classes):
+                raise ValueError(f"sample: class {label}: the generator has {num_classes} classes, from 0")
+        learned_classes = list(range(num_classes))
+        for module in self.module.modules():
+            if isinstance(module, Gaussians):  # a class without sketches would get those of others
+                sketch_labels = set(module.labels.tolist())
+                learned_classes = [label for label in learned_classes if label in sketch_labels]
+        for label in classes:
+            if label not in learned_classes:
+                raise ValueError(
+                    f"sample: class {self.class_names[label]!r} was not learned; add the generator of a node "
+                    f"with {LEAST} images of it, or choose another class"
+                )
+        return list(classes) if classes else learned_classes
 
     def about(self) -> dict[str, Any]:
         """Returns the description that is embedded in the exported files, as JSON values."""
@@ -148,27 +164,48 @@ class TrainedGenerator(nn.Module):
 
 def about_images(config: RunConfig, data: RunData) -> dict[str, Any]:
     """Returns a checkpoint's metadata about the run's images: shape, classes and range."""
-    named = [data.real] if data.real is not None else []
-    named += [] if data.folders is None else list(data.folders.nodes.values())
-    names: Sequence[str] = ()
-    if config.conditional:
-        known = [*(each.class_names for each in named), *(part.class_names for part in data.parts)]
-        names = next((each for each in known if len(each) == config.num_classes), ())
-        names = names or [str(number) for number in range(config.num_classes)]
-    span = next((each.value_range for each in named if each.value_range), None)
-    span = span or (None if named else _range_of_more_bits(config))
-    span = declared_range(config) if is_private(config) else span
+    datasets = []
+    if data.real is not None:
+        datasets.append(data.real)
+    if data.folders is not None:
+        datasets.extend(data.folders.nodes.values())
+    value_range = _find_value_range(config, datasets)
     return {
         "shape": list(data.parts[0].shape[1:]),
-        "class_names": list(names),
-        "range": None if span is None else list(span),
+        "class_names": _find_class_names(config, [*datasets, *data.parts]),
+        "range": None if value_range is None else list(value_range),
         RELATIVE: True,
     }
 
 
-def _range_of_more_bits(config: RunConfig) -> tuple[float, float] | None:
+def _find_class_names(config: RunConfig, datasets: Sequence[ImageData | NodeData]) -> list[str]:
+    """Returns the classes of a conditional run: from the first dataset that names all, or as numbers."""
+    if not config.conditional:
+        return []
+    for dataset in datasets:
+        if len(dataset.class_names) == config.num_classes:
+            return list(dataset.class_names)
+    return [str(label) for label in range(config.num_classes)]
+
+
+def _find_value_range(config: RunConfig, datasets: Sequence[ImageData]) -> tuple[float, float] | None:
+    """Returns the values in the data that -1 and 1 stand for; None means 0 and 255."""
+    if is_private(config):  # a range measured on the images would reveal something about them
+        return declared_range(config)
+    if not datasets:
+        return _high_depth_range(config)
+    for dataset in datasets:
+        if dataset.value_range:
+            return dataset.value_range
+    return None
+
+
+def _high_depth_range(config: RunConfig) -> tuple[float, float] | None:
     """Returns `config.image_range` if it exceeds 8 bits; the fallback when no images are available."""
-    return config.image_range if config.image_range is not None and config.image_range[1] > 255 else None
+    if config.image_range is None:
+        return None
+    _, white = config.image_range
+    return config.image_range if white > 255 else None
 
 
 @plain_torch()
@@ -198,54 +235,76 @@ def load_generator(
         images = load_generator("runs/first").sample(1000, seed=1)
     """
     folder = Path(run).expanduser()
-    newest = _newest(folder)
-    saved = checkpoint.load(newest, 0)
-    config = checkpoint.config_of(newest, saved)
-    with registered((models or Models()).generator, "generator") as own:
-        config = dataclasses.replace(config, generator=own or config.generator)
-        if not is_known(config.generator):
-            exported = f", or use {folder / PROGRAM}" * (folder / PROGRAM).exists()
-            raise ValueError(
-                f"the generator of {folder} was given from Python; give it again, as "
-                f"dance.gan.load_generator({str(folder)!r}, models=Models(generator=...)){exported}"
-            )
-        known = saved.meta.get("images") or {}
-        shape = image_shape or known.get("shape") or _old_shape(config, saved.tensors["w"].numel(), folder)
-        names = known.get("class_names") or [str(n) for n in range(config.num_classes)]
-        span = known["range"] if "range" in known else _range_of_more_bits(config)
-        evaluated = build_evaluated(dataclasses.replace(config, device="cpu"), shape)
-        evaluated.load_state_dict(saved.tensors)
-        module = evaluated.module(raw=raw)
-    if known.get(RELATIVE) and isinstance(choice := getattr(module, "choice", None), Choice):
-        choice.make_relative(int(module.latent))  # type: ignore[arg-type]
-        if isinstance(module, Mixture) and (config.generator or config.model) == "mlp" and not choice.narrow:
-            module.keep_means()
+    round_folder = _find_newest_round(folder)
+    state = checkpoint.load(round_folder, 0)
+    config = checkpoint.config_of(round_folder, state)
+    image_meta = state.meta.get("images") or {}  # from `about_images`; version 0.1 saved none
+    custom_generator = None if models is None else models.generator
+    with registered(custom_generator, "generator") as custom_name:
+        config = dataclasses.replace(config, generator=custom_name or config.generator)
+        _check_network_is_known(config, folder)
+        shape = image_shape or image_meta.get("shape")
+        if not shape:
+            shape = _infer_old_shape(config, state.tensors["w"].numel(), folder)
+        generator = build_evaluated(dataclasses.replace(config, device="cpu"), shape)
+        generator.load_state_dict(state.tensors)
+        module = generator.module(raw=raw)
+    if image_meta.get(RELATIVE):
+        _support_truncation(module, config)
+
+    class_names: list[str] = []
+    if config.conditional:
+        class_names = image_meta.get("class_names") or [str(label) for label in range(config.num_classes)]
+    value_range = image_meta.get("range", _high_depth_range(config))
+    if value_range is not None:
+        value_range = tuple(value_range)
     return TrainedGenerator(
-        module,
-        shape,
-        class_names=names if config.conditional else (),
-        value_range=None if span is None else (span[0], span[1]),
-        round=saved.round,
+        module, shape, class_names=class_names, value_range=value_range, round=state.round
     )
 
 
-def _newest(folder: Path) -> Path:
+def _check_network_is_known(config: RunConfig, folder: Path) -> None:
+    """Raises ValueError if the run's generator was a Python object that this process was not given."""
+    if is_known(config.generator):
+        return
+    message = (
+        f"the generator of {folder} was given from Python; give it again, as "
+        f"dance.gan.load_generator({str(folder)!r}, models=Models(generator=...))"
+    )
+    if (folder / PROGRAM).exists():
+        message += f", or use {folder / PROGRAM}"
+    raise ValueError(message)
+
+
+def _support_truncation(module: nn.Module, config: RunConfig) -> None:
+    """Makes scaled-down noise choose the same expert or class, and keeps mlp experts from fading to grey."""
+    choice = getattr(module, "choice", None)
+    if not isinstance(choice, Choice):
+        return
+    choice.make_relative(int(module.latent))  # type: ignore[arg-type]
+    is_mlp = (config.generator or config.model) == "mlp"
+    # Narrow noise has so few columns that its norm does not reveal whether it was scaled.
+    if isinstance(module, Mixture) and is_mlp and not choice.narrow:
+        module.keep_means()
+
+
+def _find_newest_round(folder: Path) -> Path:
     """Returns the newest round with a part of node 0, which holds the generator."""
-    newest = checkpoint.latest(folder, 0)
-    if newest is not None:
-        return newest
+    round_folder = checkpoint.latest(folder, 0)
+    if round_folder is not None:
+        return round_folder
     if not folder.exists():
         raise DanceError(f"{folder} does not exist; give the --out folder of a run")
     if checkpoint.latest(folder) or any(folder.glob("checkpoints/round-*/node-*.json")):
-        text = "its generator is at the machine of node 0; take that machine's folder"
+        remedy = "its generator is at the machine of node 0; take that machine's folder"
     elif (folder / "config.json").exists():
-        text = "the run has saved no round yet; wait for its first checkpoint (--checkpoint-every)"
+        remedy = "the run has saved no round yet; wait for its first checkpoint (--checkpoint-every)"
     else:
-        text = "give the --out folder of a run of `dance train`"
-    raise DanceError(f"{folder} holds no generator: {text}")
+        remedy = "give the --out folder of a run of `dance train`"
+    raise DanceError(f"{folder} holds no generator: {remedy}")
 
 
-def _old_shape(config: RunConfig, numel: int, folder: Path) -> tuple[int, ...]:
+def _infer_old_shape(config: RunConfig, numel: int, folder: Path) -> tuple[int, ...]:
     """Returns the image shape of a 0.1 run: its data's, or the only square with `numel` parameters."""
 
     def fits(shape: tuple[int, ...]) -> bool:
@@ -254,16 +313,21 @@ def _old_shape(config: RunConfig, numel: int, folder: Path) -> tuple[int, ...]:
         return False
 
     with suppress(DanceError, ValueError, OSError):
-        if fits(shape := tuple(run_data(dataclasses.replace(config, simulate=True)).parts[0].shape[1:])):
+        data = run_data(dataclasses.replace(config, simulate=True))
+        shape = tuple(data.parts[0].shape[1:])
+        if fits(shape):
             return shape
     sides = range(1, _LARGEST_SIDE) if config.image_size is None else [config.image_size]
-    found = [(c, side, side) for side in sides for c in (1, 3) if fits((c, side, side))]
-    if len(found) != 1:
+    squares = []
+    for side in sides:
+        squares += [(1, side, side), (3, side, side)]
+    matches = [square for square in squares if fits(square)]
+    if len(matches) != 1:
         raise DanceError(
             f"{folder} does not say which size its images have, and its data ({config.data}) is not there; "
             "put the data back, or call dance.gan.load_generator with image_shape=(channels, height, width)"
         )
-    return found[0]
+    return matches[0]
 
 
 def export(generator: TrainedGenerator, folder: Path, name: str = PROGRAM) -> None:
@@ -273,27 +337,37 @@ def export(generator: TrainedGenerator, folder: Path, name: str = PROGRAM) -> No
     opens in the version of torch that writes it and in later ones.
     name: of the program's file; the parameters have the same one, ending in .safetensors.
     """
+    _export_parameters(generator, (folder / name).with_suffix(".safetensors"))
+    _export_program(generator, folder / name)
+
+
+def _export_parameters(generator: TrainedGenerator, path: Path) -> None:
     from safetensors.torch import save
 
-    about = generator.about()
-    inner = getattr(generator.module, "net", generator.module)
-    tensors = {each: tensor.detach().clone().contiguous() for each, tensor in inner.state_dict().items()}
-    texts = {each: json.dumps(value) for each, value in about.items()}
-    write_file((folder / name).with_suffix(".safetensors"), save(tensors, metadata=texts))
-    size = torch.export.Dim("images", max=_MOST_AT_ONCE)
-    given: tuple[Tensor, ...] = (torch.zeros(2, generator.noise_size),)
+    # Without the wrapper around `net`, the keys are those of the user's own network.
+    net = getattr(generator.module, "net", generator.module)
+    tensors = {key: tensor.detach().clone().contiguous() for key, tensor in net.state_dict().items()}
+    metadata = {key: json.dumps(value) for key, value in generator.about().items()}
+    write_file(path, save(tensors, metadata=metadata))
+
+
+def _export_program(generator: TrainedGenerator, path: Path) -> None:
+    # The example has two images, because torch.export treats a size of 1 as a constant.
+    inputs = [torch.zeros(2, generator.noise_size)]
     if generator.class_names:
-        given = (*given, torch.zeros(2, dtype=torch.int64))
+        inputs.append(torch.zeros(2, dtype=torch.int64))
+    batch_dim = torch.export.Dim("images", max=_MAX_BATCH_SIZE)
+    dynamic_shapes = tuple({0: batch_dim} for _ in inputs)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch warns about its own internals
         program = torch.export.export(
-            generator.module, given, dynamic_shapes=tuple({0: size} for _ in given), strict=False
+            generator.module, tuple(inputs), dynamic_shapes=dynamic_shapes, strict=False
         )
         for node in program.graph.nodes:  # places in this machine's source files, of no use elsewhere
             node.meta.pop("stack_trace", None)
         buffer = io.BytesIO()
-        torch.export.save(program, buffer, extra_files={ABOUT: json.dumps(about)})
-    write_file(folder / name, buffer.getvalue())
+        torch.export.save(program, buffer, extra_files={ABOUT: json.dumps(generator.about())})
+    write_file(path, buffer.getvalue())
 
 
 def export_run(folder: Path, models: Models | None = None) -> None:
@@ -301,9 +375,9 @@ def export_run(folder: Path, models: Models | None = None) -> None:
     try:
         export(load_generator(folder, models=models), folder)
     except (Exception, KeyboardInterrupt) as error:  # networks that torch.export refuses, or a full disk
-        say(f"{folder / PROGRAM} is not written: {in_words(error)}")
+        say(f"{folder / PROGRAM} is not written: {describe_error(error)}")
 
 
-def in_words(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Returns the error of any library as one line."""
     return f"{type(error).__name__}: {error}".strip(": ").splitlines()[0]
