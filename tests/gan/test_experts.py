@@ -18,11 +18,11 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator, run
 from dance.gan.algorithms.experts import Experts, hub
-from dance.gan.algorithms.experts.experts import TOGETHER
+from dance.gan.algorithms.experts.experts import MAX_PENDING_ROUNDS
 from dance.gan.algorithms.experts.hub import Mixture, distill, even_column
-from dance.gan.algorithms.experts.node import spread_out, variance
-from dance.gan.algorithms.experts.plan import Plan, planned
-from dance.gan.algorithms.experts.rounding import rounded
+from dance.gan.algorithms.experts.node import match_variance, variance
+from dance.gan.algorithms.experts.plan import Plan, make_plan
+from dance.gan.algorithms.experts.rounding import quantize_delta
 from dance.gan.algorithms.experts.summary import (
     CLASS_SIZE,
     LEAST,
@@ -101,7 +101,7 @@ def test_thumbnails_are_half_as_large_but_for_small_images() -> None:
 
 def planned_for(nodes: list[Tensor], least: int = 100) -> tuple[list[Summary], Plan]:
     summaries = [summarise(thumbnails(images), KINDS, node) for node, images in enumerate(nodes)]
-    return summaries, planned(summaries, list(map(len, nodes)), least=least, seed=0)
+    return summaries, make_plan(summaries, list(map(len, nodes)), min_images=least, seed=0)
 
 
 def assert_sound(summaries: list[Summary], plan: Plan, sizes: list[int], least: int) -> None:
@@ -202,7 +202,7 @@ def test_without_a_plan_nodes_are_standalone_runs_bit_for_bit() -> None:
 
 def test_rounds_in_a_row_have_the_bits_of_rounds_in_turn() -> None:
     images = [coloured(150, 150, seed=seed) for seed in range(3)]
-    rounds = TOGETHER + 3
+    rounds = MAX_PENDING_ROUNDS + 3
     row, turn = (Experts(CONFIG, SimulatedExchange(CONFIG.num_nodes), images) for _ in range(2))
     for r in range(rounds):
         row.round(r)
@@ -226,7 +226,7 @@ def test_bytes_are_those_of_its_messages() -> None:
         ("centre", "int8", 32 * (SIZE + CLASS_SIZE)),
         ("count", "none", 32),
         ("weight", "none", 32),
-        ("expert", "int4", len(nodes.hub.first)),
+        ("expert", "int4", len(nodes.hub.initial_theta)),
     ):
         assert counts.of(kind=kind).sent_bytes == 3 * dance.codec(codec).packet_nbytes(numel)
     sent = [module.numel() for module in nodes.module().parameters()]
@@ -255,11 +255,11 @@ def test_generators_draw_images_as_varied_as_those_they_learned_from(wanted: flo
     # The variance of such images is the sum of the squared weights, and grows as the square of the scale.
     whole = float(net.module.layer.weight.detach().square().sum())
     before = net.module(wanted * noise).detach()
-    found = spread_out(net, 4, wanted**2 * whole, most=3.0, seed=0)
+    found = match_variance(net, 4, wanted**2 * whole, max_scale=3.0, seed=0)
     # Half of the range 1 to 3, five times, and five deviations of a variance among 500 images of rank 4.
     assert found == pytest.approx(expected, abs=2 / 32 + 5 * expected * (2 / 500 / 4) ** 0.5 / 2)
     torch.testing.assert_close(net.module(wanted / found * noise), before)
-    assert spread_out(other, 4, 100 * whole, most=3.0, seed=0) == 1.0
+    assert match_variance(other, 4, 100 * whole, max_scale=3.0, seed=0) == 1.0
 
 
 @pytest.mark.parametrize("name", ["int4", "int2:block=100", "int8", "eden:bits=4"])
@@ -270,7 +270,7 @@ def test_weights_are_rounded_so_that_images_stay(own: str | None, name: str) -> 
     known, wanted = nets[0].theta.clone(), nets[1].theta.clone()
     noise = torch.randn(500, config.latent, generator=torch.Generator().manual_seed(1))
     expected = nets[1].module(noise).detach()
-    change = rounded(nets[1], known, codec, config.latent, seed=0)
+    change = quantize_delta(nets[1], known, codec, config.latent, seed=0)
     sent = content(dance.encode(change, codec))
     if name.startswith("eden"):  # which has no steps
         assert torch.equal(change, wanted - known)

@@ -23,7 +23,7 @@ def test_uncompressed_gossip_among_all_is_the_mean_of_an_all_reduce(topology: st
     config = replace(TINY, topology=topology, d_optimizer="sgd")
     nodes = ModelParallel(config, SimulatedExchange(4), parts(config))
     reference = ModelParallel(config, SimulatedExchange(4), parts(config))
-    fakes = {node: images for (_, node), images in reference._images(0).items()}
+    fakes = {node: images for (_, node), images in reference._send_images(0).items()}
     reference.team.update(0, fakes)
     mean = torch.stack([d.net.theta.double() for d in reference.discriminators.values()]).mean(0)
     nodes.round(0)

@@ -14,7 +14,8 @@ from dance.bandwidth import Link, LinkEstimate, Links
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig
 from dance.gan.algorithms.acgan import ModelParallel
-from dance.gan.algorithms.acgan.controller import DWELL, Forecast, RoundTraffic, make_guide
+from dance.gan.algorithms.acgan.controller import DWELL, make_guide
+from dance.gan.algorithms.acgan.forecast import Forecast, RoundTraffic
 from dance.gan.algorithms.acgan.recipes import KINDS, ROUNDS, Recipe
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
@@ -45,11 +46,11 @@ def forecast(num_workers: int = 4) -> Forecast:
 def test_a_round_is_what_the_clock_showed_and_others_differ_by_their_messages() -> None:
     found = forecast(num_workers=1)  # one D-Node waits for nobody: the queue is 1
     down, up = link(8.0, 0.01), link(2.0, 0.02)  # 1 and 0.25 MB a second
-    assert not found.measured
+    assert not found.has_measurements
     # 3 MB down take 3 s, 1 MB up 4 s, and 2 x 0.03 s of latency; the coarse one 0.3, 0.4 and 1.25 x 0.03.
     found.begin(10, 100.0)
     found.note(30, 260.0, 0, down, up)  # 8 s a round, 0.94 more than the messages take
-    assert found.measured
+    assert found.has_measurements
     np.testing.assert_allclose(found.seconds_over(down, up), [8.0, 2 * (0.7375 + 0.94)], rtol=1e-12)
     # The other way round messages take 0.75 + 4 s, and so on.
     expected = [12.0 + 1.0 + 0.06 + 0.94, 2 * (1.2 + 0.1 + 0.0375 + 0.94)]
@@ -97,7 +98,7 @@ def test_messages_faster_than_expected_leave_no_negative_rest_and_a_new_clock_is
     again = forecast()
     again.begin(0, 50.0)
     again.note(20, 3.0, 0, link(1e9), link(1e9))  # a process that resumed counts from its own start
-    assert not again.measured
+    assert not again.has_measurements
     again.note(40, 23.0, 0, link(1e9), link(1e9))
     np.testing.assert_allclose(again.seconds_over(link(1e9), link(1e9)), [1.0, 2.0], rtol=1e-6)
 

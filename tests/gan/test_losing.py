@@ -130,13 +130,13 @@ def test_who_comes_back_holds_the_average_and_owes_nothing() -> None:
     assert torch.equal(nodes.generators[3].net.theta, average)
     assert not torch.equal(nodes.generators[1].net.theta, average)  # which has trained since
     own: dict[int, Tensor] = {}
-    give = nodes.delta.give  # type: ignore[attr-defined]
+    give = nodes.delta.copy_to_workers  # type: ignore[attr-defined]
 
     def seen(*arguments: Any) -> None:
         own.update({node: nodes.generators[node].net.theta.clone() for node in (1, 2, 3)})
         give(*arguments)
 
-    nodes.delta.give = seen  # type: ignore[attr-defined]
+    nodes.delta.copy_to_workers = seen  # type: ignore[attr-defined]
     nodes.round(4)
     nodes.round(5)
     expected = torch.stack([*own.values()]).double().mean(0)

@@ -22,7 +22,7 @@ from dance.cli import main
 from dance.data import from_dataset
 from dance.errors import DanceError, UnavailableError
 from dance.gan import RunConfig, by_hand, load_generator, run
-from dance.gan.algorithms.experts.rounding import rounded
+from dance.gan.algorithms.experts.rounding import quantize_delta
 from dance.gan.config import AcganConfig, ExpertsConfig
 from dance.gan.config.validation import validate
 from dance.gan.models import FlatModule, NetShape, gaussians, painter
@@ -353,7 +353,7 @@ def test_a_painter_is_rounded_so_that_its_paintings_stay() -> None:
     noise, errors = torch.randn(64, shape.latent), []
     with torch.no_grad():
         expected = paint(noise)
-        for change in rounded(net, torch.zeros_like(wanted), codec, shape.latent, 1, paint), wanted:
+        for change in quantize_delta(net, torch.zeros_like(wanted), codec, shape.latent, 1, paint), wanted:
             dance.decode(dance.encode(change, codec), out=net.theta)
             errors.append((paint(noise) - expected).square().mean().item())
     assert errors[0] < 0.7 * errors[1]  # equal if columns did not make up for each other

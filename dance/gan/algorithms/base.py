@@ -1,4 +1,11 @@
-"""The base class of all training algorithms: a subclass builds its nodes and writes one round of messages."""
+"""The base class of all training algorithms: a subclass builds its nodes and writes one round of messages.
+
+A G-Node holds a generator. A D-Node, or worker, holds private images and a discriminator. Node 0 is the hub,
+or server, whose generator is evaluated. A process holds one node, or all of them in a simulation. A round is
+one step of the generator. A painter is a generator that refines sketches, which are samples from Gaussians
+that each D-Node fits to its images. `theta` is the flat vector of a network's weights, and `w` is that of a
+generator.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +39,7 @@ _LOG = logging.getLogger("dance.gan")
 
 
 class Stateful(Protocol):
-    """A component of an algorithm with per-node state: tensors and JSON values."""
+    """A component with state per node. Its methods mean the same as those of `Algorithm`."""
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]: ...
 
@@ -87,29 +94,40 @@ class Algorithm(ABC):
 
     def begins(self, round_index: int) -> bool:
         """Returns whether to call `introduce` before this round: in round 0, if nodes share a painter."""
-        spec, painted = self.config.spec, model_of(self.config).sketches
-        return round_index == 0 and painted and not spec.own_models and "model" not in spec.ignores
+        if round_index != 0 or not model_of(self.config).sketches:
+            return False
+        spec = self.config.spec
+        return not spec.own_models and "model" not in spec.ignores
 
     def introduce(self, nodes: Collection[int]) -> None:
         """Sends the sketches of these D-Nodes to the G-Nodes, or to node 0. All nodes call it together."""
-        network = self.network
-        edges = [(d, g) for d in network.d_ids for g in network.g_ids or [HUB] if d in nodes and d != g]
-        for (source, target), fitted in self._sketches(edges).items():
-            self.generators[target].fits[source] = fitted
+        targets = self.network.g_ids or [HUB]
+        edges: list[Edge] = []
+        for source in self.network.d_ids:
+            if source in nodes:
+                edges += [(source, target) for target in targets if target != source]
+        for (source, target), fit in self._send_sketches(edges).items():
+            self.generators[target].fits[source] = fit
 
-    def _sketches(self, edges: Sequence[Edge], round_index: int = 0) -> dict[Edge, Fit]:
+    def _send_sketches(self, edges: Sequence[Edge], round_index: int = 0) -> dict[Edge, Fit]:
         """Sends each source's Gaussians along the edges, and returns those that arrived here."""
-        own, arrived = {}, defaultdict[Edge, dict[str, Tensor]](dict)
-        for edge in edges:
-            if isinstance(d := self.discriminators.get(edge[0]), CriticNode):
-                with self.network.computing(edge[0]):
-                    own[edge] = d.fitted
-        for name, shape in layout(net_shape(self.config, self.shape)).shapes.items() if edges else ():
-            outgoing = {edge: fitted[name] for edge, fitted in own.items()}
-            found = self.network.transfer(name, outgoing, edges, shape, round_index, codec=CODECS[name])
-            for edge, tensor in found.items():
-                arrived[edge][name] = tensor
-        return {**arrived}
+        if not edges:
+            return {}
+        local_fits: dict[Edge, Fit] = {}
+        for source, target in edges:
+            discriminator = self.discriminators.get(source)
+            if isinstance(discriminator, CriticNode):
+                with self.network.computing(source):  # the first access fits the Gaussians
+                    local_fits[source, target] = discriminator.fitted
+
+        received_fits: dict[Edge, dict[str, Tensor]] = defaultdict(dict)
+        fit_layout = layout(net_shape(self.config, self.shape))
+        for name, shape in fit_layout.shapes.items():
+            outbox = {edge: fit[name] for edge, fit in local_fits.items()}
+            inbox = self.network.transfer(name, outbox, edges, shape, round_index, codec=CODECS[name])
+            for edge, tensor in inbox.items():
+                received_fits[edge][name] = tensor
+        return dict(received_fits)
 
     @property
     def waits_first(self) -> bool:
@@ -127,10 +145,10 @@ class Algorithm(ABC):
         """
         return True
 
-    def finish(self, tell: Callable[[str], None]) -> bool:
+    def finish(self, print_line: Callable[[str], None]) -> bool:
         """Does slow work at node 0 after `collect`, such as distillation. Returns whether there was any.
 
-        A stop may interrupt it; it is called again when the run is resumed. tell: prints a line.
+        A stop may interrupt it; it is called again when the run is resumed.
         """
         return False
 
@@ -147,8 +165,8 @@ class Algorithm(ABC):
 
     def losses(self, node: int) -> tuple[float, float] | None:
         """Returns the last losses of D and G at a D-Node."""
-        d = self.discriminators.get(node)
-        return None if d is None else (d.d_loss, d.g_loss)
+        discriminator = self.discriminators.get(node)
+        return None if discriminator is None else (discriminator.d_loss, discriminator.g_loss)
 
     def codecs(self, node: int) -> dict[str, str]:
         """Returns the codec that a node last used for each kind of message."""
@@ -162,18 +180,19 @@ class Algorithm(ABC):
         """Returns a node's checkpoint: tensors, and values for JSON."""
         tensors: dict[str, Tensor] = {}
         meta: dict[str, Any] = {"choice": self.network.state_dict(node)}
-        for owner in self._owners(node):
-            tensors |= owner.state_dict()
+        for net in self._networks_of(node):
+            tensors |= net.state_dict()
         for name, average in self.averages.items():
-            own, meta[name] = average.state(node)
-            tensors |= prefixed(f"{name}.", own)
+            average_tensors, meta[name] = average.state(node)
+            tensors |= prefixed(f"{name}.", average_tensors)
         return tensors, meta
 
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
+        """Loads a node's checkpoint, as `state` returned it."""
         if "choice" in meta:  # standalone runs of 0.1 have none
             self.network.load_state_dict(node, meta["choice"])
-        for owner in self._owners(node):
-            owner.load_state_dict(tensors)
+        for net in self._networks_of(node):
+            net.load_state_dict(tensors)
         for name, average in self.averages.items():
             average.restore(node, under(f"{name}.", tensors), meta.get(name, {}))
 
@@ -192,22 +211,22 @@ class Algorithm(ABC):
 
     def _warn_if_untrained(self, period: int, remedies: str = "") -> None:
         """Warns at the server if the run ends before its first exchange, due after `period` rounds."""
-        if 0 in self.generators and self.config.rounds < period:
+        if HUB in self.generators and self.config.rounds < period:
             _LOG.warning(
                 f"{self.config.algorithm}: {self.config.rounds} rounds are less than the {period} between "
                 f"two exchanges, so the evaluated generator is never trained; take more --rounds{remedies}"
             )
 
-    def _serve(self, w: Tensor, rounds: int) -> None:
+    def _set_server_generators(self, w: Tensor, rounds: int) -> None:
         """Sets the servers' generators to an average; their moving averages count it as `rounds` rounds."""
         for node in self.network.g_ids:
             if node in self.generators:
                 self.generators[node].net.theta.copy_(w)
                 self.generators[node].ema.update(w, rounds)
 
-    def _owners(self, node: int) -> list[GNode | DNode]:
-        owners = (self.generators.get(node), self.discriminators.get(node))
-        return [owner for owner in owners if owner is not None]
+    def _networks_of(self, node: int) -> list[GNode | DNode]:
+        nets = (self.generators.get(node), self.discriminators.get(node))
+        return [net for net in nets if net is not None]
 
     def _build_discriminators(
         self, parts: Sequence[NodeData], *, averages: bool = False, first_seed: int | None = None
@@ -217,41 +236,48 @@ class Algorithm(ABC):
         averages: whether all of them apply one averaged gradient, which determines the default optimizer.
         first_seed: the node number that seeds the first one's batches; None: its id.
         """
-        config, ids, found = self.config, self.network.all_d_ids, {}
-        for number, (node, part) in enumerate(zip(ids, parts, strict=True), first_seed or ids[0]):
-            if node in self.network.local_nodes:
-                batches = Batches(images=part, size=config.batch_size, seed=config.seed, node=number)
-                found[node] = build_discriminator(
-                    config, config.choose_d_optimizer(averages=averages), batches
-                )
-        return found
+        config = self.config
+        d_ids = self.network.all_d_ids
+        if first_seed is None:
+            first_seed = d_ids[0]
+        discriminators = {}
+        for index, (node, part) in enumerate(zip(d_ids, parts, strict=True)):
+            if node not in self.network.local_nodes:
+                continue
+            batches = Batches(images=part, size=config.batch_size, seed=config.seed, node=first_seed + index)
+            optimizer_name = config.choose_d_optimizer(averages=averages)
+            discriminators[node] = build_discriminator(config, optimizer_name, batches)
+        return discriminators
 
 
 def build(config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> Algorithm:
     """Builds the config's algorithm with the nodes of this process."""
-    built: Algorithm = pkgutil.resolve_name(f"{__package__}.{config.spec.builder}")(config, exchange, parts)
-    return built
+    builder = pkgutil.resolve_name(f"{__package__}.{config.spec.builder}")
+    algorithm: Algorithm = builder(config, exchange, parts)
+    return algorithm
 
 
 def build_evaluated(config: RunConfig, shape: Sequence[int]) -> Evaluated:
     """Builds only node 0's generator, so that a saved state can be loaded into it."""
     if config.spec.generator is None:
         return build_generator(config, shape, HUB)
-    built: Evaluated = pkgutil.resolve_name(f"{__package__}.{config.spec.generator}")(config, shape)
-    return built
+    builder = pkgutil.resolve_name(f"{__package__}.{config.spec.generator}")
+    generator: Evaluated = builder(config, shape)
+    return generator
 
 
 def epoch_rounds(config: RunConfig, parts: Sequence[NodeData]) -> int:
     """Returns the rounds per epoch of a worker with the average number of images."""
-    images = sum(map(len, parts)) // config.d_nodes
-    return max(1, images // (config.batch_size * config.local_steps))
+    images_per_worker = sum(map(len, parts)) // config.d_nodes
+    return max(1, images_per_worker // (config.batch_size * config.local_steps))
 
 
 @contextmanager
 def silenced() -> Iterator[None]:
     """Suppresses warnings about settings within the block."""
-    kept, _LOG.disabled = _LOG.disabled, True
+    was_disabled = _LOG.disabled
+    _LOG.disabled = True
     try:
         yield
     finally:
-        _LOG.disabled = kept
+        _LOG.disabled = was_disabled

@@ -8,6 +8,9 @@ back to all; the states of the optimizers stay at the workers. The server's gene
                     numbers of images per class, once, before the first round
     deltas          models travel as in AC-GAN's data-parallel phase: as differences to the last average, with
                     error feedback both ways, which tolerate coarse codecs (acgan/average.py)
+
+A period is the rounds between two averages. `w` and `theta` are the flat weights of generator and
+discriminator.
 """
 
 from __future__ import annotations
@@ -34,8 +37,8 @@ from dance.gan.nodes.node_data import NodeData
 def participants(seed: int, period: int, workers: Sequence[int], share: float) -> list[int]:
     """Returns the workers that train in a period, in order: a share of them, at least one."""
     count = max(1, round(share * len(workers)))
-    drawn = random.Random(derive_seed(seed, period, HUB, "participants", "model"))
-    return sorted(drawn.sample(list(workers), count))
+    rng = random.Random(derive_seed(seed, period, HUB, "participants", "model"))
+    return sorted(rng.sample(list(workers), count))
 
 
 class Flgan(Algorithm):
@@ -46,71 +49,86 @@ class Flgan(Algorithm):
 
     def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:
         super().__init__(config, exchange, parts)
-        settings, workers = config.flgan, self.network.all_d_ids
+        settings = config.flgan
+        workers = self.network.all_d_ids
         self.period = settings.epochs * epoch_rounds(config, parts)
         self.discriminators = self._build_discriminators(parts)
         self.generators = {
             node: build_generator(config, self.shape, max(0, node - 1))
             for node in sorted(self.network.local_nodes)
         }
-        total = sum(map(len, parts))
-        self.shares = {node: len(part) / total for node, part in zip(workers, parts, strict=True)}
+        num_images = sum(map(len, parts))
+        # The weight of each worker in the average.
+        self.shares = {node: len(part) / num_images for node, part in zip(workers, parts, strict=True)}
         # With weights "fegan": how many images of each class the workers of this process hold.
         self.histograms: dict[int, Tensor] = {}
         self.num_classes = 0
         if settings.weights == "fegan":
-            labels = [part.labels for part in parts if part.labels is not None]
-            self.num_classes = 1 + max(int(own.max()) for own in labels)
-            self.histograms = {
-                node: torch.bincount(own.long(), minlength=self.num_classes).float()
-                for node, own in zip(workers, labels, strict=True)
-                if node in self.discriminators
-            }
+            self._count_classes(parts)
         self._warn_if_untrained(self.period)
-        w, theta = next(iter(self.generators.values())).net.theta, discriminator_net(config, self.shape).theta
-        kind, down = ("delta", "step") if settings.deltas else ("model", "average")
-        self.average = ModelAverage(
-            self.network, w, theta, kind=kind, down=down, whole=not settings.deltas, every=self.period
-        )
+
+        w = next(iter(self.generators.values())).net.theta  # all generators start equal
+        theta = discriminator_net(config, self.shape).theta
         if settings.deltas:
+            self.average = ModelAverage(
+                self.network, w, theta, kind="delta", reply_kind="step", every=self.period
+            )
             self.averages["deltas"] = self.average
+        else:
+            self.average = ModelAverage(
+                self.network, w, theta, kind="model", reply_kind="average", deltas=False, every=self.period
+            )
+
+    def _count_classes(self, parts: Sequence[NodeData]) -> None:
+        """Sets `num_classes`, and the `histograms` of this process's workers."""
+        worker_labels = [part.labels for part in parts if part.labels is not None]
+        self.num_classes = 1 + max(int(labels.max()) for labels in worker_labels)
+        for node, labels in zip(self.network.all_d_ids, worker_labels, strict=True):
+            if node in self.discriminators:
+                self.histograms[node] = torch.bincount(labels.long(), minlength=self.num_classes).float()
 
     def round(self, round_index: int) -> None:
         if round_index == 0 and self.num_classes:
             self._send_histograms()
-        period = round_index // self.period
-        now, after = (self._participants(each) for each in (period, period + 1))
-        for node, d in self.discriminators.items():
-            if node in now:
+        period_index = round_index // self.period
+        workers = self._participants(period_index)
+        for node, discriminator in self.discriminators.items():
+            if node in workers:
                 with self.network.computing(node, share=WHOLE):
-                    local_round(self.generators[node], d, round_index)
+                    local_round(self.generators[node], discriminator, round_index)
         if (round_index + 1) % self.period == 0:
-            total = sum(self.shares[node] for node in now)
-            weights = {node: self.shares[node] / total for node in now}
+            total_share = sum(self.shares[node] for node in workers)
+            weights = {node: self.shares[node] / total_share for node in workers}
+            next_workers = self._participants(period_index + 1)
             self.average.exchange(
-                self.generators, self.discriminators, round_index, weights=weights, receivers=after
+                self.generators, self.discriminators, round_index, weights=weights, receivers=next_workers
             )
-            self._serve(self.average.w, self.period)
+            self._set_server_generators(self.average.w, self.period)
 
     def communicates(self, round_index: int) -> bool:
-        first = self.begins(round_index) or (round_index == 0 and self.num_classes > 0)
-        return first or (round_index + 1) % self.period == 0
+        sends_histograms = round_index == 0 and self.num_classes > 0
+        ends_period = (round_index + 1) % self.period == 0
+        return self.begins(round_index) or sends_histograms or ends_period
 
     def _participants(self, period: int) -> list[int]:
         """Returns the workers that train in a period, without those that are lost."""
-        network, share = self.network, self.config.flgan.participation
-        drawn = participants(self.config.seed, period, network.all_d_ids, share)
-        return [node for node in drawn if node in network.d_ids] or network.d_ids[:1]
+        network = self.network
+        workers = participants(self.config.seed, period, network.all_d_ids, self.config.flgan.participation)
+        live_workers = [node for node in workers if node in network.d_ids]
+        if not live_workers:  # at least one worker must train
+            return network.d_ids[:1]
+        return live_workers
 
     def admit(self, nodes: Collection[int]) -> None:
         super().admit(nodes)
         if self.config.flgan.deltas:
-            self.average.give(self.generators, self.discriminators, nodes)
+            self.average.copy_to_workers(self.generators, self.discriminators, nodes)
 
     def _send_histograms(self) -> None:
         """Sends the server the workers' numbers of images per class, which determine their weights."""
-        if arrived := self.network.to_hub("histogram", self.histograms, (self.num_classes,)):
-            weights = fegan_weights(torch.stack(list(arrived.values())))
+        histograms = self.network.to_hub("histogram", self.histograms, (self.num_classes,))
+        if histograms:  # only at the server
+            weights = fegan_weights(torch.stack(list(histograms.values())))
             self.shares |= dict(zip(self.network.d_ids, weights.tolist(), strict=True))
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
@@ -131,7 +149,7 @@ def fegan_weights(histograms: Tensor) -> Tensor:
     histograms: (nodes, classes); returns float64.
     """
     counts = histograms.double()
-    own = counts / counts.sum(1, keepdim=True)
-    union = counts.sum(0) / counts.sum()
-    divergence = torch.where(own > 0, own * (own / union).log(), 0.0).sum(1)
+    node_probs = counts / counts.sum(1, keepdim=True)
+    global_probs = counts.sum(0) / counts.sum()
+    divergence = torch.where(node_probs > 0, node_probs * (node_probs / global_probs).log(), 0.0).sum(1)
     return torch.softmax(counts.sum(1) / counts.sum() * divergence, 0)

@@ -23,15 +23,18 @@ from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import WHOLE
 from dance.gan.models import FlatModule
-from dance.gan.nodes.network import content
+from dance.gan.nodes.network import Edge, content
 from dance.gan.nodes.node import build_generator
 from dance.gan.nodes.node_data import NodeData
 
 
 def peer_of(seed: int, round_index: int, node: int, kind: str, num_nodes: int) -> int:
-    """Returns the peer to which `node` sends its `kind` after this round."""
-    drawn = random.Random(derive_seed(seed, round_index, node, kind, "peer")).randrange(num_nodes - 1)
-    return drawn + (drawn >= node)
+    """Returns the random peer to which `node` sends its message of this kind after this round."""
+    rng = random.Random(derive_seed(seed, round_index, node, kind, "peer"))
+    peer = rng.randrange(num_nodes - 1)
+    if peer >= node:  # skip the sender itself
+        peer += 1
+    return peer
 
 
 class Gossipgan(Algorithm):
@@ -41,15 +44,15 @@ class Gossipgan(Algorithm):
         super().__init__(config, exchange, parts)
         settings = config.gossipgan
         self.period = epoch_rounds(config, parts) if settings.period is None else settings.period
-        self.kinds = list(self.network.texts)
+        self.kinds = list(self.network.texts)  # "model" in variant A, "generator" and "discriminator" in B
         # Seeded like a G-Node and its D-Node: a single worker equals a standalone GAN, bit for bit.
         self.discriminators = self._build_discriminators(parts, first_seed=1)
         self.generators = {node: build_generator(config, self.shape, node) for node in self.discriminators}
 
     def round(self, round_index: int) -> None:
-        for node, d in self.discriminators.items():
+        for node, discriminator in self.discriminators.items():
             with self.network.computing(node, share=WHOLE):
-                local_round(self.generators[node], d, round_index)
+                local_round(self.generators[node], discriminator, round_index)
         if len(self.network.d_ids) > 1 and (round_index + 1) % self.period == 0:
             self._gossip(round_index)
 
@@ -58,32 +61,46 @@ class Gossipgan(Algorithm):
 
     def _gossip(self, round_index: int) -> None:
         """Sends each worker's model to a random peer, which averages both."""
-        outbox, expected = [], []
-        ids = self.network.d_ids
+        outbox = []
+        expected = []
         for kind in self.kinds:
-            edges = [
-                (node, ids[peer_of(self.config.seed, round_index, place, kind, len(ids))])
-                for place, node in enumerate(ids)
-            ]
+            edges = self._draw_edges(kind, round_index)
             # Copies, because nodes average in place before their peers have read the message.
-            models = {
-                node: torch.cat([net.theta for net in self._nets(node, kind)]) for node in self.generators
-            }
-            outbox += [
-                self.network.message(kind, models[source], source, target, round_index, every=self.period)
-                for source, target in edges
-                if source in models
-            ]
+            models = {node: self._copy_weights(node, kind) for node in self.generators}
+            for source, target in edges:
+                if source in models:
+                    message = self.network.message(
+                        kind, models[source], source, target, round_index, every=self.period
+                    )
+                    outbox.append(message)
             shape = next(iter(models.values())).shape
             expected += self.network.expected(kind, edges, shape, round_index)
         for message in self.network.deliver(outbox, expected):
             with self.network.computing(message.target):
                 nets = self._nets(message.target, message.kind)
                 model = content(message.packet, self.network.device)
-                arrived = torch.split(model, [len(net.theta) for net in nets])
-                for net, theta in zip(nets, arrived, strict=True):
+                peer_thetas = torch.split(model, [len(net.theta) for net in nets])
+                for net, theta in zip(nets, peer_thetas, strict=True):
                     net.theta.lerp_(theta.to(net.theta.device), 0.5)
 
+    def _draw_edges(self, kind: str, round_index: int) -> list[Edge]:
+        """Returns (sender, receiver) for every worker that is not lost; all nodes draw the same."""
+        workers = self.network.d_ids
+        edges = []
+        for position, node in enumerate(workers):
+            peer_position = peer_of(self.config.seed, round_index, position, kind, len(workers))
+            edges.append((node, workers[peer_position]))
+        return edges
+
+    def _copy_weights(self, node: int, kind: str) -> torch.Tensor:
+        return torch.cat([net.theta for net in self._nets(node, kind)])
+
     def _nets(self, node: int, kind: str) -> list[FlatModule]:
-        g, d = self.generators[node].net, self.discriminators[node].net
-        return {"model": [g, d], "generator": [g], "discriminator": [d]}[kind]
+        """Returns the networks whose flat weights, `theta`, a message of this kind carries."""
+        generator = self.generators[node].net
+        discriminator = self.discriminators[node].net
+        if kind == "generator":
+            return [generator]
+        if kind == "discriminator":
+            return [discriminator]
+        return [generator, discriminator]

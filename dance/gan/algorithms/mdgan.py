@@ -3,6 +3,9 @@
 Every round the server makes k batches; worker n trains against batch (n + 1) mod k and answers with the
 gradient of the generator's loss at batch n mod k. Every E epochs the discriminators swap places in random
 disjoint pairs; the state of their optimizers stays behind and is reset.
+
+Those gradients are called feedback. Every process runs the same code for the nodes that it holds, and
+`network.computing` charges the time of a block to a node's simulated clock.
 """
 
 from __future__ import annotations
@@ -50,51 +53,58 @@ class Mdgan(Algorithm):
         return True
 
     def round(self, round_index: int) -> None:
-        images = self._images(round_index)
-        self.workers.update(round_index, {node: both[1] for node, both in images.items()})
-        for d in self.discriminators.values():
-            d.optimizer.end_round()
-        self._feedback(round_index, {node: [both[0]] for node, both in images.items()})
+        feedback_batches = {}
+        training_batches = {}
+        for node, (feedback_batch, training_batch) in self._send_images(round_index).items():
+            feedback_batches[node] = [feedback_batch]
+            training_batches[node] = training_batch
+        self.workers.update(round_index, training_batches)
+        for discriminator in self.discriminators.values():
+            discriminator.optimizer.end_round()
+        self._step_generator(round_index, feedback_batches)
         if self.swap_every and (round_index + 1) % self.swap_every == 0:
             self._swap(round_index)
 
-    def _images(self, round_index: int) -> dict[int, Tensor]:
+    def _send_images(self, round_index: int) -> dict[int, Tensor]:
         """Sends each worker two batches of images, one to compute feedback for, one to train against."""
-        outgoing = {}
+        outbox = {}
         if HUB in self.generators:
             with self.network.computing(HUB, share=GENERATE):
                 batches = self.generators[HUB].generate(round_index, range(self.num_batches))
                 for node in self.network.d_ids:
-                    both = batches[self._batch(node)], batches[self._batch(node + 1)]
-                    outgoing[node] = torch.stack(both)
+                    feedback_batch = batches[self._batch_index(node)]
+                    training_batch = batches[self._batch_index(node + 1)]
+                    outbox[node] = torch.stack([feedback_batch, training_batch])
         shape = (2, self.config.batch_size, *self.shape)
-        return self.network.from_hub("image", outgoing, shape, round_index, device=self.network.device)
+        return self.network.from_hub("image", outbox, shape, round_index, device=self.network.device)
 
-    def _feedback(self, round_index: int, images: Mapping[int, Sequence[Tensor]]) -> None:
+    def _step_generator(self, round_index: int, images: Mapping[int, Sequence[Tensor]]) -> None:
         """Sends gradients at the first batch to the server, which sums those of one batch and steps."""
-        outgoing = {node: found[0] for node, found in self.workers.feedback(images).items()}
+        outbox = {node: grads[0] for node, grads in self.workers.feedback(images).items()}
         shape = (self.config.batch_size, *self.shape)
-        arrived = self.network.to_hub("feedback", outgoing, shape, round_index, device=self.network.device)
+        inbox = self.network.to_hub("feedback", outbox, shape, round_index, device=self.network.device)
         if HUB in self.generators:
             with self.network.computing(HUB, share=ABSORB):
-                total = {
+                grad_sums = {
                     batch: torch.zeros(shape, device=self.network.device) for batch in range(self.num_batches)
                 }
-                for node, gradient in arrived.items():
-                    total[self._batch(node)] += gradient
-                self.generators[HUB].step_from_feedback(total, len(arrived) * self.config.batch_size)
+                for node, gradient in inbox.items():
+                    grad_sums[self._batch_index(node)] += gradient
+                self.generators[HUB].step_from_feedback(grad_sums, len(inbox) * self.config.batch_size)
 
     def _swap(self, round_index: int) -> None:
         """Swaps the discriminators of random pairs of workers."""
         pairs = swap_pairs(self.config.seed, round_index, self.network.d_ids)
-        edges = [edge for first, second in pairs for edge in ((first, second), (second, first))]
-        thetas = {node: d.net.theta for node, d in self.discriminators.items()}
-        outgoing = {edge: thetas[edge[0]] for edge in edges if edge[0] in thetas}
+        edges = []
+        for first, second in pairs:
+            edges += [(first, second), (second, first)]
+        thetas = {node: discriminator.net.theta for node, discriminator in self.discriminators.items()}
+        outbox = {(source, target): thetas[source] for source, target in edges if source in thetas}
         shape = next(iter(thetas.values())).shape if thetas else ()
         # `transfer` decodes all models before any is overwritten: a simulated packet may alias one.
-        arrived = self.network.transfer(
+        inbox = self.network.transfer(
             "model",
-            outgoing,
+            outbox,
             edges,
             shape,
             round_index,
@@ -102,9 +112,10 @@ class Mdgan(Algorithm):
             reports=False,
             device=self.network.device,
         )
-        for (_, node), theta in arrived.items():
+        for (_, node), theta in inbox.items():
             thetas[node].copy_(theta)
             self.discriminators[node].optimizer.reset()
 
-    def _batch(self, node: int) -> int:
+    def _batch_index(self, node: int) -> int:
+        """Returns the index of the batch for which a worker computes feedback."""
         return (node - 1) % self.num_batches

@@ -15,12 +15,15 @@ from dance.gan.nodes.node import DNode, GNode, build_generator
 from dance.gan.nodes.node_data import NodeData
 
 
-def local_round(g: GNode, d: DNode, round_index: int) -> None:
-    """Trains a G and a D on the same node: L local D steps, one G step, no messages."""
-    fakes = g.generate_for(d, round_index)
-    d.local_update(round_index, fakes)
-    d.optimizer.end_round()
-    g.step_from_feedback({d.node: d.feedback(fakes)}, len(fakes))
+def local_round(generator: GNode, discriminator: DNode, round_index: int) -> None:
+    """Trains a GAN on one node for a round: the discriminator's local steps, then one generator step.
+
+    The feedback is the gradient of the generator's loss with respect to the fake images.
+    """
+    fakes = generator.generate_for(discriminator, round_index)
+    discriminator.local_update(round_index, fakes)
+    discriminator.optimizer.end_round()
+    generator.step_from_feedback({discriminator.node: discriminator.feedback(fakes)}, len(fakes))
 
 
 class Standalone(Algorithm):

@@ -6,6 +6,9 @@ persists from the one before (gan/skew.py, 4 kB per worker), and decides once, a
 switches if the mean of the last measurements is above a threshold (benchmarks.generators.skew). A switch
 sends one byte per node and direction: after an exchange all nodes hold the same reference and continue from
 it, with a fresh Adam at the G-Nodes.
+
+In the data parallel layout every worker trains a whole GAN, and an exchange averages them; the reference is
+that average. In the model parallel layout only the G-Nodes hold generators.
 """
 
 from __future__ import annotations
@@ -38,7 +41,8 @@ class Adaptive(Algorithm):
         self.layout: DataParallel | ModelParallel = DataParallel(config, exchange, parts)
         super().__init__(config, exchange, parts, network=self.layout.network)
         self.parts = parts
-        self.generators, self.discriminators = self.layout.generators, self.layout.discriminators
+        self.generators = self.layout.generators
+        self.discriminators = self.layout.discriminators
         self.decides_after = decides_after(config.acgan)
         if HUB in self.network.local_nodes:
             _warn_of_idle_settings(config)
@@ -46,32 +50,35 @@ class Adaptive(Algorithm):
         self.switched: int | None = None
 
     def round(self, round_index: int) -> None:
-        layout, done = self.layout, round_index + 1
+        layout = self.layout
+        rounds_done = round_index + 1
         if not isinstance(layout, DataParallel):
             layout.round(round_index)
             return
         assert layout.delta is not None
         average = layout.delta.average
-        average.measures = done <= self.decides_after
+        average.measures = rounds_done <= self.decides_after
         layout.round(round_index)
         if not average.measures or not layout.exchanges(round_index):
             return
         if average.skew is not None:  # only at the hub
             self.skews = [*self.skews, average.skew][-WINDOW:]
-        if done == self.decides_after:
-            skew = self._skew()  # the hub decides for all nodes
-            if self.network.exchange.any(skew is not None and skew > self.config.acgan.switch_above):
+        if rounds_done == self.decides_after:
+            skew = self._mean_skew()  # the hub decides for all nodes
+            is_skewed = skew is not None and skew > self.config.acgan.switch_above
+            if self.network.exchange.any(is_skewed):
                 self._switch(layout)
-                self.switched = done
+                self.switched = rounds_done
 
-    def _skew(self) -> float | None:
+    def _mean_skew(self) -> float | None:
         """Returns the mean of the last measurements at the hub, and None elsewhere."""
         return sum(self.skews) / len(self.skews) if self.skews else None
 
     def _switch(self, layout: DataParallel) -> None:
         """Continues model parallel from the reference, which all nodes hold."""
-        self.layout = ModelParallel(self.config, self.network.exchange, self.parts, after=layout)
-        self.generators, self.discriminators = self.layout.generators, self.layout.discriminators
+        self.layout = ModelParallel(self.config, self.network.exchange, self.parts, previous_layout=layout)
+        self.generators = self.layout.generators
+        self.discriminators = self.layout.discriminators
 
     @property
     def waits_first(self) -> bool:
@@ -85,7 +92,7 @@ class Adaptive(Algorithm):
 
     def metrics(self) -> dict[str, Any]:
         """Returns the skew that the decision is based on, and the round after which the run switched."""
-        return {"skew": self._skew(), "switched": self.switched}
+        return {"skew": self._mean_skew(), "switched": self.switched}
 
     def codecs(self, node: int) -> dict[str, str]:
         return self.layout.codecs(node)
@@ -98,7 +105,8 @@ class Adaptive(Algorithm):
         if meta["switched"] is not None and isinstance(self.layout, DataParallel):
             self._switch(self.layout)
         self.switched = meta["switched"]
-        self.skews = list(meta["skews"]) or self.skews
+        if meta["skews"]:  # only the hub's state has any
+            self.skews = list(meta["skews"])
         self.layout.restore(node, tensors, meta["layout"])
 
 
@@ -110,17 +118,22 @@ def decides_after(settings: AcganConfig) -> int:
 
 def _warn_of_idle_settings(config: RunConfig) -> None:
     """Warns of a run that ends before it decides, and of settings that apply only after a switch."""
-    settings, default = config.acgan, AcganConfig()
+    settings = config.acgan
+    default = AcganConfig()
     if config.d_nodes > 1 and config.rounds <= decides_after(settings):
         _LOG.warning(
             f"ac-gan: the adaptive layout decides after {decides_after(settings)} rounds whether it goes "
             f"model parallel, and this run has {config.rounds}; take more --rounds, a smaller "
             "--acgan.switch-after and --acgan.sync-period, or --layout model-parallel for non-IID data"
         )
-    names = ("order", "attachment", "fake_batch_size", "feedback_weights")
-    late = [name for name in names if getattr(settings, name) != getattr(default, name)]
-    flags = [f"--acgan.{name.replace('_', '-')}" for name in late]
-    if flags := ["--g-nodes"] * (config.g_nodes > 1) + flags:
+    flags = []
+    if config.g_nodes > 1:
+        flags.append("--g-nodes")
+    for name in ("order", "attachment", "fake_batch_size", "feedback_weights"):
+        if getattr(settings, name) != getattr(default, name):
+            flag = "--acgan." + name.replace("_", "-")
+            flags.append(flag)
+    if flags:
         _LOG.warning(
             "ac-gan: %s: of use only once the adaptive layout has gone model parallel, as it does on skewed "
             "data; to have it from the start use --layout model-parallel",

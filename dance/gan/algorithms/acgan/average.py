@@ -8,10 +8,15 @@ The compression error stays in e_i and e_s and is sent later (Karimireddy et al.
 Tang et al. 2019). With codec none p is the mean itself. Models travel as differences to the last average:
 
     x_i = P_i - ref;  ref += the mean of x;  P_i = ref
+
+The hub is node 0, and the workers are `network.d_ids`. `w` and `theta` are the flat weights of generator and
+discriminator. A sketch is a small random projection of a vector. The skew says how much of the workers'
+differences persists between two averages, which is a sign of non-IID data.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -34,12 +39,16 @@ SKETCH = "sketch"
 class FeedbackAverage:
     """Averages vectors of `numel` elements as messages of one `kind`; `followers` get the mean, too.
 
-    down: the kind of the hub's messages, if they have their own codec. every: rounds between two averages.
-    num_moments: second moments that are sent along, uncompressed; `moment` is their last mean. Without
-    `feedback` no residuals are kept here, and `sent` has each worker's last packet. keys: the seed keys of
-    the workers' and the hub's packets; None: `kind`. While `measures` is set (at all nodes alike), workers
-    also send a sketch of their vectors, from which the hub computes the `skew` of the last two averages
-    (gan/skew.py); it is None until there are two.
+    While `measures` is set (at all nodes alike), workers also send a sketch of their vectors, from which the
+    hub computes the `skew` of the last two averages (gan/skew.py); it is None until there are two.
+
+    Args:
+        reply_kind: The kind of the hub's messages, if they have their own codec.
+        num_moments: How many second moments are sent along, uncompressed; `moment` is their last mean.
+        every: The rounds between two averages.
+        feedback: Whether to keep residuals. If not, `last_packets` has each sender's last packet.
+        worker_key: The key that seeds the rounding of the workers' packets; `kind` by default.
+        hub_key: The same for the hub's packets.
     """
 
     def __init__(
@@ -48,19 +57,28 @@ class FeedbackAverage:
         numel: int,
         kind: str,
         *,
-        down: str | None = None,
+        reply_kind: str | None = None,
         followers: Sequence[int] = (),
         num_moments: int = 0,
         every: int = 1,
         feedback: bool = True,
-        keys: tuple[str, str] | None = None,
+        worker_key: str | None = None,
+        hub_key: str | None = None,
     ) -> None:
-        self.network, self.numel, self.num_moments, self.every = network, numel, num_moments, every
-        self.kind, self.down, self.keys = kind, down or kind, keys or (kind, kind)
+        self.network = network
+        self.numel = numel
+        self.num_moments = num_moments
+        self.every = every
+        self.kind = kind
+        self.reply_kind = reply_kind or kind
+        self.worker_key = worker_key or kind
+        self.hub_key = hub_key or kind
         self.followers = list(followers)
-        members = {HUB, *network.d_ids} & network.local_nodes if feedback else ()
-        self.residuals = {node: torch.zeros(numel, device=network.device) for node in members}
-        self.sent: dict[int, Packet] = {}
+        self.residuals: dict[int, Tensor] = {}
+        if feedback:
+            for node in {HUB, *network.d_ids} & network.local_nodes:
+                self.residuals[node] = torch.zeros(numel, device=network.device)
+        self.last_packets: dict[int, Packet] = {}
         self.moment: Tensor | None = None
         self.measures = False
         self._sketcher: Sketcher | None = None
@@ -87,6 +105,27 @@ class FeedbackAverage:
         vectors = {node: vector.to(network.device) for node, vector in vectors.items()}
         senders = network.d_ids if weights is None else list(weights)
         receivers = network.d_ids if receivers is None else receivers
+        outbox = self._encode_at_workers(vectors, moments, turn)
+        inbox = self._deliver(self.kind, outbox, [(node, HUB) for node in senders], turn)
+
+        targets = [*self.followers, *receivers]
+        edges = [(HUB, node) for node in targets]
+        if HUB in network.local_nodes:
+            reply = self._reduce_at_hub(inbox, turn, weights, receivers)
+            self._deliver(self.reply_kind, addressed(HUB, targets, reply), edges, turn)
+        else:
+            inbox = self._deliver(self.reply_kind, [], edges, turn)
+            reply = {message.kind: message.packet for message in inbox}  # equal at all receivers
+        if not reply:
+            return None
+        self.moment = content(reply[MOMENT], network.device) if self.num_moments else None
+        return content(reply[self.reply_kind], network.device)
+
+    def _encode_at_workers(
+        self, vectors: Mapping[int, Tensor], moments: Mapping[int, Tensor] | None, turn: int
+    ) -> list[Message]:
+        """Returns the local workers' messages to the hub: vectors, second moments and sketches."""
+        network = self.network
         if not self.measures:
             self._sketcher = None
         elif vectors and self._sketcher is None:  # equal at all nodes and for all averages
@@ -94,7 +133,7 @@ class FeedbackAverage:
             self._sketcher = Sketcher(self.numel, seed, network.device)
         outbox: list[Message] = []
         for node, vector in vectors.items():
-            packets = {self.kind: self._packet(self.kind, vector, node, [HUB], turn)}
+            packets = {self.kind: self._encode(self.kind, vector, node, [HUB], turn)}
             if moments is not None and self.num_moments:
                 packets[MOMENT] = network.packet(MOMENT, moments[node], node, [HUB], turn)
             if self._sketcher is not None:
@@ -102,19 +141,7 @@ class FeedbackAverage:
                     sketch = self._sketcher(vector)
                 packets[SKETCH] = network.packet(SKETCH, sketch, node, [HUB], turn)
             outbox += addressed(node, [HUB], packets)
-        inbox = self._deliver(self.kind, outbox, [(node, HUB) for node in senders], turn)
-        outbox, known = [], {}
-        targets = [*self.followers, *receivers]
-        if HUB in network.local_nodes:
-            known = self._relayed(inbox, turn, weights, receivers)
-            outbox = addressed(HUB, targets, known)
-        inbox = self._deliver(self.down, outbox, [(HUB, node) for node in targets], turn)
-        # Every receiver got the same packets, which the hub encoded.
-        known = known or {message.kind: message.packet for message in inbox}
-        if not known:
-            return None
-        self.moment = content(known[MOMENT], network.device) if self.num_moments else None
-        return content(known[self.down], network.device)
+        return outbox
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         tensors = {"residual": self.residuals[node]} if node in self.residuals else {}
@@ -127,26 +154,32 @@ class FeedbackAverage:
         if node in self.residuals:
             self.residuals[node].copy_(tensors["residual"])
         if node == HUB and "sketches" in tensors:
-            same = meta.get("ids", self.network.all_d_ids) == self.network.d_ids
-            same = same and len(tensors["sketches"]) == len(self.network.d_ids)
-            self.sketches = tensors["sketches"].clone() if same else None
+            # Sketches can be compared with the next ones only if the workers are still the same.
+            sketches = tensors["sketches"]
+            saved_ids = meta.get("ids", self.network.all_d_ids)
+            if saved_ids == self.network.d_ids and len(sketches) == len(self.network.d_ids):
+                self.sketches = sketches.clone()
+            else:
+                self.sketches = None
 
     def admit(self, nodes: Collection[int]) -> None:
+        """Clears the residuals of joining nodes, which have copied the state of a peer."""
         for node in nodes:
             if node in self.residuals:
                 self.residuals[node].zero_()
 
-    def _packet(self, kind: str, vector: Tensor, source: int, targets: Sequence[int], turn: int) -> Packet:
+    def _encode(self, kind: str, vector: Tensor, source: int, targets: Sequence[int], turn: int) -> Packet:
         codec = self.network.codec(kind, self.numel, source, targets, turn, every=self.every)
-        residual, key = self.residuals.get(source), self.keys[source == HUB]
+        residual = self.residuals.get(source)
+        key = self.hub_key if source == HUB else self.worker_key
         packet = self.network.packet(
             kind, vector, source, targets, turn, codec=codec, residual=residual, key=key
         )
         if residual is None:
-            self.sent[source] = packet
+            self.last_packets[source] = packet
         return packet
 
-    def _relayed(
+    def _reduce_at_hub(
         self,
         inbox: Sequence[Message],
         turn: int,
@@ -154,43 +187,49 @@ class FeedbackAverage:
         receivers: Sequence[int],
     ) -> dict[str, Packet]:
         """Returns the hub's packets for all: the mean, and that of the second moments. Updates the skew."""
-        by_kind = {kind: [m for m in inbox if m.kind == kind] for kind in (self.kind, MOMENT, SKETCH)}
+        messages: dict[str, list[Message]] = defaultdict(list)
+        for message in inbox:
+            messages[message.kind].append(message)
         with self.network.computing(HUB):
             total = torch.zeros(self.numel, device=self.network.device)
-            for message in by_kind[self.kind]:
+            for message in messages[self.kind]:
                 weight = 1.0 if weights is None else weights[message.source]
                 dance.decode(move_packet(message.packet, total.device), out=total, add=True, weight=weight)
             if weights is None:
-                divide_exactly(total, len(by_kind[self.kind]))
-        packets = {self.down: self._packet(self.down, total, HUB, receivers, turn)}
-        if by_kind[MOMENT]:
-            mean = torch.stack([content(message.packet) for message in by_kind[MOMENT]]).mean(0)
+                divide_exactly(total, len(messages[self.kind]))
+        packets = {self.reply_kind: self._encode(self.reply_kind, total, HUB, receivers, turn)}
+        if messages[MOMENT]:
+            mean = torch.stack([content(message.packet) for message in messages[MOMENT]]).mean(0)
             packets[MOMENT] = self.network.packet(MOMENT, mean, HUB, receivers, turn)
         if self.measures:
-            before = self.sketches
-            self.sketches = torch.stack([content(message.packet) for message in by_kind[SKETCH]])
-            self.skew = None if before is None else skew(before, self.sketches)
+            old_sketches = self.sketches
+            self.sketches = torch.stack([content(message.packet) for message in messages[SKETCH]])
+            self.skew = None if old_sketches is None else skew(old_sketches, self.sketches)
         return packets
 
     def _deliver(
         self, kind: str, outbox: Sequence[Message], edges: Sequence[Edge], turn: int
     ) -> list[Message]:
+        """Sends `outbox`, and returns the messages that local nodes receive along `edges`."""
         network = self.network
         expected = []
         for edge in edges:
             expected += network.expected(kind, [edge], (self.numel,), turn)
             if self.num_moments:
                 expected += network.expected(MOMENT, [edge], (self.num_moments,), turn)
-            if self.measures and edge[1] == HUB:
+            _, target = edge
+            if self.measures and target == HUB:
                 expected += network.expected(SKETCH, [edge], (SIZE,), turn)
+        # Rare messages always carry the link reports that "auto" needs; None leaves it to the schedule.
         reports = network.is_auto if self.every > 1 else None
         return network.deliver(outbox, expected, turn, edges, reports=reports)
 
 
 class ModelAverage:
-    """Averages models, (w, theta), as differences to `reference`, the last average, or as they are (`whole`).
+    """Averages models as differences to `reference`, the last average, or without `deltas` as they are.
 
-    All nodes hold the same reference, so one per process is enough. The options are those of FeedbackAverage.
+    All nodes hold the same reference, so one per process is enough; `w` and `theta` are views of it. The
+    other options are those of `FeedbackAverage`.
     """
 
     def __init__(
@@ -200,43 +239,64 @@ class ModelAverage:
         theta: Tensor,
         *,
         kind: str = "delta",
-        whole: bool = False,
-        **options: Any,
+        reply_kind: str | None = None,
+        deltas: bool = True,
+        followers: Sequence[int] = (),
+        num_moments: int = 0,
+        every: int = 1,
     ) -> None:
-        self.whole = whole
-        if whole:  # models and their average are rounded independently
-            options |= {"feedback": False, "keys": (f"{kind}.{HUB}", options["down"])}
+        self.deltas = deltas
         self.reference = torch.cat([w.to(network.device), theta.to(network.device)])
         self.w, self.theta = torch.split(self.reference, [len(w), len(theta)])
-        self.average = FeedbackAverage(network, len(self.reference), kind, **options)
+        self.average = FeedbackAverage(
+            network,
+            len(self.reference),
+            kind,
+            reply_kind=reply_kind,
+            followers=followers,
+            num_moments=num_moments,
+            every=every,
+            feedback=deltas,
+            # Whole models and their average are rounded independently.
+            worker_key=kind if deltas else f"{kind}.{HUB}",
+            hub_key=kind if deltas else reply_kind,
+        )
 
     def exchange(
-        self, generators: Mapping[int, GNode], discriminators: Mapping[int, DNode], turn: int, **options: Any
+        self,
+        generators: Mapping[int, GNode],
+        discriminators: Mapping[int, DNode],
+        turn: int,
+        *,
+        moments: Mapping[int, Tensor] | None = None,
+        weights: Mapping[int, float] | None = None,
+        receivers: Sequence[int] | None = None,
     ) -> None:
-        """Sets workers, the nodes with a discriminator, to the new average. options: of `mean`."""
-        weights, receivers = options.get("weights"), options.get("receivers")
-        if self.whole:
+        """Sets the workers to the new average. The options are those of `FeedbackAverage.mean`."""
+        if not self.deltas:
             self.reference.zero_()
-        vectors = {
-            node: torch.cat([generators[node].net.theta, d.net.theta]).to(self.reference).sub_(self.reference)
-            for node, d in discriminators.items()
-            if weights is None or node in weights
-        }
-        mean = self.average.mean(vectors, turn, **options)
-        self.average.sent.clear()
+        vectors = {}
+        for node, discriminator in discriminators.items():
+            if weights is None or node in weights:
+                model = torch.cat([generators[node].net.theta, discriminator.net.theta])
+                vectors[node] = model.to(self.reference).sub_(self.reference)
+        mean = self.average.mean(vectors, turn, moments=moments, weights=weights, receivers=receivers)
+        self.average.last_packets.clear()
         if mean is None:  # this process holds only workers that do not receive the mean
             return
         self.reference += mean
-        self.give(generators, discriminators, discriminators if receivers is None else receivers)
+        if receivers is None:
+            receivers = list(discriminators)
+        self.copy_to_workers(generators, discriminators, receivers)
 
-    def give(
+    def copy_to_workers(
         self, generators: Mapping[int, GNode], discriminators: Mapping[int, DNode], nodes: Collection[int]
     ) -> None:
         """Sets those of the workers that are among `nodes` to the last average."""
-        for node, d in discriminators.items():
+        for node, discriminator in discriminators.items():
             if node in nodes:
                 generators[node].net.theta.copy_(self.w)
-                d.net.theta.copy_(self.theta)
+                discriminator.net.theta.copy_(self.theta)
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         tensors, meta = self.average.state(node)

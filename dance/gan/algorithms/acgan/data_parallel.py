@@ -9,6 +9,10 @@ One round, at every worker: L local steps of D, one step of G against it, on noi
     exact     the same, uncompressed: workers with equal first weights are one GAN with N times the batch
 With all but delta the discriminators aggregate as in the model parallel layout. With block Adam the shared
 second moments travel with the exchanges; Adam's own stay where they are.
+
+`theta` is the flat vector of a network's weights. The `team` is the discriminators of this process, and their
+feedback is the gradient of the generator's loss with respect to the fake images. G-Nodes, of which the hub is
+the first, have no images and only follow the workers' generators.
 """
 
 from __future__ import annotations
@@ -35,7 +39,8 @@ class DataParallel(Algorithm):
 
     def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:
         super().__init__(config, exchange, parts)
-        network, g_sync = self.network, config.acgan.g_sync
+        network = self.network
+        g_sync = config.acgan.g_sync
         self.period = config.acgan.sync_period
         aggregates = g_sync != "delta"
         averages = aggregates and config.aggregation != "parameters"
@@ -45,59 +50,65 @@ class DataParallel(Algorithm):
         }
         if g_sync in ("delta", "choco") and config.has_hub:
             self._warn_if_untrained(self.period, ", a smaller --acgan.sync-period or --layout model-parallel")
-        first_d, first_g = discriminator_net(config, self.shape), build_generator(config, self.shape, 0).net
-        self.team = SyncedDiscriminators(config, network, self.discriminators, first_d, aggregates=aggregates)
+        initial_d = discriminator_net(config, self.shape)
+        initial_g = build_generator(config, self.shape, 0).net
+        self.team = SyncedDiscriminators(
+            config, network, self.discriminators, initial_d, aggregates=aggregates
+        )
         self.averages["team"] = self.team
         self.delta: ModelAverage | None = None
         self.average: FeedbackAverage | None = None
         self.gossip: Gossip | None = None
         followers = network.g_ids[1:]
         if g_sync == "delta":
-            moments, w, theta = self.team.num_moments, first_g.theta, first_d.theta
             self.delta = ModelAverage(
-                network, w, theta, followers=followers, num_moments=moments, every=self.period
+                network,
+                initial_g.theta,
+                initial_d.theta,
+                followers=followers,
+                num_moments=self.team.num_moments,
+                every=self.period,
             )
             self.averages["delta"] = self.delta
         elif g_sync == "choco":
             thetas = {node: self.generators[node].net.theta for node in self.discriminators}
-            self.averages["gossip"] = self.gossip = Gossip(
-                config, network, thetas, first_g.theta, period=self.period, kind="g-gossip"
+            self.gossip = Gossip(
+                config, network, thetas, initial_g.theta, period=self.period, kind="g-gossip"
             )
+            self.averages["gossip"] = self.gossip
         else:
-            numel = len(first_g.theta)
-            self.averages["average"] = self.average = FeedbackAverage(
-                network, numel, "g-gradient", followers=followers
-            )
+            self.average = FeedbackAverage(network, len(initial_g.theta), "g-gradient", followers=followers)
+            self.averages["average"] = self.average
 
     def round(self, round_index: int) -> None:
         fakes = {}
-        for node, d in self.discriminators.items():
+        for node, discriminator in self.discriminators.items():
             with self.network.computing(node, share=GENERATE):
-                fakes[node] = self.generators[node].generate_for(d, round_index)
+                fakes[node] = self.generators[node].generate_for(discriminator, round_index)
         self.team.update(round_index, fakes)
-        exchanges = self.exchanges(round_index)
-        if self.delta is None or not exchanges:
+        is_exchange_due = self.exchanges(round_index)
+        if self.delta is None or not is_exchange_due:
             self.team.aggregate(round_index)
-        answers = self.team.feedback({node: [batch] for node, batch in fakes.items()})
+        feedback = self.team.feedback({node: [batch] for node, batch in fakes.items()})
         for node in self.discriminators:
-            g = self.generators[node]
+            generator = self.generators[node]
             with self.network.computing(node, share=ABSORB):
-                g.differentiate({node: answers[node][0]}, len(fakes[node]))
+                generator.differentiate({node: feedback[node][0]}, len(fakes[node]))
                 if self.average is None:
-                    g.step(round_index)
+                    generator.step(round_index)
         if self.average is not None:
             self._step_together(self.average, round_index)
-        elif self.delta is not None and exchanges:
+        elif self.delta is not None and is_exchange_due:
             self._exchange(self.delta, round_index)
-        elif self.gossip is not None and exchanges:
+        elif self.gossip is not None and is_exchange_due:
             self.gossip.aggregate(round_index)
             if self.gossip.relay is not None:
-                self._serve(self.gossip.relay.relayed, self.period)
+                self._set_server_generators(self.gossip.relay.relayed, self.period)
 
     def admit(self, nodes: Collection[int]) -> None:
         super().admit(nodes)
         if self.delta is not None:  # else the change of a peer would count twice in the next average
-            self.delta.give(self.generators, self.discriminators, nodes)
+            self.delta.copy_to_workers(self.generators, self.discriminators, nodes)
 
     def communicates(self, round_index: int) -> bool:
         return self.delta is None or self.exchanges(round_index) or self.begins(round_index)
@@ -111,19 +122,19 @@ class DataParallel(Algorithm):
         optimizers = self.team.optimizers
         moments = {node: optimizer.local_second_moment() for node, optimizer in optimizers.items()}
         delta.exchange(self.generators, self.discriminators, round_index, moments=moments)
-        for node, d in self.discriminators.items():
+        for node, discriminator in self.discriminators.items():
             if delta.average.moment is None:
-                d.optimizer.end_round()
+                discriminator.optimizer.end_round()
             else:
                 optimizers[node].set_second_moment(delta.average.moment)
-        self._serve(delta.w, self.period)
+        self._set_server_generators(delta.w, self.period)
 
     def _step_together(self, average: FeedbackAverage, round_index: int) -> None:
         """Steps all generators, including the server's, along the mean of their gradients."""
         gradients = {node: self.generators[node].net.gradient for node in self.discriminators}
         mean = average.mean(gradients, round_index)
-        assert mean is not None  # G-Nodes follow
-        for node, g in self.generators.items():
+        assert mean is not None  # every node receives the mean, G-Nodes too
+        for node, generator in self.generators.items():
             with self.network.computing(node):
-                g.net.gradient.copy_(mean)
-                g.step(round_index)
+                generator.net.gradient.copy_(mean)
+                generator.step(round_index)

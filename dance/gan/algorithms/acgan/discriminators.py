@@ -3,6 +3,9 @@
 "parameters": local steps, and every H rounds a compressed gossip of the weights. "gradient": the gradients
 are averaged through the hub before each step, with error feedback both ways, so all D-Nodes hold equal bits.
 "low-rank": the same with PowerSGD factors. A single D-Node, and those that exchange whole models, only train.
+
+A D-Node holds private images and a discriminator, whose flat weights are `theta`. Block Adam is an Adam with
+one second moment per tensor, which nodes can share cheaply.
 """
 
 from __future__ import annotations
@@ -26,14 +29,14 @@ from dance.gan.nodes.stacked import DiscriminatorGroup
 
 
 class SyncedDiscriminators(DiscriminatorGroup):
-    """`nodes` are the D-Nodes of this process; `start` is the discriminator that all D-Nodes now hold."""
+    """`nodes` are the D-Nodes of this process; all D-Nodes now hold the weights of `initial_net`."""
 
     def __init__(
         self,
         config: RunConfig,
         network: Network,
         nodes: Mapping[int, DNode],
-        start: FlatModule,
+        initial_net: FlatModule,
         *,
         aggregates: bool = True,
     ) -> None:
@@ -41,23 +44,32 @@ class SyncedDiscriminators(DiscriminatorGroup):
         self.local_steps = config.local_steps
         # The block Adam optimizers, which share their second moments; empty for other kinds.
         self.optimizers = {
-            node: d.optimizer for node, d in nodes.items() if isinstance(d.optimizer, BlockAdam)
+            node: discriminator.optimizer
+            for node, discriminator in nodes.items()
+            if isinstance(discriminator.optimizer, BlockAdam)
         }
         averages = aggregates and config.aggregation != "parameters"
         shares_moments = config.choose_d_optimizer(averages=averages) == "block-adam"
-        self.num_moments = len(start.sizes) if shares_moments else 0
+        self.num_moments = len(initial_net.sizes) if shares_moments else 0
         self.gossip: Gossip | None = None
         self.average: FeedbackAverage | LowRankAverage | None = None
         if not aggregates or config.d_nodes == 1:
             return
         if config.aggregation == "gradient":
-            self.average = FeedbackAverage(network, len(start.theta), "d-gradient")
+            self.average = FeedbackAverage(network, len(initial_net.theta), "d-gradient")
         elif config.aggregation == "low-rank":
-            self.average = LowRankAverage(network, start, config.acgan.rank)
+            self.average = LowRankAverage(network, initial_net, config.acgan.rank)
         else:
-            thetas = {node: d.net.theta for node, d in nodes.items()}
-            moments: dict[str, Any] = {"optimizers": self.optimizers, "num_moments": self.num_moments}
-            self.gossip = Gossip(config, network, thetas, start.theta, period=config.acgan.period, **moments)
+            thetas = {node: discriminator.net.theta for node, discriminator in nodes.items()}
+            self.gossip = Gossip(
+                config,
+                network,
+                thetas,
+                initial_net.theta,
+                period=config.acgan.period,
+                optimizers=self.optimizers,
+                num_moments=self.num_moments,
+            )
 
     def update(self, round_index: int, fakes: Mapping[int, Tensor]) -> None:
         """Takes the local steps of a round, each node's against its own fakes."""
@@ -65,31 +77,34 @@ class SyncedDiscriminators(DiscriminatorGroup):
             super().update(round_index, fakes)
             return
         for step in range(self.local_steps):
-            for node, d in self.nodes.items():
+            for node, discriminator in self.nodes.items():
                 with self.network.computing(node, share=UPDATE / self.local_steps):
-                    d.differentiate(round_index, step, fakes[node])
-            gradients = {node: d.net.gradient for node, d in self.nodes.items()}
+                    discriminator.differentiate(round_index, step, fakes[node])
+            gradients = {node: discriminator.net.gradient for node, discriminator in self.nodes.items()}
             mean = self.average.mean(gradients, round_index * self.local_steps + step)
-            for node, d in self.nodes.items():
+            for node, discriminator in self.nodes.items():
                 assert mean is not None
                 with self.network.computing(node):
-                    d.net.gradient.copy_(mean)
-                    d.step(round_index)
+                    discriminator.net.gradient.copy_(mean)
+                    discriminator.step(round_index)
 
     def aggregate(self, round_index: int) -> None:
         """Ends the round of all D-Nodes, with a gossip if one is due."""
         if self.gossip is not None and self.gossip.due(round_index):
             self.gossip.aggregate(round_index)
         else:
-            self.begin(round_index)
+            self._end_round()
 
     def begin(self, round_index: int) -> tuple[list[Message], list[Expected]]:
         """Returns the first messages of the gossip that is due; without one the round ends here."""
         if self.gossip is not None and self.gossip.due(round_index):
             return self.gossip.begin(round_index)
-        for d in self.nodes.values():
-            d.optimizer.end_round()
+        self._end_round()
         return [], []
+
+    def _end_round(self) -> None:
+        for discriminator in self.nodes.values():
+            discriminator.optimizer.end_round()
 
     def end(self, inbox: Sequence[Message], round_index: int) -> None:
         """Applies the messages of `begin`."""
@@ -100,7 +115,9 @@ class SyncedDiscriminators(DiscriminatorGroup):
         if self.average is not None:
             tensors, meta = self.average.state(node)
             return prefixed("d-gradient.", tensors), meta
-        return ({}, {}) if self.gossip is None else self.gossip.state(node)
+        if self.gossip is not None:
+            return self.gossip.state(node)
+        return {}, {}
 
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
         if self.average is not None:
@@ -109,6 +126,6 @@ class SyncedDiscriminators(DiscriminatorGroup):
             self.gossip.restore(node, tensors, meta)
 
     def admit(self, nodes: Collection[int]) -> None:
-        for each in (self.average, self.gossip):
-            if each is not None:
-                each.admit(nodes)
+        for aggregator in (self.average, self.gossip):
+            if aggregator is not None:
+                aggregator.admit(nodes)

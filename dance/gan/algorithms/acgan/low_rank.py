@@ -8,13 +8,16 @@ For every matrix V_i (gradient plus residual), with the directions Q of the last
 A worker's residual is the error of its own message, not that of the mean: otherwise residuals of workers
 whose data differ would always grow, and the rounding errors of their factors too. The error of the hub's
 second rounding of Q is lost. Values that must agree on all nodes are computed elementwise from packets.
+
+C is the codec. P, the left factor, has the shape (rank, rows), and Q, the right factor, (rank, columns). An
+unfactored tensor has rank 0: its P is empty, and the tensor itself takes the place of Q.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -25,27 +28,47 @@ from dance.gan.algorithms.acgan.average import FeedbackAverage
 from dance.gan.models import FlatModule
 from dance.gan.nodes.network import HUB, Network, content
 
-LEFT, RIGHT = "d-factor-p", "d-factor-q"
+LEFT = "d-factor-p"
+RIGHT = "d-factor-q"
+
+
+class _MatrixShape(NamedTuple):
+    """The shape of a parameter as a matrix, and those of its two factors."""
+
+    rows: int
+    columns: int
+    rank: int
+
+    @property
+    def left(self) -> tuple[int, int]:
+        return self.rank, self.rows
+
+    @property
+    def right(self) -> tuple[int, int]:
+        if self.rank == 0:
+            return self.rows, self.columns
+        return self.rank, self.columns
 
 
 class LowRankAverage:
-    """Averages gradients of `start`'s shapes as `mean` of `FeedbackAverage` does, by two messages each way.
+    """Averages gradients of `net`'s shapes as `mean` of `FeedbackAverage` does, by two messages each way.
 
     A tensor is sent unfactored if factors of this `rank` would exceed half of its size.
     """
 
-    def __init__(self, network: Network, start: FlatModule, rank: int) -> None:
+    def __init__(self, network: Network, net: FlatModule, rank: int) -> None:
         self.network = network
         settings = PowerSGD(rank=rank)
-        tensors = start.parts(start.theta).values()
-        # (rows, columns, rank) of each tensor; rank 0: unfactored.
-        self.shapes = [
-            (len(each) if each.dim() else 1, math.prod(each.shape[1:]), settings.rank_of(each.shape))
-            for each in tensors
-        ]
-        self.sizes = start.sizes
+        self.shapes: list[_MatrixShape] = []
+        for param in net.parts(net.theta).values():
+            rows = len(param) if param.dim() else 1
+            columns = math.prod(param.shape[1:])
+            self.shapes.append(_MatrixShape(rows, columns, settings.rank_of(param.shape)))
+        self._left_shapes = [shape.left for shape in self.shapes]
+        self._right_shapes = [shape.right for shape in self.shapes]
+        self.sizes = net.sizes
         self.residuals = {
-            node: torch.zeros(sum(start.sizes), device=network.device)
+            node: torch.zeros(sum(net.sizes), device=network.device)
             for node in network.d_ids
             if node in network.local_nodes
         }
@@ -53,65 +76,81 @@ class LowRankAverage:
         generator = torch.Generator().manual_seed(seed >> 1)
         # Uniform, because `torch.rand` gives the same bits on every CPU.
         self._noise = [
-            torch.rand(r, m, generator=generator).to(network.device) - 0.5 for _, m, r in self.shapes
+            torch.rand(shape.rank, shape.columns, generator=generator).to(network.device) - 0.5
+            for shape in self.shapes
         ]
         self.directions = [noise.clone() for noise in self._noise]
-        # Elements of a message of either kind.
-        self.numels = (
-            sum(r * n for n, _, r in self.shapes),
-            sum(r * m if r else n * m for n, m, r in self.shapes),
-        )
-        self._left = FeedbackAverage(network, self.numels[0], LEFT, feedback=False)
-        self._right = FeedbackAverage(network, self.numels[1], RIGHT, feedback=False)
+        left_numel = sum(math.prod(shape) for shape in self._left_shapes)
+        right_numel = sum(math.prod(shape) for shape in self._right_shapes)
+        self.numels = (left_numel, right_numel)
+        self._left_average = FeedbackAverage(network, left_numel, LEFT, feedback=False)
+        self._right_average = FeedbackAverage(network, right_numel, RIGHT, feedback=False)
 
     def mean(self, vectors: Mapping[int, Tensor], turn: int) -> Tensor | None:
         """Returns the approximate mean of all workers' gradients, like `FeedbackAverage.mean`."""
-        values: dict[int, list[Tensor]] = {}
+        node_matrices: dict[int, list[Tensor]] = {}
+        matrix_shapes = [(shape.rows, shape.columns) for shape in self.shapes]
         for node, vector in vectors.items():
             with self.network.computing(node):
-                parts = torch.split(vector.to(self.network.device) + self.residuals[node], self.sizes)
-                values[node] = [part.view(n, m) for part, (n, m, _) in zip(parts, self.shapes, strict=True)]
-        left = self._bases(values, turn)
-        if left is None:
+                grad = vector.to(self.network.device) + self.residuals[node]
+                node_matrices[node] = _unflatten(grad, matrix_shapes)
+        left_factors = self._average_left_factors(node_matrices, turn)
+        if left_factors is None:
             return None
-        rights: dict[int, Tensor] = {}
-        for node, matrices in values.items():
-            with self.network.computing(node):
-                rights[node] = _flat(p @ v if len(p) else v for p, v in zip(left, matrices, strict=True))
-        reduced = self._right.mean(rights, turn)
-        if reduced is None:
+        right_factors = self._average_right_factors(node_matrices, left_factors, turn)
+        if right_factors is None:
             return None
-        right = self._split(reduced, whole=True)
-        for node, matrices in values.items():
-            with self.network.computing(node):
-                sent_right = content(self._right.sent[node], self.network.device)
-                sent = self._product(left, self._split(sent_right, whole=True))
-                torch.sub(_flat(matrices), sent, out=self.residuals[node])
-        for r, (q, noise, kept) in enumerate(zip(right, self._noise, self.directions, strict=True)):
-            if len(kept):  # a direction of zeros would always stay zero
-                self.directions[r] = torch.where(q.any(1, keepdim=True), q, noise)
-        return self._product(left, right)
 
-    def _bases(self, values: Mapping[int, list[Tensor]], turn: int) -> list[Tensor] | None:
-        """Returns P of every matrix, with orthonormal rows, or None like `FeedbackAverage.mean`."""
-        if not self.numels[0]:  # no tensor is factored
-            return self._split(torch.empty(0), whole=False)
-        lefts: dict[int, Tensor] = {}
-        for node, matrices in values.items():
+        for node, matrices in node_matrices.items():
             with self.network.computing(node):
-                lefts[node] = _flat(q @ v.T for q, v in zip(self.directions, matrices, strict=True) if len(q))
-        reduced = self._left.mean(lefts, turn)
-        if reduced is None:
+                message = content(self._right_average.last_packets[node], self.network.device)
+                sent_grad = self._multiply(left_factors, _unflatten(message, self._right_shapes))
+                torch.sub(_flatten(matrices), sent_grad, out=self.residuals[node])
+        for index, q in enumerate(right_factors):
+            if self.shapes[index].rank > 0:
+                # A direction of zeros would always stay zero, so it restarts from noise.
+                self.directions[index] = torch.where(q.any(1, keepdim=True), q, self._noise[index])
+        return self._multiply(left_factors, right_factors)
+
+    def _average_left_factors(
+        self, node_matrices: Mapping[int, list[Tensor]], turn: int
+    ) -> list[Tensor] | None:
+        """Returns P of every matrix, with orthonormal rows; None if no local node receives the mean."""
+        if self._left_average.numel == 0:  # no tensor is factored
+            return _unflatten(torch.empty(0), self._left_shapes)
+        messages = {}
+        for node, matrices in node_matrices.items():
+            with self.network.computing(node):
+                pairs = zip(self.directions, matrices, strict=True)
+                messages[node] = _flatten(q @ matrix.T for q, matrix in pairs if len(q))
+        mean = self._left_average.mean(messages, turn)
+        if mean is None:
             return None
-        left = self._split(reduced, whole=False)
-        make_orthonormal([p for p in left if len(p)])
-        return left
+        left_factors = _unflatten(mean, self._left_shapes)
+        make_orthonormal([p for p in left_factors if len(p)])
+        return left_factors
+
+    def _average_right_factors(
+        self, node_matrices: Mapping[int, list[Tensor]], left_factors: Sequence[Tensor], turn: int
+    ) -> list[Tensor] | None:
+        """Returns Q of every matrix; None if no local node receives the mean."""
+        messages = {}
+        for node, matrices in node_matrices.items():
+            with self.network.computing(node):
+                factors = []
+                for p, matrix in zip(left_factors, matrices, strict=True):
+                    factors.append(p @ matrix if len(p) else matrix)
+                messages[node] = _flatten(factors)
+        mean = self._right_average.mean(messages, turn)
+        if mean is None:
+            return None
+        return _unflatten(mean, self._right_shapes)
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Returns a node's residual, and the directions, which hub and workers hold alike."""
         if not self._takes_part(node):
             return {}, {}
-        tensors = {f"direction.{k}": q for k, q in enumerate(self.directions) if len(q)}
+        tensors = {f"direction.{index}": q for index, q in enumerate(self.directions) if len(q)}
         if node in self.residuals:
             tensors["residual"] = self.residuals[node]
         return tensors, {}
@@ -119,13 +158,14 @@ class LowRankAverage:
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
         if not self._takes_part(node):
             return
-        for k, q in enumerate(self.directions):
+        for index, q in enumerate(self.directions):
             if len(q):
-                self.directions[k] = tensors[f"direction.{k}"].to(self.network.device, copy=True)
+                self.directions[index] = tensors[f"direction.{index}"].to(self.network.device, copy=True)
         if node in self.residuals:
             self.residuals[node].copy_(tensors["residual"])
 
     def admit(self, nodes: Collection[int]) -> None:
+        """Clears the residuals of joining nodes, which have copied the state of a peer."""
         for node in nodes:
             if node in self.residuals:
                 self.residuals[node].zero_()
@@ -133,27 +173,24 @@ class LowRankAverage:
     def _takes_part(self, node: int) -> bool:
         return node == HUB or node in self.network.d_ids
 
-    def _split(self, message: Tensor, *, whole: bool) -> list[Tensor]:
-        """Returns a message's factors. Tensors without factors are in right messages only, as they are."""
-        shapes = [
-            ((r, m) if whole else (r, n)) if r else (n, m) if whole else (0, n) for n, m, r in self.shapes
-        ]
-        parts = torch.split(message, [math.prod(shape) for shape in shapes])
-        return [part.view(shape) for part, shape in zip(parts, shapes, strict=True)]
-
-    def _product(self, left: Sequence[Tensor], right: Sequence[Tensor]) -> Tensor:
+    def _multiply(self, left_factors: Sequence[Tensor], right_factors: Sequence[Tensor]) -> Tensor:
         """Returns P' Q of every matrix, computed elementwise, and the unfactored tensors, as one vector."""
-        out = []
-        for p, q in zip(left, right, strict=True):
+        matrices = []
+        for p, q in zip(left_factors, right_factors, strict=True):
             if not len(p):
-                out.append(q)
+                matrices.append(q)
                 continue
             total = p[0][:, None] * q[0]
             for p_row, q_row in zip(p[1:], q[1:], strict=True):
                 total += p_row[:, None] * q_row
-            out.append(total)
-        return _flat(out)
+            matrices.append(total)
+        return _flatten(matrices)
 
 
-def _flat(tensors: Any) -> Tensor:
+def _flatten(tensors: Iterable[Tensor]) -> Tensor:
     return torch.cat([tensor.reshape(-1) for tensor in tensors])
+
+
+def _unflatten(vector: Tensor, shapes: Sequence[tuple[int, int]]) -> list[Tensor]:
+    chunks = torch.split(vector, [math.prod(shape) for shape in shapes])
+    return [chunk.view(shape) for chunk, shape in zip(chunks, shapes, strict=True)]

@@ -2,6 +2,8 @@
 
 As in Oboe (Akhtar et al., SIGCOMM 2018) `dance calibrate gan` computes, for each mean rate and deviation of a
 link, the seconds that each recipe needs to the target; a run looks up the link that it measures.
+
+The target is a fixed FID. The period is the number of rounds between two gossips of the discriminators.
 """
 
 from __future__ import annotations
@@ -38,7 +40,8 @@ class Recipe:
 
     def __post_init__(self) -> None:
         for name in KINDS:
-            dance.codec(codec_text(getattr(self, name), 64))  # raises ValueError for an unknown one
+            # This raises ValueError for an unknown codec. Any image size serves to resolve `block=image`.
+            dance.codec(codec_text(getattr(self, name), 64))
         if self.period < 1:
             raise ValueError(f"recipe: expected a period of at least 1 round, got {self.period}")
 
@@ -85,17 +88,17 @@ class RecipeTable:
 
         Beyond the ends of an axis the last entry counts.
         """
-        inside = min(max(mbps, self.mbps[0]), self.mbps[-1])
-        row = interpolate(np.log(self.seconds), np.log(np.array(self.mbps)), math.log(inside))
-        return np.exp(interpolate(row, np.array(self.deviations), deviation))
+        clamped_mbps = min(max(mbps, self.mbps[0]), self.mbps[-1])
+        log_seconds = interpolate(np.log(self.seconds), np.log(np.array(self.mbps)), math.log(clamped_mbps))
+        return np.exp(interpolate(log_seconds, np.array(self.deviations), deviation))
 
     def seconds_over(self, down: LinkEstimate, up: LinkEstimate) -> Array:
         """Returns the seconds of each recipe over the slower of two links."""
-        link = min(down, up, key=lambda way: way.rate_mbps)
+        link = min(down, up, key=lambda estimate: estimate.rate_mbps)
         return self.at(link.rate_mbps, link.deviation)
 
     @property
-    def first(self) -> int:
+    def initial_index(self) -> int:
         """The recipe before any measurement: the best over the slowest, least steady link."""
         return int(self.seconds[0, -1].argmin())
 
@@ -104,7 +107,7 @@ class RecipeTable:
         return short_digest(self.to_json())
 
     def to_json(self) -> str:
-        recipes = [asdict(each) for each in self.recipes]
+        recipes = [asdict(recipe) for recipe in self.recipes]
         return table_json(FORMAT, self, mbps=self.mbps, deviations=self.deviations, recipes=recipes)
 
 
@@ -115,4 +118,6 @@ def short_digest(text: str) -> int:
 
 def read_recipes(path: str | Path) -> RecipeTable:
     """Reads a file of `dance calibrate gan`. Raises ValueError that says what is wrong with it."""
-    return read_table(path, FORMAT, RecipeTable, "dance calibrate gan", recipes=[lambda each: Recipe(**each)])
+    return read_table(
+        path, FORMAT, RecipeTable, "dance calibrate gan", recipes=[lambda fields: Recipe(**fields)]
+    )

@@ -1,4 +1,10 @@
-"""Experts over a network: summaries and a plan before the first round, generators at the end."""
+"""Experts over a network: summaries and a plan before the first round, generators at the end.
+
+Every node but the hub is an expert, which trains a whole GAN on its own images. A summary has the centres and
+sizes of the clusters of a node's images. The hub's plan gives each cluster a sampling weight, so that the
+experts specialise. A generator travels as its delta to the common initial weights; a painter also needs the
+Gaussians (`fits`) whose samples it refines.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +16,7 @@ import torch
 from torch import Tensor
 
 import dance
+from dance.codecs import Codec
 from dance.distributed.exchange import Exchange
 from dance.gan.algorithms.base import Algorithm, When
 from dance.gan.algorithms.experts.hub import Hub, new_student
@@ -20,12 +27,14 @@ from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import model_of
 from dance.gan.config.simulation import WHOLE
 from dance.gan.nodes.network import HUB, NONE, content
-from dance.gan.nodes.node import prefixed
 from dance.gan.nodes.node_data import NodeData
 
-TOGETHER = 10  # rounds that a simulated node trains in a row, with its weights in the CPU cache
-CATCH_UP = 10  # rounds that a returning node trains in one round of the others
-CENTRE, COUNT, WEIGHT, EXPERT = "centre", "count", "weight", "expert"
+MAX_PENDING_ROUNDS = 10  # rounds that a simulated node trains in a row, with its weights in the CPU cache
+CATCH_UP_ROUNDS = 10  # rounds that a returning node trains in one round of the others
+CENTRE = "centre"
+COUNT = "count"
+WEIGHT = "weight"
+EXPERT = "expert"
 
 
 class Experts(Algorithm):
@@ -43,19 +52,22 @@ class Experts(Algorithm):
         self.experts: dict[int, Expert] = {}
         for node, part in zip(self.network.all_d_ids, parts, strict=True):
             if node in self.network.local_nodes:
-                self._build(node, part)
-        self._waiting: list[int] = []  # rounds that the nodes have not trained yet
+                self._build_expert(node, part)
+        self._pending_rounds: list[int] = []  # rounds that the nodes have not trained yet
         # A single node gains nothing from deferring, and simulated compute times must stay in their rounds.
-        self._most_waiting = TOGETHER if len(self.experts) > 1 and config.compute is None else 1
-        self.collected = 0  # the round after which generators were sent
+        self._max_pending = MAX_PENDING_ROUNDS if len(self.experts) > 1 and config.compute is None else 1
+        self.collected_round = 0  # the round after which generators were sent
         self.plans: dict[int, list[float]] = {}  # the weights of all nodes, at the hub
-        self.rounds: dict[int, int] = {}  # by node: the round after which the hub received its generator
+        # By node: the round after which the hub received its generator.
+        self.arrival_rounds: dict[int, int] = {}
         if config.experts.distil and HUB in self.network.local_nodes:
             new_student(config, self.shape, len(parts))  # fails early if a custom network takes no labels
 
-    def _build(self, node: int, part: NodeData) -> Expert:
-        expert = self.experts[node] = Expert(self.config, part, node)
-        self.generators[node], self.discriminators[node] = expert.g, expert.d
+    def _build_expert(self, node: int, part: NodeData) -> Expert:
+        expert = Expert(self.config, part, node)
+        self.experts[node] = expert
+        self.generators[node] = expert.g
+        self.discriminators[node] = expert.d
         return expert
 
     @property
@@ -67,128 +79,179 @@ class Experts(Algorithm):
 
     def round(self, round_index: int) -> None:
         has_plan = any(expert.weights is not None for expert in self.experts.values())
-        wanted = self.config.experts.plan != "none" and len(self.network.d_ids) > 1
-        if round_index == 0 and wanted and not has_plan:
-            self._plan()
-        self._waiting.append(round_index)
-        if len(self._waiting) >= self._most_waiting:
-            self._train()
+        needs_plan = self.config.experts.plan != "none" and len(self.network.d_ids) > 1
+        if round_index == 0 and needs_plan and not has_plan:
+            self._exchange_plan()
+        self._pending_rounds.append(round_index)
+        if len(self._pending_rounds) >= self._max_pending:
+            self._train_pending()
 
-    def _plan(self) -> None:
+    def _exchange_plan(self) -> None:
         """Sends summaries to the hub, and its weights back."""
-        network, own = self.network, {}
+        network = self.network
+        summaries = {}
         for node, expert in self.experts.items():
             with network.computing(node):
-                own[node] = expert.summary
+                summaries[node] = expert.summary
         by_features = self.config.experts.plan == "features"
         numel = SIZE + CLASS_SIZE if by_features else math.prod(thumbnail_shape(self.shape))
-        centres = network.to_hub(CENTRE, {node: own[node].centres for node in own}, (CLUSTERS, numel))
-        counts = network.to_hub(COUNT, {node: own[node].counts for node in own}, (CLUSTERS,))
-        answers = {}
+        local_centres = {node: summary.centres for node, summary in summaries.items()}
+        local_counts = {node: summary.counts for node, summary in summaries.items()}
+        centres = network.to_hub(CENTRE, local_centres, (CLUSTERS, numel))
+        counts = network.to_hub(COUNT, local_counts, (CLUSTERS,))
+        plan = {}
         if HUB in network.local_nodes:
             with network.computing(HUB):
-                answers = self.hub.plan({node: Summary(centres[node], counts[node]) for node in centres})
-            self.plans = {node: weights.tolist() for node, weights in answers.items()}
-        for node, weights in network.from_hub(WEIGHT, answers, (CLUSTERS,)).items():
+                plan = self.hub.plan({node: Summary(centres[node], counts[node]) for node in centres})
+            self.plans = {node: weights.tolist() for node, weights in plan.items()}
+        for node, weights in network.from_hub(WEIGHT, plan, (CLUSTERS,)).items():
             self.experts[node].follow(weights)
 
-    def _train(self) -> None:
-        """Trains the waiting rounds. Call it before reading anything that training changes."""
-        for expert in self.experts.values() if self._waiting else ():
-            first = expert.trained = self._waiting[0] if expert.trained is None else expert.trained
-            self._train_until(expert, min(self._waiting[-1] + 1, first + CATCH_UP * len(self._waiting)))
-        self._waiting.clear()
+    def _train_pending(self) -> None:
+        """Trains the pending rounds. Call it before reading anything that training changes."""
+        if not self._pending_rounds:
+            return
+        end_round = self._pending_rounds[-1] + 1
+        max_rounds = CATCH_UP_ROUNDS * len(self._pending_rounds)
+        for expert in self.experts.values():
+            if expert.rounds_done is None:
+                expert.rounds_done = self._pending_rounds[0]
+            self._train_until(expert, min(end_round, expert.rounds_done + max_rounds))
+        self._pending_rounds.clear()
 
     def _train_until(self, expert: Expert, rounds: int) -> None:
-        for round_index in range(rounds if expert.trained is None else expert.trained, rounds):
+        """Trains an expert that has started until it has completed `rounds` rounds in total."""
+        if expert.rounds_done is None:
+            return
+        for round_index in range(expert.rounds_done, rounds):
             with self.network.computing(expert.node, share=WHOLE):
                 local_round(expert.g, expert.d, round_index)
-            expert.trained = round_index + 1
+            expert.rounds_done = round_index + 1
 
     def admit(self, nodes: Collection[int]) -> None:
         """Sends joining nodes their part of the plan; one that has trained under another plan restarts."""
         super().admit(nodes)
-        self.collected = 0  # an interrupted collection may have completed at some nodes only
-        edges, outgoing = [(HUB, node) for node in sorted(nodes)], {}
+        self.collected_round = 0  # an interrupted collection may have completed at some nodes only
+        edges = [(HUB, node) for node in sorted(nodes)]
+        outbox = {}
         if HUB in self.network.local_nodes:
-            outgoing = {edge: torch.tensor(self.plans.get(edge[1], [0.0] * CLUSTERS)) for edge in edges}
-        for (_, node), weights in self.network.transfer(WEIGHT, outgoing, edges, (CLUSTERS,), 0).items():
-            expert = self.experts[node]
-            # States without a round count are from version 0.2, whose hub did not save plans.
-            if expert.weights is not None and expert.trained is None:
-                continue
-            if not torch.equal(weights, torch.zeros(CLUSTERS) if expert.weights is None else expert.weights):
-                expert = self._build(node, expert.data)
-                if weights.any():
-                    expert.follow(weights)
-            expert.trained = expert.trained or 0
+            for node in sorted(nodes):
+                outbox[HUB, node] = torch.tensor(self.plans.get(node, [0.0] * CLUSTERS))
+        inbox = self.network.transfer(WEIGHT, outbox, edges, (CLUSTERS,), 0)
+        for (_, node), weights in inbox.items():
+            self._rejoin(self.experts[node], weights)
+
+    def _rejoin(self, expert: Expert, weights: Tensor) -> None:
+        """Restarts an expert unless it has trained with these weights. Zeros mean that there is no plan."""
+        # States without a round count are from version 0.2, whose hub did not save plans.
+        if expert.weights is not None and expert.rounds_done is None:
+            return
+        old_weights = torch.zeros(CLUSTERS) if expert.weights is None else expert.weights
+        if not torch.equal(weights, old_weights):
+            expert = self._build_expert(expert.node, expert.data)
+            if weights.any():
+                expert.follow(weights)
+        if expert.rounds_done is None:
+            expert.rounds_done = 0
 
     def losses(self, node: int) -> tuple[float, float] | None:
-        self._train()
+        self._train_pending()
         return super().losses(node)
 
     def collect(self, round_index: int, when: When) -> bool:
         """Sends every node's generator to the hub; before the last evaluation only with `previews`."""
-        self._train()
-        if self.collected == round_index:
+        self._train_pending()
+        if self.collected_round == round_index:
             return True
-        for expert in self.experts.values() if when == "end" else ():
-            self._train_until(expert, round_index)
-        network, codec = self.network, self.network.fixed.get(EXPERT, NONE)
-        changes = {node: expert.change(codec) for node, expert in self.experts.items()}
+        if when == "end":
+            for expert in self.experts.values():
+                self._train_until(expert, round_index)
+        network = self.network
+        codec = network.fixed.get(EXPERT, NONE)
+        deltas = {node: expert.change(codec) for node, expert in self.experts.items()}
         if when == "preview" and not self.config.experts.previews:
-            alone = HUB in network.local_nodes and len(changes) == len(network.d_ids)
-            if alone:  # all nodes are local: simulate the codec without sending
-                sent = {node: content(dance.encode(each, codec, seed=node)) for node, each in changes.items()}
-                self.hub.fits |= {node: expert.fitted for node, expert in self.experts.items()}
-                self.hub.receive(sent, keep=False)
-            return alone
-        options = {"every": round_index - self.collected, "reports": network.is_auto}
-        arrived = network.to_hub(EXPERT, changes, self.hub.first.shape, round_index, **options)
-        edges = [(node, HUB) for node in network.d_ids if model_of(self.config).sketches]
-        self.hub.fits |= {node: fitted for (node, _), fitted in self._sketches(edges, round_index).items()}
-        self.hub.receive(arrived)
-        self.rounds |= dict.fromkeys(arrived, round_index)
-        self.collected = round_index
+            return self._preview_locally(deltas, codec)
+
+        received_deltas = network.to_hub(
+            EXPERT,
+            deltas,
+            self.hub.initial_theta.shape,
+            round_index,
+            every=round_index - self.collected_round,
+            reports=network.is_auto,
+        )
+        if model_of(self.config).sketches:
+            edges = [(node, HUB) for node in network.d_ids]
+            for (node, _), fit in self._send_sketches(edges, round_index).items():
+                self.hub.fits[node] = fit
+        self.hub.receive(received_deltas)
+        for node in received_deltas:
+            self.arrival_rounds[node] = round_index
+        self.collected_round = round_index
         return True
 
-    def finish(self, tell: Callable[[str], None]) -> bool:
+    def _preview_locally(self, deltas: Mapping[int, Tensor], codec: Codec) -> bool:
+        """Gives the hub the generators without sending them. Returns False unless all nodes are local."""
+        if HUB not in self.network.local_nodes or len(deltas) != len(self.network.d_ids):
+            return False
+        decoded_deltas = {}
+        for node, delta in deltas.items():
+            packet = dance.encode(delta, codec, seed=node)  # the preview includes the codec's error
+            decoded_deltas[node] = content(packet)
+            self.hub.fits[node] = self.experts[node].fitted
+        self.hub.receive(decoded_deltas, keep=False)
+        return True
+
+    def finish(self, print_line: Callable[[str], None]) -> bool:
         if not self.config.experts.distil or HUB not in self.network.local_nodes:
             return False
         with self.network.computing(HUB):
-            return self.hub.finish(tell)
+            return self.hub.finish(print_line)
 
     def metrics(self) -> dict[str, Any]:
         """Returns the size of all generators, and the nodes whose generators are missing or outdated."""
-        newest, shown = max(self.rounds.values(), default=0), self.hub.shown
-        gaps = {
-            "missing_experts": [node for node in self.network.all_d_ids if shown and node not in shown],
-            "outdated_experts": {str(node): done for node, done in self.rounds.items() if done < newest},
+        metrics: dict[str, Any] = {"generators_bytes": self.hub.initial_theta.nbytes * self.config.d_nodes}
+        missing_nodes = [node for node in self.network.all_d_ids if node not in self.hub.thetas]
+        if self.hub.thetas and missing_nodes:
+            metrics["missing_experts"] = missing_nodes
+        newest_round = max(self.arrival_rounds.values(), default=0)
+        outdated_rounds = {
+            str(node): arrival for node, arrival in self.arrival_rounds.items() if arrival < newest_round
         }
-        size = self.hub.first.nbytes * self.config.d_nodes
-        return {"generators_bytes": size, **{name: found for name, found in gaps.items() if found}}
+        if outdated_rounds:
+            metrics["outdated_experts"] = outdated_rounds
+        return metrics
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        self._train()
+        self._train_pending()
         tensors, meta = super().state(node)
         if node == HUB:
-            meta |= {"plans": [*self.plans.items()], "rounds": [*self.rounds.items()]}
+            # As pairs, because JSON has no integer keys.
+            meta["plans"] = list(self.plans.items())
+            meta["rounds"] = list(self.arrival_rounds.items())
             tensors |= self.hub.state_dict()
-        elif (expert := self.experts.get(node)) is not None:
-            meta["trained"] = expert.trained
+        elif node in self.experts:
+            expert = self.experts[node]
+            meta["trained"] = expert.rounds_done
             if expert.weights is not None:
-                tensors |= prefixed("plan.", {**expert.summary._asdict(), "weights": expert.weights})
-        return tensors, {**meta, "collected": self.collected}
+                tensors["plan.centres"] = expert.summary.centres
+                tensors["plan.counts"] = expert.summary.counts
+                tensors["plan.weights"] = expert.weights
+        return tensors, {**meta, "collected": self.collected_round}
 
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
         super().restore(node, tensors, meta)
-        self.collected = meta["collected"]
+        self.collected_round = meta["collected"]
         if node == HUB:
             self.plans = dict(meta.get("plans", ()))
-            self.rounds = {each: done for each, done in meta.get("rounds", ()) if each <= self.config.d_nodes}
+            self.arrival_rounds = {}
+            for sender, arrival in meta.get("rounds", ()):
+                if sender <= self.config.d_nodes:  # a run may resume with fewer nodes
+                    self.arrival_rounds[sender] = arrival
             self.hub.load_state_dict(tensors)
-        elif (expert := self.experts.get(node)) is not None:
-            expert.trained = meta.get("trained")
+        elif node in self.experts:
+            expert = self.experts[node]
+            expert.rounds_done = meta.get("trained")
             if "plan.weights" in tensors:
                 expert.summary = Summary(tensors["plan.centres"], tensors["plan.counts"])
                 expert.follow(tensors["plan.weights"])

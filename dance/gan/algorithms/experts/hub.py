@@ -2,6 +2,11 @@
 
 An expert's image is a function of its noise, so distillation has one right answer for every noise and expert.
 No mode is lost, as it may be with a discriminator.
+
+An expert is the generator of one node, and its share is the fraction of all images that it represents. The
+plan says how often each node samples each cluster of its images. The student is the distilled generator. A
+painter is a generator that refines sketches, which are samples from a node's Gaussians. `theta` is the flat
+vector of a network's weights.
 """
 
 from __future__ import annotations
@@ -15,7 +20,7 @@ from torch import Tensor, nn
 
 from dance.codecs.packet import derive_seed
 from dance.errors import DanceError
-from dance.gan.algorithms.experts.plan import planned
+from dance.gan.algorithms.experts.plan import make_plan
 from dance.gan.algorithms.experts.summary import Summary
 from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import CUSTOM, generator_of, model_of
@@ -34,72 +39,82 @@ from dance.gan.nodes.optimizers import Rates, decayed, make_optimizer
 
 BATCH = 128
 # Factor on the GAN's learning rate: unlike a discriminator, the distillation target is fixed.
-_FASTER = 3
-_GOLDEN = (math.sqrt(5) - 1) / 2
+_LEARNING_RATE_FACTOR = 3
+_GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 
 
 class Hub:
     """Node 0, in a run over a network or offline. It has no images; the others are nodes 1 to N.
 
-    sizes: their numbers of images. A generator arrives as its difference to `first`, the initial weights.
-    `received` has those that arrived; `shown` those to sample from, including a simulation's unsent previews.
+    `sizes` are their numbers of images. A generator arrives as its difference to `initial_theta`.
+    `received_thetas` has the generators that arrived, and `thetas` those to sample from, which include a
+    simulation's unsent previews.
     """
 
     def __init__(self, config: RunConfig, shape: Sequence[int], sizes: Sequence[int] = ()) -> None:
-        self.config, self.shape = config, shape
+        self.config = config
+        self.shape = shape
         self.sizes = sizes or [1] * config.d_nodes
         self.shares = [size / sum(self.sizes) for size in self.sizes]
-        g = build_generator(config, shape, HUB)
-        self.first, self._at_once = g.net.theta.cpu(), g.at_once
+        generator = build_generator(config, shape, HUB)
+        self.initial_theta = generator.net.theta.cpu()
+        self._sample_batch_size = generator.at_once
         # The initial buffers and the frozen parameters, which no node sends.
-        self._state = {name: tensor.cpu() for name, tensor in g.net.state().items()}
+        self._fixed_state = {name: tensor.cpu() for name, tensor in generator.net.state().items()}
         self.fits: dict[int, Fit] = {}  # the sketches of painters
-        self.received: dict[int, Tensor] = {}
-        self.shown: dict[int, Tensor] = {}
+        self.received_thetas: dict[int, Tensor] = {}
+        self.thetas: dict[int, Tensor] = {}
         self.student: FlatModule | None = None
 
     def plan(self, summaries: Mapping[int, Summary]) -> dict[int, Tensor]:
         """Returns the weights of each node's clusters, and sets its share; a lost node keeps its own."""
         sizes = [self.sizes[node - 1] for node in summaries]
         seed = derive_seed(self.config.seed, 0, HUB, "centre", "plan")
-        plan = planned([*summaries.values()], sizes, least=self.config.experts.least_images, seed=seed)
+        min_images = self.config.experts.least_images
+        plan = make_plan(list(summaries.values()), sizes, min_images=min_images, seed=seed)
         for node, share in zip(summaries, plan.shares, strict=True):
             self.shares[node - 1] = share * (sum(sizes) / sum(self.sizes))
         return dict(zip(summaries, plan.weights, strict=True))
 
     def receive(self, changes: Mapping[int, Tensor], *, keep: bool = True) -> None:
         """Adds these generators to those received earlier; without `keep` they serve only as a preview."""
-        found = self.received | {node: self.first + change for node, change in changes.items()}
-        self.shown = dict(sorted(found.items()))
+        thetas = dict(self.received_thetas)
+        for node, change in changes.items():
+            thetas[node] = self.initial_theta + change
+        self.thetas = dict(sorted(thetas.items()))
         if keep:
-            self.received, self.student = self.shown, None
+            self.received_thetas = self.thetas
+            self.student = None
 
-    def finish(self, tell: Callable[[str], None]) -> bool:
+    def finish(self, print_line: Callable[[str], None]) -> bool:
         """Distills the mixture, if that is wanted and not done yet. Returns whether it did."""
         if not self.config.experts.distil or self.student is not None:
             return False
-        tell(f"distilling the experts into one generator, in {self.config.experts.distil:,} rounds")
-        with seeded(self.config.seed, device := node_device(self.config)):
-            self.student = distill(self._mixture().to(device), self.config, self.shape)
+        print_line(f"distilling the experts into one generator, in {self.config.experts.distil:,} rounds")
+        device = node_device(self.config)
+        with seeded(self.config.seed, device):
+            self.student = distill(self._build_mixture().to(device), self.config, self.shape)
         return True
 
-    def _mixture(self) -> Mixture:
-        return Mixture(self._nets(), [self.shares[node - 1] for node in self.shown], self.config.latent)
+    def _build_mixture(self) -> Mixture:
+        shares = [self.shares[node - 1] for node in self.thetas]
+        return Mixture(self._build_experts(), shares, self.config.latent)
 
-    def _nets(self) -> list[nn.Module]:
-        if not self.shown:
+    def _build_experts(self) -> list[nn.Module]:
+        if not self.thetas:
             raise DanceError(
                 "experts: node 0 has no generators before the end of a run; finish it with "
                 "`dance train --resume FOLDER`, or train with --experts.previews"
             )
         nets = []
-        for theta in self.shown.values():
+        for theta in self.thetas.values():
             net = seeded_generator(0, self.config, self.shape)
-            net.load(theta, self._state)
+            net.load(theta, self._fixed_state)
             nets.append(self._for_inference(net))
         return nets
 
     def _for_inference(self, net: FlatModule, shares: Sequence[float] = ()) -> nn.Module:
+        """Returns a module to sample from; only the user's own networks need to be prepared for that."""
         is_custom = generator_of(self.config) is CUSTOM
         return for_inference(net.module, self.config.latent, shares) if is_custom else net.module
 
@@ -109,51 +124,61 @@ class Hub:
 
     def module(self, *, raw: bool = False) -> nn.Module:
         """Returns the distilled generator; the mixture if there is none, or if `raw`."""
-        config, shares = self.config, [self.shares[node - 1] for node in self.shown]
+        config = self.config
+        shares = [self.shares[node - 1] for node in self.thetas]
         if model_of(config).sketches:
-            fits = [self.fits[node] for node in self.shown]
-            painters = Sketched(net_shape(config, self.shape), self._nets(), fits, shares)
+            fits = [self.fits[node] for node in self.thetas]
+            painters = Sketched(net_shape(config, self.shape), self._build_experts(), fits, shares)
             return FromNoise(painters, config.latent, config.drawn_shares)
         if self.student is None or raw:
-            return self._mixture()
+            return self._build_mixture()
         return FromNoise(self._for_inference(self.student, shares), self.config.latent, shares).cpu()
 
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
         """Returns images from the same noise each time, from every expert its exact share."""
-        config, device = self.config, node_device(self.config)
+        config = self.config
+        device = node_device(self.config)
         noise = torch.randn(num_images, config.latent, generator=rng(config.seed, 0, HUB, "noise", "sample"))
         module = self.module(raw=raw).to(device)
-        given = [torch.cat([noise, even_column(num_images).unsqueeze(1)], 1)[:, : module.noise_size]]
-        given += [shown_labels(num_images, config.num_classes)] if config.conditional else []
+        noise = torch.cat([noise, even_column(num_images).unsqueeze(1)], 1)
+        inputs = [noise[:, : module.noise_size]]  # not every module takes the column that chooses the expert
+        if config.conditional:
+            inputs.append(shown_labels(num_images, config.num_classes))
         with torch.no_grad(), seeded(config.seed, device):
-            parts = zip(*(torch.split(each.to(device), self._at_once) for each in given), strict=True)
-            return torch.cat([module(*part) for part in parts]).cpu()
+            splits = [torch.split(tensor.to(device), self._sample_batch_size) for tensor in inputs]
+            images = [module(*batch) for batch in zip(*splits, strict=True)]
+            return torch.cat(images).cpu()
 
     def state_dict(self) -> dict[str, Tensor]:
         state = {"shares": torch.tensor(self.shares, dtype=torch.float64), **fits_state(self.fits)}
-        if self.received:
-            state["received"] = torch.stack([*self.received.values()])
-            if len(self.received) < len(self.sizes):
-                state["received.nodes"] = torch.tensor([*self.received])
+        if self.received_thetas:
+            state["received"] = torch.stack([*self.received_thetas.values()])
+            if len(self.received_thetas) < len(self.sizes):
+                state["received.nodes"] = torch.tensor([*self.received_thetas])
         if self.student is not None:
             state |= {"student": self.student.theta, **prefixed(f"student.{G_STATE}", self.student.state())}
-        return state | prefixed(G_STATE, self._state)
+        return state | prefixed(G_STATE, self._fixed_state)
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Loads a state, also one of more or fewer nodes; new nodes are weighted by their images."""
-        saved, count = state["shares"].tolist(), len(self.shares)
-        part = 1.0 if len(saved) == count else sum(self.shares[: len(saved)]) / sum(saved[:count])
-        self.shares[: len(saved)] = [part * share for share in saved[:count]]
-        self.fits, self._state = (
-            fits_in(state),
-            {name: each.clone() for name, each in under(G_STATE, state).items()},
-        )
+        saved_shares = state["shares"].tolist()
+        num_nodes = len(self.shares)
+        scale = 1.0
+        if len(saved_shares) != num_nodes:
+            # The nodes that remain divide their present total share in the saved proportions.
+            scale = sum(self.shares[: len(saved_shares)]) / sum(saved_shares[:num_nodes])
+        for index, share in enumerate(saved_shares[:num_nodes]):
+            self.shares[index] = scale * share
+        self.fits = fits_in(state)
+        self._fixed_state = {name: tensor.clone() for name, tensor in under(G_STATE, state).items()}
         if "received" in state:
-            nodes = state.get("received.nodes", torch.arange(len(saved)) + 1).tolist()
-            received = zip(nodes, state["received"].clone(), strict=True)
-            self.received = self.shown = {node: theta for node, theta in received if node <= count}
-        if "student" in state and len(saved) == count:
-            self.student = new_student(self.config, self.shape, len(self.received))
+            all_nodes = torch.arange(len(saved_shares)) + 1
+            nodes = state.get("received.nodes", all_nodes).tolist()
+            pairs = zip(nodes, state["received"].clone(), strict=True)
+            self.received_thetas = {node: theta for node, theta in pairs if node <= num_nodes}
+            self.thetas = self.received_thetas
+        if "student" in state and len(saved_shares) == num_nodes:
+            self.student = new_student(self.config, self.shape, len(self.received_thetas))
             self.student.load(state["student"], under(f"student.{G_STATE}", state))
 
 
@@ -162,7 +187,8 @@ def new_student(config: RunConfig, image_shape: Sequence[int], num_experts: int)
 
     Its first layer has weights for each expert, and all others are shared. Custom networks get a class.
     """
-    seed, device = derive_seed(config.seed, 0, 0, "w", "init"), node_device(config)
+    seed = derive_seed(config.seed, 0, 0, "w", "init")
+    device = node_device(config)
     if generator_of(config) is not CUSTOM:
         return seeded_generator(seed, dataclasses.replace(config, mixture=num_experts), image_shape, device)
     config = dataclasses.replace(config, conditional=True, num_classes=num_experts)
@@ -175,22 +201,25 @@ def new_student(config: RunConfig, image_shape: Sequence[int], num_experts: int)
 
 def distill(mixture: Mixture, config: RunConfig, image_shape: Sequence[int]) -> FlatModule:
     """Returns the generator after `config.experts.distil` rounds; the same for the same mixture and seed."""
-    net, rounds = new_student(config, image_shape, len(mixture.experts)), config.experts.distil
-    rates = Rates(learning_rate=_FASTER * g_learning_rate(config), beta1=0.9, beta2=0.99)
+    net = new_student(config, image_shape, len(mixture.experts))
+    rounds = config.experts.distil
+    rates = Rates(learning_rate=_LEARNING_RATE_FACTOR * g_learning_rate(config), beta1=0.9, beta2=0.99)
     optimizer = make_optimizer("adam", net.sizes, rates, net.theta.device)
-    manual = manual_generator(net)
+    manual_net = manual_generator(net)  # a faster backward pass without autograd, if the network has one
     for round_index in range(rounds):
-        random = rng(config.seed, round_index, 0, "noise", "student")
-        noise = torch.randn(BATCH, mixture.noise_size, generator=random).to(net.theta.device)
+        noise_rng = rng(config.seed, round_index, 0, "noise", "student")
+        noise = torch.randn(BATCH, mixture.noise_size, generator=noise_rng).to(net.theta.device)
         with torch.no_grad():
-            wanted = mixture(noise)
-        given = noise[:, : mixture.latent], mixture.choice(noise[:, mixture.latent])
+            targets = mixture(noise)
+        latents = noise[:, : mixture.latent]
+        expert_ids = mixture.choice(noise[:, mixture.latent])
         # The gradient of the L1 loss: the squared loss tolerates small errors, which blurs images.
-        if manual is not None:
-            manual.backward((manual(*given) - wanted).sign_() / BATCH)
+        if manual_net is not None:
+            images = manual_net(latents, expert_ids)
+            manual_net.backward((images - targets).sign_() / BATCH)
         else:
-            images = net.module(*given)
-            net.backward(images, (images.detach() - wanted).sign_() / BATCH)
+            images = net.module(latents, expert_ids)
+            net.backward(images, (images.detach() - targets).sign_() / BATCH)
         optimizer.step(net.theta, net.gradient, decayed(round_index, rounds))
     return net
 
@@ -213,27 +242,33 @@ class Mixture(nn.Module):
         self.register_buffer("fading", None, persistent=False)
 
     def keep_means(self) -> None:
-        """Makes truncated noise give images near each expert's mean; an mlp's would fade to a common grey."""
+        """Makes truncated noise give images near each expert's mean; an mlp's would fade to a common grey.
+
+        `fading` records how much each expert's mean image loses when the noise is halved, and `forward` adds
+        that back.
+        """
         noise = torch.randn(BATCH, self.latent, generator=torch.Generator().manual_seed(0))
-        self.fading = torch.stack([(each(noise) - each(noise / 2)).mean(0) for each in self.experts])
+        self.fading = torch.stack([(expert(noise) - expert(noise / 2)).mean(0) for expert in self.experts])
 
     def forward(self, noise: Tensor) -> Tensor:
-        own = noise[:, : self.latent]
-        numbers = self.choice(noise[:, self.latent], own)
-        images = self.drawn(own, numbers)
+        latents = noise[:, : self.latent]
+        expert_ids = self.choice(noise[:, self.latent], latents)
+        images = self.generate(latents, expert_ids)
         if self.fading is None:
             return images
         # 1 for halved noise; 0 from 0.7 on, below which standard noise of 32 columns or more hardly falls.
-        weight = ((0.7 - own.square().mean(1).sqrt()) / 0.2).clamp(0, 2).view(-1, 1, 1, 1)
-        return (images + weight * self.fading[numbers]).clamp(-1, 1)
+        noise_rms = latents.square().mean(1).sqrt()
+        weight = ((0.7 - noise_rms) / 0.2).clamp(0, 2).view(-1, 1, 1, 1)
+        return (images + weight * self.fading[expert_ids]).clamp(-1, 1)
 
-    def drawn(self, noise: Tensor, numbers: Tensor) -> Tensor:
+    def generate(self, noise: Tensor, expert_ids: Tensor) -> Tensor:
         """Returns images of noise (n, latent), each by the expert with its number, (n,), int64."""
-        return by_expert(self.experts, numbers, noise)
+        return by_expert(self.experts, expert_ids, noise)
 
 
 def even_column(num_images: int) -> Tensor:
     """Returns a last column of noise, (n,), in which every prefix has nearly the experts' exact shares."""
-    places = (torch.arange(num_images, dtype=torch.float64) + 0.5) * _GOLDEN % 1.0
-    column: Tensor = torch.special.ndtri(places).float()
+    # Multiples of the golden ratio cover [0, 1) evenly; the inverse normal CDF turns them into noise.
+    quantiles = (torch.arange(num_images, dtype=torch.float64) + 0.5) * _GOLDEN_RATIO % 1.0
+    column: Tensor = torch.special.ndtri(quantiles).float()
     return column

@@ -2,10 +2,13 @@
 
 Features come from the first layers of a CIFAR-10 classifier that ships with the package: edges, textures and
 colours, and roughly where they are. Similar images are closer there than as pixels.
+
+The hub answers the summaries with a plan, which has a sampling weight for each cluster.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from functools import cache
 from hashlib import sha256
@@ -22,17 +25,19 @@ from dance.gan.nodes.node_data import NodeData
 
 CLUSTERS = 32  # of a node, at most
 SUMMARY_SEED = 0  # fixed for all runs and nodes: a summary may be made before its run
-# A mean of few images reveals those images.
+# The minimum number of images per cluster: a mean of few images reveals those images.
 LEAST = 100
 # The most images that k-means sees; all images are then assigned to its clusters.
-_SOUGHT = 4000
-_LARGEST, _WHOLE = 16, 8  # pixels on a side of a thumbnail, and the largest side that is not reduced
-SIZE, CLASS_SIZE = 256, 32  # feature dimensions of an image, and of its class
+_MAX_K_MEANS_IMAGES = 4000
+_MAX_THUMBNAIL_SIDE = 16
+_SMALL_SIDE = 8  # a side of up to this many pixels is not reduced
+SIZE = 256  # feature dimensions of an image
+CLASS_SIZE = 32  # feature dimensions of its class
 # Classes then differ about a quarter as much as images do. Without labels, nodes mix similar classes.
 _CLASS_WEIGHT = 7.0
 _SIDE = 32  # pixels, of the network's images
-_CELLS = 4  # features are average-pooled to so many cells a side
-_TOGETHER = 100  # images that stay in cache
+_CELLS = 4  # features are average-pooled to so many cells per side
+_BATCH_SIZE = 100  # images that stay in cache
 
 
 class Summary(NamedTuple):
@@ -45,13 +50,15 @@ class Summary(NamedTuple):
 
 
 def thumbnail_shape(image_shape: Sequence[int]) -> tuple[int, int, int]:
-    """Returns the (c, h, w) to which images are reduced: half their size, at most 16 pixels a side."""
+    """Returns the (c, h, w) to which images are reduced: half their size, at most 16 pixels per side."""
     channels, height, width = image_shape
-    return channels, _side(height), _side(width)
+    return channels, _thumbnail_side(height), _thumbnail_side(width)
 
 
-def _side(pixels: int) -> int:
-    return pixels if pixels <= _WHOLE else min(_LARGEST, -(-pixels // 2))
+def _thumbnail_side(pixels: int) -> int:
+    if pixels <= _SMALL_SIDE:
+        return pixels
+    return min(_MAX_THUMBNAIL_SIDE, math.ceil(pixels / 2))
 
 
 def thumbnails(images: Tensor) -> Tensor:
@@ -63,14 +70,15 @@ def thumbnails(images: Tensor) -> Tensor:
 def summarise(rows: Tensor, clusters: int, seed: int) -> Summary:
     """Groups rows (n, d), one per image, into at most `clusters`; fewer than `LEAST` images give zeros."""
     summary = Summary(torch.zeros(clusters, rows.shape[1]), torch.zeros(clusters))
-    wanted = min(clusters, len(rows) // LEAST)
-    if not wanted:
+    num_clusters = min(clusters, len(rows) // LEAST)
+    if not num_clusters:
         return summary
     generator = torch.Generator().manual_seed(seed)
-    sought = rows[torch.randperm(len(rows), generator=generator)[:_SOUGHT]]
-    nearest = grouped(rows, k_means(sought, wanted, generator), LEAST)
-    counts = torch.bincount(nearest)
-    sums = torch.zeros(len(counts), rows.shape[1]).index_add_(0, nearest, rows)
+    subset = rows[torch.randperm(len(rows), generator=generator)[:_MAX_K_MEANS_IMAGES]]
+    centres = k_means(subset, num_clusters, generator)
+    cluster_ids = grouped(rows, centres, LEAST)  # no cluster keeps fewer than `LEAST` images
+    counts = torch.bincount(cluster_ids)
+    sums = torch.zeros(len(counts), rows.shape[1]).index_add_(0, cluster_ids, rows)
     summary.centres[: len(counts)] = sums / counts.unsqueeze(1)
     summary.counts[: len(counts)] = counts
     return summary
@@ -81,24 +89,24 @@ def image_weights(rows: Tensor, summary: Summary, weights: Tensor) -> Tensor:
 
     rows, summary: as in `summarise`. weights: the plan's, (clusters,).
     """
-    known = summary.counts > 0
-    if not known.any():
+    has_images = summary.counts > 0
+    if not has_images.any():
         return torch.ones(len(rows), dtype=torch.float64)
-    nearest = torch.cdist(rows, summary.centres[known]).argmin(1)
-    chosen = weights[known].double()[nearest]
-    if bool((chosen == chosen[0]).all()):
-        return torch.ones_like(chosen)
-    return chosen * (len(chosen) / chosen.sum())
+    cluster_ids = torch.cdist(rows, summary.centres[has_images]).argmin(1)
+    row_weights = weights[has_images].double()[cluster_ids]
+    if bool((row_weights == row_weights[0]).all()):
+        return torch.ones_like(row_weights)
+    return row_weights * (len(row_weights) / row_weights.sum())
 
 
 @cache
-def _layers() -> tuple[nn.Module, Tensor]:
+def _load_extractor() -> tuple[nn.Module, Tensor]:
     """Returns the network's first two convolutions, and a random projection of their output."""
     layers = photograph_network().layers[:8]
     layers.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # torch's stub forgets it
     numel = _CELLS**2 * layers(torch.zeros(1, 3, _SIDE, _SIDE)).shape[1]
-    directions = torch.randn(numel, SIZE, generator=torch.Generator().manual_seed(0)) / SIZE**0.5
-    return layers, directions
+    projection = torch.randn(numel, SIZE, generator=torch.Generator().manual_seed(0)) / SIZE**0.5
+    return layers, projection
 
 
 def class_features(data: NodeData) -> Tensor:
@@ -118,11 +126,14 @@ def class_features(data: NodeData) -> Tensor:
 @torch.no_grad()
 def features(images: Tensor) -> Tensor:
     """Returns images (n, c, h, w) in [-1, 1] as rows (n, SIZE)."""
-    layers, directions = _layers()
+    layers, projection = _load_extractor()
     rows = []
-    for part in torch.split(images, _TOGETHER):
-        same = F.interpolate(part, size=(_SIDE, _SIDE), mode="bilinear", antialias=True, align_corners=False)
-        coloured = same if same.shape[1] == 3 else same.mean(1, keepdim=True).expand(-1, 3, -1, -1)
-        seen = layers(coloured.contiguous(memory_format=torch.channels_last))
-        rows.append(F.adaptive_avg_pool2d(seen, _CELLS).flatten(1) @ directions)
+    for batch in torch.split(images, _BATCH_SIZE):
+        batch = F.interpolate(
+            batch, size=(_SIDE, _SIDE), mode="bilinear", antialias=True, align_corners=False
+        )
+        if batch.shape[1] != 3:
+            batch = batch.mean(1, keepdim=True).expand(-1, 3, -1, -1)
+        activations = layers(batch.contiguous(memory_format=torch.channels_last))
+        rows.append(F.adaptive_avg_pool2d(activations, _CELLS).flatten(1) @ projection)
     return torch.cat(rows)
