@@ -84,7 +84,7 @@ def gan(
 
     def end(replica: GanReplica) -> None:
         end_round(replica)
-        say(replica.loop.done, replica.rendezvous.recovery.roster.nodes, told())
+        say(replica.loop.rounds_done, replica.rendezvous.recovery.roster.nodes, told())
 
     GanReplica.end_round = end  # type: ignore[method-assign]
     wanted = {"layout": "model-parallel", "evaluate_every": 0, "evaluate_images": 16, "checkpoint_every": 5}

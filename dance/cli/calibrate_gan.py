@@ -194,7 +194,8 @@ def _time_round(run: RunConfig, shape: tuple[int, ...]) -> tuple[float, int]:
     """
     import torch
 
-    from dance.gan.nodes.node import Batches, build_discriminator, build_generator
+    from dance.gan.nodes.batches import Batches
+    from dance.gan.nodes.node import build_discriminator, build_generator
 
     with torch_threads(run.threads):
         images = torch.zeros((run.batch_size, *shape))

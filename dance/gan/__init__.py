@@ -33,19 +33,25 @@ __all__ = [
     "load_generator",
     "run",
 ]
-_LAZY = dict.fromkeys(("Result", "run"), "runner.engine")
-_LAZY |= dict.fromkeys(("AttachedGan", "attach"), "attached")
-_LAZY |= {"evaluate": "output.judging"}
-_LAZY |= dict.fromkeys(("TrainedGenerator", "load_generator"), "output.trained")
+# The module below `dance.gan` of each name that is imported on first access.
+_LAZY_MODULES = {
+    "AttachedGan": "attached",
+    "Result": "runner.engine",
+    "TrainedGenerator": "output.trained",
+    "attach": "attached",
+    "evaluate": "output.judging",
+    "load_generator": "output.trained",
+    "run": "runner.engine",
+}
 
 
 if not TYPE_CHECKING:  # a type checker that saw this would accept any attribute name
 
     def __getattr__(name: str) -> object:
         """Imports the engine, and torch with it, on first access: configs need neither."""
-        if name in _LAZY:
+        if name in _LAZY_MODULES:
             with needed_by(f"dance.gan.{name}"):
-                return getattr(import_module(f"dance.gan.{_LAZY[name]}"), name)
+                return getattr(import_module(f"dance.gan.{_LAZY_MODULES[name]}"), name)
         raise AttributeError(f"module 'dance.gan' has no attribute {name!r}")
 
 

@@ -13,25 +13,32 @@ from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.config import RunConfig
 from dance.gan.config.named_settings import kinds_by_name
 from dance.gan.runner.engine import train
-from dance.gan.runner.sharing import received, received_models
+from dance.gan.runner.sharing import read_data_file, read_models_file
 
 
 def main(arguments: list[str]) -> int:
+    """Trains this process's node from the files that the launcher wrote, and returns the exit code."""
     print_anything()
     try:
-        config = RunConfig.from_json(json.loads(Path(arguments[0]).read_text(encoding="utf-8")))
-        data = received(arguments[1]) if len(arguments) > 1 else None
-        models = received_models(arguments[2]) if len(arguments) > 2 else None
-        return (
-            INTERRUPTED if train(config, data=data, models=models, named=kinds_by_name()).interrupted else 0
-        )
+        config_text = Path(arguments[0]).read_text(encoding="utf-8")
+        config = RunConfig.from_json(json.loads(config_text))
+        data = read_data_file(arguments[1]) if len(arguments) > 1 else None
+        models = read_models_file(arguments[2]) if len(arguments) > 2 else None
+        # The launcher has resolved the config, so every setting counts as explicit.
+        result = train(config, data=data, models=models, named=kinds_by_name())
     except KeyboardInterrupt:
         return INTERRUPTED
     except (DanceError, ValueError) as error:
-        if not isinstance(error.__cause__, PeerError):  # else the peer has said it, in this terminal
-            text = visible(error, lines=True)
-            print(f"dance: node {os.environ.get('RANK', '?')}: {text}", file=sys.stderr)
-        return DIVERGED if isinstance(error, NonFiniteError) else LOST if isinstance(error, PeerError) else 1
+        # A peer that caused the error has already printed it in this terminal.
+        if not isinstance(error.__cause__, PeerError):
+            message = visible(error, lines=True)
+            print(f"dance: node {os.environ.get('RANK', '?')}: {message}", file=sys.stderr)
+        if isinstance(error, NonFiniteError):
+            return DIVERGED
+        if isinstance(error, PeerError):
+            return LOST
+        return 1
+    return INTERRUPTED if result.interrupted else 0
 
 
 if __name__ == "__main__":

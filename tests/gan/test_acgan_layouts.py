@@ -71,7 +71,7 @@ def test_exact_workers_are_one_process_with_all_their_batches(optimizer: str) ->
     }
     g_solver, d_solver = kinds[optimizer](g.parameters()), kinds[optimizer](d.parameters())
     for r in range(4):
-        noise = torch.cat([nodes.generators[n]._noise(r, n, 5) for n in nodes.network.d_ids])
+        noise = torch.cat([nodes.generators[n]._draw_noise(r, n, 5) for n in nodes.network.d_ids])
         reals = torch.cat([d_node.batches.batch(r) for d_node in nodes.discriminators.values()])
         nodes.round(r)
         fakes = g(noise)
@@ -286,7 +286,7 @@ def test_smaller_fake_batches_are_what_g_nodes_send_and_learn_from() -> None:
     nodes.round(0)
     counts = nodes.network.exchange.counts
     assert counts.of(kind="image").sent_bytes == 3 * dance.codec("none").packet_nbytes(2 * 32)
-    made = {n: reference.net.module(reference._noise(0, n, 2)) for n in nodes.network.d_ids}
+    made = {n: reference.net.module(reference._draw_noise(0, n, 2)) for n in nodes.network.d_ids}
     losses = [softplus(-nodes.discriminators[n].net.module(images)).sum() for n, images in made.items()]
     reference.net.backward(torch.stack(losses).sum() / 6)
     torch.testing.assert_close(nodes.generators[0].net.gradient, reference.net.gradient, rtol=1e-5, atol=1e-8)

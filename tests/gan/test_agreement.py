@@ -19,9 +19,9 @@ from dance.data import ImageData
 from dance.errors import DanceError
 from dance.gan import AcganConfig, RunConfig
 from dance.gan.output import checkpoint
-from dance.gan.runner.agreement import agreed, check_data
-from dance.gan.runner.engine import _all_gather
-from dance.gan.runner.resuming import last_common
+from dance.gan.runner.agreement import agree_on_settings, check_data
+from dance.gan.runner.rank import _all_gather
+from dance.gan.runner.resuming import find_common_checkpoint
 from dance.local_sgd import LocalSGD
 
 pytestmark = pytest.mark.processes
@@ -112,7 +112,7 @@ def _last_common(
                 Path(folder), rank, {}, {"session": sessions[rank]}, round=number, num_nodes=3, keep=9
             )
         try:
-            start = last_common(Path(folder), rank, _all_gather, d_nodes)
+            start = find_common_checkpoint(Path(folder), rank, _all_gather, d_nodes)
             who = f"without {min(start.joined)}" if start.joined else "of all"
             return f"{checkpoint.round_of(start.folder)}, {who}"
         except DanceError as error:
@@ -121,7 +121,7 @@ def _last_common(
 
 def _outcome(config: RunConfig) -> Any:
     try:
-        return agreed(config, _all_gather)
+        return agree_on_settings(config, _all_gather)
     except DanceError as error:
         return str(error)
 

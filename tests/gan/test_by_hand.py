@@ -98,7 +98,7 @@ def test_a_late_generator_is_joined_afterwards(house: Path, tmp_path: Path) -> N
     out = tmp_path / "run"
     found = by_hand.join(files(house, "Coburg", "Aachen", "Aachen"), out)
     assert (found.names, found.missing) == (("Aachen", "Coburg"), ("Berlin",))
-    assert found.share == pytest.approx(read(house / "Berlin.generator").about["share"])
+    assert found.share == pytest.approx(read(house / "Berlin.generator").metadata["share"])
     some = weights(out)
     assert by_hand.join(files(house, "Berlin"), out).missing == ()
     whole = weights(house / "net")
@@ -200,12 +200,12 @@ def test_a_node_trains_on_images_of_the_size_that_it_summed_up(
 def forged(path: Path, out: Path, change: Callable[[dict[str, Any]], None]) -> Path:
     """Writes a file whose checksums are right and whose text has been changed."""
     data = path.read_bytes()
-    head = container._HEAD.unpack_from(data)
-    start = container._HEAD.size
+    head = container._HEADER.unpack_from(data)
+    start = container._HEADER.size
     about = json.loads(data[start : start + head[4]])
     change(about)
     text = json.dumps(about).encode()
-    body = container._HEAD.pack(*head[:4], len(text)) + text + data[start + head[4] : -32]
+    body = container._HEADER.pack(*head[:4], len(text)) + text + data[start + head[4] : -32]
     out.write_bytes(body + hashlib.sha256(body).digest())
     return out
 

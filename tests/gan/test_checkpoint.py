@@ -18,7 +18,7 @@ from dance.base import files
 from dance.base.store import CheckpointStore
 from dance.errors import DanceError
 from dance.gan.output import checkpoint
-from dance.gan.runner.resuming import last_common
+from dance.gan.runner.resuming import find_common_checkpoint
 
 
 def state(seed: int = 0) -> dict[str, torch.Tensor]:
@@ -248,4 +248,4 @@ def test_a_damaged_earlier_round_is_no_common_one(tmp_path: Path) -> None:
             return torch.stack([own, torch.tensor([1, len(text)])[: len(own)]])
         return torch.stack([own, torch.frombuffer(bytearray(text.ljust(8 * len(own))), dtype=torch.int64)])
 
-    assert last_common(tmp_path, 0, gather).folder.name == "round-00000010"
+    assert find_common_checkpoint(tmp_path, 0, gather).folder.name == "round-00000010"

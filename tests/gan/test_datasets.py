@@ -16,7 +16,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset
 
 from dance import data
 from dance.gan.nodes.node_data import RunData
-from dance.gan.runner.sharing import received, shared
+from dance.gan.runner.sharing import read_data_file, write_data_file
 
 COLOUR = np.random.default_rng(0).integers(0, 256, (8, 12, 10, 3), dtype=np.uint8)
 IMAGES = torch.from_numpy(COLOUR).permute(0, 3, 1, 2)
@@ -198,8 +198,8 @@ def test_its_way_to_other_processes() -> None:
     pair = data.from_dataset(PICTURES, PICTURES[:1], name="pair")
     assert torch.equal(pair.images[:1], pair.test_images)
     for one in (mine, pair, data.load("gaussians")):
-        with shared(RunData(parts=[], real=one, num_classes=one.num_classes)) as file:
-            back = received(f"/dev/fd/{file.fileno()}")
+        with write_data_file(RunData(parts=[], real=one, num_classes=one.num_classes)) as file:
+            back = read_data_file(f"/dev/fd/{file.fileno()}")
         assert isinstance(back, data.ImageData)
         assert (back.test_images is back.images) == (one.test_images is one.images)
         for field in fields(one):

@@ -41,8 +41,8 @@ from dance.gan.config.settings import ExpertsConfig
 from dance.gan.models import FlatModule, NetShape, mlp
 from dance.gan.models.build import seeded_generator
 from dance.gan.models.from_noise import FromNoise
+from dance.gan.nodes.batches import Batches
 from dance.gan.nodes.network import content
-from dance.gan.nodes.node import Batches
 from dance.gan.nodes.node_data import NodeData
 from dance.gan.output import checkpoint
 from dance.gan.runner.stopping import Stop

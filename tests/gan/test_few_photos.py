@@ -19,8 +19,9 @@ from dance.errors import DanceError
 from dance.gan.config import RunConfig
 from dance.gan.models import FlatModule
 from dance.gan.models.build import doubt
-from dance.gan.nodes.augment import augmented, mirrored
-from dance.gan.nodes.node import Batches, DNode, discriminator_optimizer
+from dance.gan.nodes.augment import augment_images, mirror_images
+from dance.gan.nodes.batches import Batches
+from dance.gan.nodes.node import DNode, discriminator_optimizer
 from dance.gan.runner.engine import build
 
 Image = pytest.importorskip("PIL.Image")
@@ -34,7 +35,7 @@ def noise(*shape: int) -> Tensor:
 def test_a_shift_moves_up_to_an_eighth_over_grey() -> None:
     images = noise(200, 3, 16, 8)
     seen = set()
-    for image, moved in zip(images, augmented(images, ["shift"], 1), strict=True):
+    for image, moved in zip(images, augment_images(images, ["shift"], 1), strict=True):
         padded = torch.nn.functional.pad(image, (1, 1, 2, 2))
         found = [
             (down, right)
@@ -49,7 +50,7 @@ def test_a_shift_moves_up_to_an_eighth_over_grey() -> None:
 def test_a_hole_is_grey_and_the_rest_as_it_was() -> None:
     images = noise(200, 3, 16, 8)
     sizes = set()
-    for image, cut in zip(images, augmented(images, ["cutout"], 1), strict=True):
+    for image, cut in zip(images, augment_images(images, ["cutout"], 1), strict=True):
         hole = (cut == 0).all(0)
         rows, columns = hole.any(1), hole.any(0)
         assert torch.equal(hole, rows[:, None] & columns)
@@ -61,7 +62,7 @@ def test_a_hole_is_grey_and_the_rest_as_it_was() -> None:
 
 def test_colours_change_alike_in_a_whole_image() -> None:
     grey = noise(50, 1, 6, 5)
-    for image, changed in zip(grey, augmented(grey, ["colour"], 1), strict=True):
+    for image, changed in zip(grey, augment_images(grey, ["colour"], 1), strict=True):
         # Brightness adds up to a half, contrast scales by a half to one and a half around the mean.
         scale = changed.std() / image.std()
         assert 0.5 <= scale <= 1.5
@@ -71,7 +72,7 @@ def test_colours_change_alike_in_a_whole_image() -> None:
 
 def test_the_generator_learns_through_the_changes() -> None:
     images = noise(3, 3, 4, 4).double().requires_grad_(True)
-    torch.autograd.gradcheck(lambda x: augmented(x, ["colour", "shift", "cutout"], 5), images)
+    torch.autograd.gradcheck(lambda x: augment_images(x, ["colour", "shift", "cutout"], 5), images)
 
 
 class Watching(nn.Module):
@@ -127,8 +128,8 @@ def test_changes_follow_from_the_seed_also_after_a_resume(algorithm: str) -> Non
 
 def test_mirroring_turns_about_half() -> None:
     images = noise(400, 1, 4, 4)
-    turned = (mirrored(images, 3) == images.flip(3)).all(3).all(2).all(1)
-    kept = (mirrored(images, 3) == images).all(3).all(2).all(1)
+    turned = (mirror_images(images, 3) == images.flip(3)).all(3).all(2).all(1)
+    kept = (mirror_images(images, 3) == images).all(3).all(2).all(1)
     assert (turned ^ kept).all()
     assert 150 < int(turned.sum()) < 250  # five deviations
 

@@ -95,7 +95,7 @@ def test_generators_of_ac_gan_follow_autograd_through_themselves_and_all_discrim
     nodes.round(0)
     for g_id, reference in references.items():
         losses = [
-            softplus(-d.net.module(reference.net.module(reference._noise(0, d_id, 5)))).sum()
+            softplus(-d.net.module(reference.net.module(reference._draw_noise(0, d_id, 5)))).sum()
             for d_id, d in nodes.discriminators.items()
         ]
         expected = gradient_of(sum(losses, torch.zeros(())) / (3 * 5), reference.net)
@@ -252,7 +252,7 @@ def test_md_gan_generator_gradient_is_autograd_through_joined_g_and_d() -> None:
     config = replace(TINY, algorithm="md-gan", d_nodes=3, g_optimizer="sgd", beta1=0.0)
     nodes = Mdgan(config, SimulatedExchange(4), parts(config))
     reference = build_generator(config, SHAPE, 0)
-    made = reference.net.module(torch.cat([reference._noise(0, batch, 5) for batch in range(2)]))
+    made = reference.net.module(torch.cat([reference._draw_noise(0, batch, 5) for batch in range(2)]))
     nodes.round(0)
     batches = torch.split(made, 5)
     # Worker n answers for batch n mod k with the D it has after its local step.
@@ -267,7 +267,7 @@ def test_md_gan_discriminators_train_against_the_batch_after_the_one_they_answer
     nodes = Mdgan(config, SimulatedExchange(4), parts(config))
     theta_0 = nodes.discriminators[1].net.theta.clone()
     server = nodes.generators[0]
-    batches = [server.net.module(server._noise(0, batch, 5)).detach() for batch in range(2)]
+    batches = [server.net.module(server._draw_noise(0, batch, 5)).detach() for batch in range(2)]
     reference = Mdgan(config, SimulatedExchange(4), parts(config)).discriminators[1].net
     nodes.round(0)
     for n in range(3):
@@ -323,7 +323,7 @@ def test_fl_gan_that_syncs_each_round_with_sgd_is_one_step_along_the_weighted_me
         w_next, theta_next = w.clone(), theta.clone()
         for node, d in nodes.discriminators.items():
             reals = d.batches.batch(r)
-            noise = nodes.generators[node]._noise(r, node, 6)
+            noise = nodes.generators[node]._draw_noise(r, node, 6)
             d_net.theta.copy_(theta)
             g_net.theta.copy_(w)
             fakes = g_net.module(noise).detach()

@@ -23,7 +23,7 @@ from dance.gan import RunConfig
 from dance.gan.config.process import node_device
 from dance.gan.config.validation import validate
 from dance.gan.models.build import discriminator, generator
-from dance.gan.nodes.augment import augmented
+from dance.gan.nodes.augment import augment_images
 from dance.gan.output import checkpoint
 from dance.gan.runner.engine import train
 
@@ -130,7 +130,7 @@ def fakes() -> list[str]:
                 given = torch.func.functional_call(net, own, (given, *labels))
                 if given.dim() == 4:
                     assert given.shape == (5, *images)
-                    given = augmented(given, ("colour", "shift", "cutout"), seed=0)
+                    given = augment_images(given, ("colour", "shift", "cutout"), seed=0)
             gradients = torch.autograd.grad(given.sum(), weights, allow_unused=True)
             wrong += [str(each.device) for each in gradients if each is not None and str(each.device) != GPU]
     return wrong

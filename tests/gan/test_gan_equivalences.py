@@ -41,7 +41,7 @@ def test_several_generators_and_one_discriminator_are_a_stackelberg_gan() -> Non
     lead = build_discriminator(config, "sgd", d.batches)
     followers = [build_generator(config, SHAPE, g_id) for g_id in range(3)]
     for r in range(3):
-        made = [g.net.module(g._noise(r, d.node, 5)) for g in followers]
+        made = [g.net.module(g._draw_noise(r, d.node, 5)) for g in followers]
         reals = lead.net.module(d.batches.batch(r))
         fakes = [softplus(lead.net.module(batch.detach())).mean() for batch in made]
         leads = softplus(-reals).mean() + sum(fakes, torch.zeros(())) / 3

@@ -17,14 +17,10 @@ from dance.gan.config import RunConfig
 from dance.gan.config.settings import AcganConfig
 from dance.gan.config.validation import validate
 from dance.gan.models.losses import r1_penalty
-from dance.gan.nodes.node import (
-    Batches,
-    build_discriminator,
-    build_generator,
-    drawn_labels,
-    shown_labels,
-)
-from dance.gan.nodes.node_data import NodeData, parts_of, run_data, with_classes
+from dance.gan.nodes.batches import Batches
+from dance.gan.nodes.labels import draw_labels, shown_labels
+from dance.gan.nodes.node import build_discriminator, build_generator
+from dance.gan.nodes.node_data import NodeData, adopt_num_classes, parts_of, run_data
 from dance.gan.runner.engine import build
 
 CONFIG = RunConfig(
@@ -60,17 +56,17 @@ def labelled(own: NodeData) -> ImageData:
 
 def test_labels_are_balanced_and_follow_from_seed_and_round() -> None:
     for number in range(20):
-        labels = drawn_labels(CONFIG, number, 16)
+        labels = draw_labels(CONFIG, number, 16)
         assert labels.dtype == torch.int64
         assert all(5 <= count <= 6 for count in torch.bincount(labels, minlength=3))
-        assert torch.equal(labels, drawn_labels(replace(CONFIG, algorithm="md-gan"), number, 16))
-    assert not torch.equal(drawn_labels(CONFIG, 0, 16), drawn_labels(CONFIG, 1, 16))
-    assert not torch.equal(drawn_labels(CONFIG, 0, 16), drawn_labels(replace(CONFIG, seed=1), 0, 16))
+        assert torch.equal(labels, draw_labels(replace(CONFIG, algorithm="md-gan"), number, 16))
+    assert not torch.equal(draw_labels(CONFIG, 0, 16), draw_labels(CONFIG, 1, 16))
+    assert not torch.equal(draw_labels(CONFIG, 0, 16), draw_labels(replace(CONFIG, seed=1), 0, 16))
 
 
 def test_labels_have_the_shares_that_were_stated() -> None:
     config = replace(CONFIG, label_shares=(1.0, 0.0, 3.0))
-    counts = sum(torch.bincount(drawn_labels(config, number, 10), minlength=3) for number in range(200))
+    counts = sum(torch.bincount(draw_labels(config, number, 10), minlength=3) for number in range(200))
     assert isinstance(counts, Tensor)
     # 2,000 labels of systematic samples: each of 200 is within one of its share.
     assert abs(counts[0].item() - 500) <= 100
@@ -78,12 +74,12 @@ def test_labels_have_the_shares_that_were_stated() -> None:
     with pytest.raises(ValueError, match="label-shares"):
         validate(replace(config, label_shares=(0.0, 0.0)))
     with pytest.raises(ValueError, match="2 shares for 3 classes"):
-        with_classes(replace(config, label_shares=(1.0, 2.0)), run_data(CONFIG, labelled(part())))
+        adopt_num_classes(replace(config, label_shares=(1.0, 2.0)), run_data(CONFIG, labelled(part())))
 
 
 def test_labels_of_several_batches_and_of_a_sample() -> None:
     config = replace(CONFIG, num_classes=3)
-    assert torch.equal(drawn_labels(config, 4, 5, 15), drawn_labels(config, 4, 5).repeat(3))
+    assert torch.equal(draw_labels(config, 4, 5, 15), draw_labels(config, 4, 5).repeat(3))
     assert shown_labels(7, 3).tolist() == [0, 1, 2, 0, 1, 2, 0]
 
 
@@ -103,8 +99,8 @@ def test_a_conditional_step_is_that_of_autograd() -> None:
     g = build_generator(config, (1, 3, 3), 0)
     d = build_discriminator(config, "sgd", Batches(images=part(), size=6, seed=0, node=1))
     fakes = g.generate(5, [1])[1]
-    labels = drawn_labels(CONFIG, 5, 6)
-    torch.testing.assert_close(fakes, g.net.module(g._noise(5, 1, 6), labels).detach())
+    labels = draw_labels(CONFIG, 5, 6)
+    torch.testing.assert_close(fakes, g.net.module(g._draw_noise(5, 1, 6), labels).detach())
     reals, told = d.batches.batch(5), d.batches.labels(5)
     loss = softplus(-d.net.module(reals, told)).mean() + softplus(d.net.module(fakes, labels)).mean()
     loss = loss + r1_penalty(lambda images: d.net.module(images, told), reals)

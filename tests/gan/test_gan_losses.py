@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from dance.gan.config import LOSSES as NAMES
 from dance.gan.config import RunConfig
 from dance.gan.models.losses import LOSSES, gradient_penalty, loss_named, r1_penalty
-from dance.gan.nodes.node import Batches, build_discriminator
+from dance.gan.nodes.batches import Batches
+from dance.gan.nodes.node import build_discriminator
 
 # Those of one discriminator; test_two_discriminators.py has the other.
 ALONE = [name for name, loss in LOSSES.items() if loss.discriminators == 1]
@@ -147,7 +148,9 @@ def test_local_update_follows_the_loss_and_its_penalty(name: str) -> None:
     reals = d.batches.batch(0)
     total = loss.real(module(reals)) + loss.fake(module(fakes))
     if name == "wgan-gp":
-        points = (d.mix(0, 8) * torch.cat([reals, reals]) + (1 - d.mix(0, 8)) * fakes).requires_grad_()
+        points = (
+            d.draw_mix_weights(0, 8) * torch.cat([reals, reals]) + (1 - d.draw_mix_weights(0, 8)) * fakes
+        ).requires_grad_()
         (slope,) = torch.autograd.grad(module(points).sum(), points, create_graph=True)
         total = total + 10 * (slope.flatten(1).norm(dim=1) - 1).square().mean()
     else:
@@ -172,6 +175,6 @@ def test_places_of_the_penalty_differ_by_step_and_node() -> None:
         build_discriminator(config, "sgd", Batches(images=images, size=4, seed=0, node=node))
         for node in (1, 2)
     )
-    assert torch.equal(one.mix(3, 5), one.mix(3, 5))
-    assert not torch.equal(one.mix(3, 5), one.mix(4, 5))
-    assert not torch.equal(one.mix(3, 5), two.mix(3, 5))
+    assert torch.equal(one.draw_mix_weights(3, 5), one.draw_mix_weights(3, 5))
+    assert not torch.equal(one.draw_mix_weights(3, 5), one.draw_mix_weights(4, 5))
+    assert not torch.equal(one.draw_mix_weights(3, 5), two.draw_mix_weights(3, 5))

@@ -11,7 +11,8 @@ from torch.nn.functional import softplus
 
 from dance.gan.config import RunConfig
 from dance.gan.models.losses import r1_penalty
-from dance.gan.nodes.node import Batches, build_discriminator, build_generator
+from dance.gan.nodes.batches import Batches
+from dance.gan.nodes.node import build_discriminator, build_generator
 
 CONFIG = RunConfig(batch_size=4, latent=5, g_widths=(7,), d_widths=(6, 5), r1=0.5)
 
@@ -59,7 +60,7 @@ def test_feedback_is_autograd_through_joined_g_and_d() -> None:
     ds[2].net.theta.mul_(1.5)
     fakes = g.generate(0, [1, 2])
     feedback = {node: d.feedback(fakes[node]) for node, d in ds.items()}
-    noise = torch.cat([g._noise(0, node, 4) for node in (1, 2)])
+    noise = torch.cat([g._draw_noise(0, node, 4) for node in (1, 2)])
     made = g.net.module(noise)
     joint = sum(
         (
@@ -91,7 +92,12 @@ def test_batches_leave_out_an_incomplete_last_one() -> None:
 
 def test_noise_differs_between_rounds_nodes_and_keys() -> None:
     g, other = (build_generator(CONFIG, (1, 3, 5), node) for node in (0, 1))
-    drawn = [g._noise(0, 1, 4), g._noise(1, 1, 4), g._noise(0, 2, 4), other._noise(0, 1, 4)]
+    drawn = [
+        g._draw_noise(0, 1, 4),
+        g._draw_noise(1, 1, 4),
+        g._draw_noise(0, 2, 4),
+        other._draw_noise(0, 1, 4),
+    ]
     for k, first in enumerate(drawn):
         for second in drawn[k + 1 :]:
             assert not torch.equal(first, second)

@@ -20,8 +20,8 @@ from dance.errors import DanceError
 from dance.gan import RunConfig, run
 from dance.gan.models import Models, NetShape
 from dance.gan.nodes.node_data import Folders, parts_of, run_data
-from dance.gan.runner.engine import _all_gather
-from dance.gan.runner.sharing import received, shared
+from dance.gan.runner.rank import _all_gather
+from dance.gan.runner.sharing import read_data_file, write_data_file
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -142,8 +142,8 @@ def test_what_the_launcher_has_read_reaches_its_processes(tmp_path: Path) -> Non
     (tmp_path / "node-2" / "a.heic").touch()
     config = replace(CONFIG, data=str(tmp_path), simulate=False)
     for partition in ("folders", "iid"):
-        file = shared(run_data(replace(config, partition=partition)))
-        got = received(f"/dev/fd/{file.fileno()}")
+        file = write_data_file(run_data(replace(config, partition=partition)))
+        got = read_data_file(f"/dev/fd/{file.fileno()}")
         if isinstance(got, Folders):
             assert got.public is not None
             assert torch.equal(got.public.images, load(tmp_path / "Test").images)

@@ -12,9 +12,11 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig, MdganConfig, RunConfig
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.nodes import stacked
-from dance.gan.nodes.node import Batches, DNode, build_discriminator
+from dance.gan.nodes.batches import Batches
+from dance.gan.nodes.node import DNode, build_discriminator
 from dance.gan.nodes.optimizers import BlockAdam, Rates
-from dance.gan.nodes.stacked import StackedNodes, StackedOptimizer
+from dance.gan.nodes.stacked import StackedNodes
+from dance.gan.nodes.stacked_optimizer import StackedOptimizer
 from dance.gan.runner.engine import build
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]

@@ -42,7 +42,7 @@ def test_every_generator_follows_the_joined_objective_of_all_its_discriminators(
     shares = [count / sum(COUNTS) for count in COUNTS]
     weighting = Weighting(scheme=scheme, loss=non_saturating, sharpness=3.0, shares=shares)
     for g_id, reference in references.items():
-        made = reference.net.module(reference._noise(0, -1, 5))
+        made = reference.net.module(reference._draw_noise(0, -1, 5))
         logits = torch.stack([d.net.module(made).view(-1) for d in nodes.discriminators.values()])
         expected = gradient_of(weighting.objective(logits) / 5, reference.net)
         torch.testing.assert_close(nodes.generators[g_id].net.gradient, expected, rtol=1e-5, atol=1e-7)

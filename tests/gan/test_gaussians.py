@@ -109,7 +109,7 @@ def test_they_are_the_default_for_small_grey_images_without_settings_of_networks
         return Result(folder=config.folder, rounds=0, interrupted=False)
 
     monkeypatch.chdir(config.data)
-    monkeypatch.setattr(engine, "_run", started)
+    monkeypatch.setattr(engine, "train_nodes", started)
     given = replace(config, algorithm=RunConfig().algorithm, out=None, **settings)
     assert run(given, named=settings, choose=True).folder.name.startswith(algorithm)
     assert re.findall(r"algorithm: ([\w-]+)", capsys.readouterr().out) == [algorithm]
@@ -132,7 +132,9 @@ def test_resume_auto_finds_the_folder_of_either_default(
     )
     given = replace(config, algorithm=RunConfig().algorithm, out=None, resume="auto")
     monkeypatch.setattr(
-        engine, "_run", lambda config, *_: Result(folder=Path(config.resume), rounds=0, interrupted=False)
+        engine,
+        "train_nodes",
+        lambda config, *_: Result(folder=Path(config.resume), rounds=0, interrupted=False),
     )
     assert run(given, named=["resume"], choose=True).folder == first.folder
 
@@ -179,7 +181,7 @@ def test_files_of_nodes_with_other_classes_are_joined(
     file = read("1.gaussians")
     for change in ({"classes": ["dark"]}, {"clusters": 10**9}, {"rank": 3}):
         packets = [*map(Packet.from_bytes, file.packets)]
-        write(Path("bad.gaussians"), file.kind, {**file.about, **change}, packets)
+        write(Path("bad.gaussians"), file.kind, {**file.metadata, **change}, packets)
         with pytest.raises(DanceError, match="is not a valid file of Gaussians"):
             by_hand.show("bad.gaussians")
 

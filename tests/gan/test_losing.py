@@ -19,7 +19,7 @@ from dance.gan import AcganConfig, FlganConfig, GossipganConfig, MdganConfig, Ru
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config.simulation import parse_losses
 from dance.gan.runner.engine import build, train
-from dance.gan.runner.regrouping import own_copy, regrouped
+from dance.gan.runner.regrouping import copy_state, rebuild_algorithm
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
@@ -99,7 +99,7 @@ def test_a_round_that_was_broken_off_leaves_no_trace(name: str) -> None:
     breaks = 0
     for round_index in range(4):
         smooth.round(round_index)
-        states = {node: own_copy(broken.state(node)) for node in exchange.nodes}
+        states = {node: copy_state(broken.state(node)) for node in exchange.nodes}
         for delivery in range(1, 9):  # until the round has fewer
             exchange.left = delivery
             try:
@@ -107,7 +107,7 @@ def test_a_round_that_was_broken_off_leaves_no_trace(name: str) -> None:
             except PeerError:
                 breaks += 1
                 exchange.left = -1
-                broken = regrouped(broken, parts(config), states, (), round_index)
+                broken = rebuild_algorithm(broken, parts(config), states, (), round_index)
             else:
                 break
     assert breaks
@@ -123,10 +123,10 @@ def test_who_comes_back_holds_the_average_and_owes_nothing() -> None:
         nodes.round(round_index)
     average = nodes.generators[1].net.theta.clone()
     exchange.lost = frozenset({3})
-    nodes = regrouped(nodes, parts(config), {node: nodes.state(node) for node in (0, 1, 2)}, (), 3)
+    nodes = rebuild_algorithm(nodes, parts(config), {node: nodes.state(node) for node in (0, 1, 2)}, (), 3)
     nodes.round(3)
     exchange.lost = frozenset()
-    nodes = regrouped(nodes, parts(config), {node: nodes.state(node) for node in (0, 1, 2)}, {3}, 4)
+    nodes = rebuild_algorithm(nodes, parts(config), {node: nodes.state(node) for node in (0, 1, 2)}, {3}, 4)
     assert torch.equal(nodes.generators[3].net.theta, average)
     assert not torch.equal(nodes.generators[1].net.theta, average)  # which has trained since
     own: dict[int, Tensor] = {}

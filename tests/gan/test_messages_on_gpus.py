@@ -20,7 +20,7 @@ from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
 from dance.gan import attach
 from dance.gan.attached import tensors
 from dance.gan.nodes.node_data import NodeData
-from dance.gan.runner.regrouping import own_copy, regrouped
+from dance.gan.runner.regrouping import copy_state, rebuild_algorithm
 from dance.gossip import GossipNode, GossipOptions
 
 pytestmark = pytest.mark.processes
@@ -216,9 +216,11 @@ def test_only_packets_cross_pcie():
 def rejoin_on(device, name):
     """Returns all tensors of a run of `dance train` in which the last node was restarted."""
     algorithm = short_training.trained(name, str(device))
-    *states, _ = [own_copy(state) for state in short_training.states_of(algorithm)]
+    *states, _ = [copy_state(state) for state in short_training.states_of(algorithm)]
     parts = [NodeData(images=torch.zeros(5, 1, 8, 8), labels=torch.arange(5) % 4)] * algorithm.config.d_nodes
-    algorithm = regrouped(algorithm, parts, dict(enumerate(states)), {len(states)}, short_training.ROUNDS)
+    algorithm = rebuild_algorithm(
+        algorithm, parts, dict(enumerate(states)), {len(states)}, short_training.ROUNDS
+    )
     for offset in range(2):
         algorithm.round(short_training.ROUNDS + offset)
     return short_training.found(algorithm)

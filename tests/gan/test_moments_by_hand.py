@@ -152,7 +152,7 @@ def test_value_ranges_are_kept_and_compared(tmp_path: Path, no_export: None) -> 
     deep, flat = made("deep", 4095, (0, 4095)), made("flat", 255, (0, 4095))
     # As 0.2.0 wrote it: without a range, and with epsilon as it was given.
     old = container.read(made("old", 4095, (0, 4095)))
-    about = {key: value for key, value in old.about.items() if "range" not in key and "image_" not in key}
+    about = {key: value for key, value in old.metadata.items() if "range" not in key and "image_" not in key}
     packets = [dance.Packet.from_bytes(packet) for packet in old.packets]
     container.write(old.path, "private", about | {"epsilon": 10, "name": "a"}, packets)
     by_hand.join([old.path, deep, flat], tmp_path / "run")
@@ -168,7 +168,7 @@ def test_with_declared_classes_a_file_does_not_tell_which_labels_occur(tmp_path:
     for labels in ((0, 2), (0, 2) * 99 + (0, 1)):
         config = RunConfig(epsilon=10, num_classes=4)
         file = by_hand.private(scans(tmp_path / "a.npz", labels=labels), "A", tmp_path / "a", config)
-        said.append(container.read(file).about)
+        said.append(container.read(file).metadata)
     assert said[0]["classes"] == said[1]["classes"] == ["0", "1", "2", "3"]
     assert said[0]["held"] == [0, 2]
 

@@ -23,7 +23,7 @@ from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw, from_system, released
 from dance.gan.algorithms.moments.stages import PrivacyParams, Sizes
 from dance.gan.algorithms.moments.sums import clip, dct_basis, unpack_symmetric
-from dance.gan.by_hand.private import alone
+from dance.gan.by_hand.private import fit_locally
 from dance.gan.nodes.node_data import NodeData, run_data
 from dance.gan.runner.agreement import check_data
 
@@ -218,7 +218,7 @@ def test_who_has_the_generator_of_a_small_node_finds_members_only_without_noise(
         order = torch.randperm(len(images), generator=torch.Generator().manual_seed(seed))
         members, others = images[order].split(600)[:2]
         data = NodeData(images=members, labels=torch.zeros(600, dtype=torch.int64))
-        fitted, _ = alone(
+        fitted, _ = fit_locally(
             data, terms, seed, from_system if noisy else lambda count: torch.zeros(count).double()
         )
         found.append(auc(*(likelihood(fitted, rows.flatten(1).double() / 2) for rows in (members, others))))

@@ -19,7 +19,7 @@ from dance.data import from_dataset, load
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator
 from dance.gan.models import Models
-from dance.gan.nodes.given_data import read_given
+from dance.gan.nodes.given_data import read_user_data
 from dance.gan.nodes.node_data import run_data
 from dance.gan.output import checkpoint
 from dance.gan.runner.engine import train
@@ -49,7 +49,7 @@ def sites() -> dict[str, TensorDataset]:
 
 def test_sites_keep_their_images_and_number_their_classes_alike() -> None:
     config, given = replace(CONFIG, conditional=True), sites()
-    found = run_data(config, read_given(config, given))
+    found = run_data(config, read_user_data(config, given))
     assert found.num_classes == 3
     for own, name in zip([*found.parts, found.real], DIGITS, strict=True):
         images, labels = given[name].tensors
@@ -107,7 +107,7 @@ def test_data_that_does_not_fit_the_partition(
 ) -> None:
     data = digits(0) if names is None else dict.fromkeys(names, digits(0))
     with pytest.raises(ValueError, match=words):
-        read_given(replace(CONFIG, partition=partition), data)
+        read_user_data(replace(CONFIG, partition=partition), data)
 
 
 class Flipped(Dataset[Tensor]):
@@ -125,7 +125,7 @@ def test_random_transforms_are_said_to_be_drawn_once_and_follow_the_seed(
 ) -> None:
     from_dataset([*Flipped.images])
     assert not caplog.messages
-    found = [read_given(RunConfig(seed=seed), Flipped()).images for seed in (0, 0, 1)]
+    found = [read_user_data(RunConfig(seed=seed), Flipped()).images for seed in (0, 0, 1)]
     assert "has random transforms, but is read only once" in caplog.messages[0]
     assert torch.equal(found[0], found[1])
     assert not torch.equal(found[0], found[2])

@@ -26,7 +26,8 @@ from dance.gan.models.build import seeded_discriminator, seeded_generator
 from dance.gan.models.checks import check_models
 from dance.gan.models.copies import for_inference
 from dance.gan.models.custom import registered
-from dance.gan.nodes.node import Batches, build_discriminator
+from dance.gan.nodes.batches import Batches
+from dance.gan.nodes.node import build_discriminator
 from dance.gan.output import checkpoint
 from dance.gan.runner.engine import train
 

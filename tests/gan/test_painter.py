@@ -28,7 +28,8 @@ from dance.gan.config.validation import validate
 from dance.gan.models import FlatModule, NetShape, gaussians, painter
 from dance.gan.models.build import net_shape
 from dance.gan.models.checks import check_models
-from dance.gan.nodes.node import Batches, GNode, build_discriminator
+from dance.gan.nodes.batches import Batches
+from dance.gan.nodes.node import GNode, build_discriminator
 from dance.gan.runner.engine import train
 from dance.gan.runner.resolving import Images, resolve
 from dance.gan.runner.stopping import Stop
@@ -247,7 +248,7 @@ def test_any_size_is_painted_and_judged(image: tuple[int, int, int]) -> None:
     d.local_update(0, painted)
     once = d.feedback(painted)  # from the pass that the step has made
     assert once.abs().amax() > 0
-    d._passed = None  # type: ignore[attr-defined]
+    d._last_fake_pass = None  # type: ignore[attr-defined]
     assert torch.equal(once, d.feedback(painted))
 
 

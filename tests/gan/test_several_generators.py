@@ -15,7 +15,9 @@ from dance.gan.config.validation import validate
 from dance.gan.models.build import generator
 from dance.gan.models.checks import check_models
 from dance.gan.models.losses import loss_named, r1_penalty, told_apart
-from dance.gan.nodes.node import Batches, build_discriminator, drawn_labels
+from dance.gan.nodes.batches import Batches
+from dance.gan.nodes.labels import draw_labels
+from dance.gan.nodes.node import build_discriminator
 
 pytestmark = [pytest.mark.slow]
 
@@ -53,7 +55,7 @@ def test_a_discriminator_learns_who_drew_and_judges_as_before() -> None:
     images, fakes = torch.randn(12, 1, 3, 5, generator=random), torch.randn(6, 1, 3, 5, generator=random)
     d = build_discriminator(config, "sgd", Batches(images=images, size=6, seed=0, node=1))
     net: Any = d.net.module
-    reals, who = d.batches.batch(0), drawn_labels(config, 0, 6)
+    reals, who = d.batches.batch(0), draw_labels(config, 0, 6)
     assert who.bincount().tolist() == [2, 2, 2]
 
     def logits(x: torch.Tensor) -> torch.Tensor:

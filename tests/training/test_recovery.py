@@ -174,8 +174,8 @@ def _gan(algorithm: str, folder: Path, node: int, before_round: Callable[..., No
     begin_round = GanReplica.begin_round
 
     def begin(replica: GanReplica) -> None:
-        before_round(replica.loop.done, replica.rendezvous.recovery)
-        if node == 1 and replica.loop.done == SPOILT and not (folder / "spoilt").exists():
+        before_round(replica.loop.rounds_done, replica.rendezvous.recovery)
+        if node == 1 and replica.loop.rounds_done == SPOILT and not (folder / "spoilt").exists():
             (folder / "spoilt").touch()
             replica.loop.algorithm.discriminators[node].net.theta.fill_(torch.nan)
         begin_round(replica)

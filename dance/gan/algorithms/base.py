@@ -27,10 +27,12 @@ from dance.gan.config.process import node_device
 from dance.gan.models.build import net_shape
 from dance.gan.models.gaussians import CODECS
 from dance.gan.models.painter import Fit, layout
+from dance.gan.nodes.batches import Batches
 from dance.gan.nodes.network import HUB, Edge, Network
-from dance.gan.nodes.node import Batches, DNode, GNode, build_discriminator, build_generator, prefixed, under
+from dance.gan.nodes.node import DNode, GNode, build_discriminator, build_generator
 from dance.gan.nodes.node_data import NodeData
 from dance.gan.nodes.painting import CriticNode
+from dance.gan.nodes.state import prefixed, under
 
 # An evaluation during the run, a stop on request, or the end of all rounds.
 When = Literal["preview", "stop", "end"]

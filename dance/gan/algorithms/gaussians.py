@@ -28,9 +28,10 @@ from dance.gan.config import RunConfig
 from dance.gan.config.simulation import WHOLE
 from dance.gan.models.gaussians import BEYOND, CODECS, FOR_A_DIRECTION, LEAST, Gaussians, Layout, fit
 from dance.gan.models.torch_defaults import rng
+from dance.gan.nodes.labels import shown_labels
 from dance.gan.nodes.network import HUB, content
-from dance.gan.nodes.node import prefixed, shown_labels
 from dance.gan.nodes.node_data import FOLDERS, NodeData, RunData
+from dance.gan.nodes.state import prefixed
 
 MEGABYTES = 0.248  # the default size of a fit
 RANK = 11  # the maximum number of directions per cluster

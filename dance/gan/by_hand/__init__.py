@@ -5,8 +5,9 @@ differential privacy `private`, at each node replaces the first three steps.
 """
 
 from dance.gan.by_hand.gaussians import gaussians
-from dance.gan.by_hand.hub import Joined, join, join_private, plan
+from dance.gan.by_hand.hub import Joined, join, join_private
 from dance.gan.by_hand.node import summary, train
+from dance.gan.by_hand.planning import plan
 from dance.gan.by_hand.private import private
 from dance.gan.by_hand.show import show
 

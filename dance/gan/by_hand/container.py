@@ -1,5 +1,6 @@
 """Messages as files: a short header, JSON metadata, packets and a checksum (docs/format.md).
 
+A packet is one tensor, encoded by a codec, behind a header of its own.
 A file comes from another site: its sizes are checked before anything is allocated, and nothing is unpickled.
 """
 
@@ -10,9 +11,9 @@ import json
 import struct
 import tempfile
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from dance.base.files import write_atomic, writing
 from dance.base.write_text import visible
@@ -21,61 +22,85 @@ from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
 from dance.errors import DanceError, FrameError
 
-MAGIC, VERSION = b"DNCM", 1
+MAGIC = b"DNCM"
+VERSION = 1
 KINDS = ("summary", "plan", "generator", "private", "gaussians")
-# Magic, version, number of the kind, number of packets, bytes of text.
-_HEAD = struct.Struct("<4sBBHQ")
-_CHECK_NBYTES = 32
-_LARGEST_TEXT, _MOST_PACKETS = 1 << 20, 16
-_LARGEST = 1 << 30
-_PACKED = (b"PK\x03\x04", b"\x1f\x8b", b"7z\xbc\xaf", b"Rar!")  # zip, gzip, 7z, rar
+# Magic, version, index of the kind, number of packets, bytes of JSON.
+_HEADER = struct.Struct("<4sBBHQ")
+_CHECKSUM_NBYTES = 32
+_MAX_JSON_NBYTES = 1 << 20
+_MAX_PACKETS = 16
+_MAX_FILE_NBYTES = 1 << 30
+_MAX_NUMBER = 1 << 40
+_ARCHIVE_MAGICS = (b"PK\x03\x04", b"\x1f\x8b", b"7z\xbc\xaf", b"Rar!")  # zip, gzip, 7z, rar
+_NOUNS = {
+    "summary": "summary",
+    "plan": "plan",
+    "generator": "generator",
+    "private": "private generator",
+    "gaussians": "file of Gaussians",
+}
+_HOW_TO_MAKE = {
+    "summary": "a node makes it by `dance by-hand summary`",
+    "plan": "the hub makes it by `dance by-hand plan`",
+    "generator": "a node makes it by `dance by-hand train`",
+    "private": "a node makes it by `dance by-hand private`",
+    "gaussians": "a node makes it by `dance by-hand gaussians`",
+}
+
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, kw_only=True)
 class File:
-    """A message that was read: `about` is its metadata. All of it is untrusted: read fields with `value`."""
+    """A message that was read. All of it is untrusted: use `read_field` and `read_packet`."""
 
     path: Path
     kind: str
-    about: Mapping[str, Any]
+    metadata: Mapping[str, Any]
     packets: Sequence[bytes]
     raw: bytes
 
     @property
     def digest(self) -> str:
         """The SHA-256 of the content: equal for copies of a file."""
-        return self.raw[-_CHECK_NBYTES:].hex()
+        return self.raw[-_CHECKSUM_NBYTES:].hex()
 
     @property
     def noun(self) -> str:
+        """The name of this kind of file in error messages."""
         return _NOUNS[self.kind]
 
-    def value(self, name: str, kind: type[Any], least: float = 0, most: float = 1 << 40) -> Any:
-        """Returns a metadata field. Raises DanceError if its type is not `kind`, or it is out of bounds."""
-        found: Any = self.about.get(name)
-        found = float(found) if kind is float and type(found) is int and abs(found) <= most else found
-        if type(found) is not kind or (kind in (int, float) and not least <= found <= most):
-            raise self.wrong(f"{name} is {found!r}")
-        return found
+    def read_field(
+        self, name: str, field_type: type[_T], minimum: float = 0, maximum: float = _MAX_NUMBER
+    ) -> _T:
+        """Returns a metadata field. Raises DanceError if it has another type, or is a number out of range."""
+        value: object = self.metadata.get(name)
+        if field_type is float and type(value) is int and abs(value) <= maximum:
+            value = float(value)
+        is_out_of_range = isinstance(value, (int, float)) and not minimum <= value <= maximum
+        if type(value) is not field_type or is_out_of_range:
+            raise self.make_error(f"{name} is {value!r}")
+        return value
 
-    def packet(self, number: int, codec: Codec, shape: Sequence[int]) -> Packet:
-        """Returns a packet that holds float32 of this shape, in this codec, and checks all of it."""
+    def read_packet(self, index: int, codec: Codec, shape: Sequence[int]) -> Packet:
+        """Returns a packet. Raises DanceError unless it is valid float32 of this shape, in this codec."""
         try:
-            return Packet.from_bytes(self.packets[number], (codec, tuple(shape), "float32"))
+            return Packet.from_bytes(self.packets[index], (codec, tuple(shape), "float32"))
         except IndexError:
-            raise self.wrong(f"it has {len(self.packets)} packets") from None
+            raise self.make_error(f"it has {len(self.packets)} packets") from None
         except FrameError as error:
-            raise self.wrong(str(error)) from None
+            raise self.make_error(str(error)) from None
 
-    def wrong(self, why: str) -> DanceError:
+    def make_error(self, problem: str) -> DanceError:
         """Returns the error for a file whose checksum is correct but whose content is invalid."""
         return DanceError(
-            f"{visible(self.path)} is not a valid {self.noun} ({visible(why)}); make "
+            f"{visible(self.path)} is not a valid {self.noun} ({visible(problem)}); make "
             "it again, with the same version of dance at all nodes"
         )
 
 
-def writable(out: str | Path) -> Path:
+def prepare_output(out: str | Path) -> Path:
     """Returns the path of a file to write, whose folder it makes. Raises DanceError if writing would fail."""
     path = Path(out).expanduser()
     with writing(path):
@@ -87,85 +112,79 @@ def writable(out: str | Path) -> Path:
     return path
 
 
-def write(path: Path, kind: str, about: Mapping[str, Any], packets: Sequence[Packet]) -> int:
+def write(path: Path, kind: str, metadata: Mapping[str, Any], packets: Sequence[Packet]) -> int:
     """Writes a message, and returns its number of bytes."""
-    text = json.dumps(about, allow_nan=False, indent=1).encode()
-    body = b"".join(
-        [
-            _HEAD.pack(MAGIC, VERSION, KINDS.index(kind), len(packets), len(text)),
-            text,
-            *(packet.to_bytes() for packet in packets),
-        ]
-    )
-    write_atomic(writable(path), body + hashlib.sha256(body).digest())
-    return len(body) + _CHECK_NBYTES
+    metadata_json = json.dumps(metadata, allow_nan=False, indent=1).encode()
+    header = _HEADER.pack(MAGIC, VERSION, KINDS.index(kind), len(packets), len(metadata_json))
+    packet_bytes = [packet.to_bytes() for packet in packets]
+    body = b"".join([header, metadata_json, *packet_bytes])
+    write_atomic(prepare_output(path), body + hashlib.sha256(body).digest())
+    return len(body) + _CHECKSUM_NBYTES
 
 
 def read(path: str | Path, kind: str | None = None) -> File:
-    """Reads a message of this kind, None: of any. Raises DanceError that names the file and the remedy."""
+    """Reads a message, which must be of `kind` if that is given. Raises DanceError with file and remedy."""
     path = Path(path).expanduser()
-    data = _bytes_of(path)
-    _, version, number, count, text_nbytes = _HEAD.unpack_from(data)
-    body, check = data[:-_CHECK_NBYTES], data[-_CHECK_NBYTES:]
+    data = _read_bytes(path)
+    _, version, kind_index, num_packets, json_nbytes = _HEADER.unpack_from(data)
+    body = data[:-_CHECKSUM_NBYTES]
+    checksum = data[-_CHECKSUM_NBYTES:]
     if version != VERSION:
         raise DanceError(
             f"{visible(path)} has version {version} of the format, this dance reads version {VERSION}; use "
             "the same version of dance at all nodes"
         )
-    if hashlib.sha256(body).digest() != check:
+    if hashlib.sha256(body).digest() != checksum:
         raise DanceError(
             f"{visible(path)} is damaged or not complete; ask for it once more, as an attachment or in a zip "
             "file, because some programs change or truncate files that they treat as text"
         )
-    start = _HEAD.size + text_nbytes
-    if number >= len(KINDS) or count > _MOST_PACKETS or text_nbytes > _LARGEST_TEXT or start > len(body):
+    json_end = _HEADER.size + json_nbytes
+    is_oversized = num_packets > _MAX_PACKETS or json_nbytes > _MAX_JSON_NBYTES or json_end > len(body)
+    if kind_index >= len(KINDS) or is_oversized:
         raise DanceError(f"{visible(path)} is not an offline file; take a file that `dance by-hand` wrote")
-    found = File(path=path, kind=KINDS[number], about={}, packets=(), raw=data)
-    if kind is not None and kind != found.kind:
+    file = File(path=path, kind=KINDS[kind_index], metadata={}, packets=(), raw=data)
+    if kind is not None and kind != file.kind:
         raise DanceError(
-            f"{visible(path)} is a {_NOUNS[found.kind]}, and a {_NOUNS[kind]} is needed here; {_MAKERS[kind]}"
+            f"{visible(path)} is a {file.noun}, and a {_NOUNS[kind]} is needed here; {_HOW_TO_MAKE[kind]}"
         )
+    return _parse_body(file, body, json_end, num_packets)
+
+
+def _parse_body(file: File, body: bytes, json_end: int, num_packets: int) -> File:
+    """Returns `file` with the metadata and the packets of `body`, which is all but its checksum."""
+    packets = []
+    offset = json_end
     try:
-        about = json.loads(body[_HEAD.size : start])
-        packets = []
-        for _ in range(count):
-            end = start + HEADER_NBYTES
-            end += parse_header(body[start:end]).payload_nbytes
-            packets.append(body[start:end])
-            start = end
+        metadata = json.loads(body[_HEADER.size : json_end])
+        for _ in range(num_packets):
+            packet_header = parse_header(body[offset : offset + HEADER_NBYTES])
+            packet_end = offset + HEADER_NBYTES + packet_header.payload_nbytes
+            packets.append(body[offset:packet_end])
+            offset = packet_end
     except (ValueError, RecursionError, FrameError) as error:
-        raise found.wrong(str(error)) from None
-    if not isinstance(about, dict) or start != len(body):
-        raise found.wrong("its sizes do not add up")
-    return File(path=path, kind=found.kind, about=about, packets=packets, raw=data)
+        raise file.make_error(str(error)) from None
+    if not isinstance(metadata, dict) or offset != len(body):
+        raise file.make_error("its sizes do not add up")
+    return replace(file, metadata=metadata, packets=packets)
 
 
-_NOUNS = {kind: kind for kind in KINDS} | {"private": "private generator", "gaussians": "file of Gaussians"}
-_MAKERS = {
-    "summary": "a node makes it by `dance by-hand summary`",
-    "plan": "the hub makes it by `dance by-hand plan`",
-    "generator": "a node makes it by `dance by-hand train`",
-    "private": "a node makes it by `dance by-hand private`",
-    "gaussians": "a node makes it by `dance by-hand gaussians`",
-}
-
-
-def _bytes_of(path: Path) -> bytes:
+def _read_bytes(path: Path) -> bytes:
     """Returns the content of a file, after checking its magic number and size."""
     try:
         with open(path, "rb") as file:
-            head = file.read(_HEAD.size)
-            if not head:
+            header = file.read(_HEADER.size)
+            if not header:
                 raise DanceError(f"{visible(path)} is empty; ask for it once more")
-            if len(head) < _HEAD.size or not head.startswith(MAGIC):
-                packed = head.startswith(_PACKED)
-                remedy = "unpack it first" if packed else "take a file that `dance by-hand` wrote"
+            if len(header) < _HEADER.size or not header.startswith(MAGIC):
+                is_archive = header.startswith(_ARCHIVE_MAGICS)
+                remedy = "unpack it first" if is_archive else "take a file that `dance by-hand` wrote"
                 raise DanceError(f"{visible(path)} is not an offline file; {remedy}")
-            data = head + file.read(_LARGEST)
+            data = header + file.read(_MAX_FILE_NBYTES)
     except OSError as error:
         raise DanceError(
             f"{visible(path)} cannot be read ({error.strerror or error}); check the path, or ask for the file"
         ) from None
-    if len(data) > _LARGEST:
+    if len(data) > _MAX_FILE_NBYTES:
         raise DanceError(f"{visible(path)} is larger than any message of dance; ask for it once more")
     return data

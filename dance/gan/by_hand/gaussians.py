@@ -1,13 +1,20 @@
-"""Gaussians as files: a node fits and writes them without a plan, and the hub merges several."""
+"""Gaussians as files: a node fits and writes them without a plan, and the hub merges several.
+
+A node divides its images into clusters, and fits a low-rank Gaussian to each. A fit is a dict of tensors with
+one row per cluster. The tensor "clusters" has two columns: the number of images, which is 0 in an unused row,
+and the label. The file has a packet for each tensor, in the codec that `CODECS` gives.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 import torch
+from torch import Tensor
 
 import dance
 from dance.base.threads import torch_threads
@@ -16,9 +23,15 @@ from dance.data import ImageData
 from dance.data.images import in_a_line
 from dance.errors import DanceError
 from dance.gan.algorithms.gaussians import RANK, Hub, fitted
-from dance.gan.by_hand.container import File, writable, write
-from dance.gan.by_hand.node import images_in
-from dance.gan.by_hand.terms import check_name, class_names, described, held_classes, shape_of
+from dance.gan.by_hand.container import File, prepare_output, write
+from dance.gan.by_hand.fields import (
+    check_name,
+    describe_images,
+    list_classes,
+    list_nonempty_classes,
+    read_shape,
+)
+from dance.gan.by_hand.node import load_unprotected_images
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
 from dance.gan.models.gaussians import CODECS, LEAST, Layout
@@ -28,6 +41,8 @@ from dance.gan.nodes.node_data import NodeData, check_labels
 from dance.gan.output.progress import say
 
 KIND = "gaussians"
+
+_LABEL_COLUMN = 1
 
 
 @plain_torch()
@@ -54,58 +69,87 @@ def gaussians(
         gaussians("photos", "clinic-a", "clinic-a.gaussians", RunConfig(conditional=True))
     """
     check_name(name)
-    out, config = writable(out), config or RunConfig()
+    out = prepare_output(out)
+    if config is None:
+        config = RunConfig()
     validate(config, world_size=False)
     if config.epsilon is not None:
         raise ValueError("--epsilon: Gaussians add no noise; use `dance by-hand private`")
-    images = images_in(data, config)
+    images = load_unprotected_images(data, config)
     say(f"{visible(name)}: {in_a_line(images)}")
     check_labels(images)
-    classes = [*class_names(images)] if config.conditional else []
+    classes = list(list_classes(images)) if config.conditional else []
     with torch_threads(1):
-        own = NodeData(images=images.images, labels=images.labels)
-        found = fitted(replace(config, num_classes=images.num_classes), own, 1)
-    counts, labels = found["clusters"].T
-    sent = {classes[int(label)] for label in labels[counts > 0] if classes}
-    if classes and (few := [each for each in held_classes(images) if each not in sent]):
-        say(f"left out, with fewer than {LEAST} images: {visible(', '.join(few))}")
-    clusters, rank, _ = found["directions"].shape
-    about = {"name": name, **described(images, config), "classes": classes}
-    about |= {"clusters": clusters, "rank": rank}
-    write(out, KIND, about, [dance.encode(found[each], codec) for each, codec in CODECS.items()])
+        node_data = NodeData(images=images.images, labels=images.labels)
+        fit = fitted(replace(config, num_classes=images.num_classes), node_data, 1)
+    if classes:
+        fitted_classes = set(_name_clusters(fit, classes))
+        small_classes = [label for label in list_nonempty_classes(images) if label not in fitted_classes]
+        if small_classes:
+            say(f"left out, with fewer than {LEAST} images: {visible(', '.join(small_classes))}")
+    num_clusters, rank, _ = fit["directions"].shape
+    metadata = {
+        "name": name,
+        **describe_images(images, config),
+        "classes": classes,
+        "clusters": num_clusters,
+        "rank": rank,
+    }
+    write(out, KIND, metadata, [dance.encode(fit[key], codec) for key, codec in CODECS.items()])
     return out
 
 
-def merged(files: Sequence[File]) -> tuple[Hub, tuple[str, ...]]:
-    """Merges files of one image shape; returns the hub and the names of the classes that have images."""
-    shape, fits, named = shape_of(files[0]), [], []
+def merge_gaussians(files: Sequence[File]) -> tuple[Hub, tuple[str, ...]]:
+    """Merges files of one image shape. Returns the generator, and the names of the classes with images."""
+    shape = read_shape(files[0])
+    fits = []
+    cluster_names_by_file = []
+    listed_classes: list[str] = []
     for file in files:
-        most = len(file.raw) // math.prod(shape)  # a mean takes one byte per element
-        layout = Layout(
-            shape=shape, clusters=file.value("clusters", int, 1, most), rank=file.value("rank", int, 1, RANK)
-        )
-        sizes = enumerate(layout.shapes.items())
-        own = {each: content(file.packet(place, CODECS[each], size)) for place, (each, size) in sizes}
-        classes, (counts, labels) = file.value("classes", list), own["clusters"].T
-        unknown = {*labels.tolist()} - {0, *range(len(classes))}
-        if unknown or not all(isinstance(each, str) for each in classes):
-            raise file.wrong("its clusters have unknown classes")
-        if bool(classes) != bool(files[0].about["classes"]):
+        fit, file_classes = _read_fit(file, shape)
+        if bool(file_classes) != bool(files[0].metadata["classes"]):
             raise DanceError(
                 f"only one of {visible(files[0].path)} and {visible(file.path)} has labels; make all files "
                 "with --conditional, or all without"
             )
-        fits.append({each: tensor[counts > 0] for each, tensor in own.items()})
-        named.append([classes[int(label)] for label in labels[counts > 0] if classes])
-    held = {each for own_names in named for each in own_names}
-    names = tuple(
-        each for each in dict.fromkeys(c for file in files for c in file.about["classes"]) if each in held
-    )
+        fits.append(fit)
+        cluster_names_by_file.append(_name_clusters(fit, file_classes))
+        listed_classes.extend(file_classes)
+    nonempty_classes = set(chain.from_iterable(cluster_names_by_file))
+    classes = tuple(name for name in dict.fromkeys(listed_classes) if name in nonempty_classes)
+
     config = RunConfig(algorithm="gaussians", d_nodes=len(files), rounds=1, partition="folders")
-    hub = Hub(replace(config, conditional=bool(names), num_classes=len(names)), shape)
-    for node, (own, own_names) in enumerate(zip(fits, named, strict=True), start=1):
-        if own_names:  # nodes may number their classes differently
-            own["clusters"][:, 1] = torch.tensor([*map(names.index, own_names)])
-        hub.fits[node] = own
+    hub = Hub(replace(config, conditional=bool(classes), num_classes=len(classes)), shape)
+    for node, (fit, cluster_names) in enumerate(zip(fits, cluster_names_by_file, strict=True), start=1):
+        if cluster_names:  # Nodes may number their classes differently.
+            fit["clusters"][:, _LABEL_COLUMN] = torch.tensor([classes.index(name) for name in cluster_names])
+        hub.fits[node] = fit
     hub.check()
-    return hub, names
+    return hub, classes
+
+
+def _read_fit(file: File, shape: tuple[int, int, int]) -> tuple[dict[str, Tensor], list[str]]:
+    """Returns a file's fit, without unused rows, and its class names. Raises DanceError if it is invalid."""
+    max_clusters = len(file.raw) // math.prod(shape)  # A cluster's mean takes one byte per element.
+    layout = Layout(
+        shape=shape,
+        clusters=file.read_field("clusters", int, minimum=1, maximum=max_clusters),
+        rank=file.read_field("rank", int, minimum=1, maximum=RANK),
+    )
+    fit = {}
+    for index, (key, tensor_shape) in enumerate(layout.shapes.items()):
+        fit[key] = content(file.read_packet(index, CODECS[key], tensor_shape))
+    classes = file.read_field("classes", list)
+    counts, labels = fit["clusters"].T
+    valid_labels = {0, *range(len(classes))}  # Without classes all labels are 0.
+    if not valid_labels.issuperset(labels.tolist()) or not all(isinstance(name, str) for name in classes):
+        raise file.make_error("its clusters have unknown classes")
+    return {key: tensor[counts > 0] for key, tensor in fit.items()}, classes
+
+
+def _name_clusters(fit: Mapping[str, Tensor], classes: Sequence[str]) -> list[str]:
+    """Returns the class name of each cluster that has images. Without classes the list is empty."""
+    if not classes:
+        return []
+    counts, labels = fit["clusters"].T
+    return [classes[int(label)] for label in labels[counts > 0]]

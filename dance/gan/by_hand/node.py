@@ -1,12 +1,17 @@
-"""A node's two offline steps: summarising its images, and training its generator by the hub's plan."""
+"""A node's two offline steps: summarising its images, and training its generator by the hub's plan.
+
+A summary file holds two packets (encoded tensors): the centres of the clusters of the node's thumbnails, and
+their numbers of images. A plan file holds a sampling weight per cluster, followed by those two packets. The
+node then trains a GAN alone, its `Expert`. The generator file holds the change of the generator's weights
+since their initialisation, followed by the Gaussians of `--model painter`, if there are any.
+"""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -16,7 +21,7 @@ from dance.base.threads import torch_threads
 from dance.base.write_text import visible
 from dance.codecs.packet import Packet
 from dance.data import ImageData, load
-from dance.data.images import in_a_line, shape_text
+from dance.data.images import in_a_line, renumbered, shape_text
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan.algorithms.base import Algorithm
@@ -32,17 +37,15 @@ from dance.gan.algorithms.experts.summary import (
 )
 from dance.gan.algorithms.moments import account
 from dance.gan.algorithms.standalone import local_round
-from dance.gan.by_hand.container import File, read, writable, write
-from dance.gan.by_hand.terms import (
-    IMAGES,
-    NodePlan,
+from dance.gan.by_hand.container import File, prepare_output, read, write
+from dance.gan.by_hand.fields import (
+    CONVERSION_SETTINGS,
     check_name,
-    described,
-    held_classes,
-    images_of,
-    plan_in,
-    relabelled,
+    describe_images,
+    list_nonempty_classes,
+    read_conversion,
 )
+from dance.gan.by_hand.node_plan import NodePlan, read_plan
 from dance.gan.config import RunConfig
 from dance.gan.config.process import check_device
 from dance.gan.config.settings import ExpertsConfig
@@ -55,14 +58,25 @@ from dance.gan.nodes.node_data import NodeData, RunData, fit_of
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
 from dance.gan.output.trained import RELATIVE
-from dance.gan.runner.engine import Result
+from dance.gan.runner.agreement import make_session_id
 from dance.gan.runner.resuming import Start
 from dance.gan.runner.stopping import Stop
-from dance.gan.runner.training import Training
+from dance.gan.runner.training import Result, Training
 
-CENTRES = dance.codec("int8")
+_CENTRES_CODEC = dance.codec("int8")
 # Centres come back rounded to 8 bits of values up to 1.
-_ROUNDED = 1 / 127
+_CENTRE_TOLERANCE = 1 / 127
+_COUNT_TOLERANCE_PERCENT = 1  # of all images, for the sum of the differences of the clusters' sizes
+
+
+class SummaryPackets(NamedTuple):
+    """The encoded tensors of a summary."""
+
+    centres: Packet
+    counts: Packet
+
+    def decode(self) -> Summary:
+        return Summary(centres=content(self.centres), counts=content(self.counts))
 
 
 @plain_torch()
@@ -90,35 +104,41 @@ def summary(
         summary("photos", "clinic-a", "clinic-a.summary", RunConfig(image_size=32))
     """
     check_name(name)
-    out = writable(out)
-    config = config or RunConfig()
+    out = prepare_output(out)
+    if config is None:
+        config = RunConfig()
     validate(replace(config, conditional=False), world_size=False)
-    images = images_in(data, config)
+    images = load_unprotected_images(data, config)
     say(f"{visible(name)}: {in_a_line(images)}")
-    if warning := doubt(replace(config, model="dcgan"), images.shape):  # the hub chooses the model
+    # The hub chooses the model, so warn only of images that would not suit even a convolutional one.
+    warning = doubt(replace(config, model="dcgan"), images.shape)
+    if warning:
         say(warning)
     with torch_threads(1):
         centres, counts = summarise(thumbnails(images.images), CLUSTERS, SUMMARY_SEED)
-    about = {"name": name, "images": len(images.images), **described(images, config)}
-    about |= {"classes": held_classes(images)} if config.conditional else {}
-    write(out, "summary", about, [dance.encode(centres, CENTRES), dance.encode(counts, NONE)])
+    metadata = {"name": name, "images": len(images.images), **describe_images(images, config)}
+    if config.conditional:
+        metadata["classes"] = list_nonempty_classes(images)
+    write(out, "summary", metadata, [dance.encode(centres, _CENTRES_CODEC), dance.encode(counts, NONE)])
     return out
 
 
-def summary_in(file: File, shape: tuple[int, int, int], first: int = 0) -> tuple[Packet, Packet]:
-    """Returns the centres and the counts in a summary, or in a plan from packet number `first` on."""
-    channels, height, width = thumbnail_shape(shape)
-    counts = file.packet(first + 1, NONE, (CLUSTERS,))
+def read_summary(file: File, shape: tuple[int, int, int]) -> SummaryPackets:
+    """Returns the checked summary of images of this shape, from a summary file or a plan file."""
+    centres_index = 1 if file.kind == "plan" else 0
+    counts = file.read_packet(centres_index + 1, NONE, (CLUSTERS,))
     if float(content(counts).min()) < 0:
-        raise file.wrong("a count of images is negative")
-    return file.packet(first, CENTRES, (CLUSTERS, channels * height * width)), counts
+        raise file.make_error("a count of images is negative")
+    channels, height, width = thumbnail_shape(shape)
+    centres = file.read_packet(centres_index, _CENTRES_CODEC, (CLUSTERS, channels * height * width))
+    return SummaryPackets(centres, counts)
 
 
-def weights_in(plan: File) -> Tensor:
+def read_weights(plan: File) -> Tensor:
     """Returns a plan's sampling weight for each cluster of its node."""
-    weights = content(plan.packet(0, NONE, (CLUSTERS,)))
+    weights = content(plan.read_packet(0, NONE, (CLUSTERS,)))
     if float(weights.min()) < 0:
-        raise plan.wrong("a weight is negative")
+        raise plan.make_error("a weight is negative")
     return weights
 
 
@@ -156,82 +176,147 @@ def train(
     if threads < 1:
         raise ValueError(f"--threads: expected at least 1, got {threads}")
     check_device(device)
-    file = read(plan, "plan")
-    terms = plan_in(file)
-    terms = replace(terms, config=replace(terms.config, device=device))
-    images = images_in(data, images_of(file, terms.shape))
-    say(f"{visible(terms.name)}: {in_a_line(images)}")
-    images = relabelled(images, terms.classes) if terms.classes else images
-    out = writable(out)
-    home = Path(folder).expanduser() if folder is not None else out.with_suffix(".run")
-    if home == out:
+    plan_file = read(plan, "plan")
+    node_plan = read_plan(plan_file)
+    node_plan = replace(node_plan, config=replace(node_plan.config, device=device))
+    images = load_unprotected_images(data, read_conversion(plan_file, node_plan.shape))
+    say(f"{visible(node_plan.name)}: {in_a_line(images)}")
+    if node_plan.classes:
+        images = _relabel(images, node_plan.classes)
+    out = prepare_output(out)
+    run_folder = out.with_suffix(".run") if folder is None else Path(folder).expanduser()
+    if run_folder == out:
         raise ValueError(f"--out: {out} is the name of the folder for checkpoints; end it in .generator")
-    own = replace(terms.config, algorithm="standalone", d_nodes=1, experts=ExpertsConfig(), codecs={})
-    own = replace(own, data=images.name, out=str(home), threads=threads, simulate=True)
-    own = replace(own, d_optimizer=terms.config.choose_d_optimizer())
-    session = os.urandom(7).hex()
-    with claimed(home, session, say), torch_threads(1):
-        expert = Expert(terms.config, NodeData(images=images.images, labels=images.labels), terms.number)
-        _check(images, expert.summary, file, terms)
-        if terms.config.experts.plan != "none":
-            expert.follow(weights_in(file))
-        start, saved = None, checkpoint.latest(home, 0)
-        # The checkpoints of another plan are set aside.
-        if saved is not None and checkpoint.load(saved, 0).meta["algorithm"].get("plan") == file.digest:
-            start, own = Start(saved), replace(own, resume=str(home))
-        run_data = RunData(parts=[expert.data], real=images, num_classes=len(terms.classes))
-        node = _Node(own, expert, file.digest)
+    config = _make_standalone_config(node_plan.config, images.name, run_folder, threads)
+
+    session = make_session_id()
+    with claimed(run_folder, session, say), torch_threads(1):
+        expert = _build_expert(images, plan_file, node_plan)
+        start = _find_start(run_folder, plan_file.digest)
+        if start is not None:
+            config = replace(config, resume=str(run_folder))
+        run_data = RunData(parts=[expert.data], real=images, num_classes=len(node_plan.classes))
+        algorithm = _SingleExpert(config, expert, plan_file.digest)
         with Stop() as stop, torch_threads(threads):
-            result = Training(
-                own, run_data, node, stop, start=start, session=session, offline=terms.name
-            ).train()
+            training = Training(
+                config, run_data, algorithm, stop, start=start, session=session, offline_name=node_plan.name
+            )
+            result = training.train()
         if not result.interrupted:
-            with torch_threads(threads):
-                change = expert.change(terms.codec)
-            packet = encoded(change, terms.codec, own.seed, result.rounds, terms.number, f"{EXPERT}.{HUB}")
-            about = terms.about() | {each: file.about.get(each) for each in IMAGES}
-            sketches = [dance.encode(each, CODECS[name]) for name, each in expert.fitted.items()]
-            write(out, "generator", {**about, RELATIVE: True}, [packet, *sketches])
+            _write_generator(out, expert, plan_file, node_plan, rounds=result.rounds, threads=threads)
     return result
 
 
-class _Node(Algorithm):
+def _relabel(images: ImageData, classes: tuple[str, ...]) -> ImageData:
+    """Makes the labels index the plan's classes. If a test label is not among them, all those are dropped."""
+    for name in list_nonempty_classes(images):
+        if name not in classes:
+            raise DanceError(
+                f"the plan has no class {visible(name)}; give the same --data as for `dance by-hand "
+                "summary`, or start again with a summary of these images"
+            )
+    return renumbered(images, classes)
+
+
+def _make_standalone_config(config: RunConfig, data_name: str, folder: Path, threads: int) -> RunConfig:
+    """Returns the plan's settings as those of a run with one node, which sends no messages."""
+    return replace(
+        config,
+        algorithm="standalone",
+        d_nodes=1,
+        experts=ExpertsConfig(),
+        codecs={},
+        data=data_name,
+        out=str(folder),
+        threads=threads,
+        simulate=True,
+        d_optimizer=config.choose_d_optimizer(),
+    )
+
+
+def _build_expert(images: ImageData, plan_file: File, plan: NodePlan) -> Expert:
+    """Builds the node's GAN, which samples its images with the plan's weights."""
+    expert = Expert(plan.config, NodeData(images=images.images, labels=images.labels), plan.number)
+    mismatch = _find_mismatch(images, expert.summary, plan_file, plan.shape)
+    if mismatch is not None:
+        raise DanceError(
+            f"the images in {visible(images.name)} are not those that {visible(plan.name)} has summarised: "
+            f"{mismatch}; give the same --data as for `dance by-hand summary` and the plan of this node, or "
+            "start again with a summary of these images"
+        )
+    if plan.config.experts.plan != "none":
+        expert.follow(read_weights(plan_file))
+    return expert
+
+
+def _find_mismatch(
+    images: ImageData, image_summary: Summary, plan_file: File, plan_shape: tuple[int, int, int]
+) -> str | None:
+    """Says how the images differ from those that the plan was made for, or returns None."""
+    plan_summary = read_summary(plan_file, plan_shape).decode()
+    if images.shape != plan_shape:
+        return f"they are {shape_text(images.shape)}, and the plan is for {shape_text(plan_shape)}"
+    num_images = len(images.images)
+    num_planned_images = plan_file.read_field("images", int)
+    if num_images != num_planned_images:
+        return f"they are {num_images:,}, and the plan is for {num_planned_images:,}"
+    count_error = (image_summary.counts - plan_summary.counts).abs().sum()
+    if count_error > num_images * _COUNT_TOLERANCE_PERCENT / 100:
+        return "their clusters differ"
+    centre_error = (image_summary.centres - plan_summary.centres).abs().max()
+    if centre_error > _CENTRE_TOLERANCE:
+        return "their clusters differ"
+    return None
+
+
+def _find_start(run_folder: Path, plan_digest: str) -> Start | None:
+    """Returns the newest checkpoint if it is of this plan. A new run sets those of another plan aside."""
+    round_folder = checkpoint.latest(run_folder, 0)
+    if round_folder is None:
+        return None
+    saved_digest = checkpoint.load(round_folder, 0).meta["algorithm"].get("plan")
+    return Start(round_folder) if saved_digest == plan_digest else None
+
+
+def _write_generator(
+    out: Path, expert: Expert, plan_file: File, plan: NodePlan, *, rounds: int, threads: int
+) -> None:
+    """Writes the generator file. Its weights are encoded with the seed that a connected run would use."""
+    with torch_threads(threads):
+        weight_change = expert.change(plan.codec)
+    packets = [encoded(weight_change, plan.codec, plan.config.seed, rounds, plan.number, f"{EXPERT}.{HUB}")]
+    packets += [dance.encode(tensor, CODECS[name]) for name, tensor in expert.fitted.items()]
+    metadata = plan.to_json()
+    for name in CONVERSION_SETTINGS:
+        metadata[name] = plan_file.metadata.get(name)
+    metadata[RELATIVE] = True  # Files without this mark are sampled as earlier versions did.
+    write(out, "generator", metadata, packets)
+
+
+class _SingleExpert(Algorithm):
     """An expert as the only node of a run, so that it writes pictures, metrics and checkpoints as usual."""
 
-    def __init__(self, config: RunConfig, expert: Expert, plan: str) -> None:
+    def __init__(self, config: RunConfig, expert: Expert, plan_digest: str) -> None:
         super().__init__(config, SimulatedExchange(1), [expert.data])
-        self.generators[0], self.discriminators[0], self._plan = expert.g, expert.d, plan
+        self.generators[0] = expert.g
+        self.discriminators[0] = expert.d
+        self._plan_digest = plan_digest
 
     def round(self, round_index: int) -> None:
         local_round(self.generators[0], self.discriminators[0], round_index)
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        return super().state(node)[0], {"plan": self._plan}
+        """Returns the tensors of a checkpoint, and as its only metadata the digest of the plan."""
+        tensors, _ = super().state(node)
+        return tensors, {"plan": self._plan_digest}
 
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
+        """Loads the tensors of a checkpoint. `_find_start` has already checked its metadata."""
         super().restore(node, tensors, {})
 
 
-def images_in(data: str | Path | ImageData, config: RunConfig) -> ImageData:
+def load_unprotected_images(data: str | Path | ImageData, config: RunConfig) -> ImageData:
+    """Loads images for a method without noise. Raises DanceError if their folder has a privacy limit."""
     images = data if isinstance(data, ImageData) else load(data, fit_of(config))
     account.check([images.source], None)
     return images
-
-
-def _check(images: ImageData, own: Summary, file: File, terms: NodePlan) -> None:
-    """Raises DanceError unless the images are those of the summary that the plan was made for."""
-    centres, counts = map(content, summary_in(file, terms.shape, first=1))
-    number = len(images.images)
-    if images.shape != terms.shape:
-        why = f"they are {shape_text(images.shape)}, and the plan is for {shape_text(terms.shape)}"
-    elif number != file.value("images", int):
-        why = f"they are {number:,}, and the plan is for {file.about['images']:,}"
-    elif (own.counts - counts).abs().sum() > number / 100 or (own.centres - centres).abs().max() > _ROUNDED:
-        why = "their clusters differ"
-    else:
-        return
-    raise DanceError(
-        f"the images in {visible(images.name)} are not those that {visible(terms.name)} has summarised: "
-        f"{why}; give the same --data as for `dance by-hand summary` and the plan of this node, or start "
-        "again with a summary of these images"
-    )

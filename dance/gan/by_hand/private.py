@@ -1,11 +1,21 @@
-"""Private generators as files: a node fits and writes one alone, and the hub merges several."""
+"""Differentially private generators as files: a node fits and writes one alone, and the hub merges several.
+
+A generator is a `Fitted` mixture of Gaussians, with k components (parts) for each of c classes. They live in
+the span of d `directions` (numel, d). A component has a weight in `shares` (c, k), a mean in `centres`
+(c, k, d) and a root of its covariance in `factors` (c, k, d, d). `rests` (c, numel) is the remainder of each
+class mean outside the span. An image is directions @ (centre + factor @ noise) + rest.
+
+A file has six packets: the noisy numbers of images, shares, centres, factors, directions and rests. They have
+rows only for the classes that the node has, whose indices are in the field "held". The ledger, beside the
+images, records the privacy budget that was spent on them.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -25,19 +35,20 @@ from dance.gan.algorithms.moments.noise import Draw, from_system
 from dance.gan.algorithms.moments.stages import MOST_FREQUENCIES, MOST_PARTS, PrivacyParams
 from dance.gan.algorithms.moments.sums import dct_basis
 from dance.gan.algorithms.moments.terms import MOST_DELTA, params_of, settled, unprotected
-from dance.gan.by_hand.container import File, writable, write
-from dance.gan.by_hand.terms import LARGEST_SIDE, check_name, described, name_of, shape_of
+from dance.gan.by_hand.container import File, prepare_output, write
+from dance.gan.by_hand.fields import MAX_IMAGE_SIDE, check_name, describe_images, read_shape
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.network import FP16, NONE, content
-from dance.gan.nodes.node_data import FOLDERS, NodeData, as_declared, check_labels, fit_of
-from dance.gan.output.pictures import columns_for
+from dance.gan.nodes.node_data import FOLDERS, NodeData, check_labels, fit_of, hide_private_metadata
 from dance.gan.output.progress import say
 from dance.gan.output.trained import RELATIVE
 
 KIND = "private"
-_MOST_CLASSES = 10_000
+_MAX_CLASSES = 10_000
+_MAX_EPSILON = 1e300
+_COUNTS, _SHARES, _CENTRES, _FACTORS, _DIRECTIONS, _RESTS = range(6)  # the indices of the packets
 
 
 @plain_torch()
@@ -65,136 +76,63 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
     check_name(name)
     config = settled(replace(config, algorithm="moments", partition=FOLDERS, d_nodes=1))
     validate(config, world_size=False)
-    out = writable(out)
+    out = prepare_output(out)
+    images = _load_labelled_images(data, config)
+    params = params_of(replace(config, num_classes=images.num_classes), images.shape)
+    say(unprotected(images.shape, images.num_classes))
+    account.spend([images.source], params)
+    mixture, counts = fit_locally(NodeData(images=images.images, labels=images.labels), params, seed=0)
+
+    class_indices = counts.nonzero().flatten()
+    _, num_parts, num_directions = mixture.centres.shape
+    metadata = {
+        "name": name,
+        **describe_images(images, config),
+        "classes": list(images.class_names),
+        "held": class_indices.tolist(),
+        "parts": num_parts,
+        "directions": num_directions,
+        "epsilon": config.epsilon,
+        "delta": config.delta,
+        RELATIVE: True,  # Files without this mark are sampled as earlier versions did.
+    }
+    mixture = mixture._replace(shares=mixture.shares / mixture.shares.sum(1, keepdim=True))
+    mixture = _select_classes(mixture, class_indices)
+    tensors = (mixture.shares, mixture.centres, mixture.factors, mixture.directions, mixture.rests)
+    packets = [dance.encode(counts[class_indices].float(), NONE)]
+    packets += [dance.encode(tensor.float().contiguous(), FP16) for tensor in tensors]
+    write(out, KIND, metadata, packets)
+    return out
+
+
+def _load_labelled_images(data: str | Path | ImageData, config: RunConfig) -> ImageData:
+    """Loads the images, and checks before any budget is spent that a file can hold their generator."""
     images = data if isinstance(data, ImageData) else load(data, fit_of(config))
     check_labels(images)
-    images = as_declared(config, images)
+    images = hide_private_metadata(config, images)
     if images.labels is None:
         raise DanceError(f"{visible(images.name)} has no labels; put each class into a folder of its own")
     if config.num_classes not in (0, images.num_classes):
         raise ValueError(f"--num-classes: the labels are not among 0 to {config.num_classes - 1}; drop it")
-    if images.num_classes > _MOST_CLASSES or max(images.shape) > LARGEST_SIDE:
+    if images.num_classes > _MAX_CLASSES or max(images.shape) > MAX_IMAGE_SIDE:
         raise DanceError(
             f"{visible(images.name)} has {images.num_classes:,} classes of {shape_text(images.shape)}; "
-            f"at most {_MOST_CLASSES:,} and {LARGEST_SIDE} pixels a side fit: merge some, or add --image-size"
+            f"at most {_MAX_CLASSES:,} and {MAX_IMAGE_SIDE} pixels per side fit: merge some, or add "
+            "--image-size"
         )
-    terms = params_of(replace(config, num_classes=images.num_classes), images.shape)
-    say(unprotected(images.shape, images.num_classes))
-    account.spend([images.source], terms)
-    fitted, counts = alone(NodeData(images=images.images, labels=images.labels), terms, seed=0)
-    held = counts.nonzero().flatten()
-    about = {
-        "name": name,
-        **described(images, config),
-        "classes": list(images.class_names),
-        "held": held.tolist(),
-        "parts": fitted.centres.shape[1],
-        "directions": fitted.centres.shape[2],
-        "epsilon": config.epsilon,
-        "delta": config.delta,
-        RELATIVE: True,
-    }
-    values = [each[held] for each in (fitted.shares / fitted.shares.sum(1, keepdim=True), *fitted[1:3])]
-    packets = [dance.encode(counts[held].float(), NONE)]
-    rest = (*values, fitted.directions, fitted.rests[held])
-    packets += [dance.encode(value.float().contiguous(), FP16) for value in rest]
-    write(out, KIND, about, packets)
-    return out
+    return images
 
 
-def drawn(file: File) -> tuple[list[str], Tensor, Sequence[str]]:
-    """Returns the description of a private generator, samples that cycle its classes, and their names."""
-    name, shape, classes = name_of(file, file.about.get("name")), shape_of(file), _classes(file)
-    fitted, counts = _fitted(file, shape, len(classes))
-    held = (counts > 0).nonzero().flatten()
-    if not len(held):
-        raise file.wrong("it counts no images")
-    by_class = (fitted.shares, fitted.centres, fitted.factors, fitted.rests)
-    shares, centres, factors, rests = (each[held] for each in by_class)
-    own = Fitted(shares=shares, centres=centres, factors=factors, directions=fitted.directions, rests=rests)
-    config = replace(_config(file), d_nodes=1, num_classes=len(held))
-    names = [classes[number] for number in held.tolist()]
-    lines = [
-        f"private generator of {name}: {shape_text(shape)}",
-        f"  classes   {visible(', '.join(names))}",
-        f"  privacy   epsilon {config.epsilon:g}, delta {config.delta:g} for each image",
-    ]
-    generator = PrivateGenerator(config, shape, joined([own], [counts[held]], shape))
-    return lines, generator.sample(8 * columns_for(len(names))), names
-
-
-def _config(*files: File) -> RunConfig:
-    """Returns the config of a run with the weakest guarantee of the files: nodes hold different images."""
-    epsilon = max(file.value("epsilon", float, LEAST_EPSILON, 1e300) for file in files)
-    delta = max(file.value("delta", float, 0, MOST_DELTA) for file in files)
-    return settled(
-        RunConfig(epsilon=epsilon, delta=delta, partition=FOLDERS, d_nodes=len(files), simulate=True)
-    )
-
-
-def merged(files: Sequence[File]) -> tuple[PrivateGenerator, tuple[str, ...]]:
-    """Returns the merged generator of files of one shape, and the names of its classes."""
-    shape, classes = shape_of(files[0]), _classes(files[0])
-    for file in files:
-        if _classes(file) != classes:
-            raise DanceError(
-                f"{visible(file.path)} has other classes than {visible(files[0].path)}; leave one out, or "
-                "make it again with folders of the same names, empty ones where a class is missing"
-            )
-    found, counts = zip(*(_fitted(file, shape, len(classes)) for file in files), strict=True)
-    for name, count in zip(classes, torch.stack(counts).sum(0), strict=True):
-        if count <= 0:
-            raise DanceError(
-                f"no node has enough images of class {visible(name)}; add the file of one that has"
-            )
-    config = replace(_config(*files), num_classes=len(classes))
-    return PrivateGenerator(config, shape, joined(found, counts, shape)), classes
-
-
-def _classes(file: File) -> tuple[str, ...]:
-    found: list[Any] = file.value("classes", list)
-    if not 1 <= len(found) <= _MOST_CLASSES or not all(isinstance(name, str) for name in found):
-        raise file.wrong("its classes are not a list of names")
-    return tuple(found)
-
-
-def _fitted(file: File, shape: tuple[int, int, int], classes: int) -> tuple[Fitted, Tensor]:
-    """Returns a node's generator, and its noisy number of images of each class."""
-    held = file.value("held", list)
-    numbers = all(type(number) is int and 0 <= number < classes for number in held)
-    if not held or not numbers or len(set(held)) != len(held):
-        raise file.wrong(f"it holds classes {held!r}")
-    numel = shape[0] * shape[1] * shape[2]
-    parts = file.value("parts", int, 1, MOST_PARTS)
-    size = file.value("directions", int, 1, min(numel, MOST_FREQUENCIES))
-    counts = torch.zeros(classes, dtype=torch.float64)
-    counts[held] = content(file.packet(0, NONE, (len(held),))).double().clamp(min=0)
-    shapes = {
-        "shares": (classes, parts),
-        "centres": (classes, parts, size),
-        "factors": (classes, parts, size, size),
-        "directions": (numel, size),
-        "rests": (classes, numel),
-    }
-    tensors = {}
-    for place, (name, full) in enumerate(shapes.items(), start=1):
-        if name == "directions":
-            tensors[name] = content(file.packet(place, FP16, full)).double()
-            continue
-        # A class that the node lacks is never sampled from it; any positive shares will do.
-        tensors[name] = torch.full(full, 1.0 if name == "shares" else 0.0, dtype=torch.float64)
-        tensors[name][held] = content(file.packet(place, FP16, (len(held), *full[1:]))).double()
-    return Fitted(**tensors), counts
-
-
-def alone(
+def fit_locally(
     data: NodeData, params: PrivacyParams, seed: int, draw: Draw = from_system
 ) -> tuple[Fitted, Tensor]:
-    """Returns a node's own generator, and its noisy number of images of each class: 0 of those it lacks.
+    """Returns a node's own mixture, and its noisy number of images per class, which is 0 if it lacks one.
 
-    The node is its own hub, which receives its noisy sums alone. Both results are (epsilon, delta)-private.
+    The protocol of a connected run is played with a local hub, which receives only this node's noisy sums.
+    Both results are (epsilon, delta)-private. `draw` is the source of randomness for the noise.
     """
-    node, hub = Node(data, params, draw), Hub(params, None, seed)
+    node = Node(data, params, draw)
+    hub = Hub(params, None, seed)
     while True:
         hub.hear([node.next_sum()])
         if hub.fitted is not None:
@@ -202,35 +140,157 @@ def alone(
         node.hear(hub.answer())
 
 
-def joined(nodes: Sequence[Fitted], counts: Sequence[Tensor], image_shape: tuple[int, ...]) -> Fitted:
-    """Returns a generator with the mixture components of all nodes, in their joint principal directions.
-
-    counts: each node's numbers of images by class, (c,), which weight its components.
-    """
-    size = max(node.centres.shape[2] for node in nodes)
-    basis = dct_basis(image_shape, nodes[0].directions.shape[0])
-    shares, means, factors = [], [], []
-    for node, count in zip(nodes, counts, strict=True):
-        turn = basis.T @ node.directions.double()  # from the node's directions to DCT coefficients
-        shares.append(node.shares / node.shares.sum(1, keepdim=True) * count.unsqueeze(1))
-        means.append(node.centres.double() @ turn.T + (node.rests.double() @ basis).unsqueeze(1))
-        factors.append(turn @ node.factors.double())
-    share, mean = torch.cat(shares, 1).double(), torch.cat(means, 1)
-    weight = share / share.sum()
-    away = mean - (mean * weight.unsqueeze(2)).sum((0, 1))
-    spread = torch.einsum("ck,cki,ckj->ij", weight, away, away)
-    parts = [node.centres.shape[1] for node in nodes]
-    for own, factor in zip(torch.split(weight, parts, 1), factors, strict=True):
-        spread += torch.einsum("ck,ckin,ckjn->ij", own, factor, factor)
-    directions = torch.linalg.eigh(spread)[1][:, -size:]
-    turned = [directions.T @ factor for factor in factors]
-    class_mean = (mean * share.unsqueeze(2)).sum(1) / share.sum(1).clamp(min=1e-9).view(-1, 1)
-    rests = class_mean - class_mean @ directions @ directions.T
-    covariances = torch.cat([factor @ factor.mT for factor in turned], 1)
+def _select_classes(mixture: Fitted, class_indices: Tensor) -> Fitted:
     return Fitted(
-        shares=share,
-        centres=mean @ directions,
-        factors=torch.stack([torch.stack([root(each) for each in own]) for own in covariances]),
+        shares=mixture.shares[class_indices],
+        centres=mixture.centres[class_indices],
+        factors=mixture.factors[class_indices],
+        directions=mixture.directions,
+        rests=mixture.rests[class_indices],
+    )
+
+
+def load_private(file: File) -> tuple[PrivateGenerator, tuple[str, ...]]:
+    """Returns the generator of one file, limited to the classes that its node has, and their names."""
+    shape = read_shape(file)
+    classes = _read_classes(file)
+    mixture, counts = _read_mixture(file, shape, len(classes))
+    class_indices = (counts > 0).nonzero().flatten()
+    if len(class_indices) == 0:
+        raise file.make_error("it counts no images")
+    config = replace(_make_config([file]), d_nodes=1, num_classes=len(class_indices))
+    mixture = _merge_mixtures([_select_classes(mixture, class_indices)], [counts[class_indices]], shape)
+    class_names = tuple(classes[index] for index in class_indices.tolist())
+    return PrivateGenerator(config, shape, mixture), class_names
+
+
+def merge_private(files: Sequence[File]) -> tuple[PrivateGenerator, tuple[str, ...]]:
+    """Returns the merged generator of files of one shape, and the names of its classes."""
+    shape = read_shape(files[0])
+    classes = _read_classes(files[0])
+    for file in files:
+        if _read_classes(file) != classes:
+            raise DanceError(
+                f"{visible(file.path)} has other classes than {visible(files[0].path)}; leave one out, or "
+                "make it again with folders of the same names, empty ones where a class is missing"
+            )
+    mixtures = []
+    counts_by_node = []
+    for file in files:
+        mixture, counts = _read_mixture(file, shape, len(classes))
+        mixtures.append(mixture)
+        counts_by_node.append(counts)
+    for name, total_count in zip(classes, torch.stack(counts_by_node).sum(0), strict=True):
+        if total_count <= 0:
+            raise DanceError(
+                f"no node has enough images of class {visible(name)}; add the file of one that has"
+            )
+    config = replace(_make_config(files), num_classes=len(classes))
+    return PrivateGenerator(config, shape, _merge_mixtures(mixtures, counts_by_node, shape)), classes
+
+
+def _make_config(files: Sequence[File]) -> RunConfig:
+    """Returns the config of a run with the weakest guarantee of the files: nodes hold different images."""
+    epsilon = max(
+        file.read_field("epsilon", float, minimum=LEAST_EPSILON, maximum=_MAX_EPSILON) for file in files
+    )
+    delta = max(file.read_field("delta", float, minimum=0, maximum=MOST_DELTA) for file in files)
+    return settled(
+        RunConfig(epsilon=epsilon, delta=delta, partition=FOLDERS, d_nodes=len(files), simulate=True)
+    )
+
+
+def _read_classes(file: File) -> tuple[str, ...]:
+    classes = file.read_field("classes", list)
+    if not 1 <= len(classes) <= _MAX_CLASSES or not all(isinstance(name, str) for name in classes):
+        raise file.make_error("its classes are not a list of names")
+    return tuple(classes)
+
+
+def _read_mixture(file: File, shape: tuple[int, int, int], num_classes: int) -> tuple[Fitted, Tensor]:
+    """Returns a node's mixture and its noisy number of images per class, with rows for all classes."""
+    class_indices = file.read_field("held", list)
+    are_in_range = all(type(index) is int and 0 <= index < num_classes for index in class_indices)
+    if not class_indices or not are_in_range or len(set(class_indices)) != len(class_indices):
+        raise file.make_error(f"it holds classes {class_indices!r}")
+    numel = math.prod(shape)
+    num_parts = file.read_field("parts", int, minimum=1, maximum=MOST_PARTS)
+    num_directions = file.read_field("directions", int, minimum=1, maximum=min(numel, MOST_FREQUENCIES))
+
+    def read_class_rows(packet_index: int, row_shape: Sequence[int], fill_value: float = 0.0) -> Tensor:
+        """Decodes a packet into the rows of the node's classes, and fills the other rows."""
+        packet = file.read_packet(packet_index, FP16, (len(class_indices), *row_shape))
+        rows = torch.full((num_classes, *row_shape), fill_value, dtype=torch.float64)
+        rows[class_indices] = content(packet).double()
+        return rows
+
+    counts_packet = file.read_packet(_COUNTS, NONE, (len(class_indices),))
+    counts = torch.zeros(num_classes, dtype=torch.float64)
+    counts[class_indices] = content(counts_packet).double().clamp(min=0)
+    mixture = Fitted(
+        # A class that the node lacks is never sampled from it; any positive shares will do.
+        shares=read_class_rows(_SHARES, (num_parts,), fill_value=1.0),
+        centres=read_class_rows(_CENTRES, (num_parts, num_directions)),
+        factors=read_class_rows(_FACTORS, (num_parts, num_directions, num_directions)),
+        directions=content(file.read_packet(_DIRECTIONS, FP16, (numel, num_directions))).double(),
+        rests=read_class_rows(_RESTS, (numel,)),
+    )
+    return mixture, counts
+
+
+def _merge_mixtures(
+    mixtures: Sequence[Fitted], counts_by_node: Sequence[Tensor], image_shape: tuple[int, ...]
+) -> Fitted:
+    """Returns a mixture with the components of all nodes, in their joint principal directions.
+
+    A node's numbers of images per class, (c,), weight its components.
+    """
+    # Each node has its own directions, so first express all components in the common basis of the DCT.
+    numel = mixtures[0].directions.shape[0]
+    basis = dct_basis(image_shape, numel)
+    shares_by_node = []
+    means_by_node = []
+    factors_by_node = []
+    for mixture, counts in zip(mixtures, counts_by_node, strict=True):
+        to_dct = basis.T @ mixture.directions.double()
+        dct_rests = mixture.rests.double() @ basis
+        shares_by_node.append(mixture.shares / mixture.shares.sum(1, keepdim=True) * counts.unsqueeze(1))
+        means_by_node.append(mixture.centres.double() @ to_dct.T + dct_rests.unsqueeze(1))
+        factors_by_node.append(to_dct @ mixture.factors.double())
+    shares = torch.cat(shares_by_node, 1).double()
+    means = torch.cat(means_by_node, 1)
+
+    num_directions = max(mixture.centres.shape[2] for mixture in mixtures)
+    _, eigenvectors = torch.linalg.eigh(_compute_total_covariance(shares, means, factors_by_node))
+    directions = eigenvectors[:, -num_directions:]  # The largest eigenvalues come last.
+    class_means = (means * shares.unsqueeze(2)).sum(1) / shares.sum(1).clamp(min=1e-9).view(-1, 1)
+    rests = class_means - class_means @ directions @ directions.T
+    return Fitted(
+        shares=shares,
+        centres=means @ directions,
+        factors=_project_factors(factors_by_node, directions),
         directions=basis @ directions,
         rests=rests @ basis.T,
     )
+
+
+def _compute_total_covariance(shares: Tensor, means: Tensor, factors_by_node: Sequence[Tensor]) -> Tensor:
+    """Returns the covariance of a whole mixture: that between its components plus that within them."""
+    weights = shares / shares.sum()
+    deviations = means - (means * weights.unsqueeze(2)).sum((0, 1))
+    covariance = torch.einsum("ck,cki,ckj->ij", weights, deviations, deviations)
+    parts_per_node = [factors.shape[1] for factors in factors_by_node]
+    for node_weights, factors in zip(torch.split(weights, parts_per_node, 1), factors_by_node, strict=True):
+        covariance += torch.einsum("ck,ckin,ckjn->ij", node_weights, factors, factors)
+    return covariance
+
+
+def _project_factors(factors_by_node: Sequence[Tensor], directions: Tensor) -> Tensor:
+    """Projects the covariances of all components onto `directions`, and returns their roots (c, k, d, d)."""
+    projections = [directions.T @ factors for factors in factors_by_node]
+    covariances = torch.cat([projection @ projection.mT for projection in projections], 1)
+    roots_by_class = []
+    for class_covariances in covariances:
+        roots = [root(covariance) for covariance in class_covariances]
+        roots_by_class.append(torch.stack(roots))
+    return torch.stack(roots_by_class)

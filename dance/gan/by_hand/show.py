@@ -1,8 +1,14 @@
-"""`show`: a file in words and as a picture, so that a site can inspect what it sends."""
+"""`show` describes a file in words and as a picture, so that a site can inspect what it sends.
+
+A summary holds the centres and sizes of the clusters of a node's thumbnails. A plan adds a sampling weight
+per cluster, and the settings. A generator holds the change of a network's weights since their seeded
+initialisation. The kinds "gaussians" and "private" hold mixtures of Gaussians.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 import torch
@@ -12,11 +18,12 @@ from dance.base.files import write_atomic
 from dance.base.write_text import visible
 from dance.data.images import counted, shape_text
 from dance.gan.algorithms.experts.summary import LEAST, thumbnail_shape
-from dance.gan.by_hand.container import File, read, writable
-from dance.gan.by_hand.gaussians import merged
-from dance.gan.by_hand.node import summary_in, weights_in
-from dance.gan.by_hand.private import drawn
-from dance.gan.by_hand.terms import NodePlan, classes_in, name_of, plan_in, shape_of, sketches_in
+from dance.gan.by_hand.container import File, prepare_output, read
+from dance.gan.by_hand.fields import read_classes, read_name, read_shape
+from dance.gan.by_hand.gaussians import merge_gaussians
+from dance.gan.by_hand.node import read_summary, read_weights
+from dance.gan.by_hand.node_plan import NodePlan, read_plan, read_sketches
+from dance.gan.by_hand.private import load_private
 from dance.gan.config import RunConfig
 from dance.gan.config.named_settings import flat
 from dance.gan.models.torch_defaults import plain_torch, rng
@@ -24,7 +31,17 @@ from dance.gan.nodes.network import content
 from dance.gan.nodes.node import build_generator
 from dance.gan.output.pictures import column_names, columns_for, samples_png
 
-_DRAWN = 64
+_NUM_NETWORK_SAMPLES = 64
+_SAMPLES_PER_COLUMN = 8
+
+
+@dataclass(frozen=True)
+class _Description:
+    """The lines to print and the images to draw. If there are `column_classes`, the images cycle them."""
+
+    lines: list[str]
+    images: Tensor | None
+    column_classes: Sequence[str] = ()
 
 
 @plain_torch()
@@ -46,84 +63,135 @@ def show(path: str | Path, picture: str | Path | None = None) -> str:
         print(show("clinic-a.summary"))
     """
     file = read(path)
-    picture = writable(picture or f"{path}.png")
-    images: Tensor | None
-    classes: Sequence[str] = ()
-    if file.kind == "private":
-        lines, images, classes = drawn(file)
-    elif file.kind == "gaussians":
-        hub, classes = merged([file])
-        counts, images = hub.fits[1]["clusters"][:, 0], hub.sample(8 * columns_for(len(classes)))
-        lines = [f"Gaussians of {name_of(file, file.about.get('name'))}: {shape_text(hub.shape)}"]
-        lines.append(f"  clusters  {len(counts)}, of {counts.min():,.0f} to {counts.max():,.0f} images each")
-    elif file.kind == "summary":
-        lines, images = _summary(file)
-    else:
-        terms = plan_in(file)
-        lines = [
-            f"{file.kind} of {visible(terms.name)}, node {terms.number} of {len(terms.names)}",
-            f"  nodes     {visible(', '.join(terms.names))}",
-            f"  images    {shape_text(terms.shape)}; it represents {terms.share:.1%} of all",
-            f"  settings  {_settings(terms)}",
-        ]
-        more, images = _plan(file, terms) if file.kind == "plan" else _generator(file, terms)
-        lines += more
-    if file.kind in ("summary", "plan", "generator") and (names := classes_in(file)):
-        lines.append(f"  classes   {visible(', '.join(names))}")
+    if not picture:
+        picture = f"{path}.png"
+    picture = prepare_output(picture)
+    description = _describe(file)
+    lines = list(description.lines)
+    if file.kind in ("summary", "plan", "generator"):
+        classes = read_classes(file)
+        if classes:
+            lines.append(f"  classes   {visible(', '.join(classes))}")
     lines.append(f"  size      {len(file.raw):,} bytes")
-    if images is not None:
-        columns = columns_for(len(classes)) if classes else None
-        write_atomic(picture, samples_png(images, columns, column_names(classes)))
+    if description.images is not None:
+        column_classes = description.column_classes
+        columns = columns_for(len(column_classes)) if column_classes else None
+        write_atomic(picture, samples_png(description.images, columns, column_names(column_classes)))
         lines.append(f"  picture   {visible(picture)}")
     return "\n".join(lines)
 
 
-def _summary(file: File) -> tuple[list[str], Tensor | None]:
-    name, shape = name_of(file, file.about.get("name")), shape_of(file)
-    centres, counts = map(content, summary_in(file, shape))
-    known = counts > 0
-    number = counted(file.value("images", int), "image")
-    lines = [f"summary of {name}: {number}, {shape_text(shape)}"]
-    if not known.any():
-        return [*lines, f"  clusters  none, as it has fewer than {LEAST} images"], None
-    each = ", ".join(f"{count:,.0f}" for count in counts[known].tolist())
-    lines.append(f"  clusters  {int(known.sum())}, with these numbers of images: {each}")
-    return lines, centres[known].view(-1, *thumbnail_shape(shape))
+def _describe(file: File) -> _Description:
+    if file.kind == "private":
+        return _describe_private(file)
+    if file.kind == "gaussians":
+        return _describe_gaussians(file)
+    if file.kind == "summary":
+        return _describe_summary(file)
+    if file.kind == "plan":
+        return _describe_plan(file)
+    return _describe_generator(file)
 
 
-def _plan(file: File, terms: NodePlan) -> tuple[list[str], Tensor | None]:
-    centres, counts = map(content, summary_in(file, terms.shape, first=1))
-    weights = weights_in(file)
+def _describe_private(file: File) -> _Description:
+    """Gives the classes and the privacy guarantee, and draws samples."""
+    name = read_name(file)
+    generator, classes = load_private(file)
+    lines = [
+        f"private generator of {name}: {shape_text(read_shape(file))}",
+        f"  classes   {visible(', '.join(classes))}",
+        f"  privacy   epsilon {generator.config.epsilon:g}, delta {generator.config.delta:g} for each image",
+    ]
+    images = generator.sample(_SAMPLES_PER_COLUMN * columns_for(len(classes)))
+    return _Description(lines, images, classes)
+
+
+def _describe_gaussians(file: File) -> _Description:
+    """Gives the number and the sizes of the clusters, and draws samples."""
+    generator, classes = merge_gaussians([file])
+    (fit,) = generator.fits.values()
+    counts, _ = fit["clusters"].T
+    images = generator.sample(_SAMPLES_PER_COLUMN * columns_for(len(classes)))
+    lines = [
+        f"Gaussians of {read_name(file)}: {shape_text(generator.shape)}",
+        f"  clusters  {len(counts)}, of {counts.min():,.0f} to {counts.max():,.0f} images each",
+    ]
+    return _Description(lines, images, classes)
+
+
+def _describe_summary(file: File) -> _Description:
+    """Gives the sizes of the clusters that have images, and draws their centres."""
+    name = read_name(file)
+    shape = read_shape(file)
+    centres, counts = read_summary(file, shape).decode()
+    num_images = file.read_field("images", int)
+    lines = [f"summary of {name}: {counted(num_images, 'image')}, {shape_text(shape)}"]
+    has_images = counts > 0
+    if not has_images.any():
+        lines.append(f"  clusters  none, as it has fewer than {LEAST} images")
+        return _Description(lines, None)
+    count_list = ", ".join(f"{count:,.0f}" for count in counts[has_images].tolist())
+    lines.append(f"  clusters  {int(has_images.sum())}, with these numbers of images: {count_list}")
+    return _Description(lines, centres[has_images].view(-1, *thumbnail_shape(shape)))
+
+
+def _describe_plan(file: File) -> _Description:
+    """Gives the weights of the clusters that the node will learn, largest first, and draws their centres."""
+    plan = read_plan(file)
+    lines = _format_plan(file.kind, plan)
+    centres, counts = read_summary(file, plan.shape).decode()
+    weights = read_weights(file)
+    is_sampled = (counts > 0) & (weights > 0)
+    if not is_sampled.any():
+        lines.append("  learns    all its images as they are")
+        return _Description(lines, None)
     order = weights.argsort(descending=True, stable=True)
-    order = order[(counts[order] > 0) & (weights[order] > 0)]
-    if not len(order):
-        return ["  learns    all its images as they are"], None
-    each = ", ".join(f"{weight:.2g}" for weight in weights[order].tolist())
-    kinds = f"{len(order)} of {int((counts > 0).sum())} clusters"
-    drawn = centres[order].view(-1, *thumbnail_shape(terms.shape))
-    return [f"  learns    {kinds}, sampled with these weights: {each}"], drawn
-
-
-def _generator(file: File, terms: NodePlan) -> tuple[list[str], Tensor]:
-    node = build_generator(terms.config, terms.shape, 0)
-    change = content(file.packet(0, terms.codec, (len(node.net.theta),)))
-    node.net.theta.add_(change)
-    node.fits = {0: sketches_in(file, terms)}
-    given = []
-    if terms.classes:  # those that this node has
-        counts, labels = node.fits[0]["clusters"].T
-        held = torch.tensor(sorted({*labels[counts > 0].long().tolist()}))
-        given.append(held[torch.arange(_DRAWN) % len(held)])
-    noise = torch.randn(
-        _DRAWN, terms.config.latent, generator=rng(terms.config.seed, 0, 0, "noise", "sample")
+    order = order[is_sampled[order]]
+    weight_list = ", ".join(f"{weight:.2g}" for weight in weights[order].tolist())
+    num_clusters = int((counts > 0).sum())
+    lines.append(
+        f"  learns    {len(order)} of {num_clusters} clusters, sampled with these weights: {weight_list}"
     )
+    return _Description(lines, centres[order].view(-1, *thumbnail_shape(plan.shape)))
+
+
+def _describe_generator(file: File) -> _Description:
+    """Rebuilds the node's network, and draws samples of the classes that the node has."""
+    plan = read_plan(file)
+    g_node = build_generator(plan.config, plan.shape, 0)
+    weight_change = content(file.read_packet(0, plan.codec, (len(g_node.net.theta),)))
+    g_node.net.theta.add_(weight_change)
+    sketches = read_sketches(file, plan)  # These are the Gaussians that `--model painter` starts from.
+    g_node.fits = {0: sketches}
+    noise_rng = rng(plan.config.seed, 0, 0, "noise", "sample")
+    inputs = [torch.randn(_NUM_NETWORK_SAMPLES, plan.config.latent, generator=noise_rng)]
+    if plan.classes:
+        counts, cluster_labels = sketches["clusters"].T
+        labels = torch.unique(cluster_labels[counts > 0].long())
+        inputs.append(labels[torch.arange(_NUM_NETWORK_SAMPLES) % len(labels)])
     with torch.no_grad():
-        images: Tensor = node.network()(noise, *given)
-    return [f"  weights   {len(change):,} in {terms.codec}"], images
+        network = g_node.network()
+        images = network(*inputs)
+    lines = _format_plan(file.kind, plan)
+    lines.append(f"  weights   {len(weight_change):,} in {plan.codec}")
+    return _Description(lines, images)
 
 
-def _settings(terms: NodePlan) -> str:
-    """Returns the settings that differ from the defaults, and always rounds and seed."""
-    values, default = flat(terms.about()["settings"]), flat(RunConfig().to_json())
-    shown = [name for name in values if name in ("rounds", "seed") or values[name] != default.get(name)]
-    return visible(", ".join(f"{name} {values[name]}" for name in shown))
+def _format_plan(kind: str, plan: NodePlan) -> list[str]:
+    """Returns the first lines about a plan file or a generator file."""
+    return [
+        f"{kind} of {visible(plan.name)}, node {plan.number} of {len(plan.names)}",
+        f"  nodes     {visible(', '.join(plan.names))}",
+        f"  images    {shape_text(plan.shape)}; it represents {plan.share:.1%} of all",
+        f"  settings  {_format_settings(plan)}",
+    ]
+
+
+def _format_settings(plan: NodePlan) -> str:
+    """Lists the settings that differ from the defaults, and always rounds and seed."""
+    defaults = flat(RunConfig().to_json())
+    phrases = []
+    for name, value in flat(plan.to_json()["settings"]).items():
+        if name in ("rounds", "seed") or value != defaults.get(name):
+            phrases.append(f"{name} {value}")
+    return visible(", ".join(phrases))

@@ -1,4 +1,8 @@
-"""The data that a caller passes to `run`: one dataset to divide, or each D-Node's own."""
+"""Reads the data that a caller passes to `run`: one dataset to divide, or one dataset per D-Node.
+
+A D-Node is a node that trains on real images. With the partition "folders" each has its own, under the key
+"node-1", "node-2" and so on. Node 0 may have images for evaluation, under the key "test".
+"""
 
 from __future__ import annotations
 
@@ -10,50 +14,72 @@ from dance.codecs.packet import derive_seed
 from dance.data import ImageData, from_dataset
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.models.torch_defaults import seeded
-from dance.gan.nodes.node_data import FOLDERS, Folders, as_declared, check_labels, first_d_node, fit_of
+from dance.gan.nodes.node_data import (
+    FOLDERS,
+    Folders,
+    check_labels,
+    first_d_node,
+    fit_of,
+    hide_private_metadata,
+)
 
 _TEST = "test"
 
 
-def read_given(config: RunConfig, data: Any) -> ImageData | Folders | None:
+def read_user_data(config: RunConfig, data: Any) -> ImageData | Folders | None:
     """Reads the `data` of `run` into memory.
 
-    With the partition "folders" it is a dict like their layout, or under torchrun this node's own dataset.
+    With the partition "folders" it is a dict of datasets, or under torchrun this node's own dataset.
     Raises ValueError, with the remedy, for anything else.
     """
     if data is None or isinstance(data, Folders):
         return data
-    if config.partition != FOLDERS:
-        if _is_layout(data):
-            raise ValueError('data: a dict of node-1, node-2 ... needs RunConfig(partition="folders")')
-        return _read(config, data, "dataset")
-    names = {f"node-{number}": number for number in range(1, config.d_nodes + 1)}
-    needed, is_hub = [*names], True
+    if config.partition == FOLDERS:
+        return _read_node_datasets(config, data)
+    if _has_node_keys(data):
+        raise ValueError('data: a dict of node-1, node-2 ... needs RunConfig(partition="folders")')
+    return _read_dataset(config, data, "dataset")
+
+
+def _read_node_datasets(config: RunConfig, data: Any) -> Folders:
+    """Reads the datasets of this process's D-Nodes, and at node 0 the test images."""
+    numbers_by_key = {f"node-{number}": number for number in range(1, config.d_nodes + 1)}
+    local_keys = list(numbers_by_key)
+    has_node_0 = True
     if under_torchrun() and not config.simulate and not config.spec.pooled:
         rank = int(os.environ["RANK"])
-        own = f"node-{rank - first_d_node(config) + 1}"
-        needed, is_hub = [own] if own in names else [], rank == 0
-        data = data if _is_layout(data) else {own if needed else _TEST: data}
-    if not _is_layout(data, alone=True) or not {*needed} <= data.keys() <= {*names, _TEST}:
+        has_node_0 = rank == 0
+        rank_key = f"node-{rank - first_d_node(config) + 1}"
+        is_d_node = rank_key in numbers_by_key
+        local_keys = [rank_key] if is_d_node else []
+        if not _has_node_keys(data):
+            data = {rank_key: data} if is_d_node else {_TEST: data}
+
+    valid_keys = {*numbers_by_key, _TEST}
+    if not isinstance(data, Mapping) or not set(local_keys) <= data.keys() <= valid_keys:
         raise ValueError(
             f"partition folders: each of {config.d_nodes} D-Nodes needs its own data; pass "
             f'data={{"node-1": ..., "node-{config.d_nodes}": ...}}, optionally with "test", or divide one '
             'dataset by partition="iid"'
         )
-    found = {}
-    for name in [*needed, *([_TEST] if is_hub and _TEST in data else [])]:
-        check_labels(images := _read(config, data[name], name))
-        found[name] = as_declared(config, images)
-    return Folders(nodes={names[name]: found[name] for name in needed}, public=found.get(_TEST), given=True)
+    nodes = {numbers_by_key[key]: _read_and_check(config, data[key], key) for key in local_keys}
+    test_data = None
+    if has_node_0 and _TEST in data:
+        test_data = _read_and_check(config, data[_TEST], _TEST)
+    return Folders(nodes=nodes, public=test_data, from_datasets=True)
 
 
-def _is_layout(data: Any, *, alone: bool = False) -> bool:
-    """Returns whether this is a dict with the data of nodes. alone: or with only the test images."""
-    keys = [*map(str, data)] if isinstance(data, Mapping) else []
-    return any(key.startswith("node-") for key in keys) or (alone and keys == [_TEST])
+def _has_node_keys(data: object) -> bool:
+    return isinstance(data, Mapping) and any(str(key).startswith("node-") for key in data)
 
 
-def _read(config: RunConfig, data: Any, name: str) -> ImageData:
+def _read_and_check(config: RunConfig, data: Any, name: str) -> ImageData:
+    images = _read_dataset(config, data, name)
+    check_labels(images)
+    return hide_private_metadata(config, images)
+
+
+def _read_dataset(config: RunConfig, data: Any, name: str) -> ImageData:
     if isinstance(data, ImageData):
         return data
     # Random transforms draw the same in every process, and again when the run is resumed.

@@ -1,5 +1,9 @@
 """Messages between the nodes of a run: choosing codecs, encoding, delivery, checks and decoding.
 
+A message has a kind, such as "image" or "feedback", and carries a packet: one tensor, encoded by a codec.
+An `Exchange` delivers messages, between processes or over simulated links, and keeps a clock for each node.
+G-Nodes hold generators, D-Nodes hold real images, and the hub is node 0.
+
 Where the config says "auto", a policy at each sender chooses the codecs by the bandwidth of its links. A link
 is measured at its receiving end, so receivers report to senders every `REPORT_EVERY` rounds: eight numbers
 beside other messages, 96 bytes with their header, counted as the kind "link".
@@ -11,7 +15,7 @@ import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import astuple, fields, replace
-from typing import Any
+from typing import Any, TypedDict
 
 import torch
 from torch import Tensor
@@ -31,7 +35,8 @@ from dance.policy import Auto, Send
 Edge = tuple[int, int]  # (source, target)
 
 HUB = 0
-NONE, FP16 = dance.codec("none"), dance.codec("fp16")
+NONE = dance.codec("none")
+FP16 = dance.codec("fp16")
 _CPU = torch.device("cpu")
 LINK = "link"
 REPORT_EVERY = 5
@@ -42,47 +47,71 @@ _ROUND_MS = 100.0  # the time budget of a round, unless the config sets one
 # Candidates of "auto" by kind of message, least lossy first. Images do not tolerate sign; gossip through a
 # hub does not tolerate 1 % top-k (it ends in NaN); a model that replaces another, or half of it, tolerates
 # nothing coarser than int8; with error feedback a gradient tolerates int4 and a difference of models sign.
-_MODEL = ("none", "fp16", "int8")
+_FINE_CODECS = ("none", "fp16", "int8")
 _CANDIDATES = {
-    "image": (*_MODEL, "int4"),
-    "feedback": (*_MODEL, "sign:block=image"),
-    "gossip": (*_MODEL, "sign"),
-    **dict.fromkeys(("delta", "step", "g-gossip"), (*_MODEL, "int4", "sign")),
-    **dict.fromkeys(("d-gradient", "g-gradient", "expert"), (*_MODEL, "int4")),
+    "image": (*_FINE_CODECS, "int4"),
+    "feedback": (*_FINE_CODECS, "sign:block=image"),
+    "gossip": (*_FINE_CODECS, "sign"),
+    "delta": (*_FINE_CODECS, "int4", "sign"),
+    "step": (*_FINE_CODECS, "int4", "sign"),
+    "g-gossip": (*_FINE_CODECS, "int4", "sign"),
+    "d-gradient": (*_FINE_CODECS, "int4"),
+    "g-gradient": (*_FINE_CODECS, "int4"),
+    "expert": (*_FINE_CODECS, "int4"),
 }
 
 
-class Network:
-    """The nodes of a run and their messages. `local_nodes` are those of this process.
+def _list_candidates(kind: str, image_numel: int) -> tuple[str, ...]:
+    """Returns the codecs among which "auto" chooses for a kind of message."""
+    candidates = _CANDIDATES.get(kind, _FINE_CODECS)
+    if kind == "image" and image_numel <= POINT:  # These samples are points of a few coordinates.
+        candidates = _FINE_CODECS
+    return tuple(codec_text(text, image_numel) for text in candidates)
 
-    G-Nodes, or the hub, have the ids `g_ids`, which come first; D-Nodes, or workers, have `all_d_ids`, and
-    `d_ids` are those that are not lost. A new network is made when a node is lost or returns.
-    `texts` names the codec of each kind of message, "auto" included; `fixed` has all but those of "auto".
-    Other kinds travel uncompressed, and without link reports.
+
+class NetworkState(TypedDict):
+    """The part of a node's checkpoint that determines the codecs of its next messages."""
+
+    policy: dict[str, Any]
+    used: dict[str, str]
+    reported: list[list[Any]]  # JSON pairs of a peer's id and the fields of its `LinkEstimate`
+
+
+class Network:
+    """The nodes of a run and their messages. A new network is made when a node is lost or returns.
+
+    Attributes:
+        device: Where images, gradients and weights are encoded and decoded, and their residuals are kept.
+        local_nodes: The ids of the nodes in this process.
+        g_ids: The ids of the G-Nodes, or of the hub. They come first.
+        all_d_ids: The ids of the D-Nodes, or workers.
+        d_ids: The ids of the D-Nodes that are not lost.
+        texts: The name of the codec for each kind of message, which may be "auto". Other kinds travel
+            uncompressed, and without link reports.
+        fixed: The codec of each kind that is not "auto".
+        used: The codec of the last message, by sender and kind.
+        reported: The link as its target has measured it, by source and target.
     """
 
     def __init__(self, config: RunConfig, exchange: Exchange, image_numel: int) -> None:
         self.exchange = exchange
         self.device = coding_device(node_device(config))
-        """Where images, gradients and weights are encoded and decoded, and their residuals are kept."""
         self.local_nodes = frozenset(exchange.nodes) - exchange.lost
         self.seed = config.seed
         self.g_ids = list(range(config.num_nodes - config.d_nodes))
         self.all_d_ids = list(range(len(self.g_ids), config.num_nodes))
         self.d_ids = [node for node in self.all_d_ids if node not in exchange.lost]
         self.texts = {kind: config.codec_of(kind, image_numel) for kind in config.spec.kinds(config)}
-        self.fixed = {k: codec_named(text, image_numel) for k, text in self.texts.items() if text != "auto"}
-        candidates = _CANDIDATES if image_numel > POINT else {**_CANDIDATES, "image": _MODEL}
-        self.candidates = {
-            kind: tuple(codec_text(text, image_numel) for text in candidates.get(kind, _MODEL))
-            for kind in self.texts
+        self.fixed = {
+            kind: codec_named(text, image_numel) for kind, text in self.texts.items() if text != "auto"
         }
+        self.candidates = {kind: _list_candidates(kind, image_numel) for kind in self.texts}
         # Messages that follow each other share a round's time equally.
-        self.budget_s = (config.round_ms or _ROUND_MS) / 1e3 / config.spec.phases(config)
-        self._outlier = config.outlier
+        round_ms = config.round_ms or _ROUND_MS
+        self.budget_s = round_ms / 1e3 / config.spec.phases(config)
+        self._outlier_factor = config.outlier
         self.policies: dict[int, Auto] = {}
         self.used: dict[int, dict[str, str]] = {}
-        # By node and target: the link between them, as the target measured it.
         self.reported: dict[int, dict[int, LinkEstimate]] = {}
         for node in exchange.nodes:
             self.forget(node)
@@ -107,18 +136,20 @@ class Network:
     ) -> dict[Edge, Tensor]:
         """Sends a tensor along each edge and returns those that arrived here, as new tensors on `device`.
 
-        edges: those of the whole run, identical at every node. outgoing: the tensors that local nodes send.
-        every, codec: as in `packet`. reports: as in `deliver`.
+        `edges` are those of the whole run, identical at every node, and `outgoing` has the tensors that local
+        nodes send. See `packet` for `every` and `codec`, and `deliver` for `reports`.
         """
-        reports = reports if kind in self.texts else False
+        if kind not in self.texts:
+            reports = False
         outbox = [
-            self.message(kind, tensor, *edge, round_index, every=every, codec=codec)
-            for edge, tensor in outgoing.items()
+            self.message(kind, tensor, source, target, round_index, every=every, codec=codec)
+            for (source, target), tensor in outgoing.items()
         ]
-        expected = self.expected(kind, edges, shape, round_index)
+        expectations = self.expected(kind, edges, shape, round_index)
         if codec is not None:
-            expected = [replace(each, codec=codec) for each in expected]
-        return self.decoded(self.deliver(outbox, expected, round_index, edges, reports=reports), device)
+            expectations = [replace(expectation, codec=codec) for expectation in expectations]
+        inbox = self.deliver(outbox, expectations, round_index, edges, reports=reports)
+        return self.decoded(inbox, device)
 
     def to_hub(
         self,
@@ -126,13 +157,27 @@ class Network:
         tensors: Mapping[int, Tensor],
         shape: Sequence[int],
         round_index: int = 0,
-        **options: Any,
+        *,
+        every: int = 1,
+        codec: Codec | None = None,
+        reports: bool | None = None,
+        device: torch.device = _CPU,
     ) -> dict[int, Tensor]:
         """Calls `transfer` from every D-Node to the hub; tensors are by D-Node."""
         outgoing = {(node, HUB): tensor for node, tensor in tensors.items()}
         edges = [(node, HUB) for node in self.d_ids]
-        arrived = self.transfer(kind, outgoing, edges, shape, round_index, **options)
-        return {node: tensor for (node, _), tensor in arrived.items()}
+        tensors_by_edge = self.transfer(
+            kind,
+            outgoing,
+            edges,
+            shape,
+            round_index,
+            every=every,
+            codec=codec,
+            reports=reports,
+            device=device,
+        )
+        return {node: tensor for (node, _), tensor in tensors_by_edge.items()}
 
     def from_hub(
         self,
@@ -140,21 +185,35 @@ class Network:
         tensors: Mapping[int, Tensor],
         shape: Sequence[int],
         round_index: int = 0,
-        **options: Any,
+        *,
+        every: int = 1,
+        codec: Codec | None = None,
+        reports: bool | None = None,
+        device: torch.device = _CPU,
     ) -> dict[int, Tensor]:
         """Calls `transfer` from the hub to every D-Node; tensors are by D-Node."""
         outgoing = {(HUB, node): tensor for node, tensor in tensors.items()}
         edges = [(HUB, node) for node in self.d_ids]
-        arrived = self.transfer(kind, outgoing, edges, shape, round_index, **options)
-        return {node: tensor for (_, node), tensor in arrived.items()}
+        tensors_by_edge = self.transfer(
+            kind,
+            outgoing,
+            edges,
+            shape,
+            round_index,
+            every=every,
+            codec=codec,
+            reports=reports,
+            device=device,
+        )
+        return {node: tensor for (_, node), tensor in tensors_by_edge.items()}
 
     def decoded(self, inbox: Sequence[Message], device: torch.device = _CPU) -> dict[Edge, Tensor]:
         """Decodes messages of one kind, by edge, and charges the time to the targets' clocks."""
-        arrived = {}
+        tensors = {}
         for message in inbox:
             with self.computing(message.target):
-                arrived[message.source, message.target] = content(message.packet, device)
-        return arrived
+                tensors[message.source, message.target] = content(message.packet, device)
+        return tensors
 
     # ---- the steps of `transfer`, for messages of several kinds that travel together -----------------------
 
@@ -172,7 +231,7 @@ class Network:
                 target=",".join(map(str, targets)),
                 round=round_index,
                 numel=numel,
-                links=[self._link(source, target) for target in targets],
+                links=[self._estimate_link(source, target) for target in targets],
                 budget_s=self.budget_s * every,
             )
             codec = self.policies[source].choose(send)
@@ -180,11 +239,23 @@ class Network:
         return codec
 
     def message(
-        self, kind: str, tensor: Tensor, source: int, target: int, round_index: int, **options: Any
+        self,
+        kind: str,
+        tensor: Tensor,
+        source: int,
+        target: int,
+        round_index: int,
+        *,
+        every: int = 1,
+        codec: Codec | None = None,
+        residual: Tensor | None = None,
     ) -> Message:
-        """Encodes `tensor` for one target; do not change it before it is delivered. options: of `packet`."""
+        """Encodes `tensor` for one target, as `packet` does. Do not change it before it is delivered."""
         # The seed depends on the target, so that messages to several targets are rounded independently.
-        packet = self.packet(kind, tensor, source, [target], round_index, key=f"{kind}.{target}", **options)
+        key = f"{kind}.{target}"
+        packet = self.packet(
+            kind, tensor, source, [target], round_index, every=every, codec=codec, residual=residual, key=key
+        )
         return Message(source=source, target=target, kind=kind, packet=packet)
 
     def packet(
@@ -202,13 +273,21 @@ class Network:
     ) -> Packet:
         """Encodes `tensor`, of any device, once for all `targets`; the time is charged to the sender's clock.
 
-        every: as in `codec`. codec: None takes that of `kind`. residual: the error feedback buffer, which is
-        added to `tensor` and updated in place. key: determines the packet's seed; None: `kind`.
+        Args:
+            every: The packet is sent once in so many rounds, and may use the time budget of all of them.
+            codec: Overrides the codec of `kind`.
+            residual: The error feedback buffer, which is added to `tensor` and updated in place.
+            key: Determines the packet's seed. The default is `kind`.
         """
-        if codec is None and kind in self.texts:
-            codec = self.codec(kind, tensor.numel(), source, targets, round_index, every=every)
+        if codec is None:
+            if kind in self.texts:
+                codec = self.codec(kind, tensor.numel(), source, targets, round_index, every=every)
+            else:
+                codec = NONE
+        if key is None:
+            key = kind
         with self.computing(source):
-            return encoded(tensor, codec or NONE, self.seed, round_index, source, key or kind, residual)
+            return encoded(tensor, codec, self.seed, round_index, source, key, residual)
 
     def expected(
         self, kind: str, edges: Sequence[Edge], shape: Sequence[int], round_index: int
@@ -234,34 +313,62 @@ class Network:
     ) -> list[Message]:
         """Delivers messages that travel together and returns those received, in the order of `expected`.
 
-        reports: whether link measurements are sent with them along `edges`, which cover the whole run; None:
-        every fifth round, if a policy needs them.
+        `reports` says whether link measurements are sent with them along `edges`, which cover the whole run.
+        By default they are sent every `REPORT_EVERY` rounds, if a policy needs them.
         """
-        if not (self.is_auto and round_index % REPORT_EVERY == 0 if reports is None else reports):
-            return self._judged(self.exchange.deliver(outbox, expected))
-        measured = [
-            self.message(LINK, self._measured(target, source), source, target, round_index)
-            for source, target in edges
-            if source in self.local_nodes
-        ]
-        awaited = self.expected(LINK, edges, (_LINK_NUMEL,), round_index)
-        inbox = self.exchange.deliver([*outbox, *measured], [*expected, *awaited])
-        for message in inbox[len(expected) :]:
-            values = content(message.packet).tolist()
-            if values[0] > 0.0:
-                named = dict(zip((each.name for each in fields(LinkEstimate)), values, strict=True))
-                self.reported[message.target][message.source] = LinkEstimate(**named)
-        return self._judged(inbox[: len(expected)])
-
-    def _judged(self, inbox: list[Message]) -> list[Message]:
-        """Returns the messages. Raises OutlierError if one is much larger than the others of its kind."""
-        if self._outlier is not None:
-            kinds = {message.kind for message in inbox} & {*self.texts}
-            for kind in sorted(kinds - {"image"}):  # images are bounded anyway
-                sizes = {message.source: size_of(message.packet) for message in inbox if message.kind == kind}
-                if found := outliers(sizes, self._outlier):
-                    raise OutlierError(found)
+        if reports is None:
+            reports = self.is_auto and round_index % REPORT_EVERY == 0
+        if reports:
+            inbox = self._deliver_with_reports(outbox, expected, round_index, edges)
+        else:
+            inbox = self.exchange.deliver(outbox, expected)
+        self._check_outliers(inbox)
         return inbox
+
+    def _deliver_with_reports(
+        self, outbox: Sequence[Message], expected: Sequence[Expected], round_index: int, edges: Sequence[Edge]
+    ) -> list[Message]:
+        """Adds a link report per edge to a delivery, stores those that arrive, and returns the rest."""
+        reports = []
+        for source, target in edges:
+            if source in self.local_nodes:
+                # A node measures the link on which it receives, which is the reverse of this edge.
+                report = self._make_link_report(target, source)
+                reports.append(self.message(LINK, report, source, target, round_index))
+        expected_reports = self.expected(LINK, edges, (_LINK_NUMEL,), round_index)
+        inbox = self.exchange.deliver([*outbox, *reports], [*expected, *expected_reports])
+        for message in inbox[len(expected) :]:
+            self._store_link_report(message)
+        return inbox[: len(expected)]
+
+    def _make_link_report(self, source: int, target: int) -> Tensor:
+        """Returns the fields of a link's `LinkEstimate` as a vector, or zeros if there is none yet."""
+        meter = self.exchange.links.get((source, target))
+        estimate = None if meter is None else meter.estimate()
+        if estimate is None:
+            return torch.zeros(_LINK_NUMEL)
+        return torch.tensor([min(value, _MAX_RATE) for value in astuple(estimate)])
+
+    def _store_link_report(self, message: Message) -> None:
+        """Records the estimate in a peer's link report, unless the peer had none yet."""
+        values = content(message.packet).tolist()
+        rate = values[0]
+        if rate > 0.0:
+            names = [field.name for field in fields(LinkEstimate)]
+            estimate = LinkEstimate(**dict(zip(names, values, strict=True)))
+            self.reported[message.target][message.source] = estimate
+
+    def _check_outliers(self, inbox: Sequence[Message]) -> None:
+        """Raises OutlierError if the values of a message are much larger than in the others of its kind."""
+        if self._outlier_factor is None:
+            return
+        kinds = {message.kind for message in inbox if message.kind in self.texts}
+        kinds.discard("image")  # Images are bounded anyway.
+        for kind in sorted(kinds):
+            sizes = {message.source: size_of(message.packet) for message in inbox if message.kind == kind}
+            outlier_nodes = outliers(sizes, self._outlier_factor)
+            if outlier_nodes:
+                raise OutlierError(outlier_nodes)
 
     # ---- clocks and state ----------------------------------------------------------------------------------
 
@@ -269,56 +376,50 @@ class Network:
     def computing(self, *nodes: int, share: float = 0.0) -> Iterator[None]:
         """Charges the block's time to the clocks of `nodes`, an equal part to each.
 
-        share: the block's fraction of a node's work in one round, for simulated compute times. `message` and
-        `packet` charge their own time, so call them outside of the block.
+        `share` is the block's fraction of a node's work in one round, for simulated compute times. `message`
+        and `packet` charge their own time, so call them outside of the block.
         """
-        began = time.perf_counter()
+        start_s = time.perf_counter()
         yield
-        seconds = (time.perf_counter() - began) / max(1, len(nodes))
+        seconds = (time.perf_counter() - start_s) / max(1, len(nodes))
         for node in nodes:
             self.exchange.compute(node, seconds, share)
 
     def forget(self, node: int) -> None:
         """Resets a node's policy and link measurements."""
-        self.policies[node], self.used[node], self.reported[node] = Auto(self.candidates), {}, {}
+        self.policies[node] = Auto(self.candidates)
+        self.used[node] = {}
+        self.reported[node] = {}
 
-    def state_dict(self, node: int) -> dict[str, Any]:
+    def state_dict(self, node: int) -> NetworkState:
         """Returns the state that determines the codecs of a node's next messages."""
-        reported = [[peer, vars(link)] for peer, link in sorted(self.reported[node].items())]
-        return {
-            "policy": self.policies[node].state_dict(),
-            "used": dict(self.used[node]),
-            "reported": reported,
-        }
+        links = [[peer, vars(link)] for peer, link in sorted(self.reported[node].items())]
+        return {"policy": self.policies[node].state_dict(), "used": dict(self.used[node]), "reported": links}
 
-    def load_state_dict(self, node: int, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, node: int, state: NetworkState) -> None:
+        """Restores a node's state, without the reports of peers that are now lost."""
         self.policies[node].load_state_dict(state["policy"])
         self.used[node] = dict(state["used"])
-        lost = self.exchange.lost
-        self.reported[node] = {
-            int(peer): LinkEstimate(**link) for peer, link in state["reported"] if peer not in lost
-        }
+        self.reported[node] = {}
+        for peer, link in state["reported"]:
+            if peer not in self.exchange.lost:
+                self.reported[node][int(peer)] = LinkEstimate(**link)
 
-    def _link(self, source: int, target: int) -> LinkInfo:
+    def _estimate_link(self, source: int, target: int) -> LinkInfo:
         """Returns the link to a target as the target reported it, or else the measured reverse link."""
+        if target in self.reported[source]:
+            return self.reported[source][target]
         # A link without a meter yet counts as an empty meter: the policy sends the smallest packet.
-        return self.reported[source].get(target) or self.exchange.links.get((target, source), LinkMeter())
-
-    def _measured(self, source: int, target: int) -> Tensor:
-        meter = self.exchange.links.get((source, target))
-        estimate = None if meter is None else meter.estimate()
-        if estimate is None:
-            return torch.zeros(_LINK_NUMEL)
-        return torch.tensor([min(value, _MAX_RATE) for value in astuple(estimate)])
+        return self.exchange.links.get((target, source), LinkMeter())
 
 
 def addressed(source: int, targets: Collection[int], packets: Mapping[str, Packet]) -> list[Message]:
     """Returns the messages with `packets`, by kind, to every target."""
-    return [
-        Message(source=source, target=target, kind=kind, packet=packet)
-        for target in targets
-        for kind, packet in packets.items()
-    ]
+    messages = []
+    for target in targets:
+        for kind, packet in packets.items():
+            messages.append(Message(source=source, target=target, kind=kind, packet=packet))
+    return messages
 
 
 def encoded(

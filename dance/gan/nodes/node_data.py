@@ -1,10 +1,14 @@
-"""The images of each D-Node: its part of a dataset, or the one folder that it alone can read."""
+"""Loads the images of each D-Node: its part of a dataset, or the one folder that it alone can read.
+
+D-Nodes are the nodes that train on real images. They have numbers from 1, as in the folder name "node-1".
+Their ids, which are ranks under torchrun, follow those of the G-Nodes, which hold generators and no images.
+A pooled algorithm (`config.spec.pooled`) trains on all images in one place. A private one
+(`config.spec.private`) promises differential privacy, so even the metadata of its images must not leak.
+"""
 
 from __future__ import annotations
 
-import hashlib
 import os
-import struct
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -12,42 +16,43 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from dance.base.write_text import visible
 from dance.data import Fit, ImageData, load, node_folder
 from dance.data.folder_layout import test_folder
-from dance.data.images import (
-    counted,
-    in_a_line,
-    left_out_text,
-    names_of_classes,
-    renumbered,
-    shape_text,
-    size_to_try,
-)
-from dance.data.labels import classes_of
+from dance.data.images import in_a_line, names_of_classes, renumbered, shape_text
 from dance.data.load import load_path
 from dance.data.partitions import partition
 from dance.data.sources import names
 from dance.data.value_range import BYTES, UnclearRangeError
-from dance.distributed.settings_check import Gather, gather_settings
+from dance.distributed.settings_check import Gather
 from dance.errors import DanceError
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
 from dance.gan.models.gaussians import LEAST
+from dance.gan.nodes.folder_info import (
+    UNREADABLE,
+    FolderInfo,
+    check_compatible,
+    describe_folders,
+    describe_skipped_files,
+    gather_class_names,
+)
 
-FOLDERS = "folders"
-_UNREAD = -1  # in place of a number of images, where a node could not read them
-_NAMED = 8  # nodes whose numbers of images are printed
+FOLDERS = "folders"  # the partition in which each D-Node brings its own images
 
 
 @dataclass(frozen=True, kw_only=True)
 class NodeData:
-    """One D-Node's private images, (n, c, h, w), and their labels, (n,), or None.
+    """One D-Node's private images.
 
-    The images of a node in another process are a meta tensor, which has a shape and no values. class_names:
-    the labels' names, as nodes may number their classes differently. source: as in ImageData.
+    Attributes:
+        images: (n, c, h, w). For a node in another process it is a meta tensor, which has only a shape.
+        labels: (n,), or None.
+        class_names: The names of the labels, as nodes may number their classes differently.
+        source: The path that the images were read from, if any.
     """
 
     images: Tensor
@@ -68,22 +73,31 @@ class NodeData:
 
 @dataclass(frozen=True, kw_only=True)
 class Folders:
-    """The images in the folders of D-Nodes, by their numbers from 1, and in PATH/test, if there is one.
+    """The images that were read for the partition "folders".
 
-    A process that starts the nodes of a run reads all folders once, before it starts them. given: they
-    are no folders, but the datasets that a caller has passed.
+    A process that starts the nodes of a run reads all folders once, before it starts them.
+
+    Attributes:
+        nodes: The images by the number of their D-Node.
+        public: The images in PATH/test, if there are any.
+        from_datasets: Whether the caller passed datasets in place of folders.
     """
 
     nodes: Mapping[int, ImageData]
     public: ImageData | None
-    given: bool = False
+    from_datasets: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunData:
-    """The parts of all D-Nodes, in order, and the real images that node 0 compares with, if there are any.
+    """The data of a run, as one process knows it.
 
-    lines: the description that this process prints. folders: the images read for `--partition folders`.
+    Attributes:
+        parts: The images of all D-Nodes, in order.
+        real: The images that node 0 compares generated ones with, if there are any.
+        num_classes: The number of classes; 0 without labels.
+        lines: The description that this process prints.
+        folders: The images that were read for `--partition folders`.
     """
 
     parts: Sequence[NodeData]
@@ -96,40 +110,61 @@ class RunData:
 def run_data(
     config: RunConfig, data: ImageData | Folders | None = None, gather: Gather | None = None
 ) -> RunData:
-    """Reads and divides the data of a run, `data` if given, else that which `config.data` names.
+    """Reads and divides the data of a run: `data` if given, else the data that `config.data` names.
 
-    gather: exchanges the sizes of folders in a run over processes; None: all nodes are here.
+    `gather` all-gathers int64 vectors if each node is a process. It is None if all nodes are in this one.
     Raises ValueError or DanceError that names the problem and the remedy.
     """
     if config.partition == FOLDERS:
         assert not isinstance(data, ImageData)
-        found, name = _from_folders(config, None if config.spec.pooled else gather, data), config.data
-        found = _pooled(found) if config.spec.pooled else found
+        name = config.data
+        if config.spec.pooled:
+            result = _pool_parts(_load_folders(config, None, data))
+        else:
+            result = _load_folders(config, gather, data)
     else:
         assert not isinstance(data, Folders)
-        data = data or load(config.data, fit_of(config))
+        if data is None:
+            data = load(config.data, fit_of(config))
         name = data.name
-        check_labels(data)
-        data = as_declared(config, data)
-        here: Container[int] | None = None if gather is None else {int(os.environ["RANK"])}
-        if gather is None and config.num_nodes > 1 and not config.simulate:
-            here = ()  # other processes train; this one only checks the data
-        parts = parts_of(config, data, here)
-        lines = (f"{visible(name)}: {in_a_line(data)}",) if here is None or 0 in here else ()
-        found = RunData(parts=parts, real=data, num_classes=data.num_classes, lines=lines)
-    labelled = all(part.labels is not None for part in found.parts)
-    config.spec.check_data(config, name, labelled)
-    if config.conditional and not labelled:
+        result = _divide_dataset(config, data, is_rank=gather is not None)
+    _check_data_fits(config, result, name)
+    return result
+
+
+def _divide_dataset(config: RunConfig, data: ImageData, *, is_rank: bool) -> RunData:
+    """Divides one dataset among the D-Nodes. `is_rank` says that this process is one node of several."""
+    check_labels(data)
+    data = hide_private_metadata(config, data)
+    local_nodes: set[int] | None = None  # None stands for all nodes.
+    if is_rank:
+        local_nodes = {int(os.environ["RANK"])}
+    elif config.num_nodes > 1 and not config.simulate:
+        local_nodes = set()  # Other processes train; this one only checks the data.
+    parts = parts_of(config, data, local_nodes)
+    lines: tuple[str, ...] = ()
+    if local_nodes is None or 0 in local_nodes:
+        lines = (f"{visible(data.name)}: {in_a_line(data)}",)
+    return RunData(parts=parts, real=data, num_classes=data.num_classes, lines=lines)
+
+
+def _check_data_fits(config: RunConfig, data: RunData, name: str) -> None:
+    """Raises ValueError if the data lacks the labels or the classes that the config needs."""
+    has_labels = all(part.labels is not None for part in data.parts)
+    config.spec.check_data(config, name, has_labels)
+    if not config.conditional:
+        return
+    if not has_labels:
         remedy = "use a folder with a sub-folder for each class, or drop --conditional"
         raise refusal("conditional", f"the images of {name} have no labels; {remedy}")
-    if config.conditional and config.num_classes not in (0, found.num_classes):
-        if config.resume is not None:
-            raise ValueError(
-                f"resume: the run has {config.num_classes} classes, and {name} has {found.num_classes}; give "
-                "data with the run's classes, or start without --resume"
-            )
-        raise refusal("num_classes", f"{config.num_classes}, but the data has {found.num_classes}; drop it")
-    return found
+    if config.num_classes in (0, data.num_classes):
+        return
+    if config.resume is not None:
+        raise ValueError(
+            f"resume: the run has {config.num_classes} classes, and {name} has {data.num_classes}; give "
+            "data with the run's classes, or start without --resume"
+        )
+    raise refusal("num_classes", f"{config.num_classes}, but the data has {data.num_classes}; drop it")
 
 
 def check_labels(data: ImageData) -> None:
@@ -152,35 +187,50 @@ def fit_of(config: RunConfig) -> Fit:
     )
 
 
-def with_classes(config: RunConfig, data: RunData) -> RunConfig:
+def adopt_num_classes(config: RunConfig, data: RunData) -> RunConfig:
     """Returns the config, for a conditional run with the number of classes of its data."""
-    if config.conditional and (count := len(config.label_shares)) not in (0, data.num_classes):
-        raise refusal("label_shares", f"{count} shares for {data.num_classes} classes; give one each")
-    return replace(config, num_classes=data.num_classes) if config.conditional else config
+    if not config.conditional:
+        return config
+    num_shares = len(config.label_shares)
+    if num_shares not in (0, data.num_classes):
+        raise refusal("label_shares", f"{num_shares} shares for {data.num_classes} classes; give one each")
+    return replace(config, num_classes=data.num_classes)
 
 
-def parts_of(config: RunConfig, data: ImageData, here: Container[int] | None = None) -> list[NodeData]:
-    """Returns each D-Node's images (standalone: all in one part). Raises ValueError if one has too few.
+def parts_of(config: RunConfig, data: ImageData, local_nodes: Container[int] | None = None) -> list[NodeData]:
+    """Returns each D-Node's images, or one part if they are pooled. Raises ValueError if one has too few.
 
-    here: the nodes whose images are needed; None: all.
+    If the ids `local_nodes` are given, all other nodes get meta tensors.
     """
-    alone = config.spec.pooled
-    labels: Any = data.labels if data.labels is not None else len(data.images)
-    num_parts, spec = (1, "iid") if alone else (config.d_nodes, config.partition)
-    if is_one_node(config):
-        indices = [np.arange(0 if number else len(data.images)) for number in range(num_parts)]
-    else:
-        indices = partition(labels, spec, num_parts, config.seed)
-        batch = config.batch_size * (config.d_nodes if alone else 1)
-        _check_sizes(config, batch, [len(index) for index in indices], f"{data.name} ({spec})")
     parts = []
-    for number, index in enumerate(indices):
-        chosen = torch.from_numpy(np.asarray(index))
-        own = None if data.labels is None else data.labels[chosen]
-        needed = here is None or alone or first_d_node(config) + number in here
-        images = data.images[chosen] if needed else torch.empty(len(index), *data.shape, device="meta")
-        source = data.source if len(index) else None
-        parts.append(NodeData(images=images, labels=own, class_names=data.class_names, source=source))
+    for node, index_array in enumerate(_partition_indices(config, data), start=first_d_node(config)):
+        indices = torch.from_numpy(np.asarray(index_array))
+        labels = None if data.labels is None else data.labels[indices]
+        if local_nodes is None or config.spec.pooled or node in local_nodes:
+            images = data.images[indices]
+        else:
+            images = torch.empty(len(indices), *data.shape, device="meta")
+        source = data.source if len(indices) else None
+        parts.append(NodeData(images=images, labels=labels, class_names=data.class_names, source=source))
+    return parts
+
+
+def _partition_indices(config: RunConfig, data: ImageData) -> Sequence[NDArray[np.int64]]:
+    """Returns the indices of the images in each part."""
+    if config.spec.pooled:
+        num_parts = 1
+        method = "iid"
+        batch_size = config.batch_size * config.d_nodes
+    else:
+        num_parts = config.d_nodes
+        method = config.partition
+        batch_size = config.batch_size
+    if is_one_node(config):
+        empty_parts = [np.arange(0) for _ in range(num_parts - 1)]
+        return [np.arange(len(data.images)), *empty_parts]
+    labels_or_count = len(data.images) if data.labels is None else data.labels
+    parts = partition(labels_or_count, method, num_parts, config.seed)
+    _check_sizes(config, batch_size, [len(indices) for indices in parts], f"{data.name} ({method})")
     return parts
 
 
@@ -189,200 +239,191 @@ def first_d_node(config: RunConfig) -> int:
     return 1 if config.spec.pooled else config.num_nodes - config.d_nodes
 
 
-def _check_sizes(config: RunConfig, batch: int, counts: Sequence[int], what: str) -> None:
-    least = min(counts)
-    holds = f"D-Node {counts.index(least) + 1} of {len(counts)} holds only {least} of {what}"
+def _check_sizes(config: RunConfig, batch_size: int, counts: Sequence[int], data_name: str) -> None:
+    """Raises ValueError if a D-Node has too few images: for a batch, or for fitting Gaussians."""
+    min_count = min(counts)
+    problem = f"D-Node {counts.index(min_count) + 1} of {len(counts)} holds only {min_count} of {data_name}"
+    remedy = "use fewer --d-nodes"
     if "batch_size" in config.spec.ignores:
-        if least < LEAST:
-            raise ValueError(
-                f"{config.algorithm}: a node needs {LEAST} images, but {holds}; use fewer --d-nodes"
-            )
-    elif least < batch:
-        fits = least * config.batch_size // batch  # standalone multiplies it by the nodes
-        remedy = f"use --batch-size {fits}, or fewer --d-nodes" if fits else "use fewer --d-nodes"
-        raise ValueError(f"batch_size: {batch} images per batch, but {holds}; {remedy}")
+        if min_count < LEAST:
+            raise ValueError(f"{config.algorithm}: a node needs {LEAST} images, but {problem}; {remedy}")
+    elif min_count < batch_size:
+        # A pooled run multiplies the flag's value by the number of nodes.
+        max_flag_value = min_count * config.batch_size // batch_size
+        if max_flag_value:
+            remedy = f"use --batch-size {max_flag_value}, or fewer --d-nodes"
+        raise ValueError(f"batch_size: {batch_size} images per batch, but {problem}; {remedy}")
 
 
-def _from_folders(config: RunConfig, gather: Gather | None, read: Folders | None) -> RunData:
-    """Reads the folders of this process's D-Nodes, and gathers number and shape of the others' images."""
-    root, first_d = Path(config.data).expanduser(), first_d_node(config)
-    here = list(range(first_d + config.d_nodes)) if gather is None else [int(os.environ["RANK"])]
-    failure: DanceError | None = None
-    nodes: dict[int, ImageData] = {}
-    try:
-        folders = read or _read_folders(config, root, here, nodes)
-    except DanceError as error:  # raised after the other nodes have been notified
-        folders, failure = Folders(nodes=nodes, public=None), error
+def _load_folders(config: RunConfig, gather: Gather | None, folders: Folders | None) -> RunData:
+    """Reads the folders of this process's nodes, unless they are given, and learns the others' sizes."""
+    root = Path(config.data).expanduser()
+    first_id = first_d_node(config)
+    local_nodes = list(range(first_id + config.d_nodes)) if gather is None else [int(os.environ["RANK"])]
+    read_error = None
+    if folders is None:
+        folders, read_error = _read_folders(config, root, local_nodes)
     classes: tuple[str, ...] = ()
     if config.conditional and not config.spec.private:
-        folders, classes = _with_common_classes(folders, gather)
-    own = {number: data for number, data in folders.nodes.items() if first_d + number - 1 in here}
-    mine = torch.stack([_described(own.get(node - first_d + 1)) for node in range(first_d + config.d_nodes)])
-    if failure is not None:
-        mine[here, 0] = _UNREAD
-    if config.spec.private:  # the number of images is private
-        mine[:, 0] = torch.where(mine[:, 0] > 0, config.batch_size, mine[:, 0])
-    rows = mine if gather is None else gather(mine[here[0]])
-    ranges = [row[6:] for row in rows.tolist() if any(row[6:])]
-    if isinstance(failure, UnclearRangeError) and ranges:
-        text = "--image-range {:g} {:g}".format(*_range(ranges[0]))
-        raise DanceError(f"{failure}. By the images of other nodes it is {text}") from failure
-    if failure is not None:
-        raise failure
-    if _UNREAD in (states := rows[:, 0].tolist()):
-        number = states.index(_UNREAD) - first_d + 1
-        who = f"node-{number}" if number > 0 else str(root / "test")
-        raise DanceError(f"partition folders: the images of {who} cannot be read; its own terminal says why")
-    described = rows[first_d:].tolist()
-    _check_alike(config, described)
-    where = "its dataset" if folders.given else f"its folder below {root}"
-    _check_sizes(config, config.batch_size, [row[0] for row in described], f"the images in {where}")
-    first, real = described[0], folders.public if 0 in here else None
-    shape = first[1:4]
-    if real is not None and list(real.shape) != shape:
-        where = "test" if folders.given else str(root / "test")
+        folders, classes = _unify_classes(folders, gather)
+    local_data = {
+        number: data for number, data in folders.nodes.items() if first_id + number - 1 in local_nodes
+    }
+
+    # All nodes exchange their infos before any of them raises, so that none waits for a failed one.
+    rows = []
+    for node in local_nodes:
+        info = _make_info(config, local_data.get(node - first_id + 1), has_failed=read_error is not None)
+        rows.append(info.to_tensor())
+    if gather is not None:
+        rows = list(gather(rows[0]))
+    all_infos = [FolderInfo.from_tensor(row) for row in rows]
+    _raise_read_errors(config, root, all_infos, read_error)
+    infos = all_infos[first_id:]
+    test_data = folders.public if 0 in local_nodes else None
+    _check_folders(config, root, infos, test_data, from_datasets=folders.from_datasets)
+
+    parts = [_make_part(local_data.get(number), info, classes) for number, info in enumerate(infos, start=1)]
+    lines = describe_skipped_files(local_data)
+    if 0 in local_nodes:
+        lines.insert(0, describe_folders(config.data, infos, test_data))
+    return RunData(
+        parts=parts, real=test_data, num_classes=infos[0].num_classes, lines=tuple(lines), folders=folders
+    )
+
+
+def _make_info(config: RunConfig, data: ImageData | None, *, has_failed: bool) -> FolderInfo:
+    """Returns the description that a node sends of its images. A G-Node has no `data`."""
+    info = FolderInfo() if data is None else FolderInfo.from_data(data)
+    if has_failed:
+        return replace(info, num_images=UNREADABLE)
+    if config.spec.private and info.num_images > 0:  # The true number of images is private.
+        return replace(info, num_images=config.batch_size)
+    return info
+
+
+def _raise_read_errors(
+    config: RunConfig, root: Path, infos: Sequence[FolderInfo], local_error: DanceError | None
+) -> None:
+    """Raises DanceError if this or another process could not read its images. `infos` are by node id."""
+    ranges = [info.value_range for info in infos if info.value_range is not None]
+    if isinstance(local_error, UnclearRangeError) and ranges:
+        low, high = ranges[0]
         raise DanceError(
-            f"{where}: images are {shape_text(real.shape)}, of node-1 {shape_text(first[1:4])}; "
+            f"{local_error}. By the images of other nodes it is --image-range {low:g} {high:g}"
+        ) from local_error
+    if local_error is not None:
+        raise local_error
+    for node, info in enumerate(infos):
+        if info.num_images == UNREADABLE:
+            number = node - first_d_node(config) + 1
+            folder = f"node-{number}" if number > 0 else str(root / "test")
+            raise DanceError(
+                f"partition folders: the images of {folder} cannot be read; its own terminal says why"
+            )
+
+
+def _check_folders(
+    config: RunConfig,
+    root: Path,
+    infos: Sequence[FolderInfo],
+    test_data: ImageData | None,
+    *,
+    from_datasets: bool,
+) -> None:
+    """Checks that the images of all D-Nodes are enough, and that they fit each other and the test images."""
+    check_compatible(infos, conditional=config.conditional)
+    location = "its dataset" if from_datasets else f"its folder below {root}"
+    _check_sizes(config, config.batch_size, [info.num_images for info in infos], f"the images in {location}")
+    if test_data is not None and test_data.shape != infos[0].shape:
+        location = "test" if from_datasets else str(root / "test")
+        raise DanceError(
+            f"{location}: images are {shape_text(test_data.shape)}, of node-1 {shape_text(infos[0].shape)}; "
             "add --image-size and --image-channels"
         )
-    parts = []
-    for number, row in enumerate(described, start=1):
-        if (data := own.get(number)) is not None:
-            parts.append(
-                NodeData(
-                    images=data.images, labels=data.labels, class_names=data.class_names, source=data.source
-                )
-            )
-        else:
-            labels = torch.empty(row[0], dtype=torch.int64, device="meta") if row[4] > 0 else None
-            images = torch.empty(row[0], *shape, device="meta")
-            parts.append(NodeData(images=images, labels=labels, class_names=classes))
-    lines = _lines(config.data if 0 in here else None, described, own, real)
-    return RunData(parts=parts, real=real, num_classes=first[4], lines=lines, folders=folders)
 
 
-def _with_common_classes(folders: Folders, gather: Gather | None) -> tuple[Folders, tuple[str, ...]]:
-    """Numbers the classes of given datasets alike, though a node may lack some; returns their names too."""
-    labelled = {
-        number: data for number, data in folders.nodes.items() if folders.given and data.labels is not None
-    }
-    own = {"classes": [names_of_classes(data) for data in labelled.values()]}
-    lists = {
-        (*each,) for node in (gather and gather_settings(own, gather)) or [own] for each in node["classes"]
-    }
-    if not lists:
+def _make_part(data: ImageData | None, info: FolderInfo, classes: tuple[str, ...]) -> NodeData:
+    """Returns the part of a local D-Node from its `data`, or that of a remote one as meta tensors."""
+    if data is not None:
+        return NodeData(
+            images=data.images, labels=data.labels, class_names=data.class_names, source=data.source
+        )
+    images = torch.empty(info.num_images, *info.shape, device="meta")
+    labels = torch.empty(info.num_images, dtype=torch.int64, device="meta") if info.num_classes > 0 else None
+    return NodeData(images=images, labels=labels, class_names=classes)
+
+
+def _unify_classes(folders: Folders, gather: Gather | None) -> tuple[Folders, tuple[str, ...]]:
+    """Numbers the classes of the caller's datasets alike, though a node may lack some.
+
+    Returns the renumbered data and the names of all classes. Data from real folders stays as it is.
+    """
+    labelled_data = {}
+    if folders.from_datasets:
+        labelled_data = {number: data for number, data in folders.nodes.items() if data.labels is not None}
+    classes = gather_class_names(list(labelled_data.values()), gather)
+    if classes is None:
         return folders, ()
-    classes = (
-        next(iter(lists))
-        if len(lists) == 1
-        else classes_of([[name for each in lists for name in each]]).names
-    )
-    nodes = {number: renumbered(data, classes) for number, data in labelled.items()}
-    public = folders.public
-    if public is not None and public.labels is not None:
-        known = {*names_of_classes(public)} <= {*classes}
-        unlabelled = replace(public, labels=None, test_labels=None, num_classes=0, class_names=())
-        public = renumbered(public, classes) if known else unlabelled
-    return replace(folders, nodes={**folders.nodes, **nodes}, public=public), classes
+    nodes = dict(folders.nodes)
+    for number, data in labelled_data.items():
+        nodes[number] = renumbered(data, classes)
+    test_data = folders.public
+    if test_data is not None and test_data.labels is not None:
+        if set(names_of_classes(test_data)) <= set(classes):
+            test_data = renumbered(test_data, classes)
+        else:
+            test_data = replace(test_data, labels=None, test_labels=None, num_classes=0, class_names=())
+    return replace(folders, nodes=nodes, public=test_data), classes
 
 
 def _read_folders(
-    config: RunConfig, root: Path, here: Container[int], nodes: dict[int, ImageData]
-) -> Folders:
-    """Reads the folders of this process's nodes, also into `nodes`, which keeps them after an error."""
-    unclear: DanceError | None = None
-    for number in range(1, config.d_nodes + 1):
-        if first_d_node(config) + number - 1 in here:
-            folder = node_folder(root, number, alone=_alone_on_machine(config))
+    config: RunConfig, root: Path, local_nodes: Container[int]
+) -> tuple[Folders, DanceError | None]:
+    """Reads the folders of this process's nodes. Returns those that it could read, and the error if any."""
+    nodes = {}
+    test_data = None
+    read_error: DanceError | None = None
+    try:
+        for number in range(1, config.d_nodes + 1):
+            if first_d_node(config) + number - 1 not in local_nodes:
+                continue
+            folder = node_folder(root, number, alone=_is_only_d_node_on_machine(config))
             try:
-                nodes[number] = as_declared(config, load_path(folder, fit_of(config)))
-            except UnclearRangeError as error:  # the range of the others' images is the remedy
-                unclear = unclear or error
-    if unclear is not None:
-        raise unclear
-    # Public images for evaluation at the G-Node; without them nothing is measured.
-    public = test_folder(root) if 0 in here and root.is_dir() else None
-    real = None if public is None else as_declared(config, load_path(public, fit_of(config)))
-    return Folders(nodes=nodes, public=real)
+                nodes[number] = _read_folder(config, folder)
+            except UnclearRangeError as error:
+                # Read on: the range of the other nodes' images is the remedy.
+                if read_error is None:
+                    read_error = error
+        if read_error is None and 0 in local_nodes and root.is_dir():
+            # These are public images for evaluation at node 0; without them nothing is measured.
+            test_path = test_folder(root)
+            if test_path is not None:
+                test_data = _read_folder(config, test_path)
+    except DanceError as error:
+        read_error = error
+    return Folders(nodes=nodes, public=test_data), read_error
 
 
-def _check_alike(config: RunConfig, described: Sequence[Sequence[int]]) -> None:
-    """Raises DanceError that names the first node whose images differ in shape, classes or range."""
-    first = described[0]
-    ranges: dict[tuple[int, ...], int] = {}
-    for number, row in enumerate(described, start=1):
-        if row[1:4] != first[1:4]:
-            size = size_to_try((*row[2:4], *first[2:4]))
-            remedies = [f"--image-size {size}"] if row[2:4] != first[2:4] else []
-            remedies += ["--image-channels 3"] if row[1] != first[1] else []
-            raise DanceError(
-                f"partition folders: images of node-{number} are {shape_text(row[1:4])}, of node-1 "
-                f"{shape_text(first[1:4])}; add {' '.join(remedies)}, the same at every node"
-            )
-        if config.conditional and row[4:6] != first[4:6]:
-            raise DanceError(
-                f"partition folders: the classes (sub-folders) of node-{number} are not those of node-1; a "
-                "conditional run needs the same names at every node, empty folders where a class is missing "
-                "(a Dataset needs labels, and names its classes in the attribute `classes`)"
-            )
-        if any(row[6:]):  # of more than 8 bits
-            ranges.setdefault(tuple(row[6:]), number)
-    if len(ranges) > 1:
-        one, other = ("node-{} has {:,g} and {:,g}".format(n, *_range(k)) for k, n in [*ranges.items()][:2])
-        raise DanceError(
-            f"partition folders: for black and white {one}, {other}, as their images' values tell; save them "
-            "alike, or add --image-range LOW HIGH, the same at every node"
-        )
+def _read_folder(config: RunConfig, folder: Path) -> ImageData:
+    return hide_private_metadata(config, load_path(folder, fit_of(config)))
 
 
-def _lines(
-    name: str | None, described: Sequence[Sequence[int]], own: Mapping[int, ImageData], real: ImageData | None
-) -> tuple[str, ...]:
-    """Returns a line about all images, if `name` is given, and one for each of `own` with skipped files."""
-    besides = {number: left_out_text(data.left_out) for number, data in own.items()}
-    lines = [f"node-{number}: {text.removeprefix('; ')}" for number, text in besides.items() if text]
-    if name is None:
-        return tuple(lines)
-    counts = [f"node-{number} {row[0]:,}" for number, row in enumerate(described[:_NAMED], start=1)]
-    if len(described) > _NAMED:
-        counts.append(f"{len(described) - _NAMED} more")
-    total = counted(sum(row[0] for row in described), "image")
-    compared = "" if real is None else f"; compared with {in_a_line(real)}"
-    text = f"{total}, {shape_text(described[0][1:4])} ({', '.join(counts)}){compared}"
-    return (f"{visible(name)}: {text}", *lines)
-
-
-def _pooled(data: RunData) -> RunData:
-    labels = [part.labels for part in data.parts if part.labels is not None]
+def _pool_parts(data: RunData) -> RunData:
+    """Concatenates all parts into one, which has labels only if every part has."""
     images = torch.cat([part.images for part in data.parts])
-    whole = NodeData(images=images, labels=torch.cat(labels) if len(labels) == len(data.parts) else None)
-    return replace(data, parts=[whole])
+    part_labels = [part.labels for part in data.parts if part.labels is not None]
+    labels = torch.cat(part_labels) if len(part_labels) == len(data.parts) else None
+    return replace(data, parts=[NodeData(images=images, labels=labels)])
 
 
-def _described(data: ImageData | None) -> Tensor:
-    """Returns a folder's number of images, channels, height, width, classes and a hash of their names.
-
-    The last two are the values of black and white in images of more than 8 bits, as the bits of floats.
-    """
-    if data is None:
-        return torch.zeros(8, dtype=torch.int64)
-    names = "\0".join(data.class_names).encode(errors="surrogateescape")
-    digest = int.from_bytes(hashlib.sha256(names).digest()[:7], "little")
-    span = struct.unpack("<2q", struct.pack("<2d", *(data.value_range or (0.0, 0.0))))
-    return torch.tensor([len(data.images), *data.shape, data.num_classes, digest, *span])
-
-
-def _range(span: Sequence[int]) -> tuple[float, ...]:
-    return struct.unpack("<2d", struct.pack("<2q", *span))
-
-
-def _alone_on_machine(config: RunConfig) -> bool:
+def _is_only_d_node_on_machine(config: RunConfig) -> bool:
     """Returns whether this process is the only D-Node that torchrun started on its machine."""
     if not under_torchrun() or config.simulate:
         return config.d_nodes == 1
-    first = int(os.environ["RANK"]) - int(os.environ.get("LOCAL_RANK", "0"))
-    end = first + int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    return end - max(first, first_d_node(config)) == 1
+    first_rank = int(os.environ["RANK"]) - int(os.environ.get("LOCAL_RANK", "0"))
+    end_rank = first_rank + int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    return end_rank - max(first_rank, first_d_node(config)) == 1
 
 
 def is_private(config: RunConfig) -> bool:
@@ -391,33 +432,47 @@ def is_private(config: RunConfig) -> bool:
 
 
 def is_one_node(config: RunConfig) -> bool:
-    """Returns whether all images stay at one node: under any split, one more image would move others."""
+    """Returns whether all images stay at one node, as those of a single private dataset do.
+
+    Under any split one more image would move others between nodes, which the privacy guarantee forbids.
+    """
     return is_private(config) and config.partition != FOLDERS
 
 
 def declared_range(config: RunConfig) -> tuple[float, float] | None:
     """Returns `ImageData.value_range` of a private run, which must not reveal the images' bit depth."""
-    low, high = config.image_range or BYTES
-    return None if (low, high) == BYTES else (float(low), float(high))
+    if not config.image_range or tuple(config.image_range) == BYTES:
+        return None
+    low, high = config.image_range
+    return float(low), float(high)
 
 
-def as_declared(config: RunConfig, data: ImageData) -> ImageData:
-    """Returns private images with the config's value range and, if it has a number of them, its classes.
+def hide_private_metadata(config: RunConfig, data: ImageData) -> ImageData:
+    """Gives private images the value range and the number of classes that the config declares.
 
-    Raises DanceError if the range was inferred from the images.
+    Values that were inferred from the images would reveal something about them. Raises DanceError if the
+    images were scaled by an inferred range. The data of a run that is not private is returned unchanged.
     """
     if not is_private(config):
         return data
-    if data.value_range not in (None, tuple(config.image_range or ())):
+    config_range = None if config.image_range is None else tuple(config.image_range)
+    if data.value_range not in (None, config_range):
         raise DanceError(
             f"{visible(data.name)}: the values of black and white follow from the images, and would reveal "
             "something of them; name them, for example --image-range 0 4095"
         )
-    classes = data.class_names or tuple(map(str, range(data.num_classes)))
+    classes = data.class_names
+    if not classes:
+        classes = tuple(str(label) for label in range(data.num_classes))
     data = replace(data, value_range=declared_range(config), class_names=classes)
-    wanted = tuple(map(str, range(config.num_classes)))
-    if not classes or len(classes) == len(wanted) or not {*classes} <= {*wanted}:
+
+    # If the images have only some of the classes "0", "1", ..., hide which ones are missing.
+    all_classes = tuple(str(label) for label in range(config.num_classes))
+    if not classes or len(classes) == len(all_classes) or not set(classes) <= set(all_classes):
         return data
-    numbers = torch.tensor([*map(int, classes)])
-    labels, test_labels = (None if y is None else numbers[y] for y in (data.labels, data.test_labels))
-    return replace(data, labels=labels, test_labels=test_labels, num_classes=len(wanted), class_names=wanted)
+    label_map = torch.tensor([int(name) for name in classes])
+    labels = None if data.labels is None else label_map[data.labels]
+    test_labels = None if data.test_labels is None else label_map[data.test_labels]
+    return replace(
+        data, labels=labels, test_labels=test_labels, num_classes=len(all_classes), class_names=all_classes
+    )

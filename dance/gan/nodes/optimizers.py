@@ -1,15 +1,26 @@
-"""Optimizers over a flat vector: block Adam with a shared second moment, Adam, SGD; and averaged weights."""
+"""Optimizers over a flat vector `theta` of all parameters, and a moving average of that vector.
+
+A round is the interval in which a node takes one or more local steps before it communicates.
+"""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim.adam import adam
+
+# The positions in `BlockAdam.counts`.
+_STEPS, _ROUNDS, _STEPS_IN_ROUND = range(3)
+
+_MUON_MIN_SIDE = 32
+_MUON_MOMENTUM = 0.5
+_MUON_LR_FACTOR = 10
+_NEWTON_SCHULZ_STEPS = 4
+_NEWTON_SCHULZ_COEFFICIENTS = (3.4445, -4.775, 2.0315)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,11 +51,11 @@ class Optimizer(ABC):
         for tensor in self._tensors.values():
             tensor.zero_()
 
-    def move_to(self, places: Mapping[str, Tensor]) -> None:
-        """Rebinds the state to `places`, such as rows of a stack, which must already hold its values."""
+    def move_to(self, storage: Mapping[str, Tensor]) -> None:
+        """Rebinds the state to `storage`, such as rows of a stack, which must already hold its values."""
         for name in self._tensors:
-            self._tensors[name] = places[name]
-            setattr(self, name, places[name])
+            self._tensors[name] = storage[name]
+            setattr(self, name, storage[name])
 
     def state_dict(self) -> dict[str, Tensor]:
         return dict(self._tensors)
@@ -78,32 +89,37 @@ class BlockAdam(Optimizer):
         self.sizes = list(sizes)
         self.m = torch.zeros(sum(sizes), device=device)
         self.v = torch.zeros(len(sizes), device=device)
-        self.squares = torch.zeros(len(sizes), device=device)
+        self.squares = torch.zeros(len(sizes), device=device)  # mean(g_j^2), summed over this round's steps
         self.counts = torch.zeros(3, dtype=torch.int64)  # steps, rounds, steps in this round
-        self._a_step = torch.tensor([1, 0, 1])
+        self._count_increments = torch.tensor([1, 0, 1])
         self._numels = torch.tensor(self.sizes, dtype=torch.float32, device=device)
         super().__init__(rates, m=self.m, v=self.v, squares=self.squares, counts=self.counts)
 
     def step(self, theta: Tensor, gradient: Tensor, scale: float = 1.0) -> None:
         rates = self.rates
-        self.counts += self._a_step
-        num_steps, num_rounds, in_round = self.counts.tolist()
-        # Without momentum m is the gradient, which need not be copied.
-        moment = self.m.lerp_(gradient, 1 - rates.beta1) if rates.beta1 else gradient
-        self.squares += torch.stack([g.dot(g) for g in torch.split(gradient, self.sizes)]) / self._numels
-        v = self.local_second_moment() / (1 - rates.beta2 ** (num_rounds + 1))
+        self.counts += self._count_increments
+        num_steps, num_rounds, steps_in_round = self.counts.tolist()
+        first_moment = gradient  # Without momentum m is the gradient, which need not be copied.
+        if rates.beta1:
+            first_moment = self.m.lerp_(gradient, 1 - rates.beta1)
+        squared_norms = [grad.dot(grad) for grad in torch.split(gradient, self.sizes)]
+        self.squares += torch.stack(squared_norms) / self._numels
+
+        v_hat = self.local_second_moment() / (1 - rates.beta2 ** (num_rounds + 1))
         if num_rounds:
-            lagged = self.v / (1 - rates.beta2**num_rounds)
-            v = torch.where(is_sudden(self.squares / in_round, lagged, rates), v, lagged)
-        root = v.sqrt() + rates.epsilon
-        scales = (scale * rates.learning_rate / (1 - rates.beta1**num_steps) / root).tolist()
-        parts = torch.split(theta, self.sizes), torch.split(moment, self.sizes)
-        for part, m, scale in zip(*parts, scales, strict=True):
-            part.sub_(m, alpha=scale)
+            shared_v_hat = self.v / (1 - rates.beta2**num_rounds)
+            spike_mask = detect_spikes(self.squares / steps_in_round, shared_v_hat, rates)
+            v_hat = torch.where(spike_mask, v_hat, shared_v_hat)
+        denominator = v_hat.sqrt() + rates.epsilon
+        step_sizes = scale * rates.learning_rate / (1 - rates.beta1**num_steps) / denominator
+        parameters = torch.split(theta, self.sizes)
+        moments = torch.split(first_moment, self.sizes)
+        for parameter, moment, step_size in zip(parameters, moments, step_sizes.tolist(), strict=True):
+            parameter.sub_(moment, alpha=step_size)
 
     def local_second_moment(self) -> Tensor:
         """Returns this node's next second moment u, one float32 per parameter tensor, to be averaged."""
-        mean_square = self.squares / max(1, int(self.counts[2]))
+        mean_square = self.squares / max(1, int(self.counts[_STEPS_IN_ROUND]))
         return self.rates.beta2 * self.v + (1 - self.rates.beta2) * mean_square
 
     def end_round(self) -> None:
@@ -113,11 +129,11 @@ class BlockAdam(Optimizer):
         """Ends the round: every later step uses `mean`."""
         self.v.copy_(mean)
         self.squares.zero_()
-        self.counts[1] += 1
-        self.counts[2] = 0
+        self.counts[_ROUNDS] += 1
+        self.counts[_STEPS_IN_ROUND] = 0
 
 
-def is_sudden(mean_square: Tensor, v: Tensor, rates: Rates) -> Tensor:
+def detect_spikes(mean_square: Tensor, v: Tensor, rates: Rates) -> Tensor:
     """Returns where a round's mean squares are too large to be divided by a second moment that lags it."""
     return mean_square * (1 - rates.beta2) > v
 
@@ -133,20 +149,23 @@ class Adam(Optimizer):
         super().__init__(rates, m=self.m, v=self.v, count=self.count)
 
     def step(self, theta: Tensor, gradient: Tensor, scale: float = 1.0) -> None:
-        rates = self.rates
         self._steps.copy_(self.count[0])  # torch increments it
         self.count += 1
-        options: dict[str, Any] = {"beta1": rates.beta1, "beta2": rates.beta2, "eps": rates.epsilon}
-        options |= {"weight_decay": 0.0, "amsgrad": False, "maximize": False, "fused": True}
         adam(
-            [theta],
-            [gradient],
-            [self.m],
-            [self.v],
-            [],
-            [self._steps],
-            lr=scale * rates.learning_rate,
-            **options,
+            params=[theta],
+            grads=[gradient],
+            exp_avgs=[self.m],
+            exp_avg_sqs=[self.v],
+            max_exp_avg_sqs=[],
+            state_steps=[self._steps],
+            lr=scale * self.rates.learning_rate,
+            beta1=self.rates.beta1,
+            beta2=self.rates.beta2,
+            eps=self.rates.epsilon,
+            weight_decay=0.0,
+            amsgrad=False,
+            maximize=False,
+            fused=True,
         )
 
 
@@ -159,24 +178,44 @@ class Muon(Adam):
     def __init__(
         self, shapes: Sequence[torch.Size], rates: Rates, device: torch.device | None = None
     ) -> None:
-        self.shapes, self.sizes = shapes, [shape.numel() for shape in shapes]
+        self.shapes = shapes
+        self.sizes = [shape.numel() for shape in shapes]
         super().__init__(sum(self.sizes), rates, device)
-        self.momentum = self._tensors["momentum"] = torch.zeros_like(self.m)
+        self.momentum = torch.zeros_like(self.m)
+        self._tensors["momentum"] = self.momentum
 
     def step(self, theta: Tensor, gradient: Tensor, scale: float = 1.0) -> None:
-        rest = gradient.clone()
-        parts = (torch.split(each, self.sizes) for each in (theta, rest, self.momentum))
-        for shape, weight, slope, momentum in zip(self.shapes, *parts, strict=True):
-            if len(shape) < 2 or min(shape[0], len(weight) // shape[0]) < 32:
+        adam_gradient = gradient.clone()
+        weights = torch.split(theta, self.sizes)
+        grads = torch.split(adam_gradient, self.sizes)
+        momenta = torch.split(self.momentum, self.sizes)
+        for shape, weight, grad, momentum in zip(self.shapes, weights, grads, momenta, strict=True):
+            if len(shape) < 2:
                 continue
-            x = slope.add(momentum.mul_(0.5).add_(slope), alpha=0.5).view(shape[0], -1)
-            x /= x.norm() + 1e-12
-            for _ in range(4):  # Newton-Schulz iterations bring all singular values near 1
-                gram = x @ x.T
-                x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=-4.775, alpha=2.0315), x, beta=3.4445)
-            weight.sub_(x.view(-1), alpha=10 * scale * self.rates.learning_rate)
-            slope.zero_()
-        super().step(theta, rest, scale)
+            num_rows = shape[0]
+            num_columns = len(weight) // num_rows
+            if min(num_rows, num_columns) < _MUON_MIN_SIDE:
+                continue
+            momentum.mul_(_MUON_MOMENTUM).add_(grad)
+            nesterov_grad = grad.add(momentum, alpha=_MUON_MOMENTUM)
+            update = _orthogonalise(nesterov_grad.view(num_rows, num_columns))
+            weight.sub_(update.view(-1), alpha=_MUON_LR_FACTOR * scale * self.rates.learning_rate)
+            grad.zero_()  # Adam then leaves this weight alone.
+        super().step(theta, adam_gradient, scale)
+
+
+def _orthogonalise(matrix: Tensor) -> Tensor:
+    """Returns the matrix with all singular values near 1. It overwrites its argument.
+
+    A Newton-Schulz iteration is X = a X + (b G + c G^2) X, with the Gram matrix G = X X^T.
+    """
+    a, b, c = _NEWTON_SCHULZ_COEFFICIENTS
+    matrix /= matrix.norm() + 1e-12
+    for _ in range(_NEWTON_SCHULZ_STEPS):
+        gram = matrix @ matrix.T
+        polynomial = torch.addmm(gram, gram, gram, beta=b, alpha=c)
+        matrix = torch.addmm(matrix, polynomial, matrix, beta=a)
+    return matrix
 
 
 class Sgd(Optimizer):
@@ -200,9 +239,11 @@ def make_optimizer(
     """
     if name == "block-adam":
         return BlockAdam(sizes, rates, device)
-    if name not in ("adam", "sgd"):
-        raise ValueError(f"optimizer: unknown {name!r}; choose block-adam, adam or sgd")
-    return (Adam if name == "adam" else Sgd)(sum(sizes), rates, device)
+    if name == "adam":
+        return Adam(sum(sizes), rates, device)
+    if name == "sgd":
+        return Sgd(sum(sizes), rates, device)
+    raise ValueError(f"optimizer: unknown {name!r}; choose block-adam, adam or sgd")
 
 
 def decayed(round_index: int, decay_rounds: int) -> float:
@@ -229,8 +270,8 @@ class Ema:
     def update(self, theta: Tensor, rounds: int = 1) -> None:
         """Adds `theta` as the value of the last `rounds` rounds."""
         self._rounds += rounds
-        passed = int(self._rounds)
-        decay = min(self.decay, (1 + passed) / (10 + passed))
+        total_rounds = int(self._rounds)
+        decay = min(self.decay, (1 + total_rounds) / (10 + total_rounds))
         self.average.lerp_(theta.to(self.average.device), 1 - decay**rounds)
 
     def state_dict(self) -> dict[str, Tensor]:

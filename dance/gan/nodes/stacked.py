@@ -1,13 +1,15 @@
 """The discriminators of one process: computed one by one, or stacked, as one network with a row for each.
 
+A D-Node holds a discriminator and real images. In each round it takes local steps against generated images
+(fakes), and returns feedback: the gradient of the generator's loss with respect to them.
+
 Results of a stack agree with those of `DNode` up to rounding: matrix products of many nodes are summed in
 another order.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -22,7 +24,8 @@ from dance.gan.config.simulation import FEEDBACK, UPDATE
 from dance.gan.models.losses import gradient_penalty, r1_penalty
 from dance.gan.nodes.network import Network
 from dance.gan.nodes.node import DNode
-from dance.gan.nodes.optimizers import Adam, BlockAdam, Optimizer, Rates, Sgd, decayed, is_sudden
+from dance.gan.nodes.optimizers import decayed
+from dance.gan.nodes.stacked_optimizer import StackedOptimizer
 
 # Nodes per chunk: their parameters and gradients stay in cache from the backward pass to the step, and
 # autograd's temporaries are small enough for the allocator to reuse.
@@ -38,11 +41,9 @@ class DiscriminatorGroup:
     def __init__(self, config: RunConfig, network: Network, nodes: Mapping[int, DNode]) -> None:
         self.network = network
         self.nodes = dict(nodes)
-        # Convolutions, with separate weights for each node, were not tried.
-        stacks = (config.discriminator or config.model) == "mlp" and not config.drawn_shares
-        stacks = stacks and not config.augment and not config.mirror
-        wanted = config.stack == "on" or (config.stack == "auto" and stacks)
-        self.stack = StackedNodes(list(nodes.values())) if wanted and len(nodes) > 1 else None
+        self.stack: StackedNodes | None = None
+        if len(nodes) > 1 and _should_stack(config):
+            self.stack = StackedNodes(list(nodes.values()))
 
     def update(self, round_index: int, fakes: Mapping[int, Tensor]) -> None:
         """Takes the local steps of a round, each node's against its own fakes."""
@@ -50,22 +51,34 @@ class DiscriminatorGroup:
             with self.network.computing(*self.nodes, share=UPDATE):
                 self.stack.local_update(round_index, fakes)
             return
-        for node, d in self.nodes.items():
+        for node, d_node in self.nodes.items():
             with self.network.computing(node, share=UPDATE):
-                d.local_update(round_index, fakes[node])
+                d_node.local_update(round_index, fakes[node])
 
     def feedback(self, images: Mapping[int, Sequence[Tensor]]) -> dict[int, list[Tensor]]:
-        """Returns each node's gradients (`DNode.feedback`) at each of its batches, equally many for each."""
-        if self.stack is not None:
-            with self.network.computing(*self.nodes, share=FEEDBACK):
-                places = range(len(next(iter(images.values()))))
-                found = [self.stack.feedback({n: images[n][place] for n in images}) for place in places]
-            return {node: [gradients[node] for gradients in found] for node in images}
-        answers = {}
-        for node, batches in images.items():
-            with self.network.computing(node, share=FEEDBACK):
-                answers[node] = [self.nodes[node].feedback(batch) for batch in batches]
-        return answers
+        """Returns each node's feedback on each of its batches. All nodes must have equally many batches."""
+        grads: dict[int, list[Tensor]] = {node: [] for node in images}
+        if self.stack is None:
+            for node, batches in images.items():
+                with self.network.computing(node, share=FEEDBACK):
+                    grads[node] = [self.nodes[node].feedback(batch) for batch in batches]
+            return grads
+        num_batches = len(next(iter(images.values())))
+        with self.network.computing(*self.nodes, share=FEEDBACK):
+            for index in range(num_batches):
+                batch_grads = self.stack.feedback({node: images[node][index] for node in images})
+                for node in images:
+                    grads[node].append(batch_grads[node])
+        return grads
+
+
+def _should_stack(config: RunConfig) -> bool:
+    """Returns whether to stack. By default only MLPs without labels and augmentation are stacked."""
+    if config.stack != "auto":
+        return config.stack == "on"
+    # Convolutions, with separate weights for each node, were not tried.
+    architecture = config.discriminator or config.model
+    return architecture == "mlp" and not (config.drawn_shares or config.augment or config.mirror)
 
 
 class _WeightsFirst(TorchFunctionMode):
@@ -77,12 +90,16 @@ class _WeightsFirst(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        if func is linear and not kwargs and args[0].dim() == 2:
-            images, weight, *rest = args
-            product = torch.mm(weight, images.t())
-            bias = rest[0] if rest else None
-            return (product if bias is None else product + bias.unsqueeze(1)).t()
-        return func(*args, **(kwargs or {}))
+        if kwargs:
+            return func(*args, **kwargs)
+        if func is not linear or args[0].dim() != 2:
+            return func(*args)
+        inputs, weight = args[:2]
+        bias = args[2] if len(args) > 2 else None
+        outputs = torch.mm(weight, inputs.t())
+        if bias is not None:
+            outputs = outputs + bias.unsqueeze(1)
+        return outputs.t()
 
 
 class StackedNodes:
@@ -96,166 +113,95 @@ class StackedNodes:
         self.nodes = list(nodes)
         self.module: nn.Module = nodes[0].net.module
         self.shapes = {name: value.shape for name, value in sorted(self.module.named_parameters())}
-        self.theta = torch.stack([d.net.theta for d in nodes])
-        for d, row in zip(nodes, self.theta, strict=True):
-            d.net.move_to(row)
-        self.optimizer = StackedOptimizer([d.optimizer for d in nodes])
+        self.theta = torch.stack([d_node.net.theta for d_node in nodes])
+        for d_node, row in zip(nodes, self.theta, strict=True):
+            d_node.net.move_to(row)
+        self.optimizer = StackedOptimizer([d_node.optimizer for d_node in nodes])
         try:
             with torch.no_grad():
-                self._logits(self._parameters(0, 1), nodes[0].batches.batch(0)[None])
+                self._compute_logits(self._view_parameters(0, 1), nodes[0].batches.batch(0)[None])
         except (RuntimeError, TypeError) as error:
             name = type(self.module).__name__
             raise ValueError(f"stack: {name} cannot be batched ({error}); use --stack off") from error
 
-    def _parameters(self, first: int, end: int) -> dict[str, Tensor]:
-        """Returns views of rows `first` to `end`, each (n, *shape), as leaves that require a gradient."""
-        parts = torch.split(self.theta[first:end], [shape.numel() for shape in self.shapes.values()], 1)
-        return {
-            name: part.view(end - first, *shape).detach().requires_grad_(True)
-            for (name, shape), part in zip(self.shapes.items(), parts, strict=True)
-        }
+    def _view_parameters(self, first_row: int, num_rows: int) -> dict[str, Tensor]:
+        """Returns the parameters in some rows of `theta`, each (n, *shape), as leaves for autograd."""
+        sizes = [shape.numel() for shape in self.shapes.values()]
+        blocks = torch.split(self.theta[first_row : first_row + num_rows], sizes, 1)
+        parameters = {}
+        for (name, shape), block in zip(self.shapes.items(), blocks, strict=True):
+            parameters[name] = block.view(num_rows, *shape).detach().requires_grad_(True)
+        return parameters
 
-    def _logits(self, parameters: Mapping[str, Tensor], images: Tensor) -> Tensor:
-        """Images (n, b, c, h, w) -> logits (n, b, 1), row k through parameters k."""
+    def _compute_logits(self, parameters: Mapping[str, Tensor], images: Tensor) -> Tensor:
+        """Maps images (n, b, c, h, w) to logits (n, b, 1). Row k passes through the parameters of row k."""
 
-        def of_one(own: dict[str, Tensor], batch: Tensor) -> Any:
+        def forward_node(node_parameters: dict[str, Tensor], batch: Tensor) -> Tensor:
             with _WeightsFirst():
-                return functional_call(self.module, own, (batch,))
+                node_logits: Tensor = functional_call(self.module, node_parameters, (batch,))
+            return node_logits
 
-        logits: Tensor = vmap(of_one)(dict(parameters), images)
+        logits: Tensor = vmap(forward_node)(dict(parameters), images)
         return logits
 
-    def local_update(self, round_index: int, fakes: Mapping[int, Tensor]) -> None:
-        """Calls `DNode.local_update` for every node, with its entry of `fakes`, all of one shape."""
-        for first in range(0, len(self.nodes), _CHUNK):
-            nodes = self.nodes[first : first + _CHUNK]
-            stacked = torch.stack([fakes[d.node] for d in nodes]).to(self.theta.device)
-            for step in range(nodes[0].local_steps):
-                self._step(nodes, first, (round_index, step), stacked)
-
-    def _step(self, nodes: Sequence[DNode], first: int, when: tuple[int, int], fakes: Tensor) -> None:
-        (round_index, step), like = when, nodes[0]
-        number = round_index * like.local_steps + step
-        reals = torch.stack([d.batches.batch(number) for d in nodes])
-        parameters = self._parameters(first, first + len(nodes))
-        logits = self._logits(parameters, torch.cat([reals, fakes], 1))
-        real_logits, fake_logits = torch.split(logits, [reals.shape[1], fakes.shape[1]], 1)
-        loss = vmap(like.loss.real)(real_logits) + vmap(like.loss.fake)(fake_logits)
-        for d, value in zip(nodes, loss.tolist(), strict=True):
-            d.d_loss = value
-        total = loss.sum()
-        # Penalties are means over the images of all nodes, and every node has equally many.
-        discriminate = partial(self._flat, parameters)
-        if like.r1 and round_index % like.r1_every == 0:
-            penalty = r1_penalty(discriminate, reals.flatten(0, 1))
-            total = total + len(nodes) * like.r1 * like.r1_every * penalty
-        if like.gradient_penalty:
-            pairs = reals[:, torch.arange(fakes.shape[1]) % reals.shape[1]].flatten(0, 1)
-            mix = torch.cat([d.mix(number, fakes.shape[1]) for d in nodes])
-            penalty = gradient_penalty(discriminate, pairs, fakes.flatten(0, 1), mix)
-            total = total + len(nodes) * like.gradient_penalty * penalty
-        gradients = torch.autograd.grad(total, list(parameters.values()))
-        scale = decayed(round_index, like.config.d_decay_rounds)
-        self.optimizer.step(self.theta, first, gradients, scale)
-
-    def _flat(self, parameters: Mapping[str, Tensor], images: Tensor) -> Tensor:
-        """Images (n * b, c, h, w), by node -> logits (n * b, 1)."""
+    def _compute_flat_logits(self, parameters: Mapping[str, Tensor], images: Tensor) -> Tensor:
+        """Maps images (n * b, c, h, w), ordered by node, to logits (n * b, 1)."""
         num_nodes = len(next(iter(parameters.values())))
-        return self._logits(parameters, images.view(num_nodes, -1, *images.shape[1:])).flatten(0, 1)
+        images_by_node = images.view(num_nodes, -1, *images.shape[1:])
+        return self._compute_logits(parameters, images_by_node).flatten(0, 1)
+
+    def local_update(self, round_index: int, fakes: Mapping[int, Tensor]) -> None:
+        """Takes the round's local steps at every node, against its entry of `fakes`, all of one shape."""
+        for first_row in range(0, len(self.nodes), _CHUNK):
+            nodes = self.nodes[first_row : first_row + _CHUNK]
+            chunk_fakes = torch.stack([fakes[d_node.node] for d_node in nodes]).to(self.theta.device)
+            for step in range(nodes[0].local_steps):
+                self._step(nodes, first_row, round_index, step, chunk_fakes)
+
+    def _step(
+        self, nodes: Sequence[DNode], first_row: int, round_index: int, step: int, fakes: Tensor
+    ) -> None:
+        """Takes one local step for a chunk of nodes, whose rows of `theta` begin at `first_row`."""
+        first_node = nodes[0]  # All nodes have the same loss and settings.
+        global_step = round_index * first_node.local_steps + step
+        reals = torch.stack([d_node.batches.batch(global_step) for d_node in nodes])
+        num_reals = reals.shape[1]
+        num_fakes = fakes.shape[1]
+        parameters = self._view_parameters(first_row, len(nodes))
+        logits = self._compute_logits(parameters, torch.cat([reals, fakes], 1))
+        real_logits, fake_logits = torch.split(logits, [num_reals, num_fakes], 1)
+        losses = vmap(first_node.loss.real)(real_logits) + vmap(first_node.loss.fake)(fake_logits)
+        for d_node, loss in zip(nodes, losses.tolist(), strict=True):
+            d_node.d_loss = loss
+        total_loss = losses.sum()
+
+        # Penalties are means over the images of all nodes, and every node has equally many.
+        discriminate = partial(self._compute_flat_logits, parameters)
+        if first_node.r1 and round_index % first_node.r1_every == 0:
+            penalty = r1_penalty(discriminate, reals.flatten(0, 1))
+            total_loss = total_loss + len(nodes) * first_node.r1 * first_node.r1_every * penalty
+        if first_node.gradient_penalty:
+            paired_reals = reals[:, torch.arange(num_fakes) % num_reals].flatten(0, 1)
+            mix_weights = torch.cat([d_node.draw_mix_weights(global_step, num_fakes) for d_node in nodes])
+            penalty = gradient_penalty(discriminate, paired_reals, fakes.flatten(0, 1), mix_weights)
+            total_loss = total_loss + len(nodes) * first_node.gradient_penalty * penalty
+
+        grads = torch.autograd.grad(total_loss, list(parameters.values()))
+        scale = decayed(round_index, first_node.config.d_decay_rounds)
+        self.optimizer.step(self.theta, first_row, grads, scale)
 
     def feedback(self, images: Mapping[int, Tensor]) -> dict[int, Tensor]:
-        """Returns `DNode.feedback` of every node at its entry of `images`, all of one shape."""
-        found: dict[int, Tensor] = {}
-        for first in range(0, len(self.nodes), _CHUNK):
-            nodes = self.nodes[first : first + _CHUNK]
-            parameters = self._parameters(first, first + len(nodes))
-            points = torch.stack([images[d.node] for d in nodes]).to(self.theta.device).requires_grad_(True)
-            loss = vmap(nodes[0].loss.generator)(self._logits(parameters, points))
-            (gradients,) = torch.autograd.grad(loss.sum(), points)
-            for d, value, gradient in zip(nodes, loss.tolist(), gradients, strict=True):
-                d.g_loss = value / len(gradient)
-                found[d.node] = gradient
-        return found
-
-
-class StackedOptimizer:
-    """Steps like several optimizers of one kind, up to rounding.
-
-    A node keeps its own optimizer, whose state becomes a row here: both read and write the same numbers.
-    """
-
-    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        kinds = {type(optimizer) for optimizer in optimizers}
-        if len(kinds) > 1 or not kinds <= _STEPS.keys():
-            names = sorted(kind.__name__ for kind in kinds)
-            raise ValueError(f"stack: cannot step {names} together; use --stack off")
-        self.rates = optimizers[0].rates
-        self._step = _STEPS[kinds.pop()]
-        states = [optimizer.state_dict() for optimizer in optimizers]
-        self._rows = {name: torch.stack([state[name] for state in states]) for name in states[0]}
-        for k, optimizer in enumerate(optimizers):
-            optimizer.move_to({name: matrix[k] for name, matrix in self._rows.items()})
-
-    def step(self, theta: Tensor, first: int, gradients: Sequence[Tensor], scale: float = 1.0) -> None:
-        """Moves rows `first` to `first + n` of theta (N, P), in place, along the gradient of each tensor.
-
-        A gradient has shape (n, ...), tensors being in the order of their elements in a row.
-        """
-        rows = slice(first, first + len(gradients[0]))
-        flat = [gradient.flatten(1) for gradient in gradients]
-        state = {name: matrix[rows] for name, matrix in self._rows.items()}
-        counts = state.get("counts", state.get("count"))
-        if counts is None or (counts == counts[0]).all():
-            self._step(self.rates, state, theta[rows], flat, scale)
-            return
-        for k in range(len(counts)):  # only some were reset, as by a swap of MD-GAN
-            self.step(theta, first + k, [gradient[k : k + 1] for gradient in gradients], scale)
-
-
-State = dict[str, Tensor]
-
-
-def _columns(gradients: Sequence[Tensor], *matrices: Tensor) -> Iterator[tuple[Tensor, ...]]:
-    """Returns each gradient with its columns of the matrices."""
-    sizes = [gradient.shape[1] for gradient in gradients]
-    return zip(gradients, *(torch.split(matrix, sizes, 1) for matrix in matrices), strict=True)
-
-
-def _block_adam(rates: Rates, state: State, theta: Tensor, gradients: Sequence[Tensor], scale: float) -> None:
-    counts, squares, v = state["counts"], state["squares"], state["v"]
-    counts += torch.tensor([1, 0, 1])
-    num_steps, num_rounds, in_round = counts[0].tolist()
-    squares += torch.stack([torch.linalg.vector_norm(g, dim=1).square() / g.shape[1] for g in gradients], 1)
-    # In round 0, and where gradients grow suddenly, a node's own squares count at once, as in `BlockAdam`.
-    vhat = squares / in_round
-    if num_rounds:
-        own = (rates.beta2 * v + (1 - rates.beta2) * vhat) / (1 - rates.beta2 ** (num_rounds + 1))
-        lagged = v / (1 - rates.beta2**num_rounds)
-        vhat = torch.where(is_sudden(vhat, lagged, rates), own, lagged)
-    scales = scale * rates.learning_rate / (1 - rates.beta1**num_steps) / (vhat.sqrt() + rates.epsilon)
-    for (g, part, m), factor in zip(_columns(gradients, theta, state["m"]), scales.T, strict=True):
-        moment = m.mul_(rates.beta1).add_(g, alpha=1 - rates.beta1) if rates.beta1 else g
-        part.addcmul_(moment, factor[:, None], value=-1)
-
-
-def _adam(rates: Rates, state: State, theta: Tensor, gradients: Sequence[Tensor], scale: float) -> None:
-    state["count"] += 1
-    num_steps = int(state["count"][0])
-    for g, part, m, v in _columns(gradients, theta, state["m"], state["v"]):
-        m.mul_(rates.beta1).add_(g, alpha=1 - rates.beta1)
-        v.mul_(rates.beta2).addcmul_(g, g, value=1 - rates.beta2)
-        root = v.sqrt().div_(math.sqrt(1 - rates.beta2**num_steps)).add_(rates.epsilon)
-        part.addcdiv_(m, root, value=-scale * rates.learning_rate / (1 - rates.beta1**num_steps))
-
-
-def _sgd(rates: Rates, state: State, theta: Tensor, gradients: Sequence[Tensor], scale: float) -> None:
-    for g, part, m in _columns(gradients, theta, state["m"]):
-        m.mul_(rates.beta1).add_(g)
-        part.sub_(m, alpha=scale * rates.learning_rate)
-
-
-_STEPS: dict[type[Optimizer], Callable[[Rates, State, Tensor, Sequence[Tensor], float], None]] = {
-    BlockAdam: _block_adam,
-    Adam: _adam,
-    Sgd: _sgd,
-}
+        """Returns the feedback of every node on its entry of `images`, all of one shape."""
+        grads_by_node: dict[int, Tensor] = {}
+        for first_row in range(0, len(self.nodes), _CHUNK):
+            nodes = self.nodes[first_row : first_row + _CHUNK]
+            parameters = self._view_parameters(first_row, len(nodes))
+            chunk_images = torch.stack([images[d_node.node] for d_node in nodes]).to(self.theta.device)
+            chunk_images.requires_grad_(True)
+            logits = self._compute_logits(parameters, chunk_images)
+            losses = vmap(nodes[0].loss.generator)(logits)
+            (grads,) = torch.autograd.grad(losses.sum(), chunk_images)
+            for d_node, loss, grad in zip(nodes, losses.tolist(), grads, strict=True):
+                d_node.g_loss = loss / len(grad)
+                grads_by_node[d_node.node] = grad
+        return grads_by_node

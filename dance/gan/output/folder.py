@@ -24,7 +24,7 @@ from dance.gan.metrics import Evaluation, Evaluator, usefulness
 from dance.gan.metrics.network import BATCH
 from dance.gan.metrics.usefulness import MOST_IMAGES, membership
 from dance.gan.models.torch_defaults import rng, seeded
-from dance.gan.nodes.node import shown_labels
+from dance.gan.nodes.labels import shown_labels
 from dance.gan.nodes.node_data import FOLDERS
 from dance.gan.output import collapse
 from dance.gan.output.following import Board, OnEvaluation

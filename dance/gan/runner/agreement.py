@@ -2,6 +2,10 @@
 
 Each process has its own command line. Nodes with different settings would train different models, or wait for
 messages that no node sends. If all agree only a digest is sent, else the settings, but never file paths.
+
+`gather` all-gathers an int64 vector and returns a row per node, so all nodes must call a function that takes
+it. `gather_settings` does the same for dicts, but returns None if all are equal. `by_value` words a
+difference, as in "0 at nodes 0, 1, 7 at node 2", or returns None if there is none.
 """
 
 from __future__ import annotations
@@ -9,7 +13,6 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import torch
 
@@ -21,115 +24,187 @@ from dance.errors import DanceError
 from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import CUSTOM, discriminator_of, generator_of
 from dance.gan.config.named_settings import flat
+from dance.gan.models import FlatModule
 from dance.gan.nodes.node import discriminator_net, generator_net
 from dance.gan.nodes.node_data import FOLDERS
 from dance.gan.output.commands import RUN as RUN
 
-# Settings that may differ: paths, hardware, conversions of images (whose shapes are compared), simulation.
-_OWN = {
-    *("data", "out", "resume", "tensorboard", "table", "threads", "device", "timeout"),
-    *("image_size", "image_channels", "public_test"),
-    *("simulate", "links", "compute", "stragglers", "lose", "stack", "virtual_seconds", "evaluate_megabytes"),
-    "num_classes",  # follows from the data; only a resumed config has it
+# The settings in which nodes may differ.
+_LOCAL_SETTINGS = {
+    # Paths and hardware.
+    "data",
+    "out",
+    "resume",
+    "tensorboard",
+    "table",
+    "threads",
+    "device",
+    "timeout",
+    # The conversion and use of images, whose shapes are compared instead.
+    "image_size",
+    "image_channels",
+    "public_test",
+    # Simulation.
+    "simulate",
+    "links",
+    "compute",
+    "stragglers",
+    "lose",
+    "stack",
+    "virtual_seconds",
+    "evaluate_megabytes",
+    # It follows from the data; only a resumed config has it.
+    "num_classes",
 }
-# The root mean square differences of pixels, and of weights, that rounding does not explain.
-_OTHER_PIXELS, _OTHER_WEIGHTS = 0.02, 1e-4
-_PROJECTIONS = 4
-# Settings of node 0, which all nodes adopt.
-_FIRST = ("evaluate_every", "evaluate_at", "evaluate_images", "evaluate_accuracy")
+# The settings that all nodes adopt from node 0.
+_HUB_SETTINGS = ("evaluate_every", "evaluate_at", "evaluate_images", "evaluate_accuracy")
+# The root mean square differences that rounding can explain.
+_PIXEL_TOLERANCE = 0.02
+_WEIGHT_TOLERANCE = 1e-4
+_NUM_PROJECTIONS = 4
+_SESSION_NBYTES = 7  # fits a non-negative int64
 
 
-def agreed(config: RunConfig, gather: Gather, *, auto: bool = False) -> tuple[RunConfig, str]:
-    """Returns the config with node 0's evaluation settings, and a unique name for the run.
+def make_session_id() -> str:
+    """Returns a random hexadecimal id for one launch of a run."""
+    return os.urandom(_SESSION_NBYTES).hex()
 
-    gather: returns the int64 vectors of all nodes, a row each. auto: nodes resume if they find a checkpoint.
+
+def agree_on_settings(
+    config: RunConfig, gather: Gather, *, auto_resume: bool = False
+) -> tuple[RunConfig, str]:
+    """Returns the config with node 0's evaluation settings, and the id of this launch.
+
+    With `auto_resume`, nodes resume if they find a checkpoint, so they may differ in `config.resume`.
     Raises DanceError at all nodes, naming the first setting that differs, its values and the nodes.
     """
-    name = int(os.environ.get(RUN) or os.urandom(7).hex(), 16)
-    run = f"{int(gather(torch.tensor([name]))[0, 0]):014x}"
-    resumes = gather(torch.tensor([0 if config.resume is None else 1]))[:, 0].tolist()
-    said = by_value([{"resume": "given" if each else None} for each in resumes], "resume", "node")
-    if said is not None and not auto:
-        raise DanceError(f"--resume differs between the nodes: {said}; start all with the same value")
-    given = gather_settings(settings_of(config), gather)
-    if given is None:
-        return config, run
-    check_equal(given)
-    changes = {field: given[0][field] for field in _FIRST}
-    return RunConfig.from_json({**config.to_json(), **changes}), run
+    session = _agree_on_session(gather)
+    resume_flags = gather(torch.tensor([0 if config.resume is None else 1])).flatten().tolist()
+    resume_by_node = [{"resume": "given" if flag else None} for flag in resume_flags]
+    difference = by_value(resume_by_node, "resume", "node")
+    if difference is not None and not auto_resume:
+        raise DanceError(f"--resume differs between the nodes: {difference}; start all with the same value")
+    settings_by_node = gather_settings(_collect_settings(config), gather)
+    if settings_by_node is None:
+        return config, session
+    _check_equal(settings_by_node)
+    hub_settings = {name: settings_by_node[0][name] for name in _HUB_SETTINGS}
+    return RunConfig.from_json({**config.to_json(), **hub_settings}), session
+
+
+def _agree_on_session(gather: Gather) -> str:
+    """Returns node 0's session id: the one that its launcher has put in the environment, or a new one."""
+    proposal = os.environ.get(RUN)
+    if not proposal:
+        proposal = make_session_id()
+    proposals = gather(torch.tensor([int(proposal, 16)])).flatten()
+    return f"{int(proposals[0]):x}".zfill(2 * _SESSION_NBYTES)
 
 
 def check_data(data: ImageData, gather: Gather, *, private: bool = False) -> None:
     """Raises DanceError, at all nodes, if nodes that partition one data set have read different data.
 
-    Pixels are compared roughly, as libraries may round differently. private: they are not, and nor are the
-    number of images and their labels, whose digest would reveal a label to anyone who knows all the others.
+    Pixels are compared roughly, as libraries may round differently. Of `private` data only shape and number
+    of classes are compared: even a digest of the labels would reveal one to anyone who knows all the others.
     """
-    own: dict[str, Any] = {} if private else {"images": f"{len(data.images)} images"}
-    own |= {"shape": list(data.shape), "classes": data.num_classes}
-    if data.labels is not None and not private:
-        own["labels"] = hashlib.sha256(data.labels.to(torch.int64).numpy().tobytes()).hexdigest()[:8]
-    given = gather_settings(own, gather)
-    found = [f"{name} {said}" for name in own if given and (said := by_value(given, name, "node"))]
-    if not found and not private and (node := _first_unlike(data.images.flatten(1), _OTHER_PIXELS, gather)):
-        found = [f"node {node} has other images than node 0"]
-    if found:
+    difference = _find_metadata_difference(data, gather, private=private)
+    if difference is None and not private:
+        node = _find_differing_node(data.images.flatten(1), _PIXEL_TOLERANCE, gather)
+        if node is not None:
+            difference = f"node {node} has other images than node 0"
+    if difference is not None:
         raise DanceError(
-            f"--data differs between the nodes: {found[0]}; give all the same images, or use "
+            f"--data differs between the nodes: {difference}; give all the same images, or use "
             "--partition folders, where each D-Node has its own folder or Dataset"
         )
 
 
+def _find_metadata_difference(data: ImageData, gather: Gather, *, private: bool) -> str | None:
+    """Describes the first difference in the number, shape, classes or labels of the nodes' images."""
+    metadata: dict[str, object] = {}
+    if not private:
+        metadata["images"] = f"{len(data.images)} images"
+    metadata["shape"] = list(data.shape)
+    metadata["classes"] = data.num_classes
+    if data.labels is not None and not private:
+        label_bytes = data.labels.to(torch.int64).numpy().tobytes()
+        metadata["labels"] = hashlib.sha256(label_bytes).hexdigest()[:8]
+    metadata_by_node = gather_settings(metadata, gather)
+    if metadata_by_node is None:
+        return None
+    for name in metadata:
+        difference = by_value(metadata_by_node, name, "node")
+        if difference is not None:
+            return f"{name} {difference}"
+    return None
+
+
 def check_networks(config: RunConfig, image_shape: Sequence[int], gather: Gather) -> None:
-    """Raises DanceError, at all nodes, if a custom network starts with other weights where it must not."""
-    for role, spec, make in (
-        ("generator", generator_of(config), generator_net),
-        ("discriminator", discriminator_of(config), discriminator_net),
-    ):
-        if spec is CUSTOM and role in config.spec.start_equal(config):
-            net = make(config, image_shape)
-            frozen = [
-                each.detach().flatten().float() for each in net.module.parameters() if not each.requires_grad
-            ]
-            if node := _first_unlike(torch.cat([net.theta, *frozen])[None], _OTHER_WEIGHTS, gather):
-                raise DanceError(
-                    f"the {role} of node {node} starts with other weights than that of node 0; build the "
-                    "same module everywhere after torch.manual_seed(0), or pass a function that builds it"
-                )
+    """Raises DanceError, at all nodes, if a custom network must start equal everywhere and does not."""
+    roles = config.spec.start_equal(config)
+    if "generator" in roles and generator_of(config) is CUSTOM:
+        _check_weights("generator", generator_net(config, image_shape), gather)
+    if "discriminator" in roles and discriminator_of(config) is CUSTOM:
+        _check_weights("discriminator", discriminator_net(config, image_shape), gather)
 
 
-def _first_unlike(rows: torch.Tensor, tolerance: float, gather: Gather) -> int:
-    """Returns the first node whose matrix differs from node 0's by random projections; 0 if none does."""
-    random, sums = torch.Generator().manual_seed(0), []
-    for _ in range(_PROJECTIONS):
-        left, right = (torch.randint(2, (size,), generator=random).to(rows) * 2 - 1 for size in rows.shape)
-        sums.append(float(left @ rows @ right) / rows.numel() ** 0.5)
-    found = gather(torch.tensor(sums, dtype=torch.float64).view(torch.int64)).view(torch.float64)
-    return int(((found - found[0]).abs() > tolerance).any(1).long().argmax())
+def _check_weights(role: str, net: FlatModule, gather: Gather) -> None:
+    """Compares the trainable parameters, which `net.theta` holds, and the frozen ones between the nodes."""
+    frozen_parameters = [parameter for parameter in net.module.parameters() if not parameter.requires_grad]
+    frozen_weights = [parameter.detach().flatten().float() for parameter in frozen_parameters]
+    weights = torch.cat([net.theta, *frozen_weights])
+    node = _find_differing_node(weights.unsqueeze(0), _WEIGHT_TOLERANCE, gather)
+    if node is not None:
+        raise DanceError(
+            f"the {role} of node {node} starts with other weights than that of node 0; build the "
+            "same module everywhere after torch.manual_seed(0), or pass a function that builds it"
+        )
 
 
-def settings_of(config: RunConfig) -> dict[str, Any]:
-    """Returns the compared settings by name; those of groups as `acgan.period`."""
+def _find_differing_node(matrix: torch.Tensor, tolerance: float, gather: Gather) -> int | None:
+    """Returns the first node whose matrix differs from node 0's, judging by a few random projections."""
+    generator = torch.Generator().manual_seed(0)
+    num_rows, num_columns = matrix.shape
+    projections = []
+    for _ in range(_NUM_PROJECTIONS):
+        row_signs = torch.randint(2, (num_rows,), generator=generator).to(matrix) * 2 - 1
+        column_signs = torch.randint(2, (num_columns,), generator=generator).to(matrix) * 2 - 1
+        projections.append(float(row_signs @ matrix @ column_signs) / matrix.numel() ** 0.5)
+    projection_bits = torch.tensor(projections, dtype=torch.float64).view(torch.int64)
+    projections_by_node = gather(projection_bits).view(torch.float64)
+    for node, deviations in enumerate(projections_by_node - projections_by_node[0]):
+        if (deviations.abs() > tolerance).any():
+            return node
+    return None
+
+
+def _collect_settings(config: RunConfig) -> dict[str, object]:
+    """Returns the settings that nodes compare. Nested ones have dotted names, such as "acgan.period"."""
     # Unlike the name of a data set, a path is private.
     data = config.data if config.data in names() and config.partition != FOLDERS else "files"
-    values = {name: value for name, value in flat(config.to_json()).items() if name not in _OWN}
+    values = {name: value for name, value in flat(config.to_json()).items() if name not in _LOCAL_SETTINGS}
     return {"version": dance.__version__, "data": data, **values}
 
 
-def shared_settings(config: RunConfig) -> dict[str, Any]:
+def collect_shared_settings(config: RunConfig) -> dict[str, object]:
     """Returns the settings that a node must have to join a run in progress."""
-    return {name: value for name, value in settings_of(config).items() if name not in _FIRST}
+    return {name: value for name, value in _collect_settings(config).items() if name not in _HUB_SETTINGS}
 
 
-def check_equal(given: Sequence[Mapping[str, Any]]) -> None:
-    """Raises DanceError that names the first setting with different values at the nodes, in order."""
-    fields = list(dict.fromkeys(["version", *(field for values in given for field in values)]))
-    for field in fields:
-        said = None if field in _FIRST else by_value(given, field, "node")
-        if said is not None and field == "version":
-            raise DanceError(
-                f"nodes run different versions of dance: {said}; install the same one everywhere"
-            )
-        if said is not None:
-            flag = "--" + field.replace("_", "-")
-            raise DanceError(f"{flag} differs between the nodes: {said}; start all with the same value")
+def _check_equal(settings_by_node: Sequence[Mapping[str, object]]) -> None:
+    """Raises DanceError that names the first setting with different values at the nodes."""
+    versions = by_value(settings_by_node, "version", "node")
+    if versions is not None:
+        raise DanceError(
+            f"nodes run different versions of dance: {versions}; install the same one everywhere"
+        )
+    all_settings: dict[str, object] = {}
+    for settings in settings_by_node:
+        all_settings.update(settings)
+    for name in all_settings:
+        if name in _HUB_SETTINGS:
+            continue
+        difference = by_value(settings_by_node, name, "node")
+        if difference is not None:
+            flag = "--" + name.replace("_", "-")
+            raise DanceError(f"{flag} differs between the nodes: {difference}; start all with the same value")

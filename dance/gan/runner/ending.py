@@ -1,4 +1,8 @@
-"""Early ends of a run: a spent budget, or training that has diverged."""
+"""Early ends of a run: a spent budget, or training that has diverged.
+
+The exchange, which delivers the messages, counts each node's bytes and seconds. The budget of bytes applies
+to D-Nodes, the nodes with real images. Messages of the kind `REPORT` carry metrics, and do not count.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from dance.distributed.exchange import Exchange
 from dance.errors import NonFiniteError
 from dance.gan.config import RunConfig
 from dance.gan.models.build import d_learning_rate, g_learning_rate
-from dance.gan.nodes.node import is_sound
+from dance.gan.nodes.state import has_valid_values
 from dance.gan.output.commands import resume_command
 from dance.gan.output.rows import REPORT
 
@@ -23,45 +27,48 @@ class Budget:
 
     def __init__(self, config: RunConfig, exchange: Exchange) -> None:
         self._exchange = exchange
-        self._most_mb = config.megabytes
-        self._most_s = config.virtual_seconds
-        # Under torchrun no node knows the others' traffic, and all must evaluate together.
+        self._max_megabytes = config.megabytes
+        self._max_seconds = config.virtual_seconds
+        first_d_node = 0 if config.spec.pooled else exchange.num_nodes - config.d_nodes
+        self._d_nodes = {node for node in exchange.nodes if node >= first_d_node}
+        # Marks are the megabytes at which to evaluate. Only a simulation has them: under torchrun no node
+        # knows the others' traffic, and all must evaluate together.
         self._marks = sorted(config.evaluate_megabytes) if config.simulate else []
-        first = 0 if config.spec.pooled else exchange.num_nodes - config.d_nodes
-        self._d_nodes = [node for node in exchange.nodes if node >= first]
-        self._next = bisect_right(self._marks, self.spent_mb())
+        self._num_passed_marks = bisect_right(self._marks, self._count_megabytes())
 
     @property
-    def limited(self) -> bool:
-        """Returns whether the run has a budget besides its rounds."""
-        return self._most_mb is not None or self._most_s is not None
-
-    def spent_mb(self) -> float:
-        """Returns the MB sent and received by a D-Node of this process, on average (as `bytes_per_node`)."""
-        own = set(self._d_nodes)
-        total = sum(
-            count.sent_bytes + count.received_bytes
-            for (node, kind), count in self._exchange.counts.items()
-            if node in own and kind != REPORT
-        )
-        return total / _MB / max(1, len(own))
+    def has_limit(self) -> bool:
+        """Whether the run has a budget besides its rounds."""
+        return self._max_megabytes is not None or self._max_seconds is not None
 
     def is_spent(self) -> bool:
-        elapsed_s = max(map(self._exchange.elapsed_s, self._exchange.nodes))
-        if self._most_s is not None and elapsed_s >= self._most_s:
+        """Returns whether the seconds or the megabytes have reached their limit."""
+        elapsed_s = max(self._exchange.elapsed_s(node) for node in self._exchange.nodes)
+        if self._max_seconds is not None and elapsed_s >= self._max_seconds:
             return True
-        return self._most_mb is not None and bool(self._d_nodes) and self.spent_mb() >= self._most_mb
+        if self._max_megabytes is None or not self._d_nodes:
+            return False
+        return self._count_megabytes() >= self._max_megabytes
 
     def passes_mark(self) -> bool:
         """Returns whether one of `evaluate_megabytes` was passed since the last call."""
-        if self._next == len(self._marks):
+        previous_count = self._num_passed_marks
+        if previous_count == len(self._marks):
             return False
-        before, self._next = self._next, bisect_right(self._marks, self.spent_mb())
-        return self._next > before
+        self._num_passed_marks = bisect_right(self._marks, self._count_megabytes())
+        return self._num_passed_marks > previous_count
+
+    def _count_megabytes(self) -> float:
+        """Returns the MB sent and received per D-Node of this process, like the metric `bytes_per_node`."""
+        total_bytes = 0
+        for (node, kind), count in self._exchange.counts.items():
+            if node in self._d_nodes and kind != REPORT:
+                total_bytes += count.sent_bytes + count.received_bytes
+        return total_bytes / _MB / max(1, len(self._d_nodes))
 
 
 # Descriptions of a node's state tensors, by name prefix; all other tensors are communication state.
-_WHOSE = {
+_STATE_DESCRIPTIONS = {
     "w": "the generator's parameters",
     "ema": "the generator's parameters",
     "g_state": "the generator's buffers",
@@ -72,24 +79,30 @@ _WHOSE = {
 }
 
 
-def check_finite(tensors: Mapping[str, Tensor]) -> str | None:
+def describe_nonfinite(tensors: Mapping[str, Tensor]) -> str | None:
     """Returns the part of a node's state that is not finite, in words, or None."""
-    bad = [name for name, tensor in tensors.items() if not is_sound(name, tensor)]
-    if not bad:
+    invalid_names = [name for name, tensor in tensors.items() if not has_valid_values(name, tensor)]
+    if not invalid_names:
         return None
-    known = [name.partition(".")[0] for name in bad if name.partition(".")[0] in _WHOSE]
-    first = min(known, key=list(_WHOSE).index, default=None)
-    return "the residuals of a node's messages" if first is None else _WHOSE[first]
+    invalid_prefixes = {name.partition(".")[0] for name in invalid_names}
+    for prefix, description in _STATE_DESCRIPTIONS.items():
+        if prefix in invalid_prefixes:
+            return description
+    return "the residuals of a node's messages"
 
 
-def diverged(what: str, config: RunConfig, done: int, saved: int) -> NonFiniteError:
-    """Returns the error of a run in which `what` is not finite after `done` rounds, `saved` of them saved."""
-    if saved:
-        rest = f"the last good checkpoint is of round {saved}: resume with {resume_command(config)} and a"
+def make_divergence_error(
+    subject: str, config: RunConfig, rounds_done: int, saved_round: int
+) -> NonFiniteError:
+    """Returns the error that says that `subject` is not finite. `saved_round` is 0 without a checkpoint."""
+    if saved_round:
+        remedy = (
+            f"the last good checkpoint is of round {saved_round}: resume with {resume_command(config)} and"
+        )
     else:
-        rest = "no checkpoint was written before; start again with a"
+        remedy = "no checkpoint was written before; start again with"
     return NonFiniteError(
-        f"training has diverged: {what} are no longer finite after round {done}; {rest} lower "
+        f"training has diverged: {subject} are no longer finite after round {rounds_done}; {remedy} a lower "
         f"--g-learning-rate (it was {g_learning_rate(config):g}) or --d-learning-rate "
         f"({d_learning_rate(config):g})"
     )

@@ -1,11 +1,16 @@
-"""The state of this process's nodes: checkpoints, resuming, and continuing with other nodes."""
+"""The state of this process's nodes: checkpoints, resuming, and continuing with other nodes.
+
+The algorithm holds the nodes' networks. The exchange delivers their messages, counts their traffic and knows
+which nodes are lost. Each node saves a shard of a checkpoint: its tensors and JSON metadata. D-Nodes are the
+nodes with real images. A node that joins copies a peer's state, unless the algorithm has `own_models`: then
+each D-Node trains a model that no other node has, and can only resume its own state.
+"""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from functools import cached_property, partial
-from typing import Any
+from functools import cached_property
 
 from dance.base.store import digest_of
 from dance.data.images import shape_text
@@ -17,147 +22,233 @@ from dance.gan.nodes.node_data import RunData
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
 from dance.gan.output.trained import RELATIVE, about_images
-from dance.gan.runner.ending import check_finite, diverged
-from dance.gan.runner.regrouping import State, regrouped
-from dance.gan.runner.resuming import Start, own_state
+from dance.gan.runner.ending import describe_nonfinite, make_divergence_error
+from dance.gan.runner.regrouping import State, rebuild_algorithm
+from dance.gan.runner.resuming import Start, load_own_state
 
 
 class LocalNodes:
-    """The nodes of this process after `done` rounds and `seconds` of training.
+    """The nodes of this process.
 
-    session: an id shared by the processes of one launch of the run. `saved` is the round of the newest
-    checkpoint, 0 without one, and `common` the newest that all nodes are known to have saved.
+    Attributes:
+        session: An id that the processes of one launch of the run share.
+        has_all_nodes: Whether all nodes of the run live in this process.
+        rounds_done: The number of finished rounds.
+        saved_round: The round of the newest checkpoint, or 0 without one.
+        common_round: The newest round that all nodes are known to have saved.
+        seconds: The time spent in training.
+        image_info: The shape, classes and value range of the images, as checkpoints record them.
     """
 
     def __init__(self, config: RunConfig, data: RunData, algorithm: Algorithm, session: str) -> None:
-        self.config, self.algorithm, self.session = config, algorithm, session
+        self.config = config
+        self.algorithm = algorithm
+        self.session = session
         self.exchange = algorithm.network.exchange
-        self.alone = len(self.exchange.nodes) == self.exchange.num_nodes  # all nodes live in this process
-        self.done = self.saved = self.common = 0
+        self.has_all_nodes = len(self.exchange.nodes) == self.exchange.num_nodes
+        self.rounds_done = 0
+        self.saved_round = 0
+        self.common_round = 0
         self.seconds = 0.0
-        self.images = about_images(config, data)
+        self.image_info = about_images(config, data)
         self._parts = data.parts
-        self._losses = parse_losses(config)
-        self._away: dict[int, State] = {}  # of simulated nodes that are lost and keep their own models
+        self._lost_in_round = parse_losses(config)  # maps a round to the nodes that `--lose` removes
+        self._parked_states: dict[int, State] = {}  # of simulated lost nodes with their own models
 
     def save(self) -> None:
         """Writes the checkpoint of this round. Raises NonFiniteError if training has diverged."""
         self.check_finite()
-        exchange, traffic = self.exchange, self.exchange.counts.state_dict()
-        column = traffic["columns"].index("node")
-        shared = {"seconds": self.seconds, "config": self.config.to_json(), "images": self.images}
-        shared |= {"session": self.session, "job": os.environ.get("TORCHELASTIC_RUN_ID")}
+        exchange = self.exchange
+        run_meta: dict[str, object] = {
+            "seconds": self.seconds,
+            "config": self.config.to_json(),
+            "images": self.image_info,
+            "session": self.session,
+            "job": os.environ.get("TORCHELASTIC_RUN_ID"),
+        }
         if isinstance(exchange, SimulatedExchange):
-            shared["clock"] = exchange.state_dict()
-        save = partial(
-            checkpoint.save, self.config.folder / "checkpoints", round=self.done, together=self.alone
-        )
-        there, common = exchange.num_nodes - len(exchange.lost), None if self.alone else self.common
+            run_meta["clock"] = exchange.state_dict()
+        traffic = exchange.counts.state_dict()
+        node_column = traffic["columns"].index("node")
         for node in sorted(self.algorithm.network.local_nodes):
-            tensors, meta = self.algorithm.state(node)
-            head = {**shared, "algorithm": meta, "links": exchange.links.state_dict(node)}
-            head["traffic"] = {**traffic, "rows": [row for row in traffic["rows"] if row[column] == node]}
-            if node in self._digests:
-                head |= {"data": self._digests[node], "labels": self._label_digest(node)}
-            save(node, tensors, head, num_nodes=there, common=common)
-        self.saved = self.done
+            tensors, algorithm_meta = self.algorithm.state(node)
+            traffic_rows = [row for row in traffic["rows"] if row[node_column] == node]
+            meta = {
+                **run_meta,
+                "algorithm": algorithm_meta,
+                "links": exchange.links.state_dict(node),
+                "traffic": {**traffic, "rows": traffic_rows},
+            }
+            if node in self._image_digests:
+                meta["data"] = self._image_digests[node]
+                meta["labels"] = self._hash_labels(node)
+            checkpoint.save(
+                self.config.folder / "checkpoints",
+                node,
+                tensors,
+                meta,
+                round=self.rounds_done,
+                num_nodes=exchange.num_nodes - len(exchange.lost),
+                common=None if self.has_all_nodes else self.common_round,
+                together=self.has_all_nodes,
+            )
+        self.saved_round = self.rounds_done
 
     def restore(self, start: Start) -> None:
         """Loads a checkpoint; nodes that are missing from it join with the state of a peer."""
-        exchange, folder = self.exchange, start.folder
-        traffic: dict[str, Any] = {"columns": [], "rows": []}
-        states: dict[int, State] = {}
-        changed: list[str] = []
-        self.done, here = checkpoint.round_of(folder), {*exchange.nodes} - start.joined
-        if self.alone:
-            here &= checkpoint.nodes_of(folder)
+        exchange = self.exchange
+        self.rounds_done = checkpoint.round_of(start.folder)
+        saved_nodes = set(exchange.nodes) - start.joined
+        if self.has_all_nodes:
+            saved_nodes &= checkpoint.nodes_of(start.folder)
         if isinstance(exchange, SimulatedExchange):
-            exchange.lost = self._losses(self.done)
-        for node in sorted(here - exchange.lost):
-            saved = checkpoint.load(folder, node)
-            self._check_shape(saved.meta.get("images", {}).get("shape", self.images["shape"]))
-            states[node], own = (saved.tensors, saved.meta["algorithm"]), saved.meta["traffic"]
-            traffic = {"columns": own["columns"], "rows": traffic["rows"] + own["rows"]}
-            exchange.links.load_state_dict(saved.meta["links"])
-            self.images[RELATIVE] = saved.meta.get("images", {}).get(RELATIVE, False)
-            relabelled = "labels" in saved.meta and saved.meta["labels"] != self._label_digest(node)
-            if relabelled or saved.meta.get("data") not in (None, self._digests.get(node)):
-                changed.append(str(node))
-            self.seconds, clock = saved.meta["seconds"], saved.meta.get("clock", {"clock_s": ()})
-            if isinstance(exchange, SimulatedExchange) and len(clock["clock_s"]) == exchange.num_nodes:
-                exchange.load_state_dict(clock)
-        # A node that joins must not save this round either: its shard would have another session id.
-        if (states or not self.alone) and folder.resolve().is_relative_to(self.config.folder.resolve()):
-            self.saved = self.common = self.done
-        if changed:
-            say(f"node {', '.join(changed)}: images have changed since the checkpoint, or their labels have")
-            if self.config.spec.own_models:
-                say("the plan and the shares remain those of the earlier images; a new run plans again")
-        exchange.counts.load_state_dict(traffic)
-        new = ({*exchange.nodes} - states.keys() if self.alone else start.joined) - exchange.lost
-        if new or exchange.lost:
-            self.continue_with(states, frozenset(new), self.done)
-        else:
-            for node, state in states.items():
-                self.algorithm.restore(node, *state)
+            exchange.lost = self._lost_in_round(self.rounds_done)
+        shards = {node: checkpoint.load(start.folder, node) for node in sorted(saved_nodes - exchange.lost)}
+        self._restore_metadata(shards)
+        self._warn_of_changed_data(shards)
 
-    def _check_shape(self, saved: Sequence[int]) -> None:
-        if [*saved] != self.images["shape"]:
+        # A node that joins must not save this round either: its shard would have another session id.
+        is_in_run_folder = start.folder.resolve().is_relative_to(self.config.folder.resolve())
+        if is_in_run_folder and (shards or not self.has_all_nodes):
+            self.saved_round = self.rounds_done
+            self.common_round = self.rounds_done
+
+        states = {node: (shard.tensors, shard.meta["algorithm"]) for node, shard in shards.items()}
+        new_nodes = start.joined
+        if self.has_all_nodes:
+            new_nodes = frozenset(exchange.nodes).difference(shards)
+        new_nodes -= exchange.lost
+        if new_nodes or exchange.lost:
+            self.continue_with(states, new_nodes, self.rounds_done)
+        else:
+            for node, (tensors, meta) in states.items():
+                self.algorithm.restore(node, tensors, meta)
+
+    def _restore_metadata(self, shards: Mapping[int, checkpoint.Checkpoint]) -> None:
+        """Restores times, link measurements and traffic. Checkpoints of old versions lack some entries."""
+        exchange = self.exchange
+        traffic_columns = []
+        traffic_rows = []
+        for shard in shards.values():
+            image_info = shard.meta.get("images", {})
+            if "shape" in image_info:
+                self._check_shape(image_info["shape"])
+            self.image_info[RELATIVE] = image_info.get(RELATIVE, False)
+            self.seconds = shard.meta["seconds"]
+            traffic_columns = shard.meta["traffic"]["columns"]
+            traffic_rows.extend(shard.meta["traffic"]["rows"])
+            exchange.links.load_state_dict(shard.meta["links"])
+            if isinstance(exchange, SimulatedExchange) and "clock" in shard.meta:
+                clocks = shard.meta["clock"]
+                if len(clocks["clock_s"]) == exchange.num_nodes:  # The number of nodes may have changed.
+                    exchange.load_state_dict(clocks)
+        exchange.counts.load_state_dict({"columns": traffic_columns, "rows": traffic_rows})
+
+    def _check_shape(self, saved_shape: Sequence[int]) -> None:
+        shape = self.image_info["shape"]
+        if list(saved_shape) != shape:
             raise ValueError(
-                f"resume: the run's images are {shape_text(saved)}, and those of {self.config.data} "
-                f"{shape_text(self.images['shape'])}; give data like the run's, or start without --resume"
+                f"resume: the run's images are {shape_text(saved_shape)}, and those of {self.config.data} "
+                f"{shape_text(shape)}; give data like the run's, or start without --resume"
             )
 
-    def continue_with(self, states: Mapping[int, State], joined: frozenset[int], done: int) -> None:
-        """Continues after `done` rounds with the nodes that the exchange has now; all of them call it.
+    def _warn_of_changed_data(self, shards: Mapping[int, checkpoint.Checkpoint]) -> None:
+        """Prints the nodes whose images or labels do not have the digests that their shards record."""
+        changed_nodes = []
+        for node, shard in shards.items():
+            labels_differ = "labels" in shard.meta and shard.meta["labels"] != self._hash_labels(node)
+            images_differ = shard.meta.get("data") not in (None, self._image_digests.get(node))
+            if labels_differ or images_differ:
+                changed_nodes.append(str(node))
+        if not changed_nodes:
+            return
+        node_list = ", ".join(changed_nodes)
+        say(f"node {node_list}: images have changed since the checkpoint, or their labels have")
+        if self.config.spec.own_models:
+            say("the plan and the shares remain those of the earlier images; a new run plans again")
 
-        states: of this process's nodes. joined: nodes that copy a peer's model, or resume their own.
+    def continue_with(self, states: Mapping[int, State], new_nodes: frozenset[int], rounds_done: int) -> None:
+        """Rebuilds the algorithm with the nodes that the exchange has now. All of them must call it.
+
+        Args:
+            states: The states from which this process's nodes continue.
+            new_nodes: The nodes that join. They copy a peer's model, or resume their own.
+            rounds_done: The number of rounds after which training continues.
         """
         states = dict(states)
         if self.config.spec.own_models:
-            for node in joined & {*self.exchange.nodes} - states.keys():
-                if (saved := own_state(self.config, node, self._digests[node])) is not None:
-                    states[node] = saved
-        self.algorithm, self.done = regrouped(self.algorithm, self._parts, states, joined, done), done
+            for node in self.exchange.nodes:
+                if node in new_nodes and node not in states:
+                    state = load_own_state(self.config, node, self._image_digests[node])
+                    if state is not None:
+                        states[node] = state
+        self.algorithm = rebuild_algorithm(self.algorithm, self._parts, states, new_nodes, rounds_done)
+        self.rounds_done = rounds_done
 
-    def simulate_losses(self) -> None:
+    def simulate_lost_nodes(self) -> None:
         """Removes the simulated nodes that `--lose` names for the next round, and lets others return."""
         exchange = self.exchange
         if not isinstance(exchange, SimulatedExchange):
             return
-        exchange.round = self.done
-        if (lost := self._losses(self.done)) == exchange.lost:
+        exchange.round = self.rounds_done
+        lost_nodes = self._lost_in_round(self.rounds_done)
+        if lost_nodes == exchange.lost:
             return
-        gone, back = lost - exchange.lost, exchange.lost - lost
+        leaving_nodes = lost_nodes - exchange.lost
+        returning_nodes = exchange.lost - lost_nodes
         states = {node: self.algorithm.state(node) for node in self.algorithm.network.local_nodes}
         if self.config.spec.own_models:
-            self._away |= {node: states[node] for node in gone}
-            states |= {node: self._away.pop(node) for node in back if node in self._away}
-        exchange.lost = lost
-        self.continue_with({node: states[node] for node in states if node not in lost}, back, self.done)
-        there = len(self.algorithm.network.d_ids)
-        for nodes, what in ((gone, "lost"), (back, "back")):
-            if nodes:
-                who = f"node {min(nodes)} is" if len(nodes) == 1 else f"{len(nodes)} nodes are"
-                say(f"{who} {what} after round {self.done}; {there} of {self.config.d_nodes} D-Nodes train")
+            for node in leaving_nodes:
+                self._parked_states[node] = states[node]
+            for node in returning_nodes:
+                if node in self._parked_states:
+                    states[node] = self._parked_states.pop(node)
+        states = {node: state for node, state in states.items() if node not in lost_nodes}
+        exchange.lost = lost_nodes
+        self.continue_with(states, returning_nodes, self.rounds_done)
+        self._announce_change(leaving_nodes, "lost")
+        self._announce_change(returning_nodes, "back")
 
-    def check_finite(self, done: int | None = None, otherwise: str | None = None) -> None:
-        """Raises NonFiniteError that names the state which is not finite; else `otherwise`, if given."""
-        found = (check_finite(self.algorithm.state(node)[0]) for node in self.algorithm.network.local_nodes)
-        if what := next(filter(None, found), otherwise):
-            raise diverged(what, self.config, done or self.done, self.saved)
+    def _announce_change(self, nodes: frozenset[int], status: str) -> None:
+        """Prints that these nodes are "lost" or "back", if there are any."""
+        if not nodes:
+            return
+        subject = f"node {min(nodes)} is" if len(nodes) == 1 else f"{len(nodes)} nodes are"
+        attendance = f"{len(self.algorithm.network.d_ids)} of {self.config.d_nodes} D-Nodes train"
+        say(f"{subject} {status} after round {self.rounds_done}; {attendance}")
 
-    def _label_digest(self, node: int) -> str:
+    def check_finite(self, rounds_done: int | None = None, symptom: str | None = None) -> None:
+        """Raises NonFiniteError that names the part of a node's state which is not finite.
+
+        Args:
+            rounds_done: The round that the error names. The default is the last finished one.
+            symptom: Names values that the caller has found not to be finite. If it is given, the error is
+                raised even if all states are finite, and then names it.
+        """
+        if rounds_done is None:
+            rounds_done = self.rounds_done
+        for node in self.algorithm.network.local_nodes:
+            tensors, _ = self.algorithm.state(node)
+            subject = describe_nonfinite(tensors)
+            if subject is not None:
+                raise make_divergence_error(subject, self.config, rounds_done, self.saved_round)
+        if symptom is not None:
+            raise make_divergence_error(symptom, self.config, rounds_done, self.saved_round)
+
+    def _hash_labels(self, node: int) -> str:
+        """Returns a digest of a D-Node's class names and labels."""
         part = self._parts[self.algorithm.network.all_d_ids.index(node)]
-        return digest_of(
-            repr((part.class_names, None if part.labels is None else part.labels.tolist())).encode()
-        )
+        labels = None if part.labels is None else part.labels.tolist()
+        return digest_of(repr((part.class_names, labels)).encode())
 
     @cached_property
-    def _digests(self) -> dict[int, str]:
+    def _image_digests(self) -> dict[int, str]:
         """A digest of the images of each local D-Node, by which it recognises its checkpoints."""
-        if self.config.spec.private:  # a digest would reveal whether an image is among them
+        if self.config.spec.private:  # A digest would reveal whether an image is among them.
             return {}
-        parts = zip(self.algorithm.network.all_d_ids, self._parts, strict=True)
-        own = {node: part.images.detach().contiguous() for node, part in parts if node in self.exchange.nodes}
-        return {node: digest_of(images.numpy().data) for node, images in own.items()}
+        digests = {}
+        for node, part in zip(self.algorithm.network.all_d_ids, self._parts, strict=True):
+            if node in self.exchange.nodes:
+                pixels = part.images.detach().contiguous().numpy()
+                digests[node] = digest_of(pixels.data)
+        return digests

@@ -1,4 +1,10 @@
-"""The privacy side of a run: checks of ledgers before it starts, and what it may print, evaluate and show."""
+"""The privacy side of a run: checks of ledgers before it starts, and what it may print, evaluate and show.
+
+A folder of images may have a ledger, which records the spent budget of differential privacy and its limit.
+`account.check(paths, params)` raises DanceError if a run would exceed a limit; None for `params` stands for a
+run without noise. An algorithm with `spec.private` adds noise, and one with `spec.pooled` sends nothing.
+The environment variable `RUN` is set in the processes that `dance.gan.run` itself has launched.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +24,7 @@ from dance.gan.nodes.node_data import FOLDERS, Folders, RunData, is_one_node, is
 from dance.gan.runner.agreement import RUN
 
 
-def own_name(config: RunConfig, data: ImageData) -> ImageData:
+def rename_private_data(config: RunConfig, data: ImageData) -> ImageData:
     """Returns a caller's images, in a private run under a name that no public dataset has."""
     if not config.spec.private:
         return data
@@ -27,59 +33,82 @@ def own_name(config: RunConfig, data: ImageData) -> ImageData:
     return replace(data, name=f"own {data.name}") if data.name in names() else data
 
 
-def check_before_reading(config: RunConfig, node: int, given: ImageData | Folders | None = None) -> None:
+def check_before_reading(config: RunConfig, node: int, user_data: ImageData | Folders | None = None) -> None:
     """Raises DanceError if a node with a limit is to run without noise, before it sends even a count."""
-    root, number = Path(config.data).expanduser(), node - config.num_nodes + config.d_nodes + 1
     if config.spec.private or config.spec.pooled:
         return
-    if given is not None:
-        account.check(
-            [each.source for each in (given.nodes.values() if isinstance(given, Folders) else [given])], None
-        )
-    elif root.exists():
-        if config.partition != FOLDERS:
-            account.check([None if config.data in names() else root], None)
-        elif number > 0:
-            account.check([root / f"node-{number}" if any(root.glob("node-*")) else root], None)
+    if isinstance(user_data, Folders):
+        sources = [data.source for data in user_data.nodes.values()]
+    elif user_data is not None:
+        sources = [user_data.source]
+    else:
+        sources = [_find_source(config, node)]
+    account.check(sources, None)
+
+
+def _find_source(config: RunConfig, node: int) -> Path | None:
+    """Returns the path that a node will read its images from; None for a public dataset or no images."""
+    root = Path(config.data).expanduser()
+    if not root.exists():
+        return None
+    if config.partition != FOLDERS:
+        return None if config.data in names() else root
+    first_node_with_images = config.num_nodes - config.d_nodes
+    if node < first_node_with_images:
+        return None
+    if any(root.glob("node-*")):
+        return root / f"node-{node - first_node_with_images + 1}"
+    return root
 
 
 def check_limits(config: RunConfig, data: RunData) -> None:
     """Raises DanceError if a run of any algorithm would exceed a privacy limit; nothing is spent."""
-    places = [part.source for part in data.parts]
-    if not (config.spec.private or config.spec.pooled):
-        account.check(places, None)
-    if config.spec.private and config.resume is None:  # a resumed one has nothing left to send
-        if config.secure_sums and is_one_node(config):
-            text = "without --partition folders private images are one node; add that, or drop it"
-            raise refusal("secure_sums", text)
-        account.check(places, params_of(config, data.parts[0].shape[1:]))
+    sources = [part.source for part in data.parts]
+    if not config.spec.private:
+        if not config.spec.pooled:
+            account.check(sources, None)
+        return
+    if config.resume is not None:  # A resumed private run has nothing left to send.
+        return
+    if config.secure_sums and is_one_node(config):
+        raise refusal(
+            "secure_sums", "without --partition folders private images are one node; add that, or drop it"
+        )
+    account.check(sources, params_of(config, data.parts[0].shape[1:]))
 
 
 def redact(config: RunConfig, data: RunData) -> RunData:
-    """Returns a run's data; for a private run without counts, and without real images unless public."""
+    """Removes the counts from a private run's description, and its real images unless they are public."""
     if not is_private(config):
         return data
-    test = data.real
-    classes = test.class_names if test and test.num_classes == data.num_classes else ()  # for a hub alone
-    parts = [replace(each, class_names=each.class_names or classes) for each in data.parts]
-    if test is not None and config.partition != FOLDERS:
-        own = test.test_images is not test.images
-        test = replace(test, images=test.test_images, labels=test.test_labels) if own else None
-    shown = test if config.public_test else None
-    return replace(
-        data, parts=parts, real=shown, lines=tuple(_lines(config, data, has_test=test is not None))
-    )
+    # A hub without images of its own knows the class names only from the test images.
+    class_names: tuple[str, ...] = ()
+    if data.real is not None and data.real.num_classes == data.num_classes:
+        class_names = data.real.class_names
+    parts = [part if part.class_names else replace(part, class_names=class_names) for part in data.parts]
+    test_data = _select_test_data(config, data.real)
+    lines = tuple(_describe_private_run(config, data, has_test=test_data is not None))
+    return replace(data, parts=parts, real=test_data if config.public_test else None, lines=lines)
 
 
-def _lines(config: RunConfig, data: RunData, *, has_test: bool) -> Iterator[str]:
+def _select_test_data(config: RunConfig, data: ImageData | None) -> ImageData | None:
+    """Returns only those images of node 0 that nobody trains on, or None if there are none."""
+    if data is None or config.partition == FOLDERS:
+        return data
+    if data.test_images is data.images:
+        return None
+    return replace(data, images=data.test_images, labels=data.test_labels)
+
+
+def _describe_private_run(config: RunConfig, data: RunData, *, has_test: bool) -> Iterator[str]:
     """Yields the lines that this process prints before the run; of local processes only the hub prints."""
     is_hub = not under_torchrun() or os.environ["RANK"] == "0"
     if not is_hub and RUN in os.environ:
         return
-    where = f"{len(data.parts)} nodes"
+    owners = f"{len(data.parts)} nodes"
     if is_one_node(config):
-        where = "node 1 alone; --partition folders gives each node its own"
-    yield f"{visible(config.data)}: private images of {where}"
+        owners = "node 1 alone; --partition folders gives each node its own"
+    yield f"{visible(config.data)}: private images of {owners}"
     yield unprotected(data.parts[0].shape[1:], data.num_classes)
     if not is_hub:
         return

@@ -1,7 +1,17 @@
 """Rendezvous, start and end of a run whose nodes are separate processes.
 
-A node that joins a run in progress needs the results of the all-gathers before the first round. So node 0
-records them in the store, in order, and a late node reads them from there.
+Node 0, the hub, hosts a TCPStore, unless torchrun does. Through it `Members` tracks heartbeats, and
+`Recovery` forms a process group of the living nodes, which a `Roster` describes. D-Nodes are the nodes with
+real images. Nodes whose invitations were withdrawn are not waited for.
+
+A late node, which joins a run in progress, needs the results of the all-gathers before the first round. So
+node 0 records them, in order. The store has these notes:
+
+    run          the id of the current run: the generation of the group that began it
+    trained      not empty if the run has trained, so that its folder's checkpoints are its own
+    said/ID/N    the rows of all-gather number N
+    failed/ID    set if a node has exited with an error before the first round
+    ended/ID     set when the run is complete
 """
 
 from __future__ import annotations
@@ -26,14 +36,15 @@ from dance.distributed.torch_internals import TCPStore
 from dance.errors import DanceError, PeerError
 from dance.gan.config import RunConfig
 from dance.gan.output.progress import say
-from dance.gan.runner.agreement import shared_settings
+from dance.gan.runner.agreement import collect_shared_settings
 
 HUB = 0
-_SILENT_S = 10.0  # after which a node says that it waits for the others
+_LONG_WAIT_S = 10.0  # after which a node says that it waits for the others
 _LINGER_S = 10.0  # for which node 0 keeps its store, so that the others can read how the run has ended
-_HUB_SILENT_S = 60.0
+_MIN_HUB_TIMEOUT_S = 60.0
 _POLL_S = 0.1
-_TRIES = 3  # consecutive failures without a lost node
+_RECONNECT_S = 0.5
+_MAX_TRIES = 3  # consecutive failures without a lost node
 
 
 class RestartError(AbortError):
@@ -44,136 +55,183 @@ class MissedEndError(DanceError):
     """The run has ended while this node was away."""
 
 
-_ended: set[int] = set()  # runs that this process has taken part in to their end
+_ended_runs: set[int] = set()  # runs that this process has taken part in to their end
 
 
 class Rendezvous:
     """The store and the current members of a run, as seen by one node.
 
-    `again`: the run has trained before, so it resumes from its own checkpoints; as an argument, this process
-    has seen it train. `progressed`: it has trained since this rendezvous. `late`: this node joins a run in
-    progress.
+    Attributes:
+        has_trained: Whether the run has trained before, so that it resumes from its own checkpoints. The
+            argument of that name says whether this process has seen it train.
+        has_progressed: Whether it has trained since this rendezvous.
+        is_late: Whether this node joins a run in progress.
     """
 
-    def __init__(self, config: RunConfig, *, again: bool = False) -> None:
+    def __init__(self, config: RunConfig, *, has_trained: bool = False) -> None:
         self.timeout_s = config.timeout
-        self.node, self.num_nodes = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-        self._expected = {*range(self.num_nodes)} - withdrawn() | {self.node}
-        self._own_models = config.spec.own_models
-        self._d_ids = {*range(self.num_nodes - config.d_nodes, self.num_nodes)}
-        self._hosts = self.node == HUB and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != str(True)
-        with self._said_late(), without_store_logging():
-            store = self._store()
+        self.node = int(os.environ["RANK"])
+        self.num_nodes = int(os.environ["WORLD_SIZE"])
+        self._expected_nodes = set(range(self.num_nodes)) - withdrawn()
+        self._expected_nodes.add(self.node)
+        self._has_own_models = config.spec.own_models
+        self._d_ids = set(range(self.num_nodes - config.d_nodes, self.num_nodes))
+        self._hosts_store = self.node == HUB and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+        with self._announce_long_wait(), without_store_logging():
+            store = self._open_store()
         try:
             timeout = timedelta(seconds=config.timeout)
-            self.members = Members(store, self.node, self._expected, group_timeout=timeout)
+            self.members = Members(store, self.node, self._expected_nodes, group_timeout=timeout)
         except RuntimeError as error:
-            raise RestartError(f"node {HUB} is lost: {str(error).splitlines()[0]}") from error
+            raise RestartError(f"node {HUB} is lost: {_shorten(error)}") from error
         self.notes = self.members.notes()
-        self.allow(0.0)
+        self.allow_silence(0.0)
+        # A hub without D-Nodes has nothing to do; silent ones may come back with their models.
+        min_nodes = 2 if self.node == HUB and HUB not in self._d_ids else 1
         self.recovery = Recovery(
             self.members,
             "settings",
-            shared_settings(config),
-            # A hub without D-Nodes has nothing to do; silent ones may come back with their models.
-            least=2 if self.node == HUB and HUB not in self._d_ids else 1,
+            collect_shared_settings(config),
+            least=min_nodes,
             wait_s=config.timeout,
-            tries=_TRIES,
+            tries=_MAX_TRIES,
             check=self.check_end,
             report=self.say,
         )
-        self.run = int(self._note("run") or 0)  # the generation that began the run
-        self.again, self.progressed = again, False
-        if again:  # node 0 may have come back with an empty store
-            self._write("trained", "yes")
-        self.late = self.run > 0
-        self._asked = 0
+        self.run_id = self._read_run_id()
+        self.has_trained = has_trained
+        self.has_progressed = False
+        if has_trained:  # Node 0 may have come back with an empty store.
+            self._write_note("trained", "yes")
+        self.is_late = self.run_id > 0
+        self._num_gathers = 0
 
-    def _store(self) -> TCPStore:
+    def _open_store(self) -> TCPStore:
         """Returns the store at MASTER_ADDR and MASTER_PORT, which node 0 starts unless its launcher has."""
-        address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
-        until_s = time.monotonic() + self.timeout_s
-        while not self._hosts and not listens(address, port, _SILENT_S):
-            if time.monotonic() > until_s:
+        address = os.environ["MASTER_ADDR"]
+        port = int(os.environ["MASTER_PORT"])
+        deadline_s = time.monotonic() + self.timeout_s
+        while not self._hosts_store and not listens(address, port, _LONG_WAIT_S):
+            if time.monotonic() > deadline_s:
                 raise PeerError(f"node {HUB} has not come to {address}:{port} within {self.timeout_s:g} s")
-            time.sleep(5 * _POLL_S)
+            time.sleep(_RECONNECT_S)
         timeout = timedelta(seconds=self.timeout_s)
         try:
-            return TCPStore(address, port, None, self._hosts, timeout, False, multi_tenant=True)
+            return TCPStore(
+                address,
+                port,
+                is_master=self._hosts_store,
+                timeout=timeout,
+                wait_for_workers=False,
+                multi_tenant=True,
+            )
         except RuntimeError as error:
-            if not self._hosts:
-                raise RestartError(f"node {HUB} is lost: {str(error).splitlines()[0]}") from error
+            if not self._hosts_store:
+                raise RestartError(f"node {HUB} is lost: {_shorten(error)}") from error
             raise DanceError(
-                f"node {HUB} cannot listen at port {port}: {str(error).splitlines()[0]}; if it is running "
+                f"node {HUB} cannot listen at port {port}: {_shorten(error)}; if it is running "
                 "already, give this process another RANK, else choose another MASTER_PORT"
             ) from error
 
     def enter(self) -> None:
         """Waits until all nodes have arrived, or until the training nodes admit this one."""
-        with self._said_late():
-            while True:
-                roster = self.recovery.enter(least=len(self._expected))
-                self.late = self.lacks(roster) is None
-                if self.late or (not roster.statuses and self._expected <= {*roster.nodes}):
-                    break
-        self.notes = self.members.notes()  # node 0 may have been restarted meanwhile, with another store
-        self.run = int(self._note("run") or 0) if self.late else roster.group.generation
-        self.again, self._asked = self.again or bool(self._note("trained")), 0
-        if not self.late:
-            self._write("run", str(self.run))
-            again = torch.tensor([self.again], dtype=torch.int64, device="cpu")
-            try:  # all must resume, or none
-                self.again = bool(gather_over(roster.group.process_group, again.device)(again).any())
-            except RuntimeError as error:
-                raise RestartError(str(self.members.explain(error))) from error
+        with self._announce_long_wait():
+            roster = self._wait_for_group()
+        self.notes = self.members.notes()  # Node 0 may have been restarted meanwhile, with another store.
+        self.run_id = self._read_run_id() if self.is_late else roster.group.generation
+        if not self.has_trained:
+            self.has_trained = bool(self._read_note("trained"))
+        self._num_gathers = 0
+        if self.is_late:
+            return
+        self._write_note("run", str(self.run_id))
+        # Either all nodes resume, or none does.
+        flag = torch.tensor([self.has_trained], dtype=torch.int64, device="cpu")
+        try:
+            gather = gather_over(roster.group.process_group, flag.device)
+            self.has_trained = bool(gather(flag).any())
+        except RuntimeError as error:
+            raise RestartError(str(self.members.explain(error))) from error
 
-    def allow(self, seconds: float) -> None:
+    def _wait_for_group(self) -> Roster:
+        """Enters groups until one can train on, which makes this node late, or has all nodes at the start."""
+        while True:
+            roster = self.recovery.enter(least=len(self._expected_nodes))
+            self.is_late = self.find_restart_reason(roster) is None
+            is_anyone_training = bool(roster.statuses)
+            is_complete = self._expected_nodes <= set(roster.nodes)
+            if self.is_late or (is_complete and not is_anyone_training):
+                return roster
+
+    def allow_silence(self, seconds: float) -> None:
         """Sets this node's heartbeat timeout; node 0 gets at least a minute, as the others depend on it."""
-        self.members.allow(max(seconds, _HUB_SILENT_S if self.node == HUB else 0.0))
+        if self.node == HUB:
+            seconds = max(seconds, _MIN_HUB_TIMEOUT_S)
+        self.members.allow(seconds)
 
-    def lacks(self, roster: Roster) -> str | None:
+    def find_restart_reason(self, roster: Roster) -> str | None:
         """Returns why the nodes of `roster` cannot continue from their current state, or None."""
-        if HUB not in roster.current:
-            return f"node {HUB} is lost: {roster.group.left_out.get(HUB) or 'it was started again'}"
-        return None if self._own_models or self._d_ids & {*roster.current} else "all D-Nodes were lost"
+        up_to_date_nodes = roster.current
+        if HUB not in up_to_date_nodes:
+            reason = roster.group.left_out.get(HUB)
+            if not reason:
+                reason = "it was started again"
+            return f"node {HUB} is lost: {reason}"
+        # A D-Node with a model of its own needs no peer to copy one from.
+        if not self._has_own_models and self._d_ids.isdisjoint(up_to_date_nodes):
+            return "all D-Nodes were lost"
+        return None
 
     @contextmanager
-    def starting(self) -> Iterator[None]:
-        """Raises RestartError if a node is lost within the block, unless it has exited with an error."""
+    def guard_startup(self) -> Iterator[None]:
+        """Raises RestartError if a peer is lost within the block, unless it has exited with an error.
+
+        An error of this node is noted in the store, so that its peers do not wait for it to return.
+        """
         try:
             yield
         except PeerError as error:
-            reason = error if self._has_failed() else self.members.explain(error)
-            if self._has_failed():
+            if self._has_startup_failed():
+                raise
+            reason = self.members.explain(error)
+            if self._has_startup_failed():  # The note may have arrived while `explain` was waiting.
                 raise
             raise RestartError(str(reason)) from error
         except BaseException:
-            if not self.late:
-                self._write(f"failed/{self.run}", "yes")
+            if not self.is_late:
+                self._write_note(f"failed/{self.run_id}", "yes")
             raise
 
-    def _has_failed(self) -> bool:
-        return not self.again and not self.late and bool(self._note(f"failed/{self.run}"))
+    def _has_startup_failed(self) -> bool:
+        """Returns whether a node has exited with an error before the run has ever trained."""
+        if self.has_trained or self.is_late:
+            return False
+        return bool(self._read_note(f"failed/{self.run_id}"))
 
-    def has_trained(self) -> None:
+    def record_progress(self) -> None:
         """Records that the checkpoints in the run's folder belong to this run, not to an earlier one."""
-        if not self.progressed:
-            self.again = self.progressed = True
-            self._write("trained", "yes")
+        if not self.has_progressed:
+            self.has_trained = True
+            self.has_progressed = True
+            self._write_note("trained", "yes")
 
     def end(self) -> None:
         """Tells nodes that come back later that there is nothing left to do."""
-        _ended.add(self.run)
+        _ended_runs.add(self.run_id)
         if self.node == HUB:
-            self._write("trained", "")  # the processes may go on to train another GAN
-            self._write(f"ended/{self.run}", "yes")
+            self._write_note("trained", "")  # the processes may go on to train another GAN
+            self._write_note(f"ended/{self.run_id}", "yes")
 
     def check_end(self) -> None:
         """Raises MissedEndError if node 0 has ended the run."""
-        if self.run not in _ended and not self.members.is_cut_off() and self._note(f"ended/{self.run}"):
+        if (
+            self.run_id not in _ended_runs
+            and not self.members.is_cut_off()
+            and self._read_note(f"ended/{self.run_id}")
+        ):
             raise MissedEndError(f"the run has ended without node {self.node}")
 
-    def exchange(self) -> ProcessGroupExchange:
+    def make_exchange(self) -> ProcessGroupExchange:
         """Returns a new exchange between the current members."""
         group = self.recovery.roster.group
         exchange = ProcessGroupExchange(group.process_group, timeout_s=self.timeout_s)
@@ -186,22 +244,27 @@ class Rendezvous:
         A late node gets the recorded rows. The row of a withdrawn node is a copy of the last node's.
         Raises PeerError if another node has ended.
         """
-        key, self._asked = f"said/{self.run}/{self._asked}", self._asked + 1
-        if self.late:
-            if (text := self._note(key)) is None:
+        key = f"said/{self.run_id}/{self._num_gathers}"
+        self._num_gathers += 1
+        if self.is_late:
+            text = self._read_note(key)
+            if text is None:
                 raise DanceError(
                     f"the settings of node {self.node} are not those of the run that it joins; start it with "
                     "the same command as the others"
                 )
             return torch.tensor(json.loads(text), dtype=values.dtype)
         group = self.recovery.roster.group
-        ranks = [group.nodes.index(node) if node in group.nodes else -1 for node in range(self.num_nodes)]
+        rank_by_node = {node: rank for rank, node in enumerate(group.nodes)}
+        last_rank = len(group.nodes) - 1
+        ranks = [rank_by_node.get(node, last_rank) for node in range(self.num_nodes)]
         try:
-            rows = gather_over(group.process_group, values.device)(values)[ranks]
+            gather = gather_over(group.process_group, values.device)
+            rows = gather(values)[ranks]
         except RuntimeError as error:
             raise PeerError("another node ended before the first round; its own terminal says why") from error
         if self.node == HUB:
-            self._write(key, json.dumps(rows.tolist()))
+            self._write_note(key, json.dumps(rows.tolist()))
         return rows
 
     def say(self, text: str) -> None:
@@ -209,30 +272,37 @@ class Rendezvous:
         if os.environ.get("LOCAL_RANK", "0") == "0":
             say(text)
 
-    def close(self, *, for_good: bool = True) -> None:
-        """Leaves the group. for_good: this process will not take part in the run again."""
-        members, until_s = self.members, time.monotonic() + _LINGER_S
-        members.end_group()
-        while for_good and self._hosts and len(members.alive()) > 1 and time.monotonic() < until_s:
-            time.sleep(_POLL_S)
+    def close(self, *, will_retry: bool = False) -> None:
+        """Leaves the group. Unless it `will_retry`, the store's host first lets the others leave."""
+        deadline_s = time.monotonic() + _LINGER_S
+        self.members.end_group()
+        if self._hosts_store and not will_retry:
+            while len(self.members.alive()) > 1 and time.monotonic() < deadline_s:
+                time.sleep(_POLL_S)
         with suppress(RuntimeError):
-            members.close()
+            self.members.close()
 
-    def _note(self, key: str) -> str | None:
+    def _read_run_id(self) -> int:
+        """Returns the id of the run in the store, or 0 if none has begun."""
+        text = self._read_note("run")
+        return int(text) if text else 0
+
+    def _read_note(self, key: str) -> str | None:
         """Returns a value from the store, or None. A lost store means a lost node 0, detected later."""
         with suppress(RuntimeError):
             return self.notes.get(key)
         return None
 
-    def _write(self, key: str, text: str) -> None:
+    def _write_note(self, key: str, text: str) -> None:
+        """Sets a value in the store. The loss of the store is ignored here, and detected later."""
         with suppress(RuntimeError):
             self.notes.set(key, text)
 
     @contextmanager
-    def _said_late(self) -> Iterator[None]:
+    def _announce_long_wait(self) -> Iterator[None]:
         """Prints a line if the block takes long because nodes of other machines are late."""
         timer = threading.Timer(
-            _SILENT_S, self.say, [f"waiting until all {self.num_nodes} nodes have started"]
+            _LONG_WAIT_S, self.say, [f"waiting until all {self.num_nodes} nodes have started"]
         )
         timer.daemon = True
         if os.environ.get("LOCAL_WORLD_SIZE") != str(self.num_nodes):
@@ -241,3 +311,8 @@ class Rendezvous:
             yield
         finally:
             timer.cancel()
+
+
+def _shorten(error: RuntimeError) -> str:
+    """Returns the first line of an error of torch, without the C++ stack trace."""
+    return str(error).splitlines()[0]

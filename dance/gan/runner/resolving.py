@@ -1,49 +1,66 @@
-"""`resolve`: from the settings that were given to those of the run, with the reason for its algorithm."""
+"""`resolve` turns the settings that were given into those of the run, with the reason for its algorithm.
+
+`named` holds the names of the settings that the user gave explicitly, and `changed(config)` those that differ
+from their defaults. Nested settings have dotted names, such as "acgan.period". `SPECS` has a record for each
+algorithm, in order of preference; its `settings` are those that only some algorithms use. `settled` fills in
+the settings that follow from the algorithm or from `--epsilon`.
+
+The algorithm "gaussians" fits Gaussians to the images, without networks. The painter is the model for
+photographs: it refines sketches, which it draws from Gaussians too. It is the only model with `sketches`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from dance.errors import UnavailableError
 from dance.gan.algorithms.moments.terms import check_private, settled
 from dance.gan.config import AUTO, RunConfig
 from dance.gan.config.defaults import OF_NETWORKS, changed, with_model_defaults, with_rates
-from dance.gan.config.model_specs import (
-    FOR_PHOTOGRAPHS,
-    PAINTER,
-    model_of,
-    sizing,
-)
+from dance.gan.config.model_specs import FOR_PHOTOGRAPHS, PAINTER, model_of, sizing
 from dance.gan.config.specs import SPECS, Algorithm, AlgorithmSpec
 from dance.gan.models.pretrained import resnet18
-from dance.gan.runner.resuming import begun, restarted, resumed
+from dance.gan.runner.resuming import find_restarted_job, load_resumed_config, resolve_auto_resume
 
-DEFAULT = next(iter(SPECS))
-_SPECIFIC = {name for spec in SPECS.values() for name in spec.settings}
+_DEFAULT_ALGORITHM = next(iter(SPECS))
+_GAUSSIANS = SPECS["gaussians"]
+_MAX_GAUSSIANS_SIDE = 32  # in pixels, of the images for which that algorithm is the default
+_POINTS_DATASET = "gaussians"  # the dataset of points in the plane
 # Settings by which a user asks for other networks than the painter's.
-_NOT_PAINTED = {"model", "g_widths", "d_widths", "channels", "r1", "r1_every"}
-_BUDGETS = ("megabytes", "evaluate_megabytes")
-_POINTS = "gaussians"  # the dataset of points in the plane
-_QUICK, _SMALL = SPECS["gaussians"], 32  # and the most pixels a side of the images that it is the default for
+_NON_PAINTER_SETTINGS = {"model", "g_widths", "d_widths", "channels", "r1", "r1_every"}
+_BUDGET_SETTINGS = ("megabytes", "evaluate_megabytes")
 
-# Settings that have an effect only together with another one: a test for that one, and its flag.
-_NEEDS: Mapping[str, tuple[Callable[[RunConfig], object], str]] = {
-    "num_classes": (lambda c: c.conditional, "--conditional"),
-    "label_shares": (lambda c: c.conditional, "--conditional"),
-    "mixture_weight": (lambda c: c.mixture > 1, "--mixture"),
-    "gradient_penalty": (lambda c: c.loss == "wgan-gp", "--loss wgan-gp"),
-    "round_ms": (lambda c: "auto" in (c.codec_of(kind) for kind in c.spec.kinds(c)), "--codec auto"),
-    "channels": (lambda c: "channels" in sizing(c), "--model dcgan or sngan"),
-    "g_widths": (lambda c: "g_widths" in sizing(c), "--model mlp"),
-    "d_widths": (lambda c: "d_widths" in sizing(c), "--model mlp"),
-    **dict.fromkeys(("r1", "r1_every"), (lambda c: not model_of(c).sketches, "--model mlp, dcgan or sngan")),
+
+class _Prerequisite(NamedTuple):
+    """A flag without which a setting has no effect."""
+
+    flag: str
+    is_met: Callable[[RunConfig], bool]
+
+
+def _uses_auto_codec(config: RunConfig) -> bool:
+    return any(config.codec_of(kind) == "auto" for kind in config.spec.kinds(config))
+
+
+_PREREQUISITES: Mapping[str, _Prerequisite] = {
+    "num_classes": _Prerequisite("--conditional", lambda config: config.conditional),
+    "label_shares": _Prerequisite("--conditional", lambda config: config.conditional),
+    "mixture_weight": _Prerequisite("--mixture", lambda config: config.mixture > 1),
+    "gradient_penalty": _Prerequisite("--loss wgan-gp", lambda config: config.loss == "wgan-gp"),
+    "round_ms": _Prerequisite("--codec auto", _uses_auto_codec),
+    "channels": _Prerequisite("--model dcgan or sngan", lambda config: "channels" in sizing(config)),
+    "g_widths": _Prerequisite("--model mlp", lambda config: "g_widths" in sizing(config)),
+    "d_widths": _Prerequisite("--model mlp", lambda config: "d_widths" in sizing(config)),
+    "r1": _Prerequisite("--model mlp, dcgan or sngan", lambda config: not model_of(config).sketches),
+    "r1_every": _Prerequisite("--model mlp, dcgan or sngan", lambda config: not model_of(config).sketches),
 }
 
 
 @dataclass(frozen=True)
 class Images:
-    """What the choice of model and algorithm depends on."""
+    """The properties of the images on which the choice of model and algorithm depends."""
 
     shape: Sequence[int]
     """(channels, height, width)."""
@@ -60,7 +77,7 @@ class Resolution:
     """Why it has its algorithm and model; empty if these were named, or are those of a resumed run."""
     warnings: tuple[str, ...] = ()
     """A sentence for each setting that has no effect."""
-    auto: bool = False
+    auto_resume: bool = False
     """Whether the run resumes if it finds a checkpoint, and otherwise starts from scratch."""
 
 
@@ -79,120 +96,181 @@ def resolve(
         ValueError: A setting contradicts the resumed run, or a promise of privacy.
         DanceError: There is no checkpoint to resume.
     """
-    auto, reason = config.resume == AUTO or restarted() is not None, ""
+    auto_resume = config.resume == AUTO or find_restarted_job() is not None
     if choose and "algorithm" in named:
         check_private(config)
-    found = begun(config)
-    if choose and found.resume is None:
-        chosen, reason = _choice(config, named, images)
-        found = begun(chosen)  # the default folder is named after the algorithm
-    if found.resume is not None:
-        return Resolution(config=settled(resumed(found, named)), auto=auto)
-    warnings = tuple(without_effect(found := settled(found)))
-    if found.spec is _QUICK and config.rounds not in (found.rounds, RunConfig.rounds):
-        warnings += (f"--rounds has no effect in {found.algorithm}; drop it",)
-    return Resolution(config=with_model_defaults(found, named), reason=reason, warnings=warnings, auto=auto)
+    reason = ""
+    run_config = resolve_auto_resume(config)
+    if choose and run_config.resume is None:
+        run_config, reason = _choose_model_and_algorithm(config, named, images)
+        # Look for a checkpoint again: the default folder is named after the algorithm.
+        run_config = resolve_auto_resume(run_config)
+    if run_config.resume is not None:
+        run_config = load_resumed_config(run_config, named)
+        return Resolution(config=settled(run_config), auto_resume=auto_resume)
+
+    run_config = settled(run_config)
+    warnings = list(without_effect(run_config))
+    if run_config.spec is _GAUSSIANS and config.rounds not in (run_config.rounds, RunConfig.rounds):
+        warnings.append(f"--rounds has no effect in {run_config.algorithm}; drop it")
+    run_config = with_model_defaults(run_config, named)
+    return Resolution(config=run_config, reason=reason, warnings=tuple(warnings), auto_resume=auto_resume)
 
 
-def _choice(config: RunConfig, named: Collection[str], images: Images | None) -> tuple[RunConfig, str]:
+def _choose_model_and_algorithm(
+    config: RunConfig, named: Collection[str], images: Images | None
+) -> tuple[RunConfig, str]:
     """Returns the config with its model and algorithm, and the lines that say why it has them.
 
     Small grey images get the Gaussians, photographs the painter, and networks the first algorithm that fits.
     """
-    given, size, channels = {*named, *changed(config)}, config.image_size, config.image_channels
-    if size and channels and not config.conditional:
-        images = Images((channels, size, size))
-    fits_gaussians = images is not None and images.fill_classes
-    asks_for_more = given & {*OF_NETWORKS, "algorithm", "epsilon"} or _misfits(_QUICK, config, named)
-    if images is not None and fits_gaussians and _are_small_and_grey(images.shape) and not asks_for_more:
-        why = "algorithm: gaussians, the default for small grey images; --algorithm experts trains networks"
-        return replace(config, algorithm="gaussians"), why
-    by_size = _are_photographs((channels or 3, size or 0, size or 0))
-    photographs = by_size or (images is not None and _are_photographs(images.shape))
-    colour = (images.shape[0] if images else channels) == 3
-    chosen, lines = _with_model(config, given, photographs=photographs, colour=colour)
+    if config.image_size and config.image_channels and not config.conditional:
+        images = Images((config.image_channels, config.image_size, config.image_size))
+    if images is not None and _should_use_gaussians(config, named, images):
+        reason = (
+            "algorithm: gaussians, the default for small grey images; --algorithm experts trains networks"
+        )
+        return replace(config, algorithm="gaussians"), reason
+
+    new_config, lines = _choose_model(config, named, images)
     if "algorithm" not in named:
-        algorithm, why = _first_that_fits(chosen if by_size or fits_gaussians else config, named)
-        chosen, lines = replace(chosen, algorithm=algorithm), [why, *lines]
-        # So that there are pictures and scores during training. A painter is sent once.
-        if algorithm == DEFAULT and "experts.previews" not in named and not model_of(chosen).sketches:
-            chosen = replace(chosen, experts=replace(chosen.experts, previews=True))
-    return with_rates(chosen), "\n".join(lines)
+        # The chosen model counts only if the flags imply it, or if the images suffice for its sketches.
+        can_fit_sketches = images is not None and images.fill_classes
+        if _flags_imply_photographs(config) or can_fit_sketches:
+            algorithm, reason = _choose_algorithm(new_config, named)
+        else:
+            algorithm, reason = _choose_algorithm(config, named)
+        new_config = replace(new_config, algorithm=algorithm)
+        lines.insert(0, reason)
+        # Previews give pictures and scores during training. A painter is sent only once, so it has none.
+        is_painter = model_of(new_config).sketches
+        if algorithm == _DEFAULT_ALGORITHM and "experts.previews" not in named and not is_painter:
+            new_config = replace(new_config, experts=replace(new_config.experts, previews=True))
+    return with_rates(new_config), "\n".join(lines)
 
 
-def _are_small_and_grey(shape: Sequence[int]) -> bool:
-    return shape[0] == 1 and 1 < min(shape[1:]) <= max(shape) <= _SMALL
+def _should_use_gaussians(config: RunConfig, named: Collection[str], images: Images) -> bool:
+    """Returns whether the images are small, grey and enough, and no setting asks for anything else."""
+    user_settings = {*named, *changed(config)}
+    if user_settings & {*OF_NETWORKS, "algorithm", "epsilon"}:
+        return False
+    if _find_conflicts(_GAUSSIANS, config, named):
+        return False
+    channels, *sides = images.shape
+    return images.fill_classes and channels == 1 and all(1 < side <= _MAX_GAUSSIANS_SIDE for side in sides)
 
 
 def _are_photographs(shape: Sequence[int]) -> bool:
-    return shape[0] != 1 and FOR_PHOTOGRAPHS.suits(shape)
+    """Returns whether images of this shape are not grey, and have a size that suits the painter."""
+    channels = shape[0]
+    return channels != 1 and FOR_PHOTOGRAPHS.suits(shape)
 
 
-def _with_model(
-    config: RunConfig, given: set[str], *, photographs: bool, colour: bool
+def _flags_imply_photographs(config: RunConfig) -> bool:
+    """Judges by `--image-size` and `--image-channels` alone. Images are in colour unless that says no."""
+    if not config.image_size:
+        return False
+    channels = config.image_channels or 3
+    return _are_photographs((channels, config.image_size, config.image_size))
+
+
+def _choose_model(
+    config: RunConfig, named: Collection[str], images: Images | None
 ) -> tuple[RunConfig, list[str]]:
-    """Selects the painter for photographs, and mirrors them if they are in colour."""
-    lines: list[str] = []
+    """Selects the painter for photographs, and mirrors those in colour. Also returns lines that say so."""
     if "model" in config.spec.ignores or config.epsilon is not None:
-        return config, lines
-    if photographs and not given & _NOT_PAINTED and not FOR_PHOTOGRAPHS.refused(config):
+        return config, []
+    user_settings = {*named, *changed(config)}
+    are_photographs = _flags_imply_photographs(config)
+    channels: int | None = config.image_channels
+    if images is not None:
+        are_photographs = are_photographs or _are_photographs(images.shape)
+        channels = images.shape[0]
+    allows_painter = user_settings.isdisjoint(_NON_PAINTER_SETTINGS) and not FOR_PHOTOGRAPHS.refused(config)
+    lines = []
+    if are_photographs and allows_painter:
         try:
             resnet18()
         except UnavailableError as error:
-            text = f"model: dcgan, because painter, the default for photographs, lacks its network: {error}"
-            return replace(config, model="dcgan"), [text]
+            line = f"model: dcgan, because painter, the default for photographs, lacks its network: {error}"
+            return replace(config, model="dcgan"), [line]
         config = replace(config, model=PAINTER)
         lines.append("model: painter, the default for photographs")
-    if model_of(config).sketches and colour and "mirror" not in given:
+    if model_of(config).sketches and channels == 3 and "mirror" not in user_settings:
         config = replace(config, mirror=True)
         lines.append("photographs are also mirrored; for text, add --no-mirror")
     return config, lines
 
 
-def _first_that_fits(config: RunConfig, named: Collection[str]) -> tuple[Algorithm, str]:
+def _choose_algorithm(config: RunConfig, named: Collection[str]) -> tuple[Algorithm, str]:
     """Returns the first algorithm of `SPECS` that all given settings fit, and a line that says why."""
     if config.epsilon is not None:
         return config.algorithm, f"algorithm: {settled(config).algorithm}, because of --epsilon"
     fallback = RunConfig().algorithm
-    misfits = {name: _misfits(spec, config, named) for name, spec in SPECS.items() if not spec.private}
-    chosen: Algorithm = next((name for name, found in misfits.items() if not found), fallback)
-    if chosen == DEFAULT:
-        return chosen, f"algorithm: {chosen}, the default for networks"
-    flags = ", ".join(dict.fromkeys([*misfits[DEFAULT], *misfits[fallback]]))
-    return chosen, f"algorithm: {chosen}, because {DEFAULT}, the default for networks, does not fit {flags}"
+    algorithm = fallback
+    for name, spec in SPECS.items():
+        if not spec.private and not _find_conflicts(spec, config, named):
+            algorithm = name
+            break
+    if algorithm == _DEFAULT_ALGORITHM:
+        return algorithm, f"algorithm: {algorithm}, the default for networks"
+    conflicts = _find_conflicts(SPECS[_DEFAULT_ALGORITHM], config, named)
+    conflicts += _find_conflicts(SPECS[fallback], config, named)
+    unique_flags = ", ".join(dict.fromkeys(conflicts))
+    reason = f"{_DEFAULT_ALGORITHM}, the default for networks, does not fit {unique_flags}"
+    return algorithm, f"algorithm: {algorithm}, because {reason}"
 
 
-def _misfits(spec: AlgorithmSpec, config: RunConfig, named: Collection[str]) -> list[str]:
-    """Returns the given flags that do not fit an algorithm."""
-    others = changed(config)
-    foreign = {name for each in SPECS.values() if not each.private for name in each.settings}
-    foreign -= {*spec.settings}
-    unsuited = {*spec.refused(config), *(() if spec.sends_while_training else _BUDGETS)}
-    names = [name for name in sorted({*named, *others}) if name.partition(".")[0] in foreign]
-    found = [_flag(name) for name in (*names, *(name for name in others if name in unsuited))]
-    found += [f"--codecs {kind}" for kind in config.codecs if kind not in spec.codecs]
-    # A plan needs several nodes and clusters of images; a setting of its own still selects it.
-    if spec.own_models and not any(name.startswith(f"{spec.group}.") for name in (*named, *others)):
-        found += ["--d-nodes 1"] * (config.d_nodes == 1 and not model_of(config).sketches)
-        found += ["--data gaussians"] * (config.data == _POINTS)
-    return found
+def _find_conflicts(spec: AlgorithmSpec, config: RunConfig, named: Collection[str]) -> list[str]:
+    """Returns the user's flags that do not fit an algorithm."""
+    changed_settings = changed(config)
+    user_settings = sorted({*named, *changed_settings})
+    flags = [_format_flag(name) for name in user_settings if _belongs_to_other_algorithm(name, spec)]
+
+    refused_settings = set(spec.refused(config))
+    if not spec.sends_while_training:
+        refused_settings.update(_BUDGET_SETTINGS)
+    flags += [_format_flag(name) for name in changed_settings if name in refused_settings]
+    flags += [f"--codecs {kind}" for kind in config.codecs if kind not in spec.codecs]
+
+    # An algorithm with a model per node divides clusters of images among several nodes, so it needs both.
+    # A setting of its own group still selects it.
+    has_group_setting = any(name.startswith(f"{spec.group}.") for name in user_settings)
+    if spec.own_models and not has_group_setting:
+        if config.d_nodes == 1 and not model_of(config).sketches:
+            flags.append("--d-nodes 1")
+        if config.data == _POINTS_DATASET:
+            flags.append("--data gaussians")
+    return flags
+
+
+def _belongs_to_other_algorithm(name: str, spec: AlgorithmSpec) -> bool:
+    """Returns whether `spec` lacks a setting that is specific to another algorithm without privacy."""
+    group, _, _ = name.partition(".")
+    if group in spec.settings:
+        return False
+    return any(group in other_spec.settings and not other_spec.private for other_spec in SPECS.values())
 
 
 def without_effect(config: RunConfig, among: Collection[str] | None = None) -> Iterator[str]:
-    """Yields a sentence for each setting, of all or `among` some, that is changed and changes nothing."""
-    spec = config.spec
-    for name in (name for name in changed(config) if among is None or name in among):
-        top = name.partition(".")[0]
-        if top in _SPECIFIC and top not in spec.settings:
-            owners = " or ".join(each for each, other in SPECS.items() if top in other.settings)
-            yield f"{_flag(name)} has no effect in {config.algorithm}; drop it, or use --algorithm {owners}"
-        elif name in spec.ignores:
-            yield f"{_flag(name)} has no effect in {config.algorithm}; drop it"
-        elif name in _NEEDS and not _NEEDS[name][0](config):
-            yield f"{_flag(name)} has no effect without {_NEEDS[name][1]}; add that, or drop it"
-        elif top == "codecs" and config.codec is not None:
-            yield f"--codecs {name.partition('.')[2]} has no effect beside --codec {config.codec}; drop one"
+    """Yields a warning for each changed setting that has no effect. `among` limits the settings to check."""
+    for name in changed(config):
+        if among is not None and name not in among:
+            continue
+        flag = _format_flag(name)
+        group, _, member = name.partition(".")
+        owners = [algorithm for algorithm, spec in SPECS.items() if group in spec.settings]
+        prerequisite = _PREREQUISITES.get(name)
+        if owners and group not in config.spec.settings:
+            alternatives = " or ".join(owners)
+            yield f"{flag} has no effect in {config.algorithm}; drop it, or use --algorithm {alternatives}"
+        elif name in config.spec.ignores:
+            yield f"{flag} has no effect in {config.algorithm}; drop it"
+        elif prerequisite is not None and not prerequisite.is_met(config):
+            yield f"{flag} has no effect without {prerequisite.flag}; add that, or drop it"
+        elif group == "codecs" and config.codec is not None:
+            yield f"--codecs {member} has no effect beside --codec {config.codec}; drop one"
 
 
-def _flag(name: str) -> str:
+def _format_flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"

@@ -1,4 +1,4 @@
-"""What the launching process passes to those of the nodes: the data, which it reads once, and networks."""
+"""Temporary files in which the launcher passes the data, which it reads once, and networks to its nodes."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from dance.gan.models import Models
 from dance.gan.nodes.node_data import Folders, RunData
 
 
-def shared(found: RunData) -> IO[bytes]:
+def write_data_file(data: RunData) -> IO[bytes]:
     """Returns an open file that holds the loaded data: the data set, or the folders of all D-Nodes.
 
     The file has no name, so that it disappears with the run.
     """
     file = tempfile.TemporaryFile()  # noqa: SIM115  # closed by the caller
     try:
-        torch.save(found.real if found.folders is None else found.folders, file)
+        torch.save(data.real if data.folders is None else data.folders, file)
         file.flush()
     except OSError as error:
         raise DanceError(
@@ -34,18 +34,19 @@ def shared(found: RunData) -> IO[bytes]:
     return file
 
 
-def received(file: str) -> ImageData | Folders:
-    """Returns what `shared` wrote to the file of this name."""
-    data: Any = torch.load(file, mmap=True, weights_only=False)  # trusted: written by our own launcher
+def read_data_file(path: str) -> ImageData | Folders:
+    """Maps the data that `write_data_file` wrote into memory."""
+    data = torch.load(path, mmap=True, weights_only=False)  # trusted: written by our own launcher
     assert isinstance(data, (ImageData, Folders))
     return data
 
 
-def _empty(kind: type[nn.Module]) -> nn.Module:
-    return kind.__new__(kind)
+def _allocate_module(module_class: type[nn.Module]) -> nn.Module:
+    """Creates a module without calling `__init__`; unpickling then fills in its attributes."""
+    return module_class.__new__(module_class)
 
 
-def shared_models(models: Models) -> IO[bytes]:
+def write_models_file(models: Models) -> IO[bytes]:
     """Returns an open file, without a name, that holds custom networks and the path to import them from."""
     import cloudpickle
 
@@ -54,7 +55,8 @@ def shared_models(models: Models) -> IO[bytes]:
 
         def reducer_override(self, value: Any) -> Any:
             if isinstance(value, nn.Module) and parametrize.is_parametrized(value):
-                return _empty, (type(value),), vars(value)
+                # Such a module refuses to be pickled, so give its constructor, arguments and state.
+                return _allocate_module, (type(value),), vars(value)
             return super().reducer_override(value)
 
     file = tempfile.TemporaryFile()  # noqa: SIM115  # closed by the caller
@@ -71,9 +73,10 @@ def shared_models(models: Models) -> IO[bytes]:
     return file
 
 
-def received_models(file: str) -> Models:
-    """Returns what `shared_models` wrote to the file of this name."""
-    with open(file, "rb") as opened:  # trusted: written by our own launcher
-        sys.path += [folder for folder in pickle.load(opened) if folder not in sys.path]
-        models: Models = pickle.load(opened)
+def read_models_file(path: str) -> Models:
+    """Loads the networks that `write_models_file` wrote, after adding the launcher's import path."""
+    with open(path, "rb") as file:  # It is trusted: our own launcher has written it.
+        launcher_path = pickle.load(file)
+        sys.path += [folder for folder in launcher_path if folder not in sys.path]
+        models: Models = pickle.load(file)
     return models

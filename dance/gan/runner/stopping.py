@@ -4,11 +4,16 @@ Rounds and files are finished first; only an evaluation or the training of a cla
 once. Between processes a request travels by the process group's store, which a thread reads once a second,
 so that it also reaches nodes that wait for messages in C++, and rounds cost no more. Every node then
 publishes the number of rounds it has begun, and all train up to the largest.
+
+`STOPPING` holds the signals that ask for a stop. The grace period is the time after such a signal for which
+slow work may go on, before its sender would kill the process. A process is `orphaned` if its launcher, which
+hosted the store, is gone. All points in time are those of `time.monotonic`.
 """
 
 from __future__ import annotations
 
 import _thread
+import enum
 import math
 import os
 import select
@@ -16,148 +21,192 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from types import FrameType
 
 from dance.base.launch import INTERRUPTED, STOPPING, handle, orphaned
 from dance.base.site_names import withdrawn
 from dance.distributed.members import Meeting, Notes
+from dance.distributed.torch_internals import store_of
 from dance.gan.output.progress import mute
 
 # A second Ctrl-C this long after the first aborts at once; an earlier one counts as a forwarded duplicate.
-_IMPATIENT_S = 2.0
+_SECOND_CTRL_C_S = 2.0
 # Docker kills 10 s after SIGTERM, torchrun 30 s after it has passed a signal on.
-_PATIENCE_S, _TORCHRUN_S = 8.0, 25.0
-_POLL_S = 1.0
-_ANSWER_S = 10.0  # for the answers of the other nodes to a request
+_GRACE_S = 8.0
+_TORCHRUN_GRACE_S = 25.0
+_REQUEST_POLL_S = 1.0
+_ANSWER_POLL_S = 0.05
+_AGREEMENT_POLL_S = 0.1
+_ANSWER_TIMEOUT_S = 10.0  # for the answers of the other nodes to a request
 # A main thread that waits in C++ handles no signal; its process ends this long after one.
-_DEAF_S = 3.0
+_FORCED_EXIT_S = 3.0
+_MAX_SIGNALS_PER_READ = 64
 
 # Interrupts the main thread. By default this signal does nothing, and no one else sends it.
-_DROP = signal.SIGURG
-# Phases of a run: before the first round, rounds, writing, or an evaluation, which may be interrupted.
-_BEFORE, _ROUNDS, _SAVING, _SLOW = "before", "rounds", "saving", "slow"
+_INTERRUPT_SIGNAL = signal.SIGURG
+
+
+_SignalHandler = Callable[[int, FrameType | None], None]
+
+
+class _Phase(enum.Enum):
+    """The activity of the main thread, which decides whether a stop may interrupt it."""
+
+    STARTUP = enum.auto()  # before the first round
+    TRAINING = enum.auto()
+    SAVING = enum.auto()
+    SLOW_WORK = enum.auto()  # such as an evaluation
+
+
+_INTERRUPTIBLE_PHASES = (_Phase.STARTUP, _Phase.SLOW_WORK)
 
 
 class Stop:
-    """The request to stop; `asked` may be read at any time.
+    """The request to stop.
 
     As a context in the main thread it handles signals; in another thread only requests of other nodes.
-    apart: the other nodes are separate processes, for which the main thread may wait in C++.
+
+    Args:
+        multiprocess: Whether the other nodes are separate processes, for which the main thread may wait in
+            C++. This starts the watcher thread.
+
+    Attributes:
+        is_requested: Whether this node knows of a request. It may be read at any time.
+        is_unanswered: Whether it could not agree with the others on a last round after a request.
+        nodes: The nodes that must agree on the last round.
     """
 
-    def __init__(self, *, apart: bool = False) -> None:
-        self.asked = False
-        self._phase = _BEFORE
-        self._first_s = self._insisted_s = 0.0  # when the first signal came, and another Ctrl-C
-        self._ends_s = math.inf  # when slow work must be over
-        self._closed = threading.Event()
-        self._changed = threading.Condition()
-        self._begun = 0
-        self._until: int | None = None
+    def __init__(self, *, multiprocess: bool = False) -> None:
+        self.is_requested = False
+        self.is_unanswered = False
+        self.nodes: Sequence[int] = (0,)
+        self._phase = _Phase.STARTUP
+        self._first_signal_s: float | None = None
+        self._has_second_ctrl_c = False
+        self._grace_deadline_s = math.inf
+        self._close_event = threading.Event()
+        self._condition = threading.Condition()  # guards the agreement on the last round
+        self._rounds_begun = 0
+        self._last_round: int | None = None
         self._store: Notes | None = None
-        self._name = ""
-        self._lone = False  # asked to stop, and the other nodes did not answer
+        self._session = ""
         self._node = 0
-        self.present: Sequence[int] = (0,)  # the nodes that agree on a last round
         self._watcher: threading.Thread | None = None
-        self._main = threading.current_thread() is threading.main_thread()
-        self._kept = handle({**dict.fromkeys(STOPPING, self._hear), _DROP: self._drop})
-        if apart:
-            self._wake, self._woken = socket.socketpair()
-            if self._main:  # C++ writes there at once, also while the main thread waits
-                self._woken.setblocking(False)
-                self._kept_fd = signal.set_wakeup_fd(self._woken.fileno(), warn_on_full_buffer=False)
-            self._watcher = threading.Thread(target=self._watch, name="dance-stop", daemon=True)
-            self._watcher.start()
+        self._is_main_thread = threading.current_thread() is threading.main_thread()
+        handlers: dict[int, _SignalHandler] = dict.fromkeys(STOPPING, self._handle_stop_signal)
+        handlers[_INTERRUPT_SIGNAL] = self._handle_interrupt_signal
+        self._previous_handlers = handle(handlers)
+        if multiprocess:
+            self._start_watcher()
 
     def __enter__(self) -> Stop:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._first_s and self._store is not None:  # the other nodes must receive the request first
-            with self._changed:
-                self._changed.wait_for(lambda: self._lone or self._until is not None, _IMPATIENT_S)
-        self._closed.set()
-        if self._watcher is not None:
-            if self._main:
-                signal.set_wakeup_fd(self._kept_fd)
-            with suppress(OSError):
-                self._woken.send(b"\0")
-            self._watcher.join(_DEAF_S)  # no longer: it may wait for a store whose host is gone
-            if not self._watcher.is_alive():
-                self._wake.close()
-                self._woken.close()
-        for number, handler in self._kept.items():
-            signal.signal(number, handler)
+        if self._first_signal_s is not None and self._store is not None:
+            # The other nodes must receive the request first.
+            with self._condition:
+                self._condition.wait_for(self._is_agreement_over, _SECOND_CTRL_C_S)
+        self._close_event.set()
+        self._stop_watcher()
+        for signal_number, handler in self._previous_handlers.items():
+            signal.signal(signal_number, handler)
 
-    def join(self, name: str, node: int, num_nodes: int, store: Notes | None = None) -> None:
-        """Connects the nodes of the run `name`, which receive each other's requests from now on.
+    def _start_watcher(self) -> None:
+        """Starts the thread, and a socket pair through which it learns of signals."""
+        self._signal_reader, self._signal_writer = socket.socketpair()
+        if self._is_main_thread:
+            # Python's C handler writes each signal's number there at once, even while the main thread waits.
+            self._signal_writer.setblocking(False)
+            self._previous_wakeup_fd = signal.set_wakeup_fd(
+                self._signal_writer.fileno(), warn_on_full_buffer=False
+            )
+        self._watcher = threading.Thread(target=self._watch, name="dance-stop", daemon=True)
+        self._watcher.start()
 
-        store: one that all reach; None: that of the process group.
+    def _stop_watcher(self) -> None:
+        """Wakes the thread, if there is one, so that it sees the close event, and waits for its end."""
+        if self._watcher is None:
+            return
+        if self._is_main_thread:
+            signal.set_wakeup_fd(self._previous_wakeup_fd)
+        with suppress(OSError):
+            self._signal_writer.send(b"\0")
+        self._watcher.join(_FORCED_EXIT_S)  # It may be waiting for a store whose host is gone.
+        if not self._watcher.is_alive():
+            self._signal_reader.close()
+            self._signal_writer.close()
+
+    def join(self, session: str, node: int, num_nodes: int, store: Notes | None = None) -> None:
+        """Connects the nodes that share the id `session`, which receive each other's requests from now on.
+
+        All of them must reach `store`. The default is the store of the default process group.
         """
-        from torch.distributed.distributed_c10d import _get_default_store
+        self._node = node
+        self.nodes = sorted(set(range(num_nodes)) - withdrawn())  # Invitations can be withdrawn.
+        if store is None:
+            store = Notes(Meeting(store_of(), _ANSWER_TIMEOUT_S))
+        self._session = session
+        self._store = store
 
-        self._node, self.present = node, sorted({*range(num_nodes)} - withdrawn())
-        self._name, self._store = name, store or Notes(Meeting(_get_default_store(), _ANSWER_S))
-
-    def tell(self, why: str) -> None:
-        """Publishes why this node ends, for `told` at the others."""
+    def publish_failure(self, reason: str) -> None:
+        """Publishes why this node ends, for `read_failure` at the others."""
         if self._store is not None:
             with suppress(RuntimeError):
-                self._store.set(f"{self._name}/why", why)
+                self._store.set(f"{self._session}/why", reason)
 
-    def told(self) -> str | None:
-        """Returns why another node has ended, if it has called `tell`."""
+    def read_failure(self) -> str | None:
+        """Returns why another node has ended, if it has called `publish_failure`."""
         if self._store is not None:
             with suppress(RuntimeError):
-                return self._store.get(f"{self._name}/why")
+                return self._store.get(f"{self._session}/why")
         return None
 
     # ------------------------------------------------------------------------------ calls of the main thread
 
-    def may_begin(self, done: int) -> bool:
-        """Returns whether to train a round after `done` rounds; all nodes stop after the same one."""
+    def may_begin(self, rounds_done: int) -> bool:
+        """Returns whether to train another round; all nodes stop after the same one."""
         if self._store is None:
-            return not self.asked
-        with self._changed:
-            while self.asked and self._until is None and not self._lone:
-                self._changed.wait(0.1)
-            if self._until is not None and done >= self._until:
+            return not self.is_requested
+        with self._condition:
+            while self.is_requested and not self._is_agreement_over():
+                self._condition.wait(_AGREEMENT_POLL_S)
+            if self._last_round is not None and rounds_done >= self._last_round:
                 return False
-            self._begun = done + 1
+            self._rounds_begun = rounds_done + 1
             return True
 
-    @property
-    def wanted(self) -> bool:
-        """Returns whether this or another node was asked to stop."""
-        return self.asked or self._request() is not None
+    def _is_agreement_over(self) -> bool:
+        return self._last_round is not None or self.is_unanswered
 
     @property
-    def unanswered(self) -> bool:
-        """Returns whether this node was asked and could not agree with the others on a last round."""
-        return self._lone
+    def is_requested_anywhere(self) -> bool:
+        """Whether this or another node was asked to stop. It queries the store."""
+        return self.is_requested or self._read_request() is not None
 
     def training(self) -> AbstractContextManager[None]:
         """Returns a context in which a stop waits for the round to end, unless Ctrl-C is pressed twice."""
-        return self._in(_ROUNDS)
+        return self._enter_phase(_Phase.TRAINING)
 
     def saving(self) -> AbstractContextManager[None]:
         """Returns a context that no stop interrupts."""
-        return self._in(_SAVING)
+        return self._enter_phase(_Phase.SAVING)
 
     @contextmanager
     def dropping(self) -> Iterator[None]:
-        """Raises KeyboardInterrupt in the block at a request to stop, or when its grace period ends."""
-        left_s = self._ends_s - time.monotonic()
-        if left_s <= 0 or self._insisted_s:
+        """Raises KeyboardInterrupt in the block at a new request, or when an earlier one's grace ends."""
+        remaining_s = self._grace_deadline_s - time.monotonic()
+        if remaining_s <= 0 or self._has_second_ctrl_c:
             raise KeyboardInterrupt
-        timer = threading.Timer(left_s, self._interrupt) if left_s < math.inf else None
+        timer = None
+        if remaining_s < math.inf:
+            timer = threading.Timer(remaining_s, self._interrupt_main_thread)
+            timer.daemon = True
         try:
-            with self._in(_SLOW):
+            with self._enter_phase(_Phase.SLOW_WORK):
                 if timer is not None:
-                    timer.daemon = True
                     timer.start()
                 yield
         finally:
@@ -165,102 +214,136 @@ class Stop:
                 timer.cancel()
 
     @contextmanager
-    def _in(self, phase: str) -> Iterator[None]:
-        kept, self._phase = self._phase, phase
+    def _enter_phase(self, phase: _Phase) -> Iterator[None]:
+        previous_phase = self._phase
+        self._phase = phase
         try:
             yield
         finally:
-            self._phase = kept
+            self._phase = previous_phase
 
     # ---------------------------------------------------------------------------- signals, in the main thread
 
-    def _hear(self, number: int, _: FrameType | None) -> None:
-        first, insists = self._note(number)
-        if number != signal.SIGINT:
-            mute()  # a closed terminal
-        if self._store is None:
-            self.asked = True
-        if (first and self._phase in (_BEFORE, _SLOW)) or (insists and self._phase != _SAVING):
+    def _handle_stop_signal(self, signal_number: int, frame: FrameType | None) -> None:
+        """Records a signal, and raises KeyboardInterrupt if the current phase allows that."""
+        now_s = time.monotonic()
+        is_first_signal = self._first_signal_s is None
+        is_second_ctrl_c = False
+        if self._first_signal_s is None:
+            self._first_signal_s = now_s
+        elif signal_number == signal.SIGINT and now_s - self._first_signal_s > _SECOND_CTRL_C_S:
+            is_second_ctrl_c = True
+            self._has_second_ctrl_c = True
+        self._grace_deadline_s = min(self._grace_deadline_s, now_s + _choose_grace_s(signal_number))
+        if signal_number != signal.SIGINT:
+            mute()  # The terminal may have been closed.
+        if self._store is None:  # Otherwise the watcher sets it, when it tells the other nodes.
+            self.is_requested = True
+        if is_first_signal and self._phase in _INTERRUPTIBLE_PHASES:
+            raise KeyboardInterrupt
+        if is_second_ctrl_c and self._phase is not _Phase.SAVING:
             raise KeyboardInterrupt
 
-    def _drop(self, _: int, __: FrameType | None) -> None:
-        if self._phase in (_BEFORE, _SLOW):
+    def _handle_interrupt_signal(self, signal_number: int, frame: FrameType | None) -> None:
+        if self._phase in _INTERRUPTIBLE_PHASES:
             raise KeyboardInterrupt
 
-    def _interrupt(self) -> None:
-        """Interrupts the main thread, if its phase allows that."""
-        if self._main and not self._closed.is_set():
-            _thread.interrupt_main(_DROP)
+    def _interrupt_main_thread(self) -> None:
+        """Makes the main thread run `_handle_interrupt_signal`. Other threads call this."""
+        if self._is_main_thread and not self._close_event.is_set():
+            _thread.interrupt_main(_INTERRUPT_SIGNAL)
 
-    def _note(self, number: int) -> tuple[bool, bool]:
-        """Records a signal. Returns whether it was the first, and whether it was another Ctrl-C."""
-        now = time.monotonic()
-        first, insists = not self._first_s, False
-        self._first_s = self._first_s or now
-        if number == signal.SIGINT and now - self._first_s > _IMPATIENT_S:
-            self._insisted_s, insists = self._insisted_s or now, True
-        self._ends_s = min(self._ends_s, now + _patience_s(number))
-        return first, insists
-
-    # ------------------------------------------------------------------------- the thread of a real process
+    # ------------------------------------------------------------------------------------ the watcher thread
 
     def _watch(self) -> None:
         """Watches for other nodes' requests, and for signals while the main thread is blocked in C++."""
-        first_s = insisted_s = 0.0
-        while not self._closed.is_set():
-            ready, _, _ = select.select([self._wake], [], [], _POLL_S)
-            numbers = [number for number in (self._wake.recv(64) if ready else b"") if number in STOPPING]
-            now = time.monotonic()
-            if numbers and not first_s:
-                first_s = now
-                if self._store is not None:
-                    self._agree(min(map(_patience_s, numbers)))
-            elif signal.SIGINT in numbers and now - first_s > _IMPATIENT_S:
-                insisted_s = insisted_s or now
-            elif not first_s and (patience_s := self._request()) is not None:
-                first_s = now
-                self._ends_s = min(self._ends_s, now + patience_s)
-                self._agree(patience_s)
-                self._interrupt()
-            since_s = {_BEFORE: first_s, _ROUNDS: insisted_s}.get(self._phase, 0.0)
-            if since_s and time.monotonic() - since_s > _DEAF_S and not self._closed.is_set():
-                os._exit(INTERRUPTED)
+        request_s: float | None = None
+        second_ctrl_c_s: float | None = None
+        while not self._close_event.is_set():
+            signals = self._wait_for_signals()
+            now_s = time.monotonic()
+            if request_s is None:
+                if self._serve_request(signals, now_s):
+                    request_s = now_s
+            elif (
+                second_ctrl_c_s is None and signal.SIGINT in signals and now_s - request_s > _SECOND_CTRL_C_S
+            ):
+                second_ctrl_c_s = now_s
+            if self._phase is _Phase.STARTUP:
+                self._exit_if_ignored(request_s)
+            elif self._phase is _Phase.TRAINING:
+                self._exit_if_ignored(second_ctrl_c_s)
 
-    def _request(self) -> float | None:
-        """Returns the seconds that are left if another node was asked to stop."""
+    def _wait_for_signals(self) -> list[int]:
+        """Waits for up to one polling interval, and returns the stop signals that have arrived."""
+        ready_sockets, _, _ = select.select([self._signal_reader], [], [], _REQUEST_POLL_S)
+        if not ready_sockets:
+            return []
+        signals = self._signal_reader.recv(_MAX_SIGNALS_PER_READ)
+        return [signal_number for signal_number in signals if signal_number in STOPPING]
+
+    def _serve_request(self, signals: Sequence[int], now_s: float) -> bool:
+        """Acts on this process's signals, or else on a peer's request. Returns whether there was either."""
+        if signals:
+            if self._store is not None:
+                self._agree_on_last_round(min(map(_choose_grace_s, signals)))
+            return True
+        grace_s = self._read_request()
+        if grace_s is None:
+            return False
+        self._grace_deadline_s = min(self._grace_deadline_s, now_s + grace_s)
+        self._agree_on_last_round(grace_s)
+        self._interrupt_main_thread()
+        return True
+
+    def _exit_if_ignored(self, interrupt_s: float | None) -> None:
+        """Ends the process if the main thread should have aborted at `interrupt_s`, and is still blocked."""
+        if interrupt_s is None or self._close_event.is_set():
+            return
+        if time.monotonic() - interrupt_s > _FORCED_EXIT_S:
+            os._exit(INTERRUPTED)
+
+    def _read_request(self) -> float | None:
+        """Returns the grace period, in seconds, if a node has published a request to stop."""
         with suppress(RuntimeError):
             if self._store is not None and not orphaned():
-                text = self._store.get(f"{self._name}/stop")
+                text = self._store.get(f"{self._session}/stop")
                 return None if text is None else float(text)
         return None
 
-    def _agree(self, patience_s: float) -> None:
-        """Publishes the request, and finds the round after which all nodes stop."""
-        store, name = self._store, self._name
+    def _agree_on_last_round(self, grace_s: float) -> None:
+        """Finds the round after which all nodes stop. The main thread begins no round meanwhile."""
+        with self._condition:
+            self.is_requested = True
+            rounds_begun = self._rounds_begun
+        last_round = None
+        if not orphaned():
+            with suppress(RuntimeError):  # The store may be lost.
+                last_round = self._exchange_rounds(rounds_begun, grace_s)
+        with self._condition:
+            self._last_round = last_round
+            self.is_unanswered = last_round is None
+            self._condition.notify_all()
+
+    def _exchange_rounds(self, rounds_begun: int, grace_s: float) -> int | None:
+        """Publishes the request and `rounds_begun`. Returns the maximum over all nodes, if all answer."""
+        store = self._store
+        session = self._session
         assert store is not None
-        until: int | None = None
-        with self._changed:
-            self.asked = True  # from now on no round begins here before all have answered
-            begun = self._begun
-        with suppress(RuntimeError):
-            if orphaned():  # the process that started this one was the store's host
-                raise RuntimeError
-            if store.get(f"{name}/stop") is None:
-                store.set(f"{name}/stop", str(patience_s))
-            store.set(f"{name}/begun/{self._node}", str(begun))
-            deadline_s = time.monotonic() + _ANSWER_S
-            while until is None and time.monotonic() < deadline_s and not self._closed.is_set():
-                if texts := store.get_all([f"{name}/begun/{each}" for each in self.present]):
-                    until = max(map(int, texts))
-                else:
-                    time.sleep(0.05)
-        with self._changed:
-            self._until, self._lone = until, until is None
-            self._changed.notify_all()
+        if store.get(f"{session}/stop") is None:
+            store.set(f"{session}/stop", str(grace_s))
+        store.set(f"{session}/begun/{self._node}", str(rounds_begun))
+        deadline_s = time.monotonic() + _ANSWER_TIMEOUT_S
+        while time.monotonic() < deadline_s and not self._close_event.is_set():
+            answers = store.get_all([f"{session}/begun/{node}" for node in self.nodes])
+            if answers:
+                return max(map(int, answers))
+            time.sleep(_ANSWER_POLL_S)
+        return None
 
 
-def _patience_s(number: int) -> float:
+def _choose_grace_s(signal_number: int) -> float:
     """Returns how long slow work may continue after a signal, whose sender may soon kill the process."""
-    if number != signal.SIGINT:
-        return 0.0 if orphaned() else _PATIENCE_S
-    return _TORCHRUN_S if "TORCHELASTIC_RUN_ID" in os.environ else math.inf
+    if signal_number != signal.SIGINT:
+        return 0.0 if orphaned() else _GRACE_S
+    return _TORCHRUN_GRACE_S if "TORCHELASTIC_RUN_ID" in os.environ else math.inf

@@ -23,9 +23,10 @@ from dance.gan.config import RunConfig
 from dance.gan.config.simulation import UPDATE
 from dance.gan.models import FlatModule
 from dance.gan.nodes.network import Network
-from dance.gan.nodes.node import DNode, prefixed, under
+from dance.gan.nodes.node import DNode
 from dance.gan.nodes.optimizers import BlockAdam
 from dance.gan.nodes.stacked import DiscriminatorGroup
+from dance.gan.nodes.state import prefixed, under
 
 
 class SyncedDiscriminators(DiscriminatorGroup):

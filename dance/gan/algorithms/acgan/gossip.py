@@ -23,8 +23,8 @@ from dance.codecs import Codec
 from dance.distributed.exchange import Expected, Message
 from dance.gan.config import RunConfig
 from dance.gan.nodes.network import HUB, Edge, Network, addressed, content
-from dance.gan.nodes.node import prefixed, under
 from dance.gan.nodes.optimizers import BlockAdam
+from dance.gan.nodes.state import prefixed, under
 from dance.gossip import AGREE_EVERY, GossipNode, GossipOptions, HubNode, HubRelay, default_step_size
 
 MOMENT = "moment"

@@ -33,9 +33,11 @@ from dance.gan.models.from_noise import Choice, FromNoise, by_expert
 from dance.gan.models.manual_backward import manual_generator
 from dance.gan.models.painter import Fit, Sketched
 from dance.gan.models.torch_defaults import rng, seeded
+from dance.gan.nodes.labels import shown_labels
 from dance.gan.nodes.network import HUB
-from dance.gan.nodes.node import G_STATE, build_generator, fits_in, fits_state, prefixed, shown_labels, under
+from dance.gan.nodes.node import build_generator
 from dance.gan.nodes.optimizers import Rates, decayed, make_optimizer
+from dance.gan.nodes.state import G_STATE, fits_in, fits_state, prefixed, under
 
 BATCH = 128
 # Factor on the GAN's learning rate: unlike a discriminator, the distillation target is fixed.

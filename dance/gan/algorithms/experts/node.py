@@ -33,8 +33,9 @@ from dance.gan.config import RunConfig
 from dance.gan.models import FlatModule
 from dance.gan.models.painter import Fit, Generator, painting
 from dance.gan.models.torch_defaults import seeded
+from dance.gan.nodes.batches import Batches
 from dance.gan.nodes.network import HUB
-from dance.gan.nodes.node import Batches, build_discriminator, build_generator
+from dance.gan.nodes.node import build_discriminator, build_generator
 from dance.gan.nodes.node_data import NodeData
 from dance.gan.nodes.painting import CriticNode
 

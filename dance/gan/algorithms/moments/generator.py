@@ -12,8 +12,8 @@ from dance.errors import DanceError
 from dance.gan.config import RunConfig
 from dance.gan.models.from_noise import FromNoise
 from dance.gan.models.torch_defaults import rng
+from dance.gan.nodes.labels import shown_labels
 from dance.gan.nodes.network import HUB
-from dance.gan.nodes.node import shown_labels
 
 _BATCH_SIZE = 1000
 

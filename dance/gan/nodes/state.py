@@ -1,0 +1,47 @@
+"""Helpers for the state of a node, which is a flat dict of tensors with dotted names.
+
+A `Fit` is a dict of tensors too. It holds the mixture of Gaussians that a node has fitted to its thumbnails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from torch import Tensor
+
+from dance.gan.models.painter import Fit
+
+# The prefixes of the buffers and frozen parameters of a node's generator and discriminator.
+G_STATE = "g_state."
+D_STATE = "d_state."
+
+
+def prefixed(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Returns the entries of `state` with `prefix` before their names; `under` removes it."""
+    return {prefix + name: tensor for name, tensor in state.items()}
+
+
+def under(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Returns the entries of `state` whose names start with `prefix`, with that prefix removed."""
+    return {name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)}
+
+
+def has_valid_values(name: str, tensor: Tensor) -> bool:
+    """Returns whether an entry of a node's state is finite; a buffer, such as a mask, may hold infinity."""
+    if G_STATE in name or D_STATE in name:
+        return not tensor.isnan().any()
+    return bool(tensor.isfinite().all())
+
+
+def fits_state(fits: Mapping[int, Fit]) -> dict[str, Tensor]:
+    """Flattens the Gaussians of several nodes into entries named "sketch.NODE.NAME"."""
+    state: dict[str, Tensor] = {}
+    for node, fit in fits.items():
+        state |= prefixed(f"sketch.{node}.", fit)
+    return state
+
+
+def fits_in(state: Mapping[str, Tensor]) -> dict[int, Fit]:
+    """Returns the Gaussians by node from the entries that `fits_state` made."""
+    nodes = {int(name.partition(".")[0]) for name in under("sketch.", state)}
+    return {node: under(f"sketch.{node}.", state) for node in sorted(nodes)}
