@@ -75,7 +75,7 @@ def of_text(text: str) -> Codec:
     Args:
         text: A codec string, not a `Codec`.
     """
-    name = text.strip().partition(":")[0]
+    name, _, _ = text.strip().partition(":")
     if name == "auto":
         raise ValueError("codec 'auto' is a policy, not a codec; only collectives and training accept it")
     if name == "powersgd":

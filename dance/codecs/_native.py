@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from operator import index
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 try:
@@ -109,7 +110,9 @@ def sync_threads_with_torch(numel: int = PARALLEL_NUMEL) -> None:
     Outside the main thread, where asking torch takes 0.1 ms, it does nothing if ``numel``, the number of
     elements to be coded, is small.
     """
-    torch = sys.modules.get("torch") if _syncs_with_torch else None
+    if not _syncs_with_torch:
+        return
+    torch = sys.modules.get("torch")
     if torch is None or getattr(_local, "is_synced_by_callers", False):
         return
     if threading.get_ident() == threading.main_thread().ident:
@@ -129,28 +132,28 @@ def leave_threads_to_others() -> None:
     _local.is_synced_by_callers = True
 
 
-def _read_torch_threads(torch: Any) -> int:
+def _read_torch_threads(torch: ModuleType) -> int:
     """Returns the argument of the latest `torch.set_num_threads`, called in any thread.
 
     torch caches the number per thread on first use, so a new thread is started to read it. That takes
     0.1 ms, the time to encode about 2^17 elements.
     """
-    answers: list[int] = []
-    done = _thread.allocate_lock()
-    done.acquire()
+    thread_counts: list[int] = []
+    reader_lock = _thread.allocate_lock()
+    reader_lock.acquire()
 
-    def ask() -> None:
+    def read_count() -> None:
         try:
-            answers.append(torch.get_num_threads())
+            thread_counts.append(torch.get_num_threads())
         finally:
-            done.release()
+            reader_lock.release()
 
     try:
-        _thread.start_new_thread(ask, ())
+        _thread.start_new_thread(read_count, ())
     except RuntimeError:  # the process is ending, or has too many threads
         return int(torch.get_num_threads())
-    done.acquire()
-    return answers[0]
+    reader_lock.acquire()  # blocks until the thread has released it
+    return thread_counts[0]
 
 
 @contextmanager
@@ -195,6 +198,7 @@ def info(*, launch: bool = False) -> dict[str, Any]:
     sync_threads_with_torch()
     problem = cuda_problem()
     cuda_version = getattr(_core, "cuda_version", "")
+    cuda_major, _, _ = cuda_version.partition(".")
     if launch and not problem:
         problem = _core.cuda_launch_problem()
     return {
@@ -207,5 +211,5 @@ def info(*, launch: bool = False) -> dict[str, Any]:
         "cuda_problem": problem,
         "cuda_architectures": list(_core.cuda_architectures()),
         "cuda_version": cuda_version,
-        "cuda_least_driver": _MIN_DRIVERS.get(cuda_version.partition(".")[0]),
+        "cuda_least_driver": _MIN_DRIVERS.get(cuda_major),
     }

@@ -1,4 +1,8 @@
-"""The base class of all codecs: a frozen value with a text form and a layout in payloads."""
+"""The base class of all codecs: a frozen value with a text form and a layout in payloads.
+
+The text form is ``name:option=value,...``, where the options are the fields of the dataclass. A spec
+(`_native.Spec`) holds the same parameters as numbers, for the header of a packet and for the compiled core.
+"""
 
 from __future__ import annotations
 
@@ -126,7 +130,7 @@ class Codec:
 
     # Copies and pickles hold the options only, not the cached layouts.
     def __reduce__(self) -> tuple[Callable[..., Codec], tuple[type[Codec], dict[str, Any]]]:
-        options = {option.name: getattr(self, option.name) for option in options_of(type(self))}
+        options = {option.name: getattr(self, option.name) for option in list_options(type(self))}
         return _rebuilt, (type(self), options)
 
 
@@ -138,7 +142,7 @@ def _rebuilt(codec_class: type[Codec], options: dict[str, Any]) -> Codec:
 def _format_codec(codec: Codec, main_option: str | None, separator: str) -> str:
     """Returns the name, the option ``main_option`` and the options that are not the default."""
     items = []
-    for option in options_of(type(codec)):
+    for option in list_options(type(codec)):
         value = getattr(codec, option.name)
         if option.name == main_option or value != option.default:
             items.append(f"{option.name}={_format_option(value)}")
@@ -148,10 +152,12 @@ def _format_codec(codec: Codec, main_option: str | None, separator: str) -> str:
 
 
 def _format_option(value: object) -> str:
+    """Returns the text of an option's value; a nested codec separates its options by semicolons."""
     return _format_codec(value, None, ";") if isinstance(value, Codec) else str(value)
 
 
-def options_of(codec_class: type[Parsable]) -> list[Field[Any]]:
+def list_options(codec_class: type[Parsable]) -> list[Field[Any]]:
+    """Returns the fields that the constructor takes."""
     return [option for option in fields(codec_class) if option.init]
 
 
@@ -162,7 +168,9 @@ def dtype_number(who: str, dtype: object) -> int:
         who: The caller's name, which starts the message of the ValueError for other dtypes.
         dtype: A name, or a dtype of torch or NumPy.
     """
-    text = getattr(dtype, "__name__", None) or str(dtype).removeprefix("torch.")
+    text = getattr(dtype, "__name__", None)  # a class, such as numpy.float32
+    if not text:
+        text = str(dtype).removeprefix("torch.")
     if text not in DTYPES:
         raise ValueError(f"{who}: expected dtype {', '.join(DTYPES)}, got {text}; cast first")
     return DTYPES.index(text)
@@ -174,7 +182,7 @@ def parse(text: str, classes: Mapping[str, type[P]]) -> P:
     codec_class = classes.get(name.strip())
     if codec_class is None:
         raise unknown_codec(text, {name: cls.examples[0] for name, cls in classes.items()})
-    valid_options = {option.name: option for option in options_of(codec_class)}
+    valid_options = {option.name: option for option in list_options(codec_class)}
     usage = _describe_options(codec_class)
     if colon and not options_text:
         raise ValueError(f"codec {text!r}: nothing after the colon; {usage}")
@@ -204,7 +212,7 @@ def parse(text: str, classes: Mapping[str, type[P]]) -> P:
 def _describe_options(codec_class: type[Parsable]) -> str:
     """Returns the options with their defaults, such as "int8 has block=256, rounding=nearest"."""
     items = []
-    for option in options_of(codec_class):
+    for option in list_options(codec_class):
         default = "..." if option.default is MISSING else _format_option(option.default)
         items.append(f"{option.name}={default}")
     return f"{codec_class.name} has {', '.join(items) or 'no options'}"
@@ -219,9 +227,12 @@ def unknown_codec(text: str, examples: Mapping[str, str]) -> ValueError:
 
 
 def _suggest_semicolon(values: str, key: str, item: str, classes: Mapping[str, type[Parsable]]) -> str:
-    """Returns a hint if the unknown option belongs to the nested ``values`` codec."""
+    """Returns a hint if the unknown option ``key`` belongs to the nested codec ``values``, else "".
+
+    ``item`` is the option as it was written, such as "levels=7" in "topk:values=qsgd,levels=7".
+    """
     name, colon, _ = values.partition(":")
-    if name not in classes or key not in {option.name for option in options_of(classes[name])}:
+    if name not in classes or key not in {option.name for option in list_options(classes[name])}:
         return ""
     separator = ";" if colon else ":"
     return f"; options of values are separated by semicolons: values={values}{separator}{item}"

@@ -1,4 +1,7 @@
-"""Checks of the arguments of encode, decode, reduce and mix; they raise ValueError with a remedy."""
+"""Checks of the arguments of encode, decode, reduce and mix; they raise ValueError with a remedy.
+
+The `Memory` of an array is the tuple (address, number of elements, device, owner, number of the dtype).
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,9 @@ import numpy as np
 from dance.codecs.arrays import KINDS, Array, Memory, kind_of
 from dance.codecs.packet import Packet, place_text
 
-SIZES = (4, 2, 2)  # bytes of an element, by dtype
-FLT_MAX = float(np.finfo(np.float32).max)
+ELEMENT_NBYTES = (4, 2, 2)  # bytes of an element, by dtype
+_MAX_ELEMENT_NBYTES = max(ELEMENT_NBYTES)
+FLOAT32_MAX = float(np.finfo(np.float32).max)
 
 
 def open_state(name: str, state: Array, input_memory: Memory) -> tuple[int, int]:
@@ -25,27 +29,31 @@ def open_state(name: str, state: Array, input_memory: Memory) -> tuple[int, int]
     address, numel, device, _, dtype = memory
     input_address, input_numel, input_device, _, _ = input_memory
     if numel != input_numel or device != input_device:
-        check_same(name, memory, input_numel, input_device)
-    is_near = -4 * numel < address - input_address < 4 * numel  # 4 is the largest of SIZES
-    if is_near and overlap(memory, input_memory):
+        check_size_and_device(name, memory, input_numel, input_device)
+    max_nbytes = _MAX_ELEMENT_NBYTES * numel
+    is_near = -max_nbytes < address - input_address < max_nbytes  # saves the exact test in most calls
+    if is_near and arrays_overlap(memory, input_memory):
         problem = "is the input itself" if address == input_address else "overlaps the input"
         raise ValueError(f"{name}: {problem}; pass an array of its own")
     return address, dtype
 
 
-def overlap(a: Memory, b: Memory) -> bool:
+def arrays_overlap(a: Memory, b: Memory) -> bool:
     """Returns whether two arrays share memory."""
     a_address, a_numel, _, _, a_dtype = a
     b_address, b_numel, _, _, b_dtype = b
-    return meet(a_address, SIZES[a_dtype] * a_numel, b_address, SIZES[b_dtype] * b_numel)
+    return ranges_overlap(
+        a_address, ELEMENT_NBYTES[a_dtype] * a_numel, b_address, ELEMENT_NBYTES[b_dtype] * b_numel
+    )
 
 
-def meet(a: int, a_nbytes: int, b: int, b_nbytes: int) -> bool:
+def ranges_overlap(a: int, a_nbytes: int, b: int, b_nbytes: int) -> bool:
     """Returns whether the ranges of bytes at the addresses ``a`` and ``b`` intersect."""
     return a < b + b_nbytes and b < a + a_nbytes
 
 
 def check_packets(packets: object) -> None:
+    """Raises ValueError unless ``packets`` is a sequence of at least one `Packet`."""
     if isinstance(packets, Packet):
         raise ValueError("reduce: expected a list of at least one Packet, got a single one; pass [packet]")
     if not isinstance(packets, Sequence) or isinstance(packets, (str, bytes)):
@@ -63,17 +71,16 @@ def check_packets(packets: object) -> None:
             )
 
 
-def check_apart(name: str, address: int, num_bytes: int, packets: Sequence[Packet]) -> None:
+def check_no_overlap(name: str, address: int, num_bytes: int, packets: Sequence[Packet]) -> None:
     """Raises ValueError if memory to be written overlaps a packet that is read."""
     for position, packet in enumerate(packets):
-        packet_address, packet_nbytes, _, _, _ = packet._memory
-        if meet(address, num_bytes, packet_address, packet_nbytes):
-            relation = "is" if address == packet_address else "lies in the memory of"
+        if ranges_overlap(address, num_bytes, packet._address, packet._payload_nbytes):
+            relation = "is" if address == packet._address else "lies in the memory of"
             replacement = "a packet" if name == "out" else "an array"
             raise ValueError(f"reduce: {name} {relation} packet {position}; pass {replacement} of its own")
 
 
-def check_same(name: str, memory: Memory, numel: int, device: int) -> None:
+def check_size_and_device(name: str, memory: Memory, numel: int, device: int) -> None:
     """Raises ValueError unless the array ``name`` has ``numel`` elements on ``device``."""
     _, actual_numel, actual_device, _, _ = memory
     if actual_numel != numel:
@@ -84,7 +91,7 @@ def check_same(name: str, memory: Memory, numel: int, device: int) -> None:
         )
 
 
-def checked(caller: str, seed: int, nonfinite: str) -> int:
+def check_options(caller: str, seed: int, nonfinite: str) -> int:
     """Returns the seed as int. Raises ValueError for an invalid seed or ``nonfinite``."""
     if nonfinite != "raise" and nonfinite != "zero":
         raise ValueError(f"{caller}: expected nonfinite 'raise' or 'zero', got {nonfinite!r}")
@@ -97,18 +104,19 @@ def checked(caller: str, seed: int, nonfinite: str) -> int:
     return number
 
 
-def finite(caller: str, name: str, value: Any) -> float:
+def to_finite_float(caller: str, name: str, value: Any) -> float:
     """Returns ``value`` as a float. Raises ValueError unless it is a number within the range of float32."""
     try:
         number = float("nan") if isinstance(value, (str, bytes)) else float(value)
     except (TypeError, ValueError, OverflowError):
         number = float("nan")
-    if not abs(number) <= FLT_MAX:
+    if not abs(number) <= FLOAT32_MAX:
         raise ValueError(f"{caller}: expected a finite {name} of float32, got {value!r}")
     return number
 
 
-def refused_out(caller: str, out: object) -> ValueError:
+def make_out_error(caller: str, out: object) -> ValueError:
+    """Returns the error for an ``out`` that should be a `Packet`."""
     return ValueError(
         f"{caller}: out must be a Packet to reuse, got {type(out).__name__}; "
         "pass a Packet, or decode into an array"

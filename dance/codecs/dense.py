@@ -2,6 +2,10 @@
 
 Bounds hold where no scale is below the smallest normal float32 and x is in the range of a cast. The factor
 `_ARITHMETIC` covers the rounding errors of an encoder's float32 arithmetic.
+
+The contraction is a w with ||C(x) - x||^2 <= (1 - w) ||x||^2, where C(x) is the decoded array; error feedback
+needs one. The variance tau of a stochastic codec bounds E ||C(x) - x||^2 / ||x||^2. ``spec`` converts a
+codec's options to the numbers in a packet's header, and ``from_spec`` converts them back.
 """
 
 from __future__ import annotations
@@ -30,6 +34,8 @@ __all__ = [  # the classes in DENSE, for `dance.codecs`
 ]
 
 _BLOCK_RANGE = (32, 4096)
+_MX_BLOCK = 32  # elements per scale in the microscaling formats
+_EDEN_BLOCK = 1024
 B = TypeVar("B", bound="_Blocks")
 # Each operation rounds within 2^-24 and a code is at most 127 steps of its scale: half a step grows to no
 # more than 0.5 + 127 * 2^-22 of one.
@@ -102,9 +108,8 @@ class Fp8(Codec):
     def contraction(self) -> float:
         # In units where the largest magnitude is M: u of a normal element, s of a subnormal one.
         fp8 = _FP8[self.format]
-        return 1.0 - _ARITHMETIC * (
-            fp8.normal_error**2 + self.block * (fp8.subnormal_error / fp8.largest) ** 2
-        )
+        subnormal_share = self.block * (fp8.subnormal_error / fp8.largest) ** 2
+        return 1.0 - _ARITHMETIC * (fp8.normal_error**2 + subnormal_share)
 
     def spec(self, numel: int) -> _native.Spec:
         return _native.Spec(id=self.id, mode=_FP8[self.format].mode, block=self.block)
@@ -218,10 +223,12 @@ class MxFp8(Codec):
         # The largest magnitude is scaled to between 8/7 and 4/7 of M = 1.75 * 2^e: what lies above M
         # saturates and loses up to 1/8 of itself, more than rounding of normal values does.
         fp8 = _FP8[self.format]
-        return 1.0 - _ARITHMETIC * (2.0**-6 + 31 * (fp8.subnormal_error / (fp8.largest / 1.75)) ** 2)
+        saturation_share = (1.0 / 8.0) ** 2
+        subnormal_share = (_MX_BLOCK - 1) * (fp8.subnormal_error / (fp8.largest / 1.75)) ** 2
+        return 1.0 - _ARITHMETIC * (saturation_share + subnormal_share)
 
     def spec(self, numel: int) -> _native.Spec:
-        return _native.Spec(id=self.id, mode=_FP8[self.format].mode, block=32)
+        return _native.Spec(id=self.id, mode=_FP8[self.format].mode, block=_MX_BLOCK)
 
     @classmethod
     def from_spec(cls, spec: _native.Spec, numel: int) -> MxFp8:
@@ -237,10 +244,10 @@ class MxFp4(Codec):
     examples: ClassVar[tuple[str, ...]] = ("mxfp4",)
     # The largest magnitude is scaled to between 4 and 8: values above M = 6 lose up to 1/4 of themselves, a
     # value below 1 up to 1/4.
-    contraction = 1.0 - _ARITHMETIC * (1.0 / 16.0 + 31 * (0.25 / 4.0) ** 2)
+    contraction = 1.0 - _ARITHMETIC * (1.0 / 16.0 + (_MX_BLOCK - 1) * (0.25 / 4.0) ** 2)
 
     def spec(self, numel: int) -> _native.Spec:
-        return _native.Spec(id=self.id, block=32)
+        return _native.Spec(id=self.id, block=_MX_BLOCK)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -259,7 +266,8 @@ class Qsgd(Codec):
         "qsgd:levels=7,norm=l2,block=32",
         "qsgd:levels=129,norm=l2",
     )
-    unbiased = stochastic = True
+    unbiased = True
+    stochastic = True
 
     levels: int = 255
     norm: str = "max"
@@ -358,7 +366,7 @@ class Eden(Codec):
         return True
 
     def spec(self, numel: int) -> _native.Spec:
-        return _native.Spec(id=self.id, mode=self.bits - 1, block=1024)
+        return _native.Spec(id=self.id, mode=self.bits - 1, block=_EDEN_BLOCK)
 
     @classmethod
     def from_spec(cls, spec: _native.Spec, numel: int) -> Eden:

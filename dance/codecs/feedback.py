@@ -1,26 +1,42 @@
 """Error feedback: the encoding error is kept and added to the next input (Seide et al. 2014).
 
 Momentum correction, masking and warm-up are those of deep gradient compression (Lin et al. 2018, section 3).
+
+Each key, usually the name of a parameter, has a residual (the error so far), a count of its encodes, and with
+momentum a velocity. The undo log (`Before`) holds these arrays as they were when the training step began, so
+that a skipped step can be taken back. A `Kind` is the adapter of an array library.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
-from math import prod
+from collections.abc import Iterable, Mapping, Sequence
 from operator import is_
 from typing import Any
 
 from dance.base.snapshot import HasRankState, check_rank, rank_and_world, restored, with_whole
 from dance.codecs import DTYPES, SPARSE, Codec, Like, codec, dtype_number
-from dance.codecs.arrays import Array, Kind, kind_of
-from dance.codecs.coding import encode_feedback_as
-from dance.codecs.feedback_snapshot import PLURAL, check_residuals, refused, slots_of, store_slots
-
-# Re-exported: users import it from here.
-from dance.codecs.feedback_snapshot import reshard as reshard
+from dance.codecs.arrays import Array, kind_of
+from dance.codecs.arrays.errors import describe_type
+from dance.codecs.encoding import encode_feedback_prepared
+from dance.codecs.feedback_snapshot import PLURAL, FeedbackState, check_residuals, refused, reshard, slots_of
+from dance.codecs.momentum import MomentumCorrection, check_momentum, make_warmup_codecs
 from dance.codecs.packet import Packet, derive_seed
+from dance.codecs.undo_log import Before, restore_arrays
 from dance.errors import NonFiniteError
+
+# Released versions offer all of these names here.
+__all__ = [
+    "DTYPES",
+    "PLURAL",
+    "SPARSE",
+    "Before",
+    "ErrorFeedback",
+    "Like",
+    "check_residuals",
+    "refused",
+    "reshard",
+    "slots_of",
+]
 
 
 class ErrorFeedback(HasRankState):
@@ -63,30 +79,20 @@ class ErrorFeedback(HasRankState):
                 f"ErrorFeedback: the residuals of {self.codec} have no bound; choose a codec with a "
                 "contraction such as int8, sign or topk, or more levels or smaller blocks"
             )
-        try:
-            in_range = 0.0 <= momentum < 1.0
-        except TypeError:
-            in_range = False
-        if not in_range:
-            raise ValueError(f"ErrorFeedback: expected a momentum in [0, 1), got {momentum!r}")
-        if momentum and not isinstance(self.codec, SPARSE):
-            raise ValueError(
-                f"ErrorFeedback: {self.codec} sends every element, so it needs no momentum correction; "
-                "pass momentum=0 or a sparse codec such as dgc"
-            )
+        check_momentum(self.codec, momentum)
         self._dtype: int = dtype_number("ErrorFeedback", residual_dtype)
         if momentum and self.residual_dtype != "float32":
             raise ValueError(f"ErrorFeedback: momentum needs float32 residuals, got {residual_dtype}")
         self.momentum = float(momentum)
         self.masking = masking
         self.undo = undo
-        self._warmup = _make_warmup_codecs(self.codec, warmup, warmup_steps)
+        self._warmup = make_warmup_codecs(self.codec, warmup, warmup_steps)
         self._warmup_steps = warmup_steps
         self._residuals: dict[str | None, Array] = {}
         self._velocities: dict[str | None, Array] = {}
         self._steps: dict[str | None, int] = {}  # encodes per key, which determine warm-up and seeds
         self._empty: set[str | None] = set()  # keys whose residuals are known to be zero
-        self._before: Before | None = None  # until begin_step is called
+        self._before: Before | None = None  # the undo log; None until `begin_step` is called
 
     def __repr__(self) -> str:
         momentum = f", momentum={self.momentum:g}" if self.momentum else ""
@@ -144,31 +150,39 @@ class ErrorFeedback(HasRankState):
             residual = kind.zeros(x, self._dtype)
         elif not isinstance(kind, type(kind_of(residual, "ErrorFeedback"))):
             raise ValueError(
-                f"ErrorFeedback: {_describe_residual(key)} is a {_describe_type(residual)}, the input a "
-                f"{_describe_type(x)}; pass arrays of the library that the key was first seen in"
+                f"ErrorFeedback: {_describe_residual(key)} is a {describe_type(residual)}, the input a "
+                f"{describe_type(x)}; pass arrays of the library that the key was first seen in"
             )
         elif residual.shape != x.shape:
             _check_shape(key, residual, x.shape)
         step_codec = self.codec_of(key)
         step = self._steps.get(key, 0)
         if seed is None:
-            seed = derive_seed(0, step, 0, key or "", "feedback") if step_codec.stochastic else 0
-        correction = velocity = None
+            seed = _derive_step_seed(key, step) if step_codec.stochastic else 0
+
+        correction = None
+        velocity = None
+        prepare_residual = None
         if self.momentum:
             velocity = self._velocities.get(key)
             if velocity is None:
                 velocity = kind.zeros(residual, self._dtype)
-            correction = _MomentumCorrection(kind, residual, velocity, self.momentum, x)
+            correction = MomentumCorrection(kind, residual, velocity, self.momentum, x)
+            prepare_residual = correction.prepare
         if self._before is not None:
             self.save([key], residual, velocity)
+
         nonfinite_error = None
         try:
-            packet = encode_feedback_as(x, residual, step_codec, (seed, nonfinite, out), correction)
+            packet = encode_feedback_prepared(x, residual, step_codec, seed, nonfinite, out, prepare_residual)
         except NonFiniteError as error:  # everything else has been encoded
             nonfinite_error = error
             packet = error.packet
+
+        # There is a packet, so the state may change.
         if correction is not None:
-            correction.commit(packet.indices() if self.masking else None)
+            sent_indices = packet.indices() if self.masking else None
+            correction.commit(sent_indices)
             self._velocities[key] = correction.velocity
         self._residuals[key] = residual
         self._empty.discard(key)
@@ -202,14 +216,14 @@ class ErrorFeedback(HasRankState):
             )
         if self._before is None:
             raise ValueError("ErrorFeedback: no step was begun; call begin_step before each one")
-        if not self._before.copies:
+        if not self._before.copies:  # without copies, the arrays move towards zero instead
             for slots in (self._residuals, self._velocities):
                 for key in slots.keys() & self._before.keys:
                     slots[key] *= fraction
-        for name, keys, flat_copy in self._before.each():
+        for name, keys, flat_copy in self._before.iterate_copies():
             slots = self._get_slots(name)
             arrays = [slots[key] for key in keys if key in slots]  # a key's first encode may have raised
-            _restore_arrays(arrays, flat_copy, fraction)
+            restore_arrays(arrays, flat_copy, fraction)
         self._empty -= self._before.keys
         self._before.begin()
 
@@ -245,7 +259,7 @@ class ErrorFeedback(HasRankState):
         self.count_all((key,))
 
     def count_all(self, keys: Iterable[str | None], more: int = 1) -> None:
-        """Counts ``more`` encodes of each of ``keys``."""
+        """Adds ``more`` to the number of encodes of all ``keys``; a negative value takes some back."""
         steps = self._steps
         for key in keys:
             steps[key] = max(0, steps.get(key, 0) + more)
@@ -301,15 +315,18 @@ class ErrorFeedback(HasRankState):
             if velocity is not None:
                 undo_log.copy("velocity", keys, velocity)
         undo_log.keys.update(keys)
-        return undo_log.found("residual", keys), undo_log.found("velocity", keys)
+        return undo_log.find_copy("residual", keys), undo_log.find_copy("velocity", keys)
 
     def save_former(self, keys: Sequence[str | None], former: Sequence[Array]) -> bool:
-        """Keeps ``former``, residuals just replaced by copies, for `forget_step`; this avoids another copy.
+        """Gives the undo log ``former``, the arrays that held the residuals of ``keys`` until now.
 
-        Returns whether they were kept.
+        The caller has just moved the residuals into new memory, so the old arrays can serve as the copies for
+        `forget_step`. Returns whether the log took them.
         """
         undo_log = self._before
-        if undo_log is None or not undo_log.copies or not former or not undo_log.keys.isdisjoint(keys):
+        if undo_log is None or not undo_log.copies or not former:
+            return False
+        if not undo_log.keys.isdisjoint(keys):  # the log has older values, which must stay
             return False
         undo_log.borrow(keys, former)
         return True
@@ -342,12 +359,10 @@ class ErrorFeedback(HasRankState):
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot: the codec, and copies of residuals, velocities and numbers of steps by key."""
-        state: dict[str, Any] = {"codec": str(self.codec)}
-        store_slots(state, "residuals", "residual", _copy_arrays(self._residuals))
-        store_slots(state, "velocities", "velocity", _copy_arrays(self._velocities))
-        store_slots(state, "steps", "steps", self._steps)
-        state["owed"] = tuple(state["residuals"])  # to detect residuals that were lost while saving
-        return with_whole(state)
+        state = FeedbackState(_copy_arrays(self._residuals), _copy_arrays(self._velocities), self._steps)
+        snapshot = state.to_snapshot(str(self.codec))
+        snapshot["owed"] = tuple(snapshot["residuals"])  # to detect residuals that were lost while saving
+        return with_whole(dict(snapshot))  # packed for torch.distributed.checkpoint
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores a snapshot; arrays are copied. The codec is not restored, because residuals fit any codec.
@@ -358,161 +373,33 @@ class ErrorFeedback(HasRankState):
         """
         if not isinstance(state, Mapping):
             raise refused(f"expected what state_dict gave, got {type(state).__name__}")
-        if "ranks" in state:
+        if "ranks" in state:  # from `full_state_dict`
             state = reshard(state["ranks"], *rank_and_world())
         check_rank(state, "ErrorFeedback")
-        state = restored(state)
-        for name in ("codec", "residuals"):
-            if name not in state:
-                raise refused(f"it lacks {name!r}; pass what state_dict gave")
-        codec(state["codec"])  # raises if it is invalid
-        residuals = self._load_arrays(state, "residual")
-        velocities = self._load_arrays(state, "velocity")
-        if velocities and not self.momentum:
-            raise refused("it holds velocities; pass the momentum it was made with")
-        for key, velocity in velocities.items():
-            velocity_type = _describe_array(velocity)
-            residual_type = _describe_array(residuals.get(key))
-            if velocity_type != residual_type:
-                raise refused(
-                    f"its velocity of {key!r} is a {velocity_type}, the residual a {residual_type}; "
-                    "pass what state_dict gave"
-                )
-        steps = slots_of(state, "steps", "steps")
-        for key, count in steps.items():
-            if isinstance(count, bool) or not isinstance(count, int) or count < 0:
-                raise refused(f"expected the steps of {key!r} to be a count, got {count!r}")
-        check_residuals(state, "ErrorFeedback")
-        self._residuals = residuals
-        self._velocities = velocities
-        self._steps = steps
+        new_state = FeedbackState.from_snapshot(
+            restored(state), self._dtype, has_momentum=self.momentum > 0.0
+        )
+        self._residuals = new_state.residuals
+        self._velocities = new_state.velocities
+        self._steps = new_state.steps
         self._empty = set()
         if self._before is not None:
             self._before = Before(copies=self.undo)
             self._before.begin()
 
     def _get_slots(self, name: str) -> dict[str | None, Array]:
+        """Returns the residuals by key if ``name`` is "residual", else the velocities."""
         return self._residuals if name == "residual" else self._velocities
 
-    def _load_arrays(self, state: Mapping[str, Any], name: str) -> dict[str | None, Array]:
-        """Returns copies of the residuals or velocities of a snapshot."""
-        copies: dict[str | None, Array] = {}
-        for key, value in slots_of(state, PLURAL[name], name).items():
-            label = f"{name} of {key!r}"
-            copy = kind_of(value, label).copy(value)
-            *_, dtype = kind_of(copy, label).write(copy, label)  # only checks that it is writable
-            if dtype != self._dtype:
-                raise refused(
-                    f"its {name} of {key!r} is {DTYPES[dtype]}, residuals here are {DTYPES[self._dtype]}; "
-                    f"pass residual_dtype={DTYPES[dtype]!r}"
-                )
-            copies[key] = copy
-        return copies
 
-
-class Before:
-    """The undo log: copies of the arrays that a step changes; their memory is reused in every step.
-
-    Without ``copies`` only the keys of the changed arrays are kept.
-    """
-
-    _borrowed: tuple[tuple[str | None, Array], ...] = ()  # (key, replaced residual), kept instead of copies
-
-    def __init__(self, *, copies: bool = True) -> None:
-        self.copies = copies
-        self.keys: set[str | None] = set()  # those that the step has changed
-        # (name, first key) -> (keys, copy): of this step, and of the last one, whose memory can be reused.
-        self._copies: dict[tuple[str, str | None], tuple[Sequence[str | None], Array]] = {}
-        self._spare: dict[tuple[str, str | None], tuple[Sequence[str | None], Array]] = {}
-
-    def begin(self) -> None:
-        self.keys.clear()
-        self._spare = self._copies
-        self._copies = {}
-        self._borrowed = ()
-
-    def free_spares(self) -> None:
-        self._spare = {}
-
-    def borrow(self, keys: Sequence[str | None], residuals: Sequence[Array]) -> None:
-        """Keeps ``residuals``, which are no longer modified, instead of copies."""
-        self._borrowed += tuple(zip(keys, residuals, strict=True))
-        self.keys.update(keys)
-
-    def copy(self, name: str, keys: Sequence[str | None], array: Array) -> None:
-        """Copies ``array``, the concatenated "residual" or "velocity" (``name``) of ``keys``."""
-        entry = (name, keys[0])
-        kind = kind_of(array, name)
-        _, saved = self._spare.pop(entry, (None, None))
-        if saved is not None and _has_same_layout(saved, array):
-            kind.assign(saved, array)
-        else:
-            saved = kind.copy(array)
-        self._copies[entry] = (keys, saved)
-
-    def found(self, name: str, keys: Sequence[str | None]) -> Array:
-        """Returns the copy of exactly these keys, or None."""
-        saved_keys, copy = self._copies.get((name, keys[0]), ((), None))
-        return copy if list(saved_keys) == list(keys) else None
-
-    def each(self) -> Iterator[tuple[str, Sequence[str | None], Array]]:
-        """Yields name, keys and flat copy of each changed array."""
-        for (name, _), (keys, copy) in self._copies.items():
-            yield name, keys, copy.reshape(-1)
-        for key, residual in self._borrowed:
-            yield "residual", (key,), residual.reshape(-1)
+def _derive_step_seed(key: str | None, step: int) -> int:
+    """Returns the default seed of an encode; it is the same at all ranks."""
+    return derive_seed(run_seed=0, step=step, sender=0, key="" if key is None else key, phase="feedback")
 
 
 def _copy_arrays(slots: Mapping[str | None, Array]) -> dict[str | None, Array]:
     """Returns a dictionary of copies, each with memory of its own."""
     return {key: kind_of(array, "ErrorFeedback").copy(array) for key, array in slots.items()}
-
-
-def _restore_arrays(arrays: Sequence[Array], flat_copy: Array, fraction: float) -> None:
-    """Moves ``arrays`` back to their concatenated ``flat_copy``, but for ``fraction`` of their change."""
-    start = 0
-    for array in arrays:
-        stop = start + prod(array.shape)
-        saved = flat_copy[start:stop].reshape(array.shape)
-        if fraction == 0.0:
-            kind_of(array, "forget_step").assign(array, saved)
-        else:
-            array *= fraction
-            array += saved * (1.0 - fraction)
-        start = stop
-
-
-def _has_same_layout(a: Array, b: Array) -> bool:
-    if type(a) is not type(b) or a.shape != b.shape or a.dtype != b.dtype:
-        return False
-    return getattr(a, "device", None) == getattr(b, "device", None)
-
-
-class _MomentumCorrection:
-    """Momentum correction of one encode; state changes only after everything that can fail."""
-
-    def __init__(self, kind: Kind, residual: Array, velocity: Array, momentum: float, x: Array) -> None:
-        self._kind = kind
-        self._residual = residual
-        self.velocity = velocity
-        self._momentum = momentum
-        self._input = x
-
-    def __call__(self) -> Array:
-        """Returns the array that is encoded instead of the residual."""
-        # v + u = (v + momentum * u) + x, so x is encoded in its own dtype.
-        self._new_residual, self._new_velocity = self._kind.corrected(
-            self._residual, self.velocity, self._momentum, self._input
-        )
-        return self._new_residual
-
-    def commit(self, sent: Array) -> None:
-        """Updates residual and velocity; ``sent`` are the indices to mask."""
-        if sent is not None:
-            self._kind.clear(self._new_velocity, sent)
-        # No memory is allocated from here on.
-        self._kind.assign(self._residual, self._new_residual)
-        self._kind.assign(self.velocity, self._new_velocity)
 
 
 def _describe_residual(key: str | None) -> str:
@@ -526,32 +413,3 @@ def _check_shape(key: str | None, residual: Array, shape: Sequence[int]) -> None
             f"ErrorFeedback: {_describe_residual(key)} has shape {tuple(residual.shape)}, "
             f"the input {tuple(shape)}{remedy}"
         )
-
-
-def _describe_type(x: Array) -> str:
-    return f"{type(x).__module__.partition('.')[0]} {type(x).__name__}"
-
-
-def _describe_array(x: Array) -> str:
-    return f"{_describe_type(x)} {getattr(x, 'shape', '')}"
-
-
-def _make_warmup_codecs(codec: Codec, ratios: Sequence[float], steps: int) -> tuple[Codec, ...]:
-    if not isinstance(ratios, Sequence) or isinstance(ratios, str):
-        raise ValueError(f"ErrorFeedback: expected warmup ratios such as (0.25, 0.0625), got {ratios!r}")
-    if not ratios:
-        if steps:
-            raise ValueError(f"ErrorFeedback: warmup_steps={steps} needs warmup, the ratios to begin with")
-        return ()
-    if not hasattr(codec, "ratio"):
-        raise ValueError(f"ErrorFeedback: {codec} has no ratio to warm up; use topk, randk or dgc")
-    if isinstance(steps, bool) or not isinstance(steps, int) or steps < 1:
-        raise ValueError(f"ErrorFeedback: expected warmup_steps of at least 1 for each ratio, got {steps!r}")
-    stages = tuple(replace(codec, ratio=ratio) for ratio in ratios)  # type: ignore[call-arg]
-    for ratio in ratios:
-        if ratio < codec.ratio:
-            raise ValueError(
-                f"ErrorFeedback: expected warmup ratios of at least the {codec.ratio} of {codec}, "
-                f"got {ratio}; begin with larger ones"
-            )
-    return stages

@@ -1,14 +1,118 @@
-"""Validation of error feedback snapshots, and resharding them for another world size."""
+"""Snapshots of error feedback: their format, their validation, and resharding them for another world size.
+
+Each key, usually the name of a parameter, has a residual, a count of its encodes, and with momentum a
+velocity. `restored` removes the packing that ``state_dict`` adds for checkpoint libraries.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, TypedDict, TypeVar
 
 from dance.base.snapshot import REMEDY, restored
+from dance.codecs import DTYPES
+from dance.codecs import codec as to_codec
 from dance.codecs.arrays import Array, kind_of
+from dance.codecs.arrays.errors import describe_type
+
+T = TypeVar("T")
 
 PLURAL = {"residual": "residuals", "velocity": "velocities"}
+
+
+class FeedbackSnapshot(TypedDict, total=False):
+    """The entries of `ErrorFeedback.state_dict`; only ``codec`` and ``residuals`` are required."""
+
+    codec: str
+    residuals: dict[str, Array]
+    velocities: dict[str, Array]
+    steps: dict[str, int]
+    # The key None has entries of its own, so that all keys are strings.
+    unnamed_residual: Array
+    unnamed_velocity: Array
+    unnamed_steps: int
+    owed: tuple[str, ...]  # the keys that ``residuals`` had when it was saved
+
+
+@dataclass
+class FeedbackState:
+    """The content of a snapshot by key, as `ErrorFeedback` uses it."""
+
+    residuals: dict[str | None, Array]
+    velocities: dict[str | None, Array]
+    steps: dict[str | None, int]
+
+    def to_snapshot(self, codec: str) -> FeedbackSnapshot:
+        """Returns the stored form; arrays are not copied."""
+        snapshot: FeedbackSnapshot = {"codec": codec, "residuals": _drop_unnamed(self.residuals)}
+        if None in self.residuals:
+            snapshot["unnamed_residual"] = self.residuals[None]
+        snapshot["velocities"] = _drop_unnamed(self.velocities)
+        if None in self.velocities:
+            snapshot["unnamed_velocity"] = self.velocities[None]
+        snapshot["steps"] = _drop_unnamed(self.steps)
+        if None in self.steps:
+            snapshot["unnamed_steps"] = self.steps[None]
+        return snapshot
+
+    @classmethod
+    def from_snapshot(cls, snapshot: Mapping[str, Any], dtype: int, *, has_momentum: bool) -> FeedbackState:
+        """Validates what a user passes as a `FeedbackSnapshot`, and returns a copy of its content.
+
+        ``dtype`` (a position in `DTYPES`) and ``has_momentum`` describe the object that loads it.
+        """
+        for name in ("codec", "residuals"):
+            if name not in snapshot:
+                raise refused(f"it lacks {name!r}; pass what state_dict gave")
+        to_codec(snapshot["codec"])  # raises if it is invalid
+        residuals = _load_arrays(snapshot, "residual", dtype)
+        velocities = _load_arrays(snapshot, "velocity", dtype)
+        if velocities and not has_momentum:
+            raise refused("it holds velocities; pass the momentum it was made with")
+        for key, velocity in velocities.items():
+            _check_velocity(key, velocity, residuals.get(key))
+        steps = slots_of(snapshot, "steps", "steps")
+        for key, count in steps.items():
+            if isinstance(count, bool) or not isinstance(count, int) or count < 0:
+                raise refused(f"expected the steps of {key!r} to be a count, got {count!r}")
+        check_residuals(snapshot, "ErrorFeedback")
+        return cls(residuals, velocities, steps)
+
+
+def _drop_unnamed(values: Mapping[str | None, T]) -> dict[str, T]:
+    return {key: value for key, value in values.items() if key is not None}
+
+
+def _load_arrays(snapshot: Mapping[str, object], name: str, expected_dtype: int) -> dict[str | None, Array]:
+    """Returns a copy of the "residual" or "velocity" (``name``) of each key."""
+    copies: dict[str | None, Array] = {}
+    for key, array in slots_of(snapshot, PLURAL[name], name).items():
+        label = f"{name} of {key!r}"
+        copy = kind_of(array, label).copy(array)
+        *_, dtype = kind_of(copy, label).write(copy, label)  # only checks that it is writable
+        if dtype != expected_dtype:
+            raise refused(
+                f"its {label} is {DTYPES[dtype]}, residuals here are {DTYPES[expected_dtype]}; "
+                f"pass residual_dtype={DTYPES[dtype]!r}"
+            )
+        copies[key] = copy
+    return copies
+
+
+def _check_velocity(key: str | None, velocity: Array, residual: Array | None) -> None:
+    """Raises ValueError unless a velocity has the library and shape of its residual."""
+    velocity_type = _describe_array(velocity)
+    residual_type = _describe_array(residual)
+    if velocity_type != residual_type:
+        raise refused(
+            f"its velocity of {key!r} is a {velocity_type}, the residual a {residual_type}; "
+            "pass what state_dict gave"
+        )
+
+
+def _describe_array(x: Array) -> str:
+    return f"{describe_type(x)} {getattr(x, 'shape', '')}"
 
 
 def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
@@ -42,15 +146,15 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
     if len(states) == world:
         return dict(states[rank])
 
-    merged: dict[str, Any] = {"codec": snapshots[0]["codec"]}
-    for name, plural in PLURAL.items():
-        store_slots(merged, plural, name, _sum_arrays(snapshots[rank::world], name))
+    inherited_snapshots = snapshots[rank::world]
+    residuals = _sum_arrays(inherited_snapshots, "residual")
+    velocities = _sum_arrays(inherited_snapshots, "velocity")
     steps: dict[str | None, int] = {}
     for snapshot in snapshots:  # all ranks have the same counts
         for key, count in slots_of(snapshot, "steps", "steps").items():
             steps[key] = max(count, steps.get(key, 0))
-    store_slots(merged, "steps", "steps", steps)
-    return merged
+    new_state = FeedbackState(residuals, velocities, steps)
+    return dict(new_state.to_snapshot(snapshots[0]["codec"]))
 
 
 def _sum_arrays(snapshots: Sequence[Mapping[str, Any]], name: str) -> dict[str | None, Array]:
@@ -72,17 +176,24 @@ def _add(total: Array, array: Array) -> None:
 
 
 def check_residuals(state: Mapping[str, Any], who: str) -> None:
-    """Raises ValueError if the snapshot lacks residuals that it was saved with."""
-    lost = [name for name in state.get("owed", ()) if name not in state["residuals"]]
-    if lost:
+    """Raises ValueError, in the name of the caller ``who``, if a snapshot has lost residuals.
+
+    That happens with checkpoint libraries that load only the keys which the target already has.
+    """
+    saved_keys = state.get("owed", ())
+    lost_keys = [key for key in saved_keys if key not in state["residuals"]]
+    if lost_keys:
         raise ValueError(
-            f"{who}: the snapshot has lost {len(lost)} of its residuals on its way, that of {lost[0]!r} the "
-            f"first; {REMEDY}. To continue without them, drop state['owed']"
+            f"{who}: the snapshot has lost {len(lost_keys)} of its residuals on its way, that of "
+            f"{lost_keys[0]!r} the first; {REMEDY}. To continue without them, drop state['owed']"
         )
 
 
 def slots_of(state: Mapping[str, Any], named: str, unnamed: str) -> dict[str | None, Any]:
-    """Returns a snapshot's arrays or counts by key; None is the key of the one without a name."""
+    """Returns a snapshot's arrays or counts by key.
+
+    They are those of the entry ``named`` and, under the key None, the entry "unnamed_" + ``unnamed``.
+    """
     named_slots = state.get(named, {})
     if not isinstance(named_slots, Mapping):
         raise refused(f"expected {named} by key, got {type(named_slots).__name__}")
@@ -90,13 +201,6 @@ def slots_of(state: Mapping[str, Any], named: str, unnamed: str) -> dict[str | N
     if f"unnamed_{unnamed}" in state:
         slots[None] = state[f"unnamed_{unnamed}"]
     return slots
-
-
-def store_slots(state: dict[str, Any], named: str, unnamed: str, slots: Mapping[str | None, object]) -> None:
-    """The inverse of `slots_of`. The key None gets an entry of its own, so that all keys are strings."""
-    state[named] = {key: value for key, value in slots.items() if key is not None}
-    if None in slots:
-        state[f"unnamed_{unnamed}"] = slots[None]
 
 
 def refused(what: str) -> ValueError:

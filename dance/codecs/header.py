@@ -65,16 +65,17 @@ class Header:
 
 
 def _parse_expect(expect: object) -> tuple[Codec | None, tuple[int, ...], str]:
+    """Returns the codec, the shape and the dtype's name of an `Expect`; ValueError if it is malformed."""
     if not isinstance(expect, (tuple, list)) or len(expect) != 3:
         raise ValueError(f"expect: expected (codec, shape, dtype), got {expect!r}")
-    like, sizes, dtype = expect
+    codec_like, sizes, dtype = expect
     try:
         shape = tuple(index(size) for size in sizes)
     except TypeError:
-        shape = (-1,)
-    if min(shape, default=0) < 0:
+        shape = None
+    if shape is None or min(shape, default=0) < 0:
         raise ValueError(f"expect: expected a shape of sizes such as (70,), got {sizes!r}")
-    expected_codec = None if like is None else codec(like)
+    expected_codec = None if codec_like is None else codec(codec_like)
     dtype_name = DTYPES[dtype_number("expect", dtype)]
     return expected_codec, shape, dtype_name
 

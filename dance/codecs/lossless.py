@@ -32,6 +32,7 @@ class Lossless(Codec):
     fixed_size = False
 
     def layout(self, numel: int, dtype: int = 0) -> Layout:
+        """Returns the core's parameters, the maximum payload bytes, and False: the size is not fixed."""
         if not 0 <= numel <= 1 << 40:
             raise ValueError(f"{self}: expected a number of elements in [0, 2^40], got {numel}")
         return _SPEC, payload_bound(numel, _WIDTHS[dtype]), False
@@ -51,7 +52,20 @@ def payload_bound(numel: int, width: int) -> int:
 
 def make_job(address: int, numel: int, dtype: int, payload_address: int, nbytes: int) -> tuple[int, ...]:
     """Returns the core's arguments for the array of a packet; see csrc/bindings/bind_patches.cpp."""
-    return 0, address, numel, 0, _WIDTHS[dtype], _EXPONENT_BITS[dtype], payload_address, nbytes, 0, 0
+    # Only patches have an old array, an offset into it, and digests.
+    old_address = start = old_digest = new_digest = 0
+    return (
+        old_address,
+        address,
+        numel,
+        start,
+        _WIDTHS[dtype],
+        _EXPONENT_BITS[dtype],
+        payload_address,
+        nbytes,
+        old_digest,
+        new_digest,
+    )
 
 
 def check(numel: int, dtype: int, payload_address: int, nbytes: int) -> None:

@@ -1,6 +1,8 @@
 """Fused kernels for the two passes of a local SGD round, for contiguous float32 tensors on the CPU.
 
 Results are bit-identical to the separate operations. Packets must be dense, and local or validated.
+
+``start`` is the flat vector of the weights when the round began; ``weights`` are the model's tensors now.
 """
 
 from __future__ import annotations
@@ -39,8 +41,7 @@ def outer_step(
 
 def _describe_payload(packet: Packet) -> tuple[_native.Spec, int, int, int]:
     """Returns a packet in the form that the core takes."""
-    address, num_bytes, _, _, _ = packet._memory
-    return packet._spec, packet.seed, address, num_bytes
+    return packet._spec, packet.seed, packet._address, packet._payload_nbytes
 
 
 def _describe_tensors(tensors: Sequence[Array]) -> list[tuple[int, int]]:

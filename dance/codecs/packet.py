@@ -1,4 +1,16 @@
-"""Packets: one encoded array each, with a header and a payload on the wire (docs/format.md)."""
+"""Packets: one encoded array each, with a header and a payload on the wire (docs/format.md).
+
+A `Kind` is the adapter of an array library (NumPy, torch, CuPy). A spec holds a codec's parameters in the
+form of the header and of the compiled core, `_native`. A device is `CPU` or the ordinal of a GPU, and an
+integer dtype is a position in `DTYPES`.
+
+On a GPU an encode only enqueues a kernel. That kernel later writes its flags, two integers in GPU memory: the
+index of the first non-finite element, and the size of the result. Reading them waits for the kernel, so a
+packet puts that off until they are needed.
+
+Members of `Packet` with an underscore are shared by the modules of `dance.codecs`; accessors would slow every
+call down. Other packages use the functions at the end of this file.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +21,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dance.codecs import DTYPES, HEADER_NBYTES, Codec, Layout, Lossless, _native, lossless
-from dance.codecs.arrays import CPU, Kind, Memory, kind_of
-from dance.codecs.arrays.kind import NO_INDEX
+from dance.codecs.arrays import CPU, Array, Kind, Memory, kind_of
+from dance.codecs.arrays.kind import ALL_FINITE, FLOAT32, NO_INDEX, HostBytes, Stream
 from dance.codecs.header import Expect, Header, parse_header
 from dance.errors import NonFiniteError
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray  # takes longer to import than all of this package
+
+
+_PAYLOAD_ALIGNMENT = 4  # the kernels read words of 4 bytes
 
 
 class Packet:
@@ -28,16 +43,20 @@ class Packet:
     """
 
     __slots__ = (
-        "_bad",
+        "_address",
         "_buffer",
+        "_capacity",
+        "_device",
         "_dtype",
         "_flags",
+        "_is_synchronized",
         "_kind",
-        "_memory",
-        "_report",
+        "_nonfinite_index",
+        "_payload",
+        "_payload_nbytes",
+        "_raises_nonfinite",
         "_spec",
         "_stream",
-        "_waited",
         "codec",
         "numel",
         "round",
@@ -55,16 +74,19 @@ class Packet:
         self.seed = 0
         self.round = 0
         self.sender = 0
-        self._dtype = 0  # of the array, as its position in DTYPES
+        self._dtype = FLOAT32  # of the encoded array
         self._spec = spec
         self._kind = kind
-        self._memory = memory  # address, bytes, device, payload
-        self._buffer: tuple[int, Any] | None = None  # size and array, if larger than the payload
-        self._flags: Any = None  # on CUDA: result flags of the kernel, read by `_settle`
-        self._stream: Any = None  # on CUDA: the stream of the encode, which may still be running
-        self._waited = False  # whether the host has synchronized with it
-        self._report = False  # whether a non-finite input is an error
-        self._bad = -1
+        self._address, self._payload_nbytes, self._device, self._payload, _ = memory
+        # The payload is the start of the buffer, all of which is available when the packet is reused.
+        self._buffer = self._payload
+        self._capacity = self._payload_nbytes
+        # The rest describes an encode on a GPU.
+        self._flags: Array = None  # None once they are read
+        self._stream: Stream | None = None
+        self._is_synchronized = False  # whether the host has waited for that stream
+        self._raises_nonfinite = False  # whether a non-finite input is an error
+        self._nonfinite_index = ALL_FINITE  # read from the flags, and not yet raised
 
     @property
     def dtype(self) -> str:
@@ -72,34 +94,36 @@ class Packet:
         return DTYPES[self._dtype]
 
     @property
-    def payload(self) -> Any:
+    def payload(self) -> Array:
         """The encoded bytes, as a uint8 array."""
-        self._size()
-        return self._kind.own(self._memory[3])
+        self._wait_for_size()
+        return self._kind.to_library(self._payload)
 
     @property
     def nbytes(self) -> int:
         """Number of bytes on the wire, the 64-byte header included."""
-        self._size()
-        return HEADER_NBYTES + self._memory[1]
+        self._wait_for_size()
+        return HEADER_NBYTES + self._payload_nbytes
 
     def indices(self) -> NDArray[np.int64]:
         """Returns the increasing indices of the elements that a sparse packet holds; waits for a GPU.
 
         Raises ValueError for a dense codec, FrameError for an invalid payload.
         """
-        self._size()
-        address, num_bytes, device, _, _ = self._memory
+        self._wait_for_size()
         indices = np.empty(_native.num_values(self._spec, self.numel), np.int64)
-        host = None if device < 0 else self._to_host()
+        host_address = self._address
+        if self._device != CPU:
+            host_payload = self._to_host()
+            host_address = _native.address(host_payload)
         if self.numel >= self.codec.parallel_numel:
             _native.sync_threads_with_torch(self.numel)
         _native.indices(
             self._spec,
             self._dtype,
             self.seed,
-            address if host is None else _native.address(host),
-            num_bytes,
+            host_address,
+            self._payload_nbytes,
             self.numel,
             _native.address(indices),
         )
@@ -113,39 +137,42 @@ class Packet:
         zeros.
         """
         if self._flags is not None:
-            self._settle()
-        if self._bad >= 0:
-            bad, self._bad = self._bad, -1
-            raise nonfinite_error(self, bad)
+            self._read_flags()
+        nonfinite_index = self._nonfinite_index
+        if nonfinite_index != ALL_FINITE:
+            self._nonfinite_index = ALL_FINITE
+            raise nonfinite_error(self, nonfinite_index)
 
     def header(self) -> bytes:
         """Returns the 64-byte header, with the checksums of header and payload; waits for a GPU."""
         self.check_finite()
-        return self._header(None if self._memory[2] < 0 else self._to_host())
+        if self._device == CPU:
+            return self._write_header(self._address)
+        host_payload = self._to_host()
+        return self._write_header(_native.address(host_payload))
 
     def to_bytes(self) -> bytes:
         """Returns header and payload as they go over the wire; waits for a GPU."""
         header, payload = self._on_host()
         return b"".join((header, payload.data))
 
-    def _on_host(self) -> tuple[bytes, NDArray[np.uint8]]:
+    def _on_host(self) -> tuple[bytes, HostBytes]:
         """Returns the two parts of `to_bytes`; a payload on the CPU is not copied."""
         self.check_finite()
-        host = self._to_host()
-        return self._header(host), host
+        host_payload = self._to_host()
+        return self._write_header(_native.address(host_payload)), host_payload
 
-    def _header(self, host: NDArray[np.uint8] | None) -> bytes:
-        """Returns the header of a finished encode; ``host`` is a copy of the payload if it is on a GPU."""
+    def _write_header(self, host_address: int) -> bytes:
+        """Returns the header of a finished encode; its checksum is of the payload at ``host_address``."""
         try:
-            stamped = 0 <= index(self.round) < 1 << 32 and 0 <= index(self.sender) < 1 << 32
+            fits_uint32 = 0 <= index(self.round) < 1 << 32 and 0 <= index(self.sender) < 1 << 32
         except TypeError:
-            stamped = False
-        if not stamped:
+            fits_uint32 = False
+        if not fits_uint32:
             raise ValueError(
                 "packet: round and sender must be integers in [0, 2^32), "
                 f"got {self.round!r} and {self.sender!r}"
             )
-        address, num_bytes, _, _, _ = self._memory
         return _native.header_write(
             self._spec,
             self._dtype,
@@ -153,8 +180,8 @@ class Packet:
             self.seed,
             self.round,
             self.sender,
-            address if host is None else _native.address(host),
-            num_bytes,
+            host_address,
+            self._payload_nbytes,
         )
 
     @classmethod
@@ -187,7 +214,7 @@ class Packet:
         return cls.from_parts(view[:HEADER_NBYTES], view[HEADER_NBYTES:], expect=expect)
 
     @classmethod
-    def from_parts(cls, header: Any, payload: Any, *, expect: Expect | None = None) -> Packet:
+    def from_parts(cls, header: Any, payload: Array, *, expect: Expect | None = None) -> Packet:
         """Returns the packet of a header (its 64 bytes, or a `Header`) and a separate payload.
 
         ``payload`` is a contiguous uint8 array of any library, or bytes-like; it is not copied, so do not
@@ -196,104 +223,122 @@ class Packet:
         """
         fields = header if isinstance(header, Header) else parse_header(header)
         codec = fields.check(expect)
-        return cls.of_header(fields, payload, codec, (fields.numel,) if expect is None else tuple(expect[1]))
+        if expect is None:
+            return cls.of_header(fields, payload, codec, (fields.numel,))
+        _, expected_shape, _ = expect
+        return cls.of_header(fields, payload, codec, tuple(expected_shape))
 
     @classmethod
-    def of_header(cls, fields: Header, payload: Any, codec: Codec, shape: tuple[int, ...]) -> Packet:
+    def of_header(cls, fields: Header, payload: Array, codec: Codec, shape: tuple[int, ...]) -> Packet:
         """Like `from_parts`, given a checked header and the expected codec and shape."""
         if isinstance(payload, (bytes, bytearray, memoryview)):
             payload = np.frombuffer(payload, np.uint8) if len(payload) else np.empty(0, np.uint8)
         kind = kind_of(payload, "payload")
         memory = kind.payload(payload, "payload")
+        host_address, nbytes, device, _, _ = memory
+        if device != CPU:  # the checks run on the host
+            host_payload = kind.to_host(payload)
+            host_address = _native.address(host_payload)
+        elif host_address % _PAYLOAD_ALIGNMENT != 0:
+            memory = kind.payload(kind.copy(payload), "payload")
+            host_address, _, _, _, _ = memory
+
+        dtype = DTYPES.index(fields.dtype)
         if fields.numel >= codec.parallel_numel:
             _native.sync_threads_with_torch(fields.numel)
-        if memory[2] < 0:
-            if memory[0] % 4:  # the kernels read 4-byte words
-                memory = kind.payload(kind.copy(payload), "payload")
-            readable = memory[0], memory[1]
-        else:
-            host = kind.to_host(payload)
-            readable = _native.address(host), host.size
-        _native.payload_check(fields.raw, *readable)
-        packet = cls(codec, shape, fields.spec, kind, memory, fields.numel)
-        packet._dtype = DTYPES.index(fields.dtype)
+        _native.payload_check(fields.raw, host_address, nbytes)
         if isinstance(codec, Lossless):
-            lossless.check(fields.numel, packet._dtype, *readable)
-        packet.seed, packet.round, packet.sender = fields.seed, fields.round, fields.sender
+            lossless.check(fields.numel, dtype, host_address, nbytes)
+
+        packet = cls(codec, shape, fields.spec, kind, memory, fields.numel)
+        packet._dtype = dtype
+        packet.seed = fields.seed
+        packet.round = fields.round
+        packet.sender = fields.sender
         return packet
 
     def _reuse(
-        self, codec: Codec, shape: tuple[int, ...], place: tuple[Kind, int, int], layout: Layout
+        self, codec: Codec, shape: tuple[int, ...], numel: int, kind: Kind, device: int, layout: Layout
     ) -> None:
         """Reuses this packet for another array on the same device; the new payload must fit its buffer."""
-        kind, numel, device = place
         if kind is not self._kind and type(kind) is not type(self._kind):
             raise ValueError(
                 "out: its payload is of another library than the input; use a packet of the same"
             )
-        address, num_bytes, payload_device, payload, _ = self._memory
-        capacity, buffer = self._buffer or (num_bytes, payload)
-        spec, needed, _ = layout
-        if needed > capacity or device != payload_device:
+        spec, nbytes, _ = layout
+        if nbytes > self._capacity or device != self._device:
             raise ValueError(
-                f"out: expected a packet with room for {needed} payload bytes on {place_text(device)}, "
-                f"got {capacity} on {place_text(payload_device)}"
+                f"out: expected a packet with room for {nbytes} payload bytes on {place_text(device)}, "
+                f"got {self._capacity} on {place_text(self._device)}"
             )
-        read_only = isinstance(payload, np.ndarray) and not payload.flags.writeable
-        if read_only or (device >= 0 and not kind.may_reuse(payload)):
+        payload = self._payload
+        is_read_only = isinstance(payload, np.ndarray) and not payload.flags.writeable
+        if is_read_only or (device != CPU and not kind.may_reuse(payload)):
             raise ValueError("out: its payload is read-only, as in a packet parsed from bytes; use another")
-        if needed != num_bytes:
-            self._buffer = (capacity, buffer)
-            self._memory = (address, needed, device, kind.slice(buffer, needed), 0)
-        self.codec, self.shape, self.numel, self._spec, self._kind = codec, shape, numel, spec, kind
-        self.round = self.sender = 0
-        self._flags, self._stream, self._report, self._bad = None, None, False, -1
-        self._waited = False
 
-    def _trim(self, count: int) -> None:
+        if nbytes != self._payload_nbytes:
+            self._resize_payload(nbytes)
+        self.codec = codec
+        self.shape = shape
+        self.numel = numel
+        self.round = 0
+        self.sender = 0
+        self._spec = spec
+        self._kind = kind
+        self._flags = None
+        self._stream = None
+        self._is_synchronized = False
+        self._raises_nonfinite = False
+        self._nonfinite_index = ALL_FINITE
+
+    def _trim_to_count(self, count: int) -> None:
         """Cuts the payload after ``count`` values; for codecs of varying size."""
         self._spec = self._spec.with_count(count)
-        self._cut(_native.payload_nbytes(self._spec, self._dtype, self.numel))
+        self._resize_payload(_native.payload_nbytes(self._spec, self._dtype, self.numel))
 
-    def _cut(self, num_bytes: int) -> None:
-        address, capacity, device, payload, _ = self._memory
-        self._buffer = self._buffer or (capacity, payload)
-        self._memory = (address, num_bytes, device, self._kind.slice(payload, num_bytes), 0)
+    def _resize_payload(self, nbytes: int) -> None:
+        """Makes the first ``nbytes`` of the buffer the payload."""
+        self._payload = self._kind.slice(self._buffer, nbytes)
+        self._payload_nbytes = nbytes
 
-    def _size(self) -> None:
+    def _wait_for_size(self) -> None:
+        """Waits for a GPU's kernel if only that knows the size of the payload."""
         if self._flags is not None and not self.codec.fixed_size:
-            self._settle()
+            self._read_flags()
 
-    def _settle(self) -> None:
+    def _read_flags(self) -> None:
         """Waits for the CUDA kernel and reads its result flags."""
-        self._wait()
+        self._wait_for_encode()
         if isinstance(self.codec, Lossless):  # its size in bytes may need more bits than a count has
-            bad, num_bytes = self._flags.tolist()
-            self._cut(num_bytes)
+            nonfinite_index, num_bytes = self._flags.tolist()
+            self._resize_payload(num_bytes)
         else:
-            bad, count = self._kind.read_flags(self._flags)
+            nonfinite_index, count = self._kind.read_flags(self._flags)
             if not self.codec.fixed_size:
-                self._trim(count)
+                self._trim_to_count(count)
         self._flags = None
-        self._bad = bad if self._report and bad != NO_INDEX else -1
+        if self._raises_nonfinite and nonfinite_index != NO_INDEX:
+            self._nonfinite_index = nonfinite_index
 
-    def _order_behind_encode(self, kind: Kind, stream: Any) -> None:
+    def _order_after_encode(self, kind: Kind, stream: Stream) -> None:
         """Makes ``stream``, of the library of ``kind``, wait for the encode if that runs on another one."""
         if self._stream is None:
             return
         if type(kind) is type(self._kind):
-            kind.follow(stream, self._stream, self._memory[3])
+            kind.follow(stream, self._stream, self._payload)
         else:
-            self._wait()
+            self._wait_for_encode()
 
-    def _wait(self) -> None:
-        if self._stream is not None and not self._waited:
+    def _wait_for_encode(self) -> None:
+        """Blocks until an encode on a GPU has finished."""
+        if self._stream is not None and not self._is_synchronized:
             self._stream.synchronize()
-            self._waited = True
+            self._is_synchronized = True
 
-    def _to_host(self) -> NDArray[np.uint8]:
-        self._wait()
-        return self._kind.to_host(self._memory[3])
+    def _to_host(self) -> HostBytes:
+        """Returns the finished payload as a NumPy array: a view on the CPU, a copy from a GPU."""
+        self._wait_for_encode()
+        return self._kind.to_host(self._payload)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles the payload as bytes, without the unused part of its memory.
@@ -301,54 +346,67 @@ class Packet:
         Not as a torch tensor: a worker process that raises NonFiniteError shares tensors only while it runs.
         """
         if self._flags is not None:
-            self._settle()
-        host, device = self._to_host(), self._memory[2]
-        header = self._header(None if device < 0 else host)
-        return _restored, (header, host, self._kind, device, self.codec, self.shape, self._bad)
+            self._read_flags()
+        host_payload = self._to_host()
+        header = self._write_header(_native.address(host_payload))
+        arguments = (
+            header,
+            host_payload,
+            self._kind,
+            self._device,
+            self.codec,
+            self.shape,
+            self._nonfinite_index,
+        )
+        return _restored, arguments
 
     def __repr__(self) -> str:
-        size = "" if self._flags is not None and not self.codec.fixed_size else f", nbytes={self.nbytes}"
+        is_size_known = self._flags is None or self.codec.fixed_size  # printing must not wait for a GPU
+        size = f", nbytes={self.nbytes}" if is_size_known else ""
         return f"Packet({str(self.codec)!r}, shape={self.shape}, dtype={self.dtype}{size}, seed={self.seed})"
 
 
-def wrap_payload(codec: Codec, numel: int, dtype: int, payload: Any) -> Packet:
+def wrap_payload(codec: Codec, numel: int, dtype: int, payload: Array) -> Packet:
     """Returns a packet in the uint8 array ``payload``, to encode or receive into. Nothing is checked."""
     kind = kind_of(payload, "payload")
-    spec = codec.layout(numel, dtype)[0]
+    spec, _, _ = codec.layout(numel, dtype)
     packet = Packet(codec, (numel,), spec, kind, kind.payload(payload, "payload"), numel)
     packet._dtype = dtype
     return packet
 
 
-def with_payload(packet: Packet, payload: Any, flags: Any = None) -> Packet:
-    """Returns ``packet`` with copies, on another device, of its payload and its `kernel_flags`."""
+def with_payload(packet: Packet, payload: Array, flags: Array = None) -> Packet:
+    """Returns a packet like ``packet`` on another device.
+
+    ``payload`` and ``flags`` are copies of its payload and its `kernel_flags`, which the caller has made.
+    """
     kind = kind_of(payload, "payload")
     memory = kind.payload(payload, "payload")
-    moved = Packet(packet.codec, packet.shape, packet._spec, kind, memory, packet.numel)
-    moved.seed = packet.seed
-    moved.round = packet.round
-    moved.sender = packet.sender
-    moved._dtype = packet._dtype
-    moved._bad = packet._bad
-    if flags is not None and packet._report:
-        moved._bad = kind.read_flags(flags)[0]
-    return moved
+    new_packet = Packet(packet.codec, packet.shape, packet._spec, kind, memory, packet.numel)
+    new_packet.seed = packet.seed
+    new_packet.round = packet.round
+    new_packet.sender = packet.sender
+    new_packet._dtype = packet._dtype
+    new_packet._nonfinite_index = packet._nonfinite_index
+    if flags is not None and packet._raises_nonfinite:
+        new_packet._nonfinite_index, _ = kind.read_flags(flags)
+    return new_packet
 
 
 def copy_packet(source: Packet, target: Packet) -> None:
     """Overwrites ``target`` with ``source``, in the memory of ``target``. Both are on the CPU."""
-    layout = (source._spec, source._memory[1], source.codec.fixed_size)
-    target._reuse(source.codec, source.shape, (target._kind, source.numel, CPU), layout)
+    layout = (source._spec, source._payload_nbytes, source.codec.fixed_size)
+    target._reuse(source.codec, source.shape, source.numel, target._kind, CPU, layout)
     target._to_host()[:] = source._to_host()
     target.seed = source.seed
     target._dtype = source._dtype
 
 
 def is_on_gpu(packet: Packet) -> bool:
-    return packet._memory[2] != CPU
+    return packet._device != CPU
 
 
-def kernel_flags(packet: Packet) -> Any:
+def kernel_flags(packet: Packet) -> Array:
     """Returns the array on the GPU in which the encode reports; None if it was read.
 
     It holds the first non-finite index or `NO_INDEX`, and for ``lossless`` the bytes of the payload.
@@ -358,21 +416,23 @@ def kernel_flags(packet: Packet) -> Any:
 
 def order_after_encode(packet: Packet) -> None:
     """Makes the current stream of the packet's GPU wait for its encode."""
-    stream, _ = packet._kind.stream(packet._memory[2])
-    packet._order_behind_encode(packet._kind, stream)
+    stream, _ = packet._kind.stream(packet._device)
+    packet._order_after_encode(packet._kind, stream)
 
 
 def _restored(
     header: bytes,
-    payload: NDArray[np.uint8],
+    payload: HostBytes,
     kind: Kind,
     device: int,
     codec: Codec,
     shape: tuple[int, ...],
-    bad: int,
+    nonfinite_index: int,
 ) -> Packet:
+    """Rebuilds a packet from its pickle, which refers to this function by name."""
     packet = Packet.of_header(parse_header(header), kind.from_host(payload, device), codec, shape)
-    packet._kind, packet._bad = kind, bad
+    packet._kind = kind
+    packet._nonfinite_index = nonfinite_index
     return packet
 
 
@@ -392,16 +452,20 @@ def derive_seed(run_seed: int, step: int, sender: int, key: str | int, phase: st
     Example:
         >>> seed = dance.derive_seed(0, step=7, sender=1, key="layer1.weight", phase="up")
     """
-    kinds = f"{'text' if isinstance(key, str) else 'int'} {'text' if isinstance(phase, str) else 'int'}"
-    text = f"{run_seed} {step} {sender} {kinds} {len(str(key))} {key} {phase}"
+    # Types and the key's length are included, so that different arguments never give the same text.
+    key_type = "text" if isinstance(key, str) else "int"
+    phase_type = "text" if isinstance(phase, str) else "int"
+    text = f"{run_seed} {step} {sender} {key_type} {phase_type} {len(str(key))} {key} {phase}"
     return int.from_bytes(blake2b(text.encode(), digest_size=8).digest(), "little")
 
 
 def place_text(device: int) -> str:
+    """Returns the name of a device, for error messages."""
     return "the CPU" if device == CPU else f"cuda:{device}"
 
 
 def nonfinite_error(packet: Packet, index: int) -> NonFiniteError:
+    """Returns the error for the non-finite element ``index``; it carries the packet of the others."""
     return NonFiniteError(
         f"{packet.codec.name}: element {index} to be sent is NaN or infinite; "
         "fix the input or pass nonfinite='zero'",

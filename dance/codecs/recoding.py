@@ -1,6 +1,9 @@
 """Encodes and decodes ``lossless`` packets, and converts them to and from uncompressed (``none``) ones.
 
 On a GPU nothing here waits: the kernel leaves the size of a payload in the packet's flags.
+
+The flags are two int64 in GPU memory: the first non-finite index, and that size. A `Kind` is the adapter of
+an array library, and a job is the description of one array for the compiled core.
 """
 
 from __future__ import annotations
@@ -9,22 +12,23 @@ from collections.abc import Callable
 
 from dance.codecs import Uncompressed, _native, lossless
 from dance.codecs.arrays import CPU, Kind
-from dance.codecs.checks import SIZES, meet
+from dance.codecs.checks import ELEMENT_NBYTES, ranges_overlap
 from dance.codecs.packet import Packet, nonfinite_error
 from dance.errors import NonFiniteError
 
-NONE = Uncompressed()
+UNCOMPRESSED = Uncompressed()
 _SIZE_FLAG_OFFSET = 8  # the second int64 of the flags
 
 
 def write_lossless(packet: Packet, address: int) -> Packet:
     """Encodes the array at ``address`` into the payload of ``packet``, and returns the packet."""
     job = _make_job(packet, address)
-    payload_address, capacity, device, _, _ = packet._memory
+    device = packet._device
     if device == CPU:
         _native.sync_threads_with_torch(packet.numel)
-        [[nbytes, _, _, _]] = _native.lossless_encode([job], payload_address, capacity, digests=False)
-        packet._cut(nbytes)
+        [job_result] = _native.lossless_encode([job], packet._address, packet._payload_nbytes, digests=False)
+        nbytes, _, _, _ = job_result  # the other fields serve patches
+        packet._resize_payload(nbytes)
     elif packet.numel:
         kind = packet._kind
         packet._flags, flags_address = kind.new_flags(device)
@@ -42,14 +46,14 @@ def read_lossless(packet: Packet, address: int, kind: Kind) -> None:
     On the CPU an invalid payload raises FrameError and changes nothing. A GPU skips invalid chunks.
     """
     job = _make_job(packet, address)
-    payload_address, nbytes, device, _, _ = packet._memory
+    device = packet._device
     if device == CPU:
         _native.sync_threads_with_torch(packet.numel)
-        lossless.check(packet.numel, packet._dtype, payload_address, nbytes)
+        lossless.check(packet.numel, packet._dtype, packet._address, packet._payload_nbytes)
         _native.lossless_decode([job], digests=False)
     elif packet.numel:
         stream, stream_address = kind.stream(device)
-        packet._order_behind_encode(kind, stream)
+        packet._order_after_encode(kind, stream)
         scratch, scratch_address = kind.new_payload(_native.lossless_cuda_packet_scratch_nbytes(job), device)
         _native.lossless_cuda_decode_packet(job, scratch_address, device, stream_address)
         del scratch
@@ -58,15 +62,15 @@ def read_lossless(packet: Packet, address: int, kind: Kind) -> None:
 def expand_lossless(packet: Packet) -> Packet:
     """Returns an uncompressed packet with the same values."""
     kind = packet._kind
-    _, _, device, _, _ = packet._memory
-    nbytes = SIZES[packet._dtype] * packet.numel
+    device = packet._device
+    nbytes = ELEMENT_NBYTES[packet._dtype] * packet.numel
     if device == CPU:
         payload, address = _native.new_bytes(nbytes)
     else:
         payload, address = kind.new_payload(nbytes, device)
     read_lossless(packet, address, kind)
     memory = (address, nbytes, device, payload, 0)
-    uncompressed = Packet(NONE, packet.shape, NONE.spec(0), kind, memory, packet.numel)
+    uncompressed = Packet(UNCOMPRESSED, packet.shape, UNCOMPRESSED.spec(0), kind, memory, packet.numel)
     uncompressed._dtype = packet._dtype
     if device != CPU:
         uncompressed._stream, _ = kind.stream(device)
@@ -78,18 +82,19 @@ def recode_lossless(packet: Packet, encode_uncompressed: Callable[[], Packet]) -
     try:
         uncompressed = encode_uncompressed()
     except NonFiniteError as error:
-        write_lossless(packet, error.packet._memory[0])
+        write_lossless(packet, error.packet._address)
         raise nonfinite_error(packet, error.index) from None
-    write_lossless(packet, uncompressed._memory[0])
+    write_lossless(packet, uncompressed._address)
     if uncompressed._flags is not None:
-        packet._flags[:1] = uncompressed._flags[:1]
-        packet._report = True
+        packet._flags[:1] = uncompressed._flags[:1]  # copies the non-finite index without waiting
+        packet._raises_nonfinite = True
     return packet
 
 
 def _make_job(packet: Packet, address: int) -> tuple[int, ...]:
     """Returns the core's arguments; ValueError if the payload overlaps the array at ``address``."""
-    payload_address, nbytes, _, _, _ = packet._memory
-    if meet(address, SIZES[packet._dtype] * packet.numel, payload_address, nbytes):
+    if ranges_overlap(
+        address, ELEMENT_NBYTES[packet._dtype] * packet.numel, packet._address, packet._payload_nbytes
+    ):
         raise ValueError("lossless: the array shares memory with the packet; pass another out")
-    return lossless.make_job(address, packet.numel, packet._dtype, payload_address, nbytes)
+    return lossless.make_job(address, packet.numel, packet._dtype, packet._address, packet._payload_nbytes)

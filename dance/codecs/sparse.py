@@ -2,6 +2,9 @@
 
 If a fraction of at least r of ||x||^2 is sent and the ``values`` codec contracts by w, the whole contracts by
 r w: ||C(x) - x||^2 <= ||x||^2 - ||sent||^2 + (1 - w) ||sent||^2.
+
+Here C(x) is the decoded array, and to contract by w means ||C(x) - x||^2 <= (1 - w) ||x||^2. ``spec``
+converts a codec's options to the numbers in a packet's header, and ``from_spec`` converts them back.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ class Sparse(Codec):
         values: Codec | str
 
     def __post_init__(self) -> None:
+        """Parses ``values`` if it is a text, and checks that it is a dense codec."""
         values = self.values
         if isinstance(values, str):
             try:
@@ -63,6 +67,11 @@ class Sparse(Codec):
         return self._make_spec(self.count(numel))
 
     def _make_spec(self, count: int, *, scope: int = 0, argument: float = 0.0) -> _native.Spec:
+        """Returns the header's numbers for this codec and that of its values.
+
+        ``scope`` is the size of the blocks to select from, 0 for the whole array. ``argument`` is the value
+        of `Threshold`, or the ratio of `Dgc`.
+        """
         values_spec = self.dense.spec(0)
         if not 0 <= count < 1 << 32:
             raise ValueError(f"{self.name}: {count} elements exceed 2^32; send the array in parts")
@@ -161,11 +170,10 @@ class RandK(_Selected):
         # An element is sent with probability 1 / (size of its stratum), of at most ceil(1 / ratio); 2^-32 of
         # a stratum's size is lost to sampling bias.
         values_contraction = self.dense.contraction
-        return (
-            None
-            if values_contraction is None
-            else values_contraction * (1.0 - 2.0**-20) / math.ceil(1.0 / self.ratio)
-        )
+        if values_contraction is None:
+            return None
+        max_stratum_numel = math.ceil(1.0 / self.ratio)
+        return values_contraction * (1.0 - 2.0**-20) / max_stratum_numel
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -210,6 +218,7 @@ class Threshold(Sparse):
         return cls(value=_shorten_float32(spec.argument), values=_read_values_codec(spec))
 
     def accepts(self, spec: _native.Spec, numel: int) -> bool:
+        """Returns whether a header's ``spec`` is of this codec, with any number of values."""
         expected_spec, _, _ = self.layout(numel)
         return expected_spec.with_count(spec.count).decodes_like(spec)
 
@@ -255,18 +264,20 @@ class Dgc(Sparse):
         return cls(ratio=_shorten_float32(spec.argument), values=_read_values_codec(spec))
 
     def accepts(self, spec: _native.Spec, numel: int) -> bool:
+        """Returns whether a header's ``spec`` is of this codec, with k to 2 k values."""
         min_count = self.count(numel)
         max_count = min(numel, 2 * min_count)
         expected_spec, _, _ = self.layout(numel)
-        return min_count <= spec.count <= max_count and expected_spec.with_count(spec.count).decodes_like(
-            spec
-        )
+        if not min_count <= spec.count <= max_count:
+            return False
+        return expected_spec.with_count(spec.count).decodes_like(spec)
 
 
 SPARSE: tuple[type[Codec], ...] = (TopK, RandK, Threshold, Dgc)
 
 
 def _check_ratio(codec: _Selected | Dgc) -> None:
+    """Raises ValueError unless the ratio is in (0, 1], and stores it as a float."""
     ratio = codec.ratio
     if isinstance(ratio, bool) or not isinstance(ratio, (int, float)) or not 0.0 < ratio <= 1.0:
         raise ValueError(f"{codec.name}: expected ratio in (0, 1], got {ratio!r}")
@@ -291,5 +302,6 @@ def _shorten_float32(argument: float) -> float:
 
 
 def _read_values_codec(spec: _native.Spec) -> Codec:
+    """Returns the dense codec of the values that a sparse packet's ``spec`` describes."""
     values_spec = _native.Spec(id=spec.values, mode=spec.mode, block=spec.block, levels=spec.levels)
     return _BY_ID[spec.values].from_spec(values_spec, 0)

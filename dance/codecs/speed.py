@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from dance.codecs import Codec, Uncompressed
+from dance.codecs.arrays import Array
 from dance.codecs.coding import decode, encode, encode_feedback
 
 _NUMEL = 1 << 18  # 1 MB, in cache; codecs are slower from DRAM, which measurements of real calls correct
@@ -72,7 +73,7 @@ def _sample_normal(numel: int) -> np.ndarray[Any, Any]:
     return np.random.default_rng(0).standard_normal(numel, dtype=np.float32)
 
 
-def _make_arrays(values: np.ndarray[Any, Any], device: str) -> tuple[Any, Any, Any, Callable[[], None]]:
+def _make_arrays(values: np.ndarray[Any, Any], device: str) -> tuple[Array, Array, Array, Callable[[], None]]:
     """Returns data, two arrays of zeros, and a function that waits for the device."""
     if device == "cpu":
         return values, np.zeros_like(values), np.zeros_like(values), lambda: None
@@ -104,6 +105,7 @@ class CodecSpeeds:
         self._speeds: dict[tuple[Codec, bool, str], CodecSpeed] = {}
 
     def of(self, codec: Codec, *, feedback: bool = False, device: str = "cpu") -> CodecSpeed:
+        """Returns the speed of ``codec``; the first call for it runs the benchmark."""
         key = (codec, feedback, device)
         speed = self._speeds.get(key)
         if speed is None:
@@ -123,6 +125,7 @@ class CodecSpeeds:
 
 
 def _update_average(average: float, latest: float) -> float:
+    """Returns the exponential moving average after ``latest``; 0 stands for no measurement."""
     if latest <= 0.0 or average <= 0.0:
         return average
     clipped = min(max(latest, average / _MAX_JUMP), average * _MAX_JUMP)

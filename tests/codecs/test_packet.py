@@ -198,7 +198,9 @@ def test_any_payload_is_decoded_or_refused_with_the_output_untouched(
     p = dance.Packet.from_bytes(reference.frame(fields, payload))  # decode must not rely on what this checks
     room = np.empty(data.size + 4, np.uint8)[: data.size]  # aligned
     room[:] = data
-    p._memory = (room.ctypes.data, room.size, -1, room, 0)
+    p._address = room.ctypes.data
+    p._payload = p._buffer = room
+    p._payload_nbytes = p._capacity = room.size
     out = np.full(numel, 5.0, np.float32)
     try:
         dance.decode(p, out=out)
@@ -254,10 +256,11 @@ class _DeviceKind(NumpyKind):
 
 def _on_device(codec: str, flags: tuple[int, int] | None = None) -> dance.Packet:
     p = dance.encode(wave(), codec)
-    p._memory, p._kind = (p._memory[0], p._memory[1], 0, p._memory[3], 0), _DeviceKind()
-    p._stream = _Late(p._memory[3])
+    p._device = 0
+    p._kind = _DeviceKind()
+    p._stream = _Late(p._payload)
     if flags is not None:
-        p._report, p._flags = True, _Late(np.array(flags))
+        p._raises_nonfinite, p._flags = True, _Late(np.array(flags))
         payload = p._stream
 
         class Both:

@@ -64,7 +64,7 @@ def test_packets_of_varying_size_are_trimmed_and_reused(codec: str) -> None:
         assert p.payload.size == p.nbytes - 64 == len(p.to_bytes()) - 64
         assert p.nbytes <= dance.codec(codec).packet_nbytes(numel)
         assert np.array_equal(dance.decode(p), dance.decode(fresh))
-    assert p._buffer == room
+    assert p._buffer is room
     with pytest.raises(ValueError, match="room for"):
         dance.encode(rng.standard_normal(1100).astype(np.float32), codec, out=p)
 

@@ -49,7 +49,8 @@ def _find_by_library(x: Array) -> Kind | None:
     if torch is not None and isinstance(x, torch.Tensor):
         kind = KINDS.get(torch.Tensor)
         if kind is None:
-            kind = KINDS[torch.Tensor] = TorchKind(torch)
+            kind = TorchKind(torch)
+            KINDS[torch.Tensor] = kind
         return kind
     cupy = sys.modules.get("cupy")
     if cupy is not None and isinstance(x, cupy.ndarray):

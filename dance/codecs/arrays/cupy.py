@@ -1,4 +1,9 @@
-"""CuPy arrays, and others with the CUDA array interface."""
+"""CuPy arrays, and others with the CUDA array interface.
+
+The adapter gives the compiled core an array's `Memory`: address, number of elements, ordinal of the GPU,
+owner, and the number of its dtype. A payload is the uint8 array of a packet, and ``label`` names the argument
+in errors.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +13,15 @@ from typing import Any
 import numpy as np
 
 from dance.codecs.arrays.errors import check_cuda, make_layout_error, make_payload_error, make_read_only_error
-from dance.codecs.arrays.kind import FLOAT32, NO_INDEX, Array, HostBytes, Kind, Memory, of_library
-from dance.codecs.arrays.numpy import NP_FLOAT32, NP_FLOAT64, UINT8, number_of, numpy_dtype, saturate
+from dance.codecs.arrays.kind import FLOAT32, NO_INDEX, Array, HostBytes, Kind, Memory, Stream, of_library
+from dance.codecs.arrays.numpy import (
+    NP_FLOAT32,
+    NP_FLOAT64,
+    UINT8,
+    get_half_dtype_number,
+    numpy_dtype,
+    saturate,
+)
 
 
 class CupyKind(Kind):
@@ -40,7 +52,7 @@ class CupyKind(Kind):
         with x.device:
             if x.dtype == NP_FLOAT64:
                 x = x.astype(NP_FLOAT32)
-            dtype = FLOAT32 if x.dtype == NP_FLOAT32 else number_of(x.dtype, label)
+            dtype = FLOAT32 if x.dtype == NP_FLOAT32 else get_half_dtype_number(x.dtype, label)
             x = self._cupy.ascontiguousarray(x)
         return int(x.data.ptr), int(x.size), int(x.device.id), x, dtype
 
@@ -48,7 +60,7 @@ class CupyKind(Kind):
         """Like `read`, but raises ValueError where that would copy, and for a read-only array."""
         check_cuda(label)
         x = self._writable_view(x, label)
-        dtype = FLOAT32 if x.dtype == NP_FLOAT32 else number_of(x.dtype, label)
+        dtype = FLOAT32 if x.dtype == NP_FLOAT32 else get_half_dtype_number(x.dtype, label)
         if not x.flags.c_contiguous:
             raise make_layout_error(label, x)
         return int(x.data.ptr), int(x.size), int(x.device.id), x, dtype
@@ -61,6 +73,7 @@ class CupyKind(Kind):
         return int(payload.data.ptr), int(payload.size), int(payload.device.id), payload, 0
 
     def may_reuse(self, payload: Array) -> bool:
+        """Returns False for the memory of another library, which may be read-only."""
         return not isinstance(payload.data.mem, self._cupy.cuda.UnownedMemory)
 
     def new_payload(self, num_bytes: int, device: int) -> tuple[Array, int]:
@@ -96,6 +109,7 @@ class CupyKind(Kind):
             saturate(self._cupy, y)
 
     def corrected(self, residual: Array, velocity: Array, factor: float, x: Array) -> tuple[Array, Array]:
+        """Returns residual + factor * velocity and factor * velocity + x, both kept finite."""
         residual = self._view(residual)
         velocity = self._view(velocity)
         x = self._view(x)
@@ -121,16 +135,18 @@ class CupyKind(Kind):
         with self._cupy.cuda.Device(device):
             return self._cupy.asarray(host)
 
-    def stream(self, device: int) -> tuple[Any, int]:
+    def stream(self, device: int) -> tuple[Stream, int]:
         stream = self._cupy.cuda.get_current_stream(device)
         return stream, int(stream.ptr)
 
-    def follow(self, stream: Any, earlier: Any, payload: Array) -> None:
+    def follow(self, stream: Stream, earlier: Stream, payload: Array) -> None:
+        """Makes ``stream`` wait for the stream ``earlier``, which writes ``payload``."""
         # A CUDA graph may not wait for work outside of it.
         if stream != earlier and stream.is_capturing() == earlier.is_capturing():
             stream.wait_event(earlier.record())  # no record_stream: the caller keeps the payload alive
 
     def new_flags(self, device: int) -> tuple[Array, int]:
+        """Returns the two integers in which a kernel reports its result, and their address."""
         with self._cupy.cuda.Device(device):
             flags = self._cupy.full((2,), NO_INDEX, dtype=np.int64)
         return flags, int(flags.data.ptr)

@@ -1,4 +1,8 @@
-"""CPU arrays of any library with DLPack."""
+"""CPU arrays of any library with DLPack.
+
+Each method views its arguments as NumPy arrays, and leaves the work to NumPy's adapter. NumPy has no
+bfloat16, so such a view has the placeholder dtype `BITS`.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,8 @@ class DlpackKind(NumpyKind):
         """Returns the memory of ``x`` as a NumPy array; bfloat16 has the dtype `BITS`."""
         if isinstance(x, np.ndarray):  # a state that `zeros` made
             return x
-        device_type = int(x.__dlpack_device__()[0])
+        device_code, _ = x.__dlpack_device__()
+        device_type = int(device_code)
         if device_type == _DL_CUDA:
             check_cuda(label)
         if device_type not in (_DL_CPU, _DL_CUDA_HOST):
@@ -39,7 +44,8 @@ class DlpackKind(NumpyKind):
             with contextlib.suppress(RuntimeError, BufferError):
                 return bits_of(x)
             dtype = str(getattr(x, "dtype", "another dtype"))
-            if dtype.rpartition(".")[2] in _READABLE_DTYPES:
+            _, _, dtype_name = dtype.rpartition(".")
+            if dtype_name in _READABLE_DTYPES:
                 raise ValueError(
                     f"{label}: {type(x).__name__} does not hand out its memory: {error}"
                 ) from None
@@ -61,6 +67,7 @@ class DlpackKind(NumpyKind):
         return super().write(out, "out")
 
     def zeros(self, x: Array, dtype: int | None = None) -> Array:
+        """Returns writable zeros of the shape of ``x``, in its library if that has writable arrays."""
         view = self._view(x, "zeros")
         if dtype is None:
             *_, dtype = super().read(view, "zeros")
@@ -94,6 +101,7 @@ class DlpackKind(NumpyKind):
         super().clear(self._view(y, "velocity"), indices)
 
     def result(self, owner: Array) -> Array:
+        """Returns the NumPy array ``owner`` as an array of this library, if that can import it."""
         if self._from_dlpack is None:
             return owner
         return self._from_dlpack(as_bfloat16(owner) if owner.dtype == BITS else owner)

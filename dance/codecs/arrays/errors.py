@@ -7,6 +7,12 @@ from dance.codecs.arrays.kind import Array
 from dance.errors import UnavailableError
 
 
+def describe_type(x: object) -> str:
+    """Returns the library and class of ``x``, such as "torch Tensor"."""
+    library, _, _ = type(x).__module__.partition(".")
+    return f"{library} {type(x).__name__}"
+
+
 def make_dtype_error(label: str, dtype: object) -> ValueError:
     name = str(dtype).removeprefix("torch.")
     return ValueError(f"{label}: expected float32, float16 or bfloat16 on one device, got {name}; cast first")

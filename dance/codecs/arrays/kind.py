@@ -1,4 +1,8 @@
-"""`Kind`, the base class of adapters for array libraries."""
+"""`Kind`, the base class of adapters for array libraries.
+
+An adapter gives the compiled core the addresses of a library's arrays. It also allocates payloads (the bytes
+of packets), and does the little arithmetic that error feedback needs outside the core.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ CPU = -1  # as a device; a CUDA device is its ordinal
 
 # An array of any supported library. They have no common base class, and all but NumPy are optional.
 Array: TypeAlias = Any
+Stream: TypeAlias = Any  # a CUDA stream of torch or CuPy
 HostBytes: TypeAlias = "np.ndarray[Any, np.dtype[np.uint8]]"
 
 # A plain tuple, because the core builds it in every call. Its fields:
@@ -26,6 +31,8 @@ LARGEST = (float(np.finfo(np.float32).max), 65504.0, float.fromhex("0x1.fep127")
 # until the user accesses it, because torch takes 1 us longer to allocate.
 SMALL_PAYLOAD = 1 << 16
 NO_INDEX = 2**63 - 1  # the initial value of the index that kernels report
+ALL_FINITE = -1  # on the host, the index of the first non-finite element if there is none
+_COUNT_MASK = 0xFFFFFFFF  # a kernel writes its number of values into the low 32 bits of a flag
 
 
 class Kind(Protocol):
@@ -50,7 +57,7 @@ class Kind(Protocol):
     def new_payload(self, num_bytes: int, device: int) -> tuple[Array, int]:
         """Returns a new uint8 array and its address; on the CPU it may be a NumPy array."""
 
-    def own(self, payload: Array) -> Array:
+    def to_library(self, payload: Array) -> Array:
         """Returns a payload as an array of this library, in the same memory."""
         return payload
 
@@ -92,11 +99,11 @@ class Kind(Protocol):
     def from_host(self, host: HostBytes, device: int) -> Array:
         """Returns a payload of these bytes on ``device``, or on the CPU if this machine has no such GPU."""
 
-    def stream(self, device: int) -> tuple[Any, int]:
+    def stream(self, device: int) -> tuple[Stream, int]:
         """Returns the current stream of a CUDA device, an object with ``synchronize()``, and its address."""
         raise AssertionError("only CUDA devices have streams")
 
-    def follow(self, stream: Any, earlier: Any, payload: Array) -> None:
+    def follow(self, stream: Stream, earlier: Stream, payload: Array) -> None:
         """Makes ``stream`` wait for the work on the stream ``earlier`` before it reads ``payload``."""
         raise AssertionError("only CUDA devices have streams")
 
@@ -111,8 +118,8 @@ class Kind(Protocol):
         """
         first_nonfinite, count = flags.tolist()
         if first_nonfinite == NO_INDEX:
-            first_nonfinite = -1
-        return first_nonfinite, count & 0xFFFFFFFF
+            first_nonfinite = ALL_FINITE
+        return first_nonfinite, count & _COUNT_MASK
 
 
 def of_library(kind: Callable[..., Kind], name: str, *options: Any) -> Kind:

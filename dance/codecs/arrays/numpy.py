@@ -1,4 +1,8 @@
-"""NumPy arrays; bfloat16 is that of ml_dtypes, which is imported only to create such arrays."""
+"""NumPy arrays; bfloat16 is that of ml_dtypes, which is imported only to create such arrays.
+
+The adapter gives the compiled core an array's `Memory`: address, number of elements, device, owner, and the
+number of its dtype. A payload is the uint8 array of a packet, and ``label`` names the argument in errors.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ def _round_to_float32(x: Array) -> Array:
         return x.astype(NP_FLOAT32)
 
 
-def number_of(dtype: np.dtype[Any], label: str) -> int:
+def get_half_dtype_number(dtype: np.dtype[Any], label: str) -> int:
     """Returns the position of a 16-bit dtype of NumPy or CuPy in `DTYPES`; ValueError for other dtypes."""
     if dtype == NP_FLOAT16:
         return FLOAT16
@@ -38,7 +42,8 @@ def number_of(dtype: np.dtype[Any], label: str) -> int:
 
 def saturate(numpy: ModuleType, y: Array) -> None:
     """Clips y to the finite range of its dtype, in place; ``numpy`` is NumPy or CuPy."""
-    largest = LARGEST[FLOAT32 if y.dtype == NP_FLOAT32 else number_of(y.dtype, "state")]
+    dtype = FLOAT32 if y.dtype == NP_FLOAT32 else get_half_dtype_number(y.dtype, "state")
+    largest = LARGEST[dtype]
     numpy.clip(y, -largest, largest, out=y)
 
 
@@ -62,14 +67,16 @@ class NumpyKind(Kind):
 
     def read(self, x: Array, label: str) -> Memory:
         """Returns address, numel, device, owner and dtype of ``x``, or of a copy that kernels can read."""
-        if x.dtype is NP_FLOAT32 and (memory := _native.readable_floats(x)) is not None:
-            return memory
+        if x.dtype is NP_FLOAT32:
+            memory = _native.readable_floats(x)  # None unless it can be used as it is
+            if memory is not None:
+                return memory
         dtype = FLOAT32
         if x.dtype != NP_FLOAT32:
             if x.dtype == NP_FLOAT64:
                 x = _round_to_float32(x)
             else:
-                dtype = number_of(x.dtype, label)
+                dtype = get_half_dtype_number(x.dtype, label)
         flags = x.flags
         if not (flags.c_contiguous and flags.aligned):
             x = np.array(x, order="C")
@@ -77,11 +84,13 @@ class NumpyKind(Kind):
 
     def write(self, x: Array, label: str) -> Memory:
         """Like `read`, but raises ValueError where that would copy, and for a read-only array."""
-        if x.dtype is NP_FLOAT32 and (memory := _native.writable_floats(x)) is not None:
-            return memory
+        if x.dtype is NP_FLOAT32:
+            memory = _native.writable_floats(x)  # None unless it can be used as it is
+            if memory is not None:
+                return memory
         dtype = FLOAT32
         if x.dtype != NP_FLOAT32:
-            dtype = number_of(x.dtype, label)
+            dtype = get_half_dtype_number(x.dtype, label)
         if not x.flags.carray:  # contiguous, aligned and writable
             raise make_layout_error(label, x)
         return _address(x), x.size, CPU, x, dtype
@@ -115,6 +124,7 @@ class NumpyKind(Kind):
         saturate(np, y)
 
     def corrected(self, residual: Array, velocity: Array, factor: float, x: Array) -> tuple[Array, Array]:
+        """Returns residual + factor * velocity and factor * velocity + x, both kept finite."""
         # Without out=, arrays of no dimensions would become scalars.
         new_residual = np.empty_like(residual)
         new_velocity = np.empty_like(velocity)

@@ -1,4 +1,9 @@
-"""torch tensors; the module torch is an argument, so that it is not imported here."""
+"""torch tensors; the module torch is an argument, so that it is not imported here.
+
+The adapter gives the compiled core a tensor's `Memory`: address, number of elements, device (`CPU` or the
+ordinal of a GPU), owner, and the number of its dtype. A payload is the uint8 array of a packet, and ``label``
+names the argument in errors.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +30,7 @@ from dance.codecs.arrays.kind import (
     HostBytes,
     Kind,
     Memory,
+    Stream,
     of_library,
 )
 
@@ -33,6 +39,7 @@ _MAX_OFFSET = 1 << 40
 
 
 def _check_memory(x: Array, label: str) -> None:
+    """Raises ValueError if the storage of ``x`` was freed, which would crash a kernel."""
     if (x.is_cpu or x.is_cuda) and x.numel() and x.untyped_storage().data_ptr() == 0:
         raise ValueError(
             f"{label}: expected a tensor with memory, got one of {x.numel()} elements whose storage was "
@@ -52,7 +59,7 @@ class TorchKind(Kind):
         self._empty = torch.empty
         self._cpu = torch.device("cpu")
         # DLPack's C API replaces seven Python calls by one; earlier versions of torch lack it.
-        self._exchange = getattr(torch.Tensor, "__dlpack_c_exchange_api__", None)
+        self._dlpack_api = getattr(torch.Tensor, "__dlpack_c_exchange_api__", None)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return of_library, (TorchKind, "torch")
@@ -64,8 +71,10 @@ class TorchKind(Kind):
 
     def read(self, x: Array, label: str) -> Memory:
         """Returns address, numel, device, owner and dtype of ``x``, or of a copy that kernels can read."""
-        if self._exchange is not None and (memory := _native.tensor_floats(self._exchange, x)) is not None:
-            return memory
+        if self._dlpack_api is not None:
+            memory = _native.tensor_floats(self._dlpack_api, x)  # None unless it can be used as it is
+            if memory is not None:
+                return memory
         dtype = FLOAT32
         if x.dtype is not self._float32:
             if x.dtype is self._torch.float64:
@@ -84,8 +93,10 @@ class TorchKind(Kind):
 
     def write(self, x: Array, label: str) -> Memory:
         """Like `read`, but raises ValueError where that would copy."""
-        if self._exchange is not None and (memory := _native.tensor_floats(self._exchange, x)) is not None:
-            return memory
+        if self._dlpack_api is not None:
+            memory = _native.tensor_floats(self._dlpack_api, x)  # None unless it can be used as it is
+            if memory is not None:
+                return memory
         dtype = FLOAT32 if x.dtype is self._float32 else self._get_dtype_number(x.dtype, label)
         if x.layout is not self._strided or not x.is_contiguous() or x.is_neg():
             raise make_layout_error(label, x)
@@ -105,21 +116,24 @@ class TorchKind(Kind):
         return address, payload.numel(), device, payload, 0
 
     def _get_gpu_index(self, x: Array, label: str) -> int:
+        """Returns the ordinal of the GPU of ``x``; UnavailableError if no kernels can run there."""
         if not x.is_cuda:
             raise make_device_error(label, str(x.device))
         check_cuda(label)
         return int(x.get_device())
 
     def _to_torch_device(self, device: int) -> Any:
-        return self._cpu if device < 0 else self._torch.device("cuda", device)
+        return self._cpu if device == CPU else self._torch.device("cuda", device)
 
     def new_payload(self, num_bytes: int, device: int) -> tuple[Array, int]:
-        if device < 0 and num_bytes < SMALL_PAYLOAD:
+        """Returns new bytes and their address; few bytes come from NumPy, which allocates faster."""
+        if device == CPU and num_bytes < SMALL_PAYLOAD:
             return _native.new_bytes(num_bytes)
         payload = self._empty(num_bytes, dtype=self._uint8, device=self._to_torch_device(device))
         return payload, payload.data_ptr()
 
-    def own(self, payload: Array) -> Array:
+    def to_library(self, payload: Array) -> Array:
+        """Returns a payload as a tensor, without a copy."""
         return self._torch.from_numpy(payload) if type(payload) is np.ndarray else payload
 
     def new_output(self, shape: tuple[int, ...], device: int, dtype: int) -> Memory:
@@ -144,6 +158,7 @@ class TorchKind(Kind):
         self._saturate(y)
 
     def corrected(self, residual: Array, velocity: Array, factor: float, x: Array) -> tuple[Array, Array]:
+        """Returns residual + factor * velocity and factor * velocity + x, both kept finite."""
         new_velocity = velocity * factor
         new_residual = residual + new_velocity  # alpha=factor may fuse, and give other bits than NumPy
         x = x.detach().to(new_velocity.dtype)
@@ -160,31 +175,33 @@ class TorchKind(Kind):
         y.view(-1)[self._torch.from_numpy(indices).to(y.device)] = 0.0
 
     def to_host(self, payload: Array) -> HostBytes:
-        host: HostBytes
-        host = payload if type(payload) is np.ndarray else payload.cpu().numpy()
+        host: HostBytes = payload if type(payload) is np.ndarray else payload.cpu().numpy()
         return host
 
     def from_host(self, host: HostBytes, device: int) -> Array:
+        """Returns the bytes on ``device``, or on the CPU if this machine has no such GPU."""
         if device >= self._torch.cuda.device_count():
             device = CPU
         return self._torch.from_numpy(host).to(self._to_torch_device(device))
 
-    def stream(self, device: int) -> tuple[Any, int]:
+    def stream(self, device: int) -> tuple[Stream, int]:
         stream = self._torch.cuda.current_stream(device)
         return stream, int(stream.cuda_stream)
 
-    def follow(self, stream: Any, earlier: Any, payload: Array) -> None:
+    def follow(self, stream: Stream, earlier: Stream, payload: Array) -> None:
+        """Makes ``stream`` wait for the stream ``earlier``, which writes ``payload``."""
         # A CUDA graph may not wait for work outside of it; torch synchronizes before the capture.
         if stream == earlier or (self._is_capturing(stream) and not self._is_capturing(earlier)):
             return
         stream.wait_stream(earlier)
         payload.record_stream(stream)  # or the allocator might reuse its memory too early
 
-    def _is_capturing(self, stream: Any) -> bool:
+    def _is_capturing(self, stream: Stream) -> bool:
         with self._torch.cuda.stream(stream):
             return bool(self._torch.cuda.is_current_stream_capturing())
 
     def new_flags(self, device: int) -> tuple[Array, int]:
+        """Returns the two integers in which a kernel reports its result, and their address."""
         flags = self._torch.full(
             (2,), NO_INDEX, dtype=self._torch.int64, device=self._to_torch_device(device)
         )
