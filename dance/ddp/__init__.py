@@ -8,6 +8,7 @@ from dance.errors import needed_by
 with needed_by(__name__):
     from dance.ddp.hook import attach, compress_hook
     from dance.ddp.powersgd_settings import PowerSGD
-    from dance.ddp.state import CompressionState, reshard
+    from dance.ddp.snapshot import reshard
+    from dance.ddp.state import CompressionState
 
 __all__ = ["CompressionState", "PowerSGD", "attach", "compress_hook", "reshard"]

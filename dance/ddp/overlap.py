@@ -1,4 +1,9 @@
-"""Lets the buckets of a step travel together between distant ranks, instead of one after another."""
+"""Lets the buckets of a step travel together between distant ranks, instead of one after another.
+
+Ranks are distant if a round trip between them takes long. An `Execution` runs one collective, normally on the
+one thread of its group, so each bucket would wait for the round trips of the one before it. A channel is a
+further thread of the gloo transport, whose messages do not mix with those of other calls.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +26,7 @@ from dance.distributed.staging import is_staged
 from dance.distributed.transport import Transport
 from dance.plan import CHUNK_NUMEL
 
+_TWO_HOP_ROUND_TRIPS = 1.5  # of an all-reduce among more than two ranks
 _RESIDUALS_LOCK = threading.Lock()
 
 
@@ -32,7 +38,7 @@ def submit_bucket(request: Request, group: dist.ProcessGroup | None, sites: Site
         assert work is not None
         return work
     request.check()
-    with state.beside(request.first.device):
+    with state.beside(request.first.device):  # on a GPU, in the group's side stream
         execution = _OverlappingExecution(request, state)
         execution.run(group)
         execution.sync_policy_stats(group)
@@ -40,25 +46,37 @@ def submit_bucket(request: Request, group: dist.ProcessGroup | None, sites: Site
 
 
 def _may_overlap(request: Request, group: dist.ProcessGroup) -> bool:
-    state = group_and_state(group)[1]
+    """Returns whether the call goes over gloo to distant ranks, in one level.
+
+    Tensors of a device without kernels, which are staged through the CPU, never overlap.
+    """
+    _, state = group_and_state(group)
     device = request.first.device
     if not state.over_host or not state.wire.is_distant or is_staged(device):
         return False
     return not request.hierarchical or hierarchy_of(group, device) is None  # a site runs one call at a time
 
 
+def _estimate_latency_s(group: dist.ProcessGroup, world: int) -> float:
+    """Returns the time of the round trips of one all-reduce; 0 if TCP has not measured them."""
+    path = path_of(group)
+    if path is None:
+        return 0.0
+    num_round_trips = _TWO_HOP_ROUND_TRIPS if world > 2 else 1.0
+    return path.round_trip_s * num_round_trips
+
+
 class _OverlappingExecution(Execution):
     """Sends on a channel of the group. The group's thread only waits for that, so calls end in order."""
 
     def _dispatch(self, group: dist.ProcessGroup, transport: Transport, body: Body) -> None:
+        """Starts ``body``, the communication of the call, on a channel if it can, else as usual."""
         has_policy = any(hasattr(bundle.codec, "choose") for bundle in self.request.inputs)
         # Chunks of several calls would alternate on the wire, and a policy would take that for a slow link.
         if not isinstance(transport, Gloo) or (has_policy and self.stats.numel > CHUNK_NUMEL):
             super()._dispatch(group, transport, body)
             return
-        latency_s = 0.0
-        if has_policy and (path := path_of(group)) is not None:
-            latency_s = path.round_trip_s * (1.5 if self.state.world > 2 else 1.0)
+        latency_s = _estimate_latency_s(group, self.state.world) if has_policy else 0.0
         future = transport.run_on_channel(body)
 
         def wait_for_channel(_: Transport) -> None:

@@ -1,16 +1,17 @@
-"""The parameters of a DDP module: their names, their codecs, and whether their gradients were cleared."""
+"""The parameters of a DDP module: their names, and the rules that give them codecs.
+
+The state of the hook knows its module only through weak references, because the module owns the state.
+"""
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
-from functools import partial
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.hooks import RemovableHandle
 
 from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
@@ -44,7 +45,8 @@ def ddp_in(module: object) -> DistributedDataParallel:
             f"attach: {type_name} holds {len(ddp_modules)} DDP modules, {names}; call attach for each of them"
         )
     remedy = "wrap the model in one"
-    if any(base.__name__ == "FSDPModule" for base in type(module).__mro__):  # 0.7 s to import
+    # The class is recognized by its name, because importing it takes 0.7 s.
+    if any(base.__name__ == "FSDPModule" for base in type(module).__mro__):
         remedy = "for fully_shard there is dance.fsdp.attach"
     elif not isinstance(module, torch.nn.Module):
         remedy = "pass the module that DistributedDataParallel(model) returned"
@@ -95,6 +97,7 @@ class ModuleRef:
         return self._group.get()
 
     def bind(self, ddp: DistributedDataParallel) -> None:
+        """Refers to ``ddp`` from now on, and rebuilds the lookup tables for its parameters."""
         self._ddp = weakref.ref(ddp)
         self._group = GroupRef(ddp.process_group)
         self._buckets = {}
@@ -131,7 +134,9 @@ class ModuleRef:
     def find_bucket(self, parameters: Sequence[torch.Tensor]) -> Bucket | None:
         """Returns the bucket that `add_bucket` got for ``parameters``; None if it is new."""
         # While the module exists, no other tensors have the ids of its parameters.
-        return None if self._get_ddp() is None else self._buckets.get(tuple(map(id, parameters)))
+        if self._get_ddp() is None:
+            return None
+        return self._buckets.get(tuple(map(id, parameters)))
 
     def add_bucket(self, parameters: Sequence[torch.Tensor], bucket: Bucket) -> None:
         self._buckets[tuple(map(id, parameters))] = bucket
@@ -173,12 +178,14 @@ class Rules:
     """Codecs by patterns of parameter names (fnmatch: ``*.bias``); the first pattern that matches counts."""
 
     def __init__(self, patterns: Mapping[str, Like] | None) -> None:
-        self._patterns = [(pattern, to_codec(like)) for pattern, like in (patterns or {}).items()]
+        if not patterns:
+            patterns = {}
+        self._patterns = [(pattern, to_codec(codec)) for pattern, codec in patterns.items()]
 
     def __str__(self) -> str:
         return str({pattern: str(codec) for pattern, codec in self._patterns})
 
-    def unused(self, names: Collection[str]) -> list[str]:
+    def find_unused(self, names: Collection[str]) -> list[str]:
         """Returns the patterns that match none of ``names``."""
         unused_patterns = []
         for pattern, _ in self._patterns:
@@ -200,59 +207,3 @@ class Rules:
         if isinstance(default, Codec) and default.packet_nbytes(_COMPARED_NUMEL) >= vector_nbytes:
             return default
         return _VECTOR_CODEC
-
-
-class AccumulationDetector:
-    """Detects whether a backward pass starts from cleared gradients or adds to existing ones.
-
-    It must check just before the gradient of a parameter arrives: when DDP calls its hook, old and new
-    gradients are one sum. One parameter is not enough, because an optimizer may have others and clear only
-    these. So ``count_missing`` counts parameters without a gradient.
-    """
-
-    def __init__(self, count_missing: Callable[[], int]) -> None:
-        self._count_missing = count_missing
-        self._num_missing = 0  # when the last step ended
-        self._parameter: weakref.ref[torch.Tensor] | None = None
-        self._hook: RemovableHandle | None = None
-        self._cleared: bool | None = None  # None: no gradient has arrived since the last call
-
-    def starts_cleared(self, parameter: torch.Tensor) -> bool:
-        """Returns whether gradients were cleared since the last call; True if unknown.
-
-        From now on it watches ``parameter``, which should be one of those whose gradients arrive first.
-        """
-        cleared = self._cleared
-        self._cleared = None
-        if self._parameter is not None and self._parameter() is parameter:
-            return cleared is not False
-        if self._hook is not None:
-            self._hook.remove()
-        self._parameter = weakref.ref(parameter)
-        with torch.enable_grad():
-            view_node = parameter.expand_as(parameter).grad_fn
-        assert view_node is not None
-        # DDP keeps the node that accumulates the gradient alive, and the node our hook.
-        accumulator, _ = view_node.next_functions[0]
-        assert accumulator is not None
-        self._hook = accumulator.register_prehook(partial(_before_accumulation, weakref.ref(self)))
-        return True
-
-    def end_step(self) -> None:
-        self._num_missing = self._count_missing()
-
-    def check_gradients(self) -> None:
-        """Compares gradients with those at the end of the last step."""
-        if self._cleared:
-            return
-        parameter = None if self._parameter is None else self._parameter()
-        if parameter is None or parameter.grad is None or self._count_missing() > self._num_missing:
-            self._cleared = True
-        else:
-            self._cleared = not parameter.grad.any()  # zero_grad(set_to_none=False) leaves zeros
-
-
-def _before_accumulation(detector_ref: weakref.ref[AccumulationDetector], grads: object) -> None:
-    detector = detector_ref()
-    if detector is not None:
-        detector.check_gradients()

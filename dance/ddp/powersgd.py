@@ -11,6 +11,10 @@ units of a power of two. So their sums leave the range of float32 only if the gr
 Factors are stored transposed, one direction per row, because `torch.mm` of a thin matrix is then 10 to 30
 times faster on a CPU. Everything that must be equal at all ranks is computed from reduced factors by
 elementwise operations, which have the same bits on every CPU.
+
+In the code V is ``value``, P is ``left`` and Q is ``right``; the rows of Q are the directions. k matrices of
+one shape (n, m) are computed together, as a stack. A spike is a gradient far larger than the recent ones; a
+matrix is ordinary if it is finite and no spike. A site is a set of ranks with fast links between them.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypedDict
 
 from dance.errors import PeerError, needed_by
 
@@ -32,8 +36,9 @@ with needed_by(__name__):
 
 from dance.base.snapshot import Copyable
 from dance.codecs.packet import derive_seed
+from dance.ddp.orthonormal import make_orthonormal
 from dance.ddp.parameters import GroupRef
-from dance.ddp.powersgd_settings import PowerSGD as PowerSGD
+from dance.ddp.powersgd_settings import PowerSGD
 from dance.ddp.stacks import Stacks
 from dance.distributed.bypass import bypass
 from dance.distributed.execution import submit
@@ -41,16 +46,23 @@ from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import SitePlace, Sites, place_between_sites
 from dance.distributed.request import Request, one_bundle
 from dance.distributed.spikes import Spikes
-from dance.distributed.staging import working_device
 from dance.distributed.streams import Download
 from dance.distributed.work import Work
 from dance.plan import plan
+
+__all__ = ["LowRank", "LowRankSnapshot", "Matrices", "Matrix", "PowerSGD", "make_orthonormal"]
 
 _CHUNK_NUMEL = 1 << 16  # elements that are decoded at a time, in cache
 _STATS = ("bytes_sent", "bytes_received", "seconds", "encode_s", "decode_s", "nonfinite")
 _EXPONENT_MASK = 0x7F800000  # these bits of a float32 are the power of two below its magnitude
 _LARGEST = 2.0**120  # in Q: with larger values the product P Q' might not be finite
-_DEGENERATE = 1e-14  # of the norm of a float64 row: a smaller remainder after projection is rounding error
+
+
+class LowRankSnapshot(TypedDict):
+    """The entries of `LowRank.state_dict`."""
+
+    settings: str
+    factors: dict[str, torch.Tensor]  # the right factors, by parameter name
 
 
 @dataclass(kw_only=True)
@@ -76,7 +88,7 @@ class Matrix(Matrices):
 
 
 @dataclass(kw_only=True)
-class _Factored:
+class _Factors:
     """k matrices that are being reduced: ``value`` (k, n, m) is gradient / world + residual in float32.
 
     The factors are views into messages.
@@ -92,10 +104,10 @@ class _Factored:
 class _Reduction:
     """The messages of one `LowRank.start`; ``dense`` holds each tensor with its part of the message."""
 
-    factored: list[_Factored]
+    stack_factors: list[_Factors]
     dense: list[tuple[torch.Tensor, torch.Tensor]]
     work: dist.Work | Work  # of the left factors
-    timed: Future[None]  # done once the seconds of ``work`` are counted
+    timer_future: Future[None]  # done once the seconds of ``work`` are counted
     result: Future[Any]
 
 
@@ -106,7 +118,7 @@ class LowRank(Copyable):
     order, on the thread that also makes the other calls on the group, because collectives are matched by
     their order. All ranks get the same bits. If a gradient is not finite at any rank, the mean of that matrix
     is NaN at all ranks, and its residual and factors do not change; nor do they if the mean is a spike
-    (`dance.distributed.residuals.Spikes`).
+    (`dance.distributed.spikes.Spikes`).
     """
 
     _recreated: ClassVar = {"_lock": threading.Lock, "_group": GroupRef, "_underway": list, "_finite": list}
@@ -147,27 +159,34 @@ class LowRank(Copyable):
         device = matrices[0].gradient.device if matrices else dense[0].device
         self._device = device
         values = [_add_residual(stack, self._share) for stack in matrices]
-        left_shapes = [
-            (len(value), self.settings.rank_of(value.shape[1:]), value.shape[1]) for value in values
-        ]
+        left_shapes = []
+        for value in values:
+            count, rows, columns = value.shape
+            left_shapes.append((count, self.settings.rank_of((rows, columns)), rows))
         dense_shapes = [tuple(tensor.shape) for tensor in dense]
         message, views = _allocate_message([*left_shapes, *dense_shapes], device)
 
-        factored = []
+        stack_factors = []
         for stack, value in zip(matrices, values, strict=True):
-            right = self._start_directions(stack.names, value)
+            right = self._choose_start_directions(stack.names, value)
             left = _matmul(right, value.transpose(1, 2), out=next(views))
-            factored.append(_Factored(matrices=stack, value=value, left=left, right=right))
-        dense_views = list(zip(dense, views, strict=True))
+            stack_factors.append(_Factors(matrices=stack, value=value, left=left, right=right))
+        dense_views = list(zip(dense, views, strict=True))  # the views that are left
         for tensor, view in dense_views:
             view.copy_(tensor).mul_(self._share)
         self._count(encode_s=time.perf_counter() - start_s)
 
         result: Future[Any] = Future(devices=[device] if device.type == "cuda" else [])
         work = self._all_reduce(message)
-        timed = work.get_future().then(lambda _: self._count(seconds=time.perf_counter() - start_s))
+        timer_future = work.get_future().then(lambda _: self._count(seconds=time.perf_counter() - start_s))
         self._underway.append(
-            _Reduction(factored=factored, dense=dense_views, work=work, timed=timed, result=result)
+            _Reduction(
+                stack_factors=stack_factors,
+                dense=dense_views,
+                work=work,
+                timer_future=timer_future,
+                result=result,
+            )
         )
         return result
 
@@ -181,24 +200,20 @@ class LowRank(Copyable):
 
     def finish(self) -> None:
         """Waits for the left factors of the step, and sends all right factors in one message."""
-        self.stats()  # counts the previous step
+        self.stats()  # reads and frees the previous step's results from the GPU
         reductions = self._underway
         self._underway = []
         for reduction in reductions:
             reduction.work.wait()
-            reduction.timed.wait()
+            reduction.timer_future.wait()
         start_s = time.perf_counter()
-        factored = [factors for reduction in reductions for factors in reduction.factored]
-        if not factored:
+        stack_factors = []
+        for reduction in reductions:
+            stack_factors.extend(reduction.stack_factors)
+        if not stack_factors:
             self._complete(reductions, start_s)
             return
-        make_orthonormal([factors.left for factors in factored])
-        for factors in factored:
-            factors.left *= _left_scale(factors.matrices.rows)
-        right_shapes = [tuple(factors.right.shape) for factors in factored]
-        message, views = _allocate_message(right_shapes, factored[0].value.device)
-        for factors in factored:
-            factors.right = _matmul(factors.left, factors.value, out=next(views))
+        message = _compute_right_factors(stack_factors)
         self._count(encode_s=time.perf_counter() - start_s)
         work = self._all_reduce(message)
         if not message.is_cpu:
@@ -224,23 +239,24 @@ class LowRank(Copyable):
                 reduction.result.set_exception(error)
             return
         for reduction in reductions:
-            grads = [factors.matrices.gradient for factors in reduction.factored]
+            grads = [factors.matrices.gradient for factors in reduction.stack_factors]
             grads.extend(tensor for tensor, _ in reduction.dense)
             reduction.result.set_result(grads)  # a future records an event on the GPU of its value
 
     def _store_results(self, reductions: Sequence[_Reduction]) -> None:
+        """Copies the dense means out of their messages, decodes the factors, and counts non-finite ones."""
         for reduction in reductions:
             for tensor, view in reduction.dense:
                 tensor.copy_(view)
-            if not reduction.factored:
+            if not reduction.stack_factors:
                 continue
-            is_finite = torch.cat([self._apply_factors(factors) for factors in reduction.factored])
+            is_finite = torch.cat([self._apply_factors(factors) for factors in reduction.stack_factors])
             if is_finite.is_cuda:  # reading it now would wait
                 self._finite.append(Download(is_finite))
             elif not is_finite.all():
                 self._count(nonfinite=1)
 
-    def _apply_factors(self, factors: _Factored) -> torch.Tensor:
+    def _apply_factors(self, factors: _Factors) -> torch.Tensor:
         """Writes gradients, residuals and the next directions; returns which matrices are finite."""
         names = factors.matrices.names
         scale = _left_scale(factors.matrices.rows)
@@ -261,7 +277,7 @@ class LowRank(Copyable):
         self._count(bytes_sent=num_bytes, bytes_received=num_bytes)
         _, state = group_and_state(self.group)
         work: dist.Work | Work | None
-        if self._find_place() is None and not (state.over_host and state.wire.is_distant):
+        if self._find_site_place() is None and not (state.over_host and state.wire.is_distant):
             with bypass():
                 work = dist.all_reduce(message, group=self.group, async_op=True)
         else:
@@ -277,20 +293,23 @@ class LowRank(Copyable):
         assert work is not None
         return work
 
-    def _find_place(self) -> SitePlace | None:
+    def _find_site_place(self) -> SitePlace | None:
+        """Returns this rank's role between the sites; None if the ranks reduce in one level."""
         return place_between_sites(self.group, self._device, self.sites) if self.hierarchical else None
 
     def ring_nbytes(self, numel: int, dtype: str = "float32") -> int:
         """Returns the bytes this rank sends in an uncompressed all-reduce; with sites, to other sites."""
-        place = self._find_place()
+        place = self._find_site_place()
         if place is None:
             world = dist.get_world_size(self.group)
         else:
             world = place.num_sites
+            # The vector is divided into equal lanes, and this rank carries some of them between the sites.
             numel = numel * len(place.lanes) // place.num_lanes
         return plan("all_reduce", "none", numel, world, dtype=dtype).bytes_sent
 
     def _count(self, **amounts: float) -> None:
+        """Adds ``amounts`` to the totals of `stats`; may be called on any thread."""
         with self._lock:
             for name, value in amounts.items():
                 self._stats[name] += value
@@ -309,32 +328,34 @@ class LowRank(Copyable):
                     self._stats["nonfinite"] += 1
             return dict(self._stats)
 
-    def _start_directions(self, names: tuple[str, ...], value: torch.Tensor) -> torch.Tensor:
+    def _choose_start_directions(self, names: tuple[str, ...], value: torch.Tensor) -> torch.Tensor:
         """Returns the directions to start from: those of the last step, noise for new and lost ones."""
-        like = value.new_empty(len(names), self.settings.rank_of(value.shape[1:]), value.shape[2])
-        directions = self._get_last_directions(names, like)
-        # A direction that became zero would stay zero.
-        return torch.where(
-            directions.any(dim=2, keepdim=True), directions, self._draw_directions(names, like)
-        )
+        count, rows, columns = value.shape
+        template = value.new_empty(count, self.settings.rank_of((rows, columns)), columns)
+        directions = self._get_last_directions(names, template)
+        is_nonzero = directions.any(dim=2, keepdim=True)  # a direction that became zero would stay zero
+        return torch.where(is_nonzero, directions, self._draw_directions(names, template))
 
-    def _get_last_directions(self, names: tuple[str, ...], like: torch.Tensor) -> torch.Tensor:
+    def _get_last_directions(self, names: tuple[str, ...], template: torch.Tensor) -> torch.Tensor:
         """Returns the directions of the last step; noise if there was none, or another number of them."""
         return self._factors.get(
-            names, like.shape[1:], like.device, lambda index: self._draw_directions(names, like)[index]
+            names,
+            template.shape[1:],
+            template.device,
+            lambda index: self._draw_directions(names, template)[index],
         )
 
-    def _draw_directions(self, names: tuple[str, ...], like: torch.Tensor) -> torch.Tensor:
-        """Returns random directions, with seeds from the names."""
+    def _draw_directions(self, names: tuple[str, ...], template: torch.Tensor) -> torch.Tensor:
+        """Returns random directions like ``template``, seeded by the names and drawn only once."""
 
         def draw(index: int) -> torch.Tensor:
             # Uniform numbers have the same bits everywhere; torch's normal numbers depend on the CPU.
-            seed = derive_seed(self._seed, 0, 0, names[index], "powersgd") >> 1
+            seed = derive_seed(self._seed, 0, 0, names[index], "powersgd") >> 1  # fits an int64
             generator = torch.Generator().manual_seed(seed)
-            noise = torch.rand(like.shape[1:], generator=generator, dtype=torch.float32, device="cpu")
+            noise = torch.rand(template.shape[1:], generator=generator, dtype=torch.float32, device="cpu")
             return _normalize_rows(noise.mul_(2.0).sub_(1.0))
 
-        return self._noise.get(names, like.shape[1:], like.device, draw)
+        return self._noise.get(names, template.shape[1:], template.device, draw)
 
     def begin_step(self) -> None:
         """Saves the factors that `forget_step` restores."""
@@ -346,10 +367,8 @@ class LowRank(Copyable):
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot: settings, and copies of the factors by name."""
-        return {
-            "settings": str(self.settings),
-            "factors": {name: factor.clone() for name, factor in self._factors.items()},
-        }
+        factors = {name: factor.clone() for name, factor in self._factors.items()}
+        return dict(LowRankSnapshot(settings=str(self.settings), factors=factors))
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads the factors of a snapshot, as copies; the next step replaces those of another matrix rank."""
@@ -358,45 +377,16 @@ class LowRank(Copyable):
         self._spikes = Spikes()
 
 
-def make_orthonormal(matrices: Sequence[torch.Tensor]) -> None:
-    """Makes the rows of each (rank, n) float32 matrix orthonormal, in place.
-
-    A row that depends on earlier rows becomes zero. A tensor (k, rank, n) holds k such matrices. This is
-    Gram-Schmidt with every row projected twice, in float64 and by elementwise operations: a matrix gets the
-    same bits on every CPU, alone and together with others. Matrices of similar length are computed together.
-    """
-    stacks_by_shape: dict[tuple[int, int], list[torch.Tensor]] = {}
-    for matrix in matrices:
-        stack = matrix if matrix.dim() == 3 else matrix.unsqueeze(0)
-        _, rank, length = stack.shape
-        padded_length = 1 << (length - 1).bit_length()
-        stacks_by_shape.setdefault((rank, padded_length), []).append(stack)
-
-    for shape, stacks in stacks_by_shape.items():
-        counts = [len(stack) for stack in stacks]
-        device = working_device(stacks[0].device)
-        padded = torch.zeros(sum(counts), *shape, dtype=torch.float64, device=device)
-        views = torch.split(padded, counts)
-        for view, stack in zip(views, stacks, strict=True):
-            view[:, :, : stack.shape[2]] = stack.to(device)
-        _run_gram_schmidt(padded)
-        for view, stack in zip(views, stacks, strict=True):
-            stack.copy_(view[:, :, : stack.shape[2]].float())
-
-
-def _run_gram_schmidt(matrices: torch.Tensor) -> None:
-    """Makes the rows of ``matrices`` (k, rank, a power of two) orthonormal, in place."""
-    for index in range(matrices.shape[1]):
-        row = matrices[:, index]
-        original_norm = _sum_by_halves(row * row).sqrt()
-        for _ in range(2):
-            projections = _sum_by_halves(matrices[:, :index] * row[:, None])
-            for earlier in range(index):
-                row -= matrices[:, earlier] * projections[:, earlier, None]
-        norm = _sum_by_halves(row * row).sqrt()
-        # A comparison with NaN is false, so rows that are not finite stay so.
-        scale = torch.where(norm <= _DEGENERATE * original_norm, 0.0, 1.0 / norm)
-        row *= scale[:, None]
+def _compute_right_factors(stack_factors: Sequence[_Factors]) -> torch.Tensor:
+    """Makes each reduced P orthonormal and computes Q = V' P; returns the message that holds all Q."""
+    make_orthonormal([factors.left for factors in stack_factors])
+    for factors in stack_factors:
+        factors.left *= _left_scale(factors.matrices.rows)  # so that Q cannot overflow
+    right_shapes = [tuple(factors.right.shape) for factors in stack_factors]
+    message, views = _allocate_message(right_shapes, stack_factors[0].value.device)
+    for factors in stack_factors:
+        factors.right = _matmul(factors.left, factors.value, out=next(views))
+    return message
 
 
 def _normalize_rows(rows: torch.Tensor) -> torch.Tensor:
@@ -404,23 +394,15 @@ def _normalize_rows(rows: torch.Tensor) -> torch.Tensor:
 
     The magnitudes in a row then sum to 1 at most, and the largest is at least 1 / (4 length).
     """
-    largest = rows.abs().amax(dim=-1, keepdim=True)
-    power = largest.view(torch.int32).bitwise_and(_EXPONENT_MASK).view(torch.float32)
+    max_magnitude = rows.abs().amax(dim=-1, keepdim=True)
+    power = max_magnitude.view(torch.int32).bitwise_and(_EXPONENT_MASK).view(torch.float32)
     headroom = 0.5 ** (rows.shape[-1].bit_length() + 1)
     return torch.where(power > 0.0, rows / power * headroom, 0.0)
 
 
 def _left_scale(rows: int) -> float:
-    """Returns a power of two. Times it, the magnitudes of a unit vector of ``rows`` elements sum to <= 1."""
+    """Returns a power of two that scales any unit vector of ``rows`` elements to an L1 norm of at most 1."""
     return 0.5 ** ((rows.bit_length() + 1) // 2)
-
-
-def _sum_by_halves(x: torch.Tensor) -> torch.Tensor:
-    """Returns sums over the last dimension, a power of two, always with the same additions: by halves."""
-    while x.shape[-1] > 1:
-        half = x.shape[-1] // 2
-        x = x[..., :half] + x[..., half:]
-    return x[..., 0]
 
 
 def _allocate_message(
@@ -434,7 +416,7 @@ def _allocate_message(
 
 
 def _matmul(a: torch.Tensor, b: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
-    """Returns the products of matrices in ``out``; all (k, ...)."""
+    """Computes the batched product of ``a`` and ``b`` into ``out``, and returns that."""
     if len(a) == 1:
         torch.mm(a[0], b[0], out=out[0])
     else:
@@ -453,15 +435,15 @@ def _divide_into_chunks(value: torch.Tensor) -> list[tuple[slice, slice]]:
     """Returns the matrices and rows of each chunk of ``value`` (k, n, m); none is larger than the first."""
     count, rows, columns = value.shape
     chunk_numel = value.numel() if value.is_cuda else _CHUNK_NUMEL
-    everything = slice(None)
+    full_slice = slice(None)
     if count == 1:
         step = max(1, chunk_numel // columns)
-        return [(everything, slice(first, first + step)) for first in range(0, rows, step)]
+        return [(full_slice, slice(start, start + step)) for start in range(0, rows, step)]
     step = max(1, chunk_numel // (rows * columns))
-    return [(slice(first, first + step), everything) for first in range(0, count, step)]
+    return [(slice(start, start + step), full_slice) for start in range(0, count, step)]
 
 
-def _decode(factors: _Factored, share: float, is_finite: torch.Tensor, is_ordinary: torch.Tensor) -> None:
+def _decode(factors: _Factors, share: float, is_finite: torch.Tensor, is_ordinary: torch.Tensor) -> None:
     """Writes gradient = left' right and residual = value - share * gradient.
 
     Matrices that are not finite get NaN as gradient; those that are not ordinary keep the old residual.
@@ -478,6 +460,7 @@ def _decode(factors: _Factored, share: float, is_finite: torch.Tensor, is_ordina
             scratch = scratch[: value.shape[0], : value.shape[1]]
         left = factors.left[matrices, :, rows]
         right = factors.right[matrices]
+        # A sum of outer products: the bits of torch.mm would depend on the CPU.
         torch.mul(left[:, 0, :, None], right[:, 0, None], out=product)
         for direction in range(1, left.shape[1]):
             product += torch.mul(left[:, direction, :, None], right[:, direction, None], out=scratch)

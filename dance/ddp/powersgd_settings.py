@@ -48,4 +48,5 @@ class PowerSGD:
         rows = shape[0]
         columns = math.prod(shape[1:])
         rank = min(self.rank, rows, columns)
-        return rank if rows * columns >= self.min_compression * rank * (rows + columns) else 0
+        saves_enough = rows * columns >= self.min_compression * rank * (rows + columns)
+        return rank if saves_enough else 0

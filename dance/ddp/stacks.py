@@ -17,7 +17,9 @@ class Stacks:
     def __init__(self, tensors: Mapping[str, torch.Tensor] | None = None) -> None:
         self._stacks: dict[tuple[str, ...], torch.Tensor] = {}
         self._places: dict[str, tuple[tuple[str, ...], int]] = {}  # the key of a name's stack, and its row
-        for name, tensor in (tensors or {}).items():
+        if tensors is None:
+            return
+        for name, tensor in tensors.items():
             self.put((name,), tensor.unsqueeze(0))
 
     def copy(self) -> Stacks:

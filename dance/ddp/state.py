@@ -1,30 +1,40 @@
-"""The state of the DDP hook between steps: residuals and PowerSGD factors by parameter name, and counts."""
+"""The state of the DDP hook between steps: residuals and PowerSGD factors by parameter name, and counts.
+
+A residual is the error that compression has left in a parameter's gradient; the next step sends it. The
+factors are the low-rank approximation from which PowerSGD starts its next step. A site is a set of ranks with
+fast links between them, such as a machine.
+
+A state is bound to one DDP module. In each backward pass the hook calls `CompressionState.begin` for every
+bucket, and `CompressionState.end_step` after the last. To forget a step is to restore the residuals and
+factors from before it, because the optimizer has skipped it.
+"""
 
 from __future__ import annotations
 
-import reprlib
 import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, TypeAlias, TypedDict, cast
+from itertools import chain
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from dance.base.snapshot import HasRankState, check_place, rank_and_world, resharded, restored, with_whole
-from dance.codecs import CODECS, Codec, Like
-from dance.codecs import codec as to_codec
-from dance.codecs import feedback as error_feedback
-from dance.codecs.base import unknown_codec
+from dance.base.snapshot import HasRankState, rank_and_world, restored, with_whole
+from dance.codecs import Codec, Like
 from dance.codecs.feedback import ErrorFeedback
-from dance.ddp.buckets import Layout, strides_in_bucket
-from dance.ddp.parameters import AccumulationDetector, ModuleRef, Rules, named_parameters
-from dance.ddp.powersgd import LowRank
+from dance.codecs.feedback_snapshot import FeedbackSnapshot
+from dance.ddp.accumulation import AccumulationDetector
+from dance.ddp.algorithm import UNCOMPRESSED, Algorithm, check_algorithm, parse_algorithm
+from dance.ddp.buckets import is_permuted
+from dance.ddp.layout import Layout
+from dance.ddp.parameters import ModuleRef, Rules, named_parameters
+from dance.ddp.powersgd import LowRank, LowRankSnapshot
 from dance.ddp.powersgd_settings import PowerSGD
+from dance.ddp.snapshot import RankSnapshot, RankStates, SnapshotOrigin, reshard, unpack_snapshot
 from dance.distributed import CallStats, Work
 from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.connections import link_stats
@@ -32,29 +42,6 @@ from dance.distributed.hierarchy import GroupLike, sites_of
 from dance.distributed.settings_check import codec_in_words
 from dance.distributed.totals import Totals
 from dance.policy import Auto, Policy
-
-NONE = to_codec("none")
-
-
-# A codec (text or value), "auto" or another policy, or PowerSGD (text or settings).
-Algorithm: TypeAlias = "Like | PowerSGD | Any"
-_RankStates: TypeAlias = Sequence[Mapping[str, Any]]  # the snapshots of all ranks, in order
-
-
-class _RankSnapshot(TypedDict):
-    """The entries of `CompressionState.state_dict`.
-
-    `with_whole` packs them for checkpoint libraries, and `restored` unpacks them.
-    """
-
-    step: int
-    rank: int
-    world: int  # 0: saved before the first step
-    residuals: Mapping[str, Any]  # the snapshot of `ErrorFeedback`
-    by_shape: bool  # version 0.1.0 lacks it
-    factors: Mapping[str, Any]  # the snapshot of `LowRank`
-    layout: list[list[str]]  # the names of the parameters in each bucket
-    policy: tuple[Mapping[str, Any]] | Mapping[str, Any] | None
 
 
 class CompressionState(HasRankState):
@@ -117,8 +104,9 @@ class CompressionState(HasRankState):
         self.step = 0
         self.module = ModuleRef()
         self.layout = Layout()
-        self._rank = self._world = 0  # of the residuals; world 0: there are none yet
-        self._unchecked_origin: _SnapshotOrigin | None = None  # of a snapshot loaded before `bind`
+        self._rank = 0  # to which the residuals belong
+        self._world = 0  # 0: there are no residuals yet
+        self._unchecked_origin: SnapshotOrigin | None = None  # of a snapshot loaded before `bind`
         self.is_copy = False  # a copy, or from a pickle, that was not attached since
         self._totals = Totals()
         self._by_shape = True  # False: residuals are in the memory order of their parameters
@@ -145,6 +133,7 @@ class CompressionState(HasRankState):
         return f"CompressionState({codec!r}; {self.step} steps)"
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickles the constructor's arguments and a snapshot, without the DDP module."""
         options = {
             "codec": "auto" if self._codec is self._auto else self._codec,
             "rules": self._rules,
@@ -157,10 +146,11 @@ class CompressionState(HasRankState):
             "hierarchical": self.hierarchical,
             "group": self.sites,
         }
-        snapshot = restored(self.state_dict())
+        snapshot = unpack_snapshot(self.state_dict())
         # On the CPU, because copies that only average a model never use them.
-        residuals = {name: residual.cpu() for name, residual in snapshot["residuals"]["residuals"].items()}
-        snapshot["residuals"] = {**snapshot["residuals"], "residuals": residuals}
+        feedback_snapshot = snapshot["residuals"]
+        residuals = feedback_snapshot["residuals"]
+        feedback_snapshot["residuals"] = {name: residual.cpu() for name, residual in residuals.items()}
         return _copied, (type(self), options, snapshot)
 
     @cached_property
@@ -169,6 +159,7 @@ class CompressionState(HasRankState):
         return LowRank(PowerSGD())
 
     def has_factors(self) -> bool:
+        """Returns whether the cached property `factors` exists, without creating it."""
         return "factors" in vars(self)
 
     @property
@@ -180,32 +171,17 @@ class CompressionState(HasRankState):
     def codec(self, codec: Algorithm) -> None:
         algorithm = codec
         if isinstance(codec, str) and codec == "auto":
-            self._auto = self._auto or Auto()
+            if self._auto is None:
+                self._auto = Auto()
             algorithm = self._auto
         elif isinstance(codec, str):
-            algorithm = _parse_algorithm(codec)
-        elif not isinstance(codec, (Codec, PowerSGD)) and not hasattr(codec, "choose"):
-            raise ValueError(
-                "CompressionState: expected a codec, a policy or PowerSGD, "
-                f"got {type(codec).__name__} {reprlib.repr(codec)}; "
-                'pass a text such as "auto", "int8" or "powersgd:rank=4"'
-            )
-        if self._feedback and isinstance(algorithm, Codec) and not algorithm.bounded:
-            raise ValueError(f"CompressionState: {algorithm} leaves residuals unbounded; pass feedback=None")
-        if self._feedback is False and isinstance(algorithm, PowerSGD):
-            raise ValueError(
-                "CompressionState: PowerSGD does not converge without feedback; pass feedback=None"
-            )
-        if isinstance(algorithm, PowerSGD) and self.residuals.residual_dtype != "float32":
-            raise ValueError(
-                f"CompressionState: PowerSGD needs float32 residuals, got {self.residuals.residual_dtype}; "
-                "leave residual_dtype out"
-            )
+            algorithm = parse_algorithm(codec)
+        check_algorithm(algorithm, self._feedback, self.residuals.residual_dtype)
         self._codec = algorithm
 
     def codec_of(self, name: str, ndim: int) -> Codec | Policy:
         """Returns the codec or policy of a parameter; with PowerSGD, for the case that it is not factored."""
-        default: Codec | Policy = NONE if isinstance(self.codec, PowerSGD) else self.codec
+        default: Codec | Policy = UNCOMPRESSED if isinstance(self.codec, PowerSGD) else self.codec
         if hasattr(default, "for_tensor"):
             default, has_rule = default.for_tensor(name)
             if has_rule:  # the rules of a `PerLayer` policy come first
@@ -218,18 +194,19 @@ class CompressionState(HasRankState):
         return bounded and self._feedback is not False
 
     def bind(self, ddp: DistributedDataParallel) -> None:
-        """Binds the state to ``ddp``. Its first step is grouped as the last step was."""
+        """Binds the state to ``ddp``, whose first step will use the buckets of the state's last step."""
         self.check_loaded(ddp)
         if self._in_step:
             self._abandon_step()
         self._unchecked_origin = None
         self.is_copy = False
         self.module.bind(ddp)
-        self._order_by_shape(named_parameters(ddp))
-        for pattern in self._rules.unused(self.module.sizes):
+        self._reorder_old_residuals(named_parameters(ddp))
+        for pattern in self._rules.find_unused(self.module.sizes):
+            example_name = next(iter(self.module.sizes), "")
             warnings.warn(
                 f"CompressionState: no parameter fits the rule {pattern!r}; names are those of "
-                f"model.named_parameters(), such as {next(iter(self.module.sizes), '')!r}",
+                f"model.named_parameters(), such as {example_name!r}",
                 stacklevel=3,
             )
         self.layout.expect(self.layout.buckets)
@@ -246,16 +223,17 @@ class CompressionState(HasRankState):
         self.layout.abandon()
         self._in_step = False
 
-    def _order_by_shape(self, parameters: Mapping[str, torch.Tensor]) -> None:
+    def _reorder_old_residuals(self, parameters: Mapping[str, torch.Tensor]) -> None:
         """Reorders residuals of version 0.1.0, which had the order of parameters in memory."""
         if self._by_shape or not parameters:
             return
         self._by_shape = True
         snapshot = self.residuals.state_dict()
         for name, residual in snapshot["residuals"].items():
-            if strides := strides_in_bucket([parameters[name]]).get(0):
-                flat = residual.view(-1)
-                flat.copy_(flat.as_strided(parameters[name].shape, strides).reshape(-1))
+            param = parameters[name]
+            if is_permuted(param):
+                flat_residual = residual.view(-1)
+                flat_residual.copy_(flat_residual.as_strided(param.shape, param.stride()).reshape(-1))
         self.residuals.load_state_dict(snapshot)
 
     def names_of(self, parameters: Sequence[torch.Tensor]) -> list[str]:
@@ -267,18 +245,19 @@ class CompressionState(HasRankState):
     def check_loaded(self, ddp: DistributedDataParallel) -> None:
         """Raises ValueError if the sites or a loaded snapshot do not fit the model, or its group."""
         members = dist.get_process_group_ranks(ddp.process_group)
-        if self.sites is not None and sorted(sum(self.sites, ())) != sorted(members):
+        if self.sites is not None and sorted(chain.from_iterable(self.sites)) != sorted(members):
             raise ValueError(
                 f"CompressionState: expected sites of the DDP module's ranks {members}, got {self.sites}"
             )
         if self._unchecked_origin is None:
             return
-        place = rank_and_world(ddp.process_group)
-        ranks = self._unchecked_origin.ranks
-        if ranks is not None and self._unchecked_origin.place != place:  # the group is not the default one
-            self._load(reshard(ranks, *place), ranks)
+        rank, world = rank_and_world(ddp.process_group)
+        rank_states = self._unchecked_origin.rank_states
+        # Without a module, `load_state_dict` took this rank's part by the default group. DDP may use another.
+        if rank_states is not None and self._unchecked_origin.rank_and_world != (rank, world):
+            self._load(reshard(rank_states, rank, world), rank_states)
         sizes = {name: param.numel() for name, param in named_parameters(ddp).items()}
-        self._unchecked_origin.check(place, sizes)
+        self._unchecked_origin.check((rank, world), sizes)
 
     def begin(self, parameter: torch.Tensor | None = None) -> None:
         """Begins the reduction of a bucket that has ``parameter``; without one, gradients count as cleared.
@@ -294,13 +273,15 @@ class CompressionState(HasRankState):
             )
         self._rank = dist.get_rank(group)
         self._world = world
-        if not self._in_step:
-            self._in_step = True
-            self._forget_nonfinite_step()
-            if parameter is None or self._accumulation.starts_cleared(parameter):
-                self.residuals.begin_step()
-                if self.has_factors():
-                    self.factors.begin_step()
+        if self._in_step:
+            return
+        self._in_step = True
+        self._forget_nonfinite_step()
+        # Backward passes that accumulate into the same gradients are forgotten together.
+        if parameter is None or self._accumulation.starts_cleared(parameter):
+            self.residuals.begin_step()
+            if self.has_factors():
+                self.factors.begin_step()
 
     def forget_step(self, applied: float = 0.0) -> None:
         """Restores the residuals from before the last step.
@@ -332,7 +313,7 @@ class CompressionState(HasRankState):
         if residual.device != like.device:
             residual = residual.to(like.device)
             self.residuals.put("residual", name, residual)
-        self.residuals.save([name], residual)
+        self.residuals.save([name], residual)  # for `forget_step`
         return residual
 
     def count(self, work: Work) -> None:
@@ -349,7 +330,10 @@ class CompressionState(HasRankState):
         self.layout.end_step()
 
     def count_factored(self, numel: int, dtype: str) -> None:
-        """Adds a call for ``numel`` elements that are sent as `factors`, which count bytes and seconds."""
+        """Adds a PowerSGD call of ``numel`` elements to the statistics.
+
+        The bytes that it sends and its seconds are counted by `factors`.
+        """
         call = CallStats(collective="all_reduce", algorithm="powersgd", world=self._world, numel=numel)
         call.codec = str(self._codec)
         call.raw_bytes = self.factors.ring_nbytes(numel, dtype)
@@ -379,18 +363,18 @@ class CompressionState(HasRankState):
         self._forget_nonfinite_step()
         policy_state = None
         if hasattr(self._codec, "state_dict"):
-            policy_state = (self._codec.state_dict(),)  # a tuple stays whole (`with_whole`)
-        snapshot: _RankSnapshot = {
+            policy_state = (self._codec.state_dict(),)  # checkpoint libraries do not flatten a tuple
+        snapshot: RankSnapshot = {
             "step": self.step,
             "rank": self._rank,
             "world": self._world,
-            "residuals": restored(self.residuals.state_dict()),
+            "residuals": cast(FeedbackSnapshot, restored(self.residuals.state_dict())),
             "by_shape": self._by_shape,
-            "factors": self.factors.state_dict(),
+            "factors": cast(LowRankSnapshot, self.factors.state_dict()),
             "layout": self.layout.buckets,
             "policy": policy_state,
         }
-        return with_whole(dict(snapshot))
+        return with_whole(dict(snapshot))  # packed for torch.distributed.checkpoint
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot of this rank, or of all ranks (`full_state_dict`), and copies its tensors.
@@ -399,25 +383,23 @@ class CompressionState(HasRankState):
         model, rank or world size (see `reshard`), or has lost residuals; without a DDP module to compare
         with, `attach` raises it later. The state of a policy is dropped if there is none now.
         """
-        ranks = state.get("ranks") if isinstance(state, Mapping) else None
+        rank_states = state.get("ranks") if isinstance(state, Mapping) else None
         group = self.module.group if self.module.is_bound else None
-        if ranks is not None:
-            state = reshard(ranks, *rank_and_world(group))
-        self._load(state, ranks)
+        if rank_states is not None:
+            state = reshard(rank_states, *rank_and_world(group))
+        self._load(state, rank_states)
 
-    def _load(self, state: Mapping[str, Any], ranks: _RankStates | None) -> None:
-        """Loads the snapshot of one rank; ``ranks`` are those of all, if it came from them."""
-        if not isinstance(state, Mapping) or "residuals" not in restored(state):
-            raise ValueError("CompressionState: expected what state_dict or reshard gave")
-        snapshot = cast(_RankSnapshot, restored(state))
-        origin = _SnapshotOrigin.from_snapshot(snapshot, ranks)
+    def _load(self, state: Mapping[str, Any], rank_states: RankStates | None) -> None:
+        """Loads the snapshot of one rank; ``rank_states`` are those of all, if it came from them."""
+        snapshot = unpack_snapshot(state)
+        origin = SnapshotOrigin.from_snapshot(snapshot, rank_states)
         if self.module.is_bound:
             origin.check(rank_and_world(self.module.group), self.module.sizes)
 
         self.residuals.load_state_dict(snapshot["residuals"])
         self._unchecked_origin = None if self.module.is_bound else origin
         self._by_shape = snapshot.get("by_shape", False)
-        self._order_by_shape(self.module.parameters())
+        self._reorder_old_residuals(self.module.parameters())
         self.factors.load_state_dict(snapshot["factors"])
         self.residuals.begin_step()  # `forget_step` must not go back before the snapshot
         self.factors.begin_step()
@@ -433,6 +415,7 @@ class CompressionState(HasRankState):
         self._world = snapshot["world"]
 
     def _state_group(self) -> dist.ProcessGroup | None:
+        """Returns the group over which `full_state_dict` gathers the snapshots."""
         return self.module.group
 
 
@@ -444,64 +427,3 @@ def _copied(
     state.load_state_dict(snapshot)
     state.is_copy = True
     return state
-
-
-def _parse_algorithm(text: str) -> Codec | PowerSGD:
-    name = text.partition(":")[0].strip()
-    if name == "powersgd":
-        return PowerSGD.parse(text)
-    examples = {codec_class.name: codec_class.examples[0] for codec_class in CODECS}
-    examples |= {PowerSGD.name: PowerSGD.examples[0], "auto": "auto"}
-    if name not in examples:
-        raise unknown_codec(text, examples)
-    return to_codec(text)
-
-
-@dataclass
-class _SnapshotOrigin:
-    """The rank, world size and parameters of a loaded snapshot, to be compared with those of a DDP module."""
-
-    place: tuple[int, int] | None  # None: saved before the first step
-    sizes: dict[str, int | None]  # elements by name; None: unknown
-    ranks: _RankStates | None  # if it was taken from those
-
-    @classmethod
-    def from_snapshot(cls, snapshot: _RankSnapshot, ranks: _RankStates | None) -> _SnapshotOrigin:
-        sizes: dict[str, int | None] = {}
-        for names in snapshot["layout"]:
-            sizes.update(dict.fromkeys(names))
-        sizes.update(dict.fromkeys(snapshot["factors"]["factors"]))
-        for name, residual in snapshot["residuals"]["residuals"].items():
-            sizes[name] = residual.numel()
-        place = (snapshot["rank"], snapshot["world"]) if snapshot["world"] else None
-        return cls(place, sizes, ranks)
-
-    def check(self, place: tuple[int, int], sizes: Mapping[str, int]) -> None:
-        """Raises ValueError if ``place`` (rank and world size) or the parameters differ from the saved."""
-        if self.place is not None:
-            check_place(self.place, place, "CompressionState", "dance.ddp.reshard")
-        for name, numel in self.sizes.items():
-            size = sizes.get(name)
-            if size is None or numel not in (None, size):
-                problem = "is no parameter here" if size is None else f"has {numel} elements, here {size}"
-                raise ValueError(
-                    f"CompressionState: the snapshot is of another model: its {name!r} {problem}; load it "
-                    "around the model that it was saved with"
-                )
-
-
-def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
-    """Converts `CompressionState` snapshots to another world size, preserving the sum of the residuals.
-
-    Args:
-        states: The snapshots of all former ranks, in order.
-        rank: The new rank.
-        world: The new world size.
-
-    Returns:
-        The snapshot for ``rank``.
-
-    Example:
-        >>> state.load_state_dict(dance.ddp.reshard(states, dist.get_rank(), dist.get_world_size()))
-    """
-    return resharded(states, rank, world, "residuals", error_feedback.reshard)

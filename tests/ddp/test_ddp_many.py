@@ -164,7 +164,7 @@ def test_parts_of_a_bucket_are_taken_and_given_back(lie: str) -> None:
                     each.neg_()
                 batch.put_back(part, taken)
             pieces = tuple(-each for each in pieces)
-            assert torch.equal(torch.cat([batch.piece(k) for k in range(40)]), torch.cat(pieces))
+            assert torch.equal(torch.cat([batch.get_grad(k) for k in range(40)]), torch.cat(pieces))
 
 
 def test_stacks_find_tensors_in_any_company() -> None:

@@ -193,7 +193,7 @@ def test_sixteen_bit_gradients_are_rounded_once_and_the_residual_knows() -> None
 
 _ANY_CPU = """
 import hashlib, torch
-from dance.ddp.powersgd import Matrices, _decode, _Factored, make_orthonormal
+from dance.ddp.powersgd import Matrices, _decode, _Factors, make_orthonormal
 g = torch.Generator().manual_seed(1)
 parts = [torch.rand(4, n, generator=g) - 0.5 for n in (7, 64, 1000)]
 make_orthonormal(parts)
@@ -201,7 +201,7 @@ for names in ("w",), ("u", "v"):
     k = len(names)
     one = Matrices(names=names, gradient=torch.zeros(k * 300000), residual=torch.zeros(k * 300000), rows=1000)
     left, right = parts[2].expand(k, 4, 1000), torch.rand(k, 4, 300, generator=g)
-    low = _Factored(matrices=one, value=torch.zeros(k, 1000, 300), left=left, right=right)
+    low = _Factors(matrices=one, value=torch.zeros(k, 1000, 300), left=left, right=right)
     _decode(low, 0.5, torch.ones(k, dtype=torch.bool), torch.ones(k, dtype=torch.bool))
     parts.append(one.gradient)
 print(hashlib.sha256(b"".join(t.numpy().tobytes() for t in parts)).hexdigest())

@@ -1,0 +1,49 @@
+"""Parses and checks the ``codec`` argument of the DDP hook: a codec, a policy, or PowerSGD."""
+
+from __future__ import annotations
+
+import reprlib
+from typing import Any, TypeAlias
+
+from dance.codecs import CODECS, Codec, Like
+from dance.codecs import codec as to_codec
+from dance.codecs.base import unknown_codec
+from dance.ddp.powersgd_settings import PowerSGD
+
+UNCOMPRESSED = to_codec("none")
+
+# A codec (text or value), "auto" or another policy, or PowerSGD (text or settings).
+Algorithm: TypeAlias = "Like | PowerSGD | Any"
+
+
+def parse_algorithm(text: str) -> Codec | PowerSGD:
+    """Returns the codec or PowerSGD settings in ``text``; a ValueError lists all that DDP accepts."""
+    name, _, _ = text.partition(":")
+    name = name.strip()
+    if name == "powersgd":
+        return PowerSGD.parse(text)
+    examples = {codec_class.name: codec_class.examples[0] for codec_class in CODECS}
+    examples |= {PowerSGD.name: PowerSGD.examples[0], "auto": "auto"}
+    if name not in examples:
+        raise unknown_codec(text, examples)
+    return to_codec(text)
+
+
+def check_algorithm(algorithm: object, feedback: bool | None, residual_dtype: str) -> None:
+    """Raises ValueError unless ``algorithm`` is one, and works with these options of error feedback."""
+    is_policy = hasattr(algorithm, "choose")
+    if not isinstance(algorithm, (Codec, PowerSGD)) and not is_policy:
+        raise ValueError(
+            "CompressionState: expected a codec, a policy or PowerSGD, "
+            f"got {type(algorithm).__name__} {reprlib.repr(algorithm)}; "
+            'pass a text such as "auto", "int8" or "powersgd:rank=4"'
+        )
+    if feedback and isinstance(algorithm, Codec) and not algorithm.bounded:
+        raise ValueError(f"CompressionState: {algorithm} leaves residuals unbounded; pass feedback=None")
+    if feedback is False and isinstance(algorithm, PowerSGD):
+        raise ValueError("CompressionState: PowerSGD does not converge without feedback; pass feedback=None")
+    if isinstance(algorithm, PowerSGD) and residual_dtype != "float32":
+        raise ValueError(
+            f"CompressionState: PowerSGD needs float32 residuals, got {residual_dtype}; "
+            "leave residual_dtype out"
+        )

@@ -1,0 +1,100 @@
+"""Snapshots of a `CompressionState`: their format, the check that they fit a model, and resharding.
+
+Each rank has a snapshot of its own, because its residuals, the errors that compression has left, differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias, TypedDict, cast
+
+from dance.base.snapshot import check_place, resharded, restored
+from dance.codecs import feedback as error_feedback
+from dance.codecs.feedback_snapshot import FeedbackSnapshot
+from dance.ddp.powersgd import LowRankSnapshot
+
+RankStates: TypeAlias = Sequence[Mapping[str, Any]]  # the results of `state_dict` at all ranks, in order
+
+
+class RankSnapshot(TypedDict):
+    """The entries of `CompressionState.state_dict`.
+
+    `with_whole` packs them for checkpoint libraries, and `restored` unpacks them.
+    """
+
+    step: int
+    rank: int
+    world: int  # 0: saved before the first step
+    residuals: FeedbackSnapshot
+    by_shape: bool  # False or missing (version 0.1.0): residuals are in the memory order of their parameters
+    factors: LowRankSnapshot
+    layout: list[list[str]]  # the names of the parameters in each bucket
+    policy: tuple[Mapping[str, Any]] | Mapping[str, Any] | None
+
+
+def unpack_snapshot(state: object) -> RankSnapshot:
+    """Returns the entries of a result of ``state_dict`` or `reshard`; ValueError for anything else."""
+    if isinstance(state, Mapping):
+        entries = restored(state)
+        if "residuals" in entries:
+            return cast(RankSnapshot, entries)
+    raise ValueError("CompressionState: expected what state_dict or reshard gave")
+
+
+@dataclass
+class SnapshotOrigin:
+    """The rank, world size and parameters of a loaded snapshot, to be compared with those of a DDP module."""
+
+    rank_and_world: tuple[int, int] | None  # None: saved before the first step
+    sizes: dict[str, int | None]  # elements by parameter name; None: unknown
+    rank_states: RankStates | None  # if the snapshot was made from those of all ranks
+
+    @classmethod
+    def from_snapshot(cls, snapshot: RankSnapshot, rank_states: RankStates | None) -> SnapshotOrigin:
+        """Collects every parameter that ``snapshot`` names; only a residual shows a parameter's size."""
+        sizes: dict[str, int | None] = {}
+        for bucket_names in snapshot["layout"]:
+            for name in bucket_names:
+                sizes[name] = None
+        for name in snapshot["factors"]["factors"]:
+            sizes[name] = None
+        for name, residual in snapshot["residuals"]["residuals"].items():
+            sizes[name] = residual.numel()
+        rank_and_world = (snapshot["rank"], snapshot["world"]) if snapshot["world"] else None
+        return cls(rank_and_world, sizes, rank_states)
+
+    def check(self, rank_and_world: tuple[int, int], model_sizes: Mapping[str, int]) -> None:
+        """Raises ValueError if the rank, the world size or the parameters differ from the saved ones."""
+        if self.rank_and_world is not None:
+            check_place(self.rank_and_world, rank_and_world, "CompressionState", "dance.ddp.reshard")
+        for name, saved_numel in self.sizes.items():
+            if name not in model_sizes:
+                raise _make_model_error(name, "is no parameter here")
+            if saved_numel is not None and saved_numel != model_sizes[name]:
+                raise _make_model_error(name, f"has {saved_numel} elements, here {model_sizes[name]}")
+
+
+def _make_model_error(name: str, problem: str) -> ValueError:
+    return ValueError(
+        f"CompressionState: the snapshot is of another model: its {name!r} {problem}; load it "
+        "around the model that it was saved with"
+    )
+
+
+def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
+    """Converts `CompressionState` snapshots to another world size, preserving the sum of the residuals.
+
+    `dance.codecs.feedback.reshard` divides the residuals. All other entries are equal at all ranks.
+
+    Args:
+        states: The ``state_dict()`` of each former rank, in order.
+        rank, world: This rank and the world size in the new run.
+
+    Returns:
+        The argument for this rank's ``load_state_dict``.
+
+    Example:
+        >>> state.load_state_dict(dance.ddp.reshard(states, dist.get_rank(), dist.get_world_size()))
+    """
+    return resharded(states, rank, world, "residuals", error_feedback.reshard)
