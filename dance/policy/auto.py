@@ -3,6 +3,17 @@
 Its rules depend only on predictions and earlier decisions, so ranks that agree on both choose the same codec.
 The wait before switching to a more precise codec grows each time such a switch had to be undone, as in
 Adaptive ARF (Lacage et al. 2004).
+
+Terms:
+
+- A send is a packet to a peer or one call of a collective. Calls of one shape (the same collective, of a
+  similar size) share a `DecisionState`, and so do packets of one kind and target.
+- A call is agreed once all ranks have exchanged their measurements of it. The base class does that, and feeds
+  ``_model``, which predicts the time of calls.
+- A direct call is torch's own collective, which codec none uses. The first call with a codec is cold: slower
+  than later ones.
+- A trial uses another codec for one call, to measure it. The dwell time is the wait after a change of codec.
+- The regime is the number of changes of the link so far. Ranks are distant if their round trips are long.
 """
 
 from __future__ import annotations
@@ -31,6 +42,8 @@ _MAX_TRIALS = 2  # trials per candidate until the link changes ...
 _CLOSE_FACTOR = 1.3  # ... but no limit for codec none if it is within this factor: its trials cost little
 _TRIAL_SHARE = 0.01  # share of the time that trials may take
 _TRIAL_FACTOR = 1.5  # no first trial for a candidate whose best case is slower by this factor
+_BEST_CASE_WEIGHT = 0.75  # a trial's expected time is this much of its best case, and the rest as predicted
+_MIN_TRIAL_COST = 0.05  # share of a call that a trial is assumed to cost at least
 # BBR throttles each connection briefly every ten seconds. Among many, that often stalls messages larger than
 # those of int8, by this share of the latency on average; medians do not show it.
 _STALL_SHARE = 0.3
@@ -101,6 +114,7 @@ class Auto(ConsensusPolicy):
         )
 
     def _decide(self, send: Send) -> Codec:
+        """Returns the codec for ``send``; a collective's is selected anew only after new measurements."""
         if send.is_alone:
             return _NONE
         state = self._states.setdefault(decision_key(send), DecisionState())
@@ -126,9 +140,10 @@ class Auto(ConsensusPolicy):
         return selection.codec
 
     def _select_and_record(self, send: Send, state: DecisionState, regime: int) -> Selection:
+        """Selects a codec, and records that in ``state``."""
         selection, costs = self._select(send, state)
-        measured = all(cost is not None for cost in costs.values())
-        state.record(selection, tuple(costs), dwell=self.dwell_rounds, regime=regime, measured=measured)
+        is_measured = all(cost is not None for cost in costs.values())
+        state.record(selection, tuple(costs), dwell=self.dwell_rounds, regime=regime, is_measured=is_measured)
         return selection
 
     def _select(
@@ -137,7 +152,7 @@ class Auto(ConsensusPolicy):
         """Returns the selected codec, and the cost of each candidate, None if the link is not measured."""
         codecs = self.candidates.of(send)
         costs = {codec: self._cost(send, codec, explaining=explaining) for codec in codecs}
-        budget_s = self._budget_s(send)
+        budget_s = self._get_budget_s(send)
         objective = self.objective
         if objective is None:
             objective = "time" if send.is_collective and budget_s is None else "error"
@@ -170,6 +185,7 @@ class Auto(ConsensusPolicy):
         return link_cost(send, codec, speed)
 
     def _make_candidate(self, send: Send, codec: Codec, cost: Cost) -> Candidate:
+        """Returns ``codec`` with its predicted time and the uncertainty of that prediction."""
         if not send.is_collective:
             deviation_s, least_s = link_uncertainty(send, codec)
             return Candidate(codec=codec, seconds=cost.total_s, deviation_s=deviation_s, least_s=least_s)
@@ -177,34 +193,37 @@ class Auto(ConsensusPolicy):
             codec=codec,
             seconds=cost.total_s,
             least_s=self._model.least_s(send, codec, cost),
-            measured=self._model.measured(send, codec),
+            measured=self._model.count_measurements(send, codec),
             direct=isinstance(codec, Uncompressed),
-            handicap_s=self._handicap_s(send, codec),
+            handicap_s=self._compute_handicap_s(send, codec),
         )
 
-    def _handicap_s(self, send: Send, codec: Codec) -> float:
+    def _compute_handicap_s(self, send: Send, codec: Codec) -> float:
         """Returns the time that ``codec`` must save to be chosen between distant ranks."""
         latency_s = self._model.latency_s(send)
         if not latency_s:
             return 0.0
         error = relative_error(codec)
-        if error > _COARSE_ERROR:
-            return latency_s * (_RAMP_SAVING if self._calls <= _RAMP_CALLS else _COARSE_SAVING)
-        if send.world > 2:
+        if error > _COARSE_ERROR:  # much precision is given up only for a clear gain
+            required_share = _RAMP_SAVING if self._calls <= _RAMP_CALLS else _COARSE_SAVING
+            return latency_s * required_share
+        if send.world > 2:  # the large messages of precise codecs stall more often
             return _STALL_SHARE * latency_s if error < _FINE_ERROR else 0.0
+        # Between two ranks an exact codec is preferred, unless a lossy one saves more than noise explains.
         return 2 * _MIN_GAIN * latency_s if error else 0.0
 
-    def _budget_s(self, send: Send) -> float | None:
+    def _get_budget_s(self, send: Send) -> float | None:
         return self.budget_s if send.budget_s is None else send.budget_s
 
     def explain(self, send: Send) -> Explanation:
         """Returns what `choose` would choose for ``send`` now, with the cost of every candidate."""
         if send.is_alone:
-            return make_explanation(send, {_NONE: None}, _NONE, ALONE, self._budget_s(send))
+            return make_explanation(send, {_NONE: None}, _NONE, ALONE, self._get_budget_s(send))
         state = self._states.get(decision_key(send), DecisionState())
-        state = replace(state, at=state.at + 1 if send.is_collective else send.round)
+        next_call = state.at + 1 if send.is_collective else send.round
+        state = replace(state, at=next_call)  # a copy, because explaining changes nothing
         selection, costs = self._select(send, state, explaining=True)
-        return make_explanation(send, costs, selection.codec, selection.reason, self._budget_s(send))
+        return make_explanation(send, costs, selection.codec, selection.reason, self._get_budget_s(send))
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state for a resumed run, without measurements that are not agreed on yet."""
@@ -213,7 +232,7 @@ class Auto(ConsensusPolicy):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        self._states = {tuple(key): DecisionState.from_state(saved) for key, saved in state["courses"]}
+        self._states = {tuple(key): DecisionState.from_state(snapshot) for key, snapshot in state["courses"]}
 
 
 def _select_unmeasured(send: Send, codecs: tuple[Codec, ...]) -> Selection:
@@ -224,8 +243,8 @@ def _select_unmeasured(send: Send, codecs: tuple[Codec, ...]) -> Selection:
                 return Selection(
                     codec=codec, reason="nothing is measured yet: int8 is cheap while it measures"
                 )
-    smallest = min(codecs, key=lambda codec: packet_nbytes(codec, send))
-    return Selection(codec=smallest, reason="a link is not measured yet: the smallest packet")
+    smallest_codec = min(codecs, key=lambda codec: packet_nbytes(codec, send))
+    return Selection(codec=smallest_codec, reason="a link is not measured yet: the smallest packet")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -243,7 +262,8 @@ class Candidate:
     handicap_s: float = 0.0
     """Counts as further time when candidates are compared with each other."""
 
-    def handicapped(self) -> Candidate:
+    def add_handicap(self) -> Candidate:
+        """Returns a candidate whose times include the handicap."""
         if not self.handicap_s:
             return self
         return replace(self, seconds=self.seconds + self.handicap_s, least_s=self.least_s + self.handicap_s)
@@ -286,7 +306,7 @@ class DecisionState:
     """True if the codec was selected because it is less lossy than the one before."""
 
     def record(
-        self, selection: Selection, order: Sequence[Codec], *, dwell: int, regime: int, measured: bool
+        self, selection: Selection, order: Sequence[Codec], *, dwell: int, regime: int, is_measured: bool
     ) -> None:
         """Records the selection made at ``self.at``; ``order`` is from least to most lossy."""
         if self.regime != regime:
@@ -299,19 +319,21 @@ class DecisionState:
         if selection.codec == self.codec and self.measured:
             self.regime = regime
             return
-        if self.codec in order and self.measured and measured:
+        if self.codec in order and self.measured and is_measured:
             is_lossier = order.index(selection.codec) > order.index(self.codec)
-            is_undone_soon = self.at - self.since < 2 * dwell * self.patience
-            if is_lossier and self.switched_to_finer:
+            if is_lossier and self.switched_to_finer:  # the last change is undone
+                is_undone_soon = self.at - self.since < 2 * dwell * self.patience
                 self.patience = min(2 * self.patience, _MAX_PATIENCE) if is_undone_soon else 1
             self.switched_to_finer = not is_lossier
             self.trials.clear()
-        self.since = self.tried_at = self.at
+        self.since = self.at
+        self.tried_at = self.at
         self.codec = selection.codec
-        self.measured = measured
+        self.measured = is_measured
         self.regime = regime
 
     def state_dict(self) -> dict[str, Any]:
+        """Returns the fields, with codecs as texts."""
         return {
             **vars(self),
             "codec": None if self.codec is None else str(self.codec),
@@ -320,6 +342,7 @@ class DecisionState:
 
     @staticmethod
     def from_state(state: Mapping[str, Any]) -> DecisionState:
+        """Rebuilds an object from its `state_dict`."""
         values = dict(state)
         if "rose" in values:  # the name in version 0.2
             values["switched_to_finer"] = values.pop("rose")
@@ -333,25 +356,27 @@ def select_least_time(candidates: Sequence[Candidate], state: DecisionState, reg
 
     First calls are cold, so at the start a codec must save a fifth compared with none.
     """
-    candidates = [candidate.handicapped() for candidate in candidates]
-    fastest = min(candidates, key=lambda candidate: candidate.warm_s)
-    current = _find_current(candidates, state)
-    chosen = fastest
+    candidates = [candidate.add_handicap() for candidate in candidates]
+    winner = min(candidates, key=lambda candidate: candidate.warm_s)
+    incumbent = _find_incumbent(candidates, state)
     reason = "the least time"
-    if current is not None and current is not fastest and state.at > SETTLING_CALLS:
+    if incumbent is not None and incumbent is not winner and state.at > SETTLING_CALLS:
         is_dwelling = state.at - state.since < _DWELL_CALLS and state.regime == regime
-        if fastest.direct and fastest.measured == 1:
+        if winner.direct and winner.measured == 1:
             is_dwelling = False  # a first trial of none counts at once
         min_gain = _DWELL_GAIN if is_dwelling else _MIN_GAIN
-        if fastest.warm_s > (1.0 - min_gain) * current.warm_s:
-            chosen = current
-            reason = f"{fastest.codec} would save less than {min_gain:.0%}"
+        if winner.warm_s > (1.0 - min_gain) * incumbent.warm_s:
+            reason = f"{winner.codec} would save less than {min_gain:.0%}"
             if is_dwelling:
                 reason += f", {_DWELL_CALLS} calls after its last change"
-    return _select_trial(candidates, state, chosen) or Selection(codec=chosen.codec, reason=reason)
+            winner = incumbent
+    trial = _select_trial(candidates, state, winner)
+    if trial is not None:
+        return trial
+    return Selection(codec=winner.codec, reason=reason)
 
 
-def _find_current(candidates: Sequence[Candidate], state: DecisionState) -> Candidate | None:
+def _find_incumbent(candidates: Sequence[Candidate], state: DecisionState) -> Candidate | None:
     """Returns the candidate in use; None if there is none, or if it was selected without measurements."""
     if state.measured:
         for candidate in candidates:
@@ -361,29 +386,29 @@ def _find_current(candidates: Sequence[Candidate], state: DecisionState) -> Cand
 
 
 def _select_trial(
-    candidates: Sequence[Candidate], state: DecisionState, chosen: Candidate
+    candidates: Sequence[Candidate], state: DecisionState, winner: Candidate
 ) -> Selection | None:
-    """Selects a candidate to try for one call, or None.
+    """Selects a candidate to try for one call instead of ``winner``, or None.
 
     Codec none is tried once early, unless it is clearly slower. Later, a candidate that may be faster than
     predicted is tried whenever its expected extra time is within a share of the time since the last trial.
     """
     if not state.agreed:
         return None
-    if state.codec not in (None, chosen.codec) and state.measured:
+    if state.codec not in (None, winner.codec) and state.measured:
         return None  # one change at a time
-    budget_s = _TRIAL_SHARE * (state.at - state.tried_at) * chosen.seconds
+    budget_s = _TRIAL_SHARE * (state.at - state.tried_at) * winner.seconds
     for candidate in sorted(candidates, key=lambda candidate: candidate.least_s):
         num_trials = state.trials.get(candidate.codec, 0)
-        is_cheap = candidate.direct and candidate.seconds < _CLOSE_FACTOR * chosen.seconds
-        if candidate.codec == chosen.codec or (num_trials >= _MAX_TRIALS and not is_cheap):
+        is_cheap = candidate.direct and candidate.seconds < _CLOSE_FACTOR * winner.seconds
+        if candidate.codec == winner.codec or (num_trials >= _MAX_TRIALS and not is_cheap):
             continue
         is_untried_direct = candidate.direct and not candidate.measured and not num_trials
-        if is_untried_direct and candidate.least_s < _TRIAL_FACTOR * chosen.seconds:
+        if is_untried_direct and candidate.least_s < _TRIAL_FACTOR * winner.seconds:
             return _make_first_trial(candidate)
-        expected_s = 0.25 * candidate.seconds + 0.75 * candidate.least_s
-        extra_s = max(expected_s - chosen.seconds, 0.05 * chosen.seconds)
-        is_promising = is_untried_direct or candidate.least_s < (1.0 - _MIN_GAIN) * chosen.seconds
+        expected_s = (1.0 - _BEST_CASE_WEIGHT) * candidate.seconds + _BEST_CASE_WEIGHT * candidate.least_s
+        extra_s = max(expected_s - winner.seconds, _MIN_TRIAL_COST * winner.seconds)
+        is_promising = is_untried_direct or candidate.least_s < (1.0 - _MIN_GAIN) * winner.seconds
         if is_promising and extra_s <= budget_s:
             reason = f"tried: {_TRIAL_SHARE:.0%} of the time pays for trials"
             return Selection(codec=candidate.codec, reason=reason, trial=True)
@@ -405,47 +430,58 @@ def select_least_error(
     undone. A candidate that fits only in the best case then gets a trial, because the measured time may be
     latency, which does not depend on the number of bytes.
     """
-    best = next((candidate for candidate in candidates if candidate.seconds <= budget_s), None)
-    current = _find_current(candidates, state)
-    if current is not None:
-        finer = candidates[: candidates.index(current)]
-        if best in finer:
-            return _select_finer(finer, current, state, budget_s, dwell=dwell, headroom=headroom)
-        if best is current:
+    winner = next((candidate for candidate in candidates if candidate.seconds <= budget_s), None)
+    incumbent = _find_incumbent(candidates, state)
+    if incumbent is not None:
+        finer_candidates = candidates[: candidates.index(incumbent)]
+        if winner in finer_candidates:
+            return _select_finer(finer_candidates, incumbent, state, budget_s, dwell=dwell, headroom=headroom)
+        if winner is incumbent and finer_candidates:
+            challenger = finer_candidates[-1]  # the next more precise codec
             safe_budget_s = headroom * budget_s
-            has_room = current.seconds <= safe_budget_s
-            if finer and has_room and finer[-1].least_s <= safe_budget_s and _is_trial_due(state, dwell):
-                return _make_first_trial(finer[-1])
-        elif current.seconds - current.deviation_s <= budget_s and current.seconds < _NOISY_EXCESS * budget_s:
+            may_fit = incumbent.seconds <= safe_budget_s and challenger.least_s <= safe_budget_s
+            if may_fit and _is_trial_due(state, dwell):
+                return _make_first_trial(challenger)
+        if winner is not incumbent and _is_excess_noise(incumbent, budget_s):
             reason = f"may still fit {budget_s:.6g} s: the excess is within the noise"
-            return Selection(codec=current.codec, reason=reason)
-    if best is None:
-        fastest = min(candidates, key=lambda candidate: candidate.handicapped().seconds)
-        return Selection(codec=fastest.codec, reason=f"nothing fits {budget_s:.6g} s: the fastest")
-    return Selection(codec=best.codec, reason=f"the least lossy that fits {budget_s:.6g} s")
+            return Selection(codec=incumbent.codec, reason=reason)
+    if winner is None:
+        fallback = min(candidates, key=lambda candidate: candidate.add_handicap().seconds)
+        return Selection(codec=fallback.codec, reason=f"nothing fits {budget_s:.6g} s: the fastest")
+    return Selection(codec=winner.codec, reason=f"the least lossy that fits {budget_s:.6g} s")
+
+
+def _is_excess_noise(candidate: Candidate, budget_s: float) -> bool:
+    """Returns whether ``candidate`` exceeds the budget by so little that noise may explain it."""
+    is_within_deviation = candidate.seconds - candidate.deviation_s <= budget_s
+    return is_within_deviation and candidate.seconds < _NOISY_EXCESS * budget_s
 
 
 def _select_finer(
-    finer: Sequence[Candidate],
-    current: Candidate,
+    finer_candidates: Sequence[Candidate],
+    incumbent: Candidate,
     state: DecisionState,
     budget_s: float,
     *,
     dwell: int,
     headroom: float,
 ) -> Selection:
-    """Selects the first of ``finer`` that fits safely, once the dwell time is over; else ``current``."""
+    """Selects the first candidate that fits safely once the dwell time is over, else the one in use."""
     wait_rounds = dwell * state.patience
     if state.at - state.since < wait_rounds:
-        return Selection(codec=current.codec, reason=f"stays for {wait_rounds} rounds after its last change")
-    for candidate in finer:
+        return Selection(
+            codec=incumbent.codec, reason=f"stays for {wait_rounds} rounds after its last change"
+        )
+    for candidate in finer_candidates:
         if candidate.seconds + candidate.deviation_s <= headroom * budget_s:
             return Selection(codec=candidate.codec, reason=f"the least lossy that fits {budget_s:.6g} s")
-    return Selection(codec=current.codec, reason=f"nothing less lossy fits {headroom:g} of {budget_s:.6g} s")
+    return Selection(
+        codec=incumbent.codec, reason=f"nothing less lossy fits {headroom:g} of {budget_s:.6g} s"
+    )
 
 
 def _is_trial_due(state: DecisionState, dwell: int) -> bool:
     """Returns whether the wait since the last change or trial is over; each trial doubles it."""
     num_trials = sum(state.trials.values())
-    wait_rounds = dwell * min(1 << num_trials, _MAX_PATIENCE)
+    wait_rounds: int = dwell * min(2**num_trials, _MAX_PATIENCE)
     return state.at - max(state.since, state.tried_at) >= wait_rounds

@@ -1,4 +1,9 @@
-"""Base class of all policies, and the values they work with: a send, its predicted cost, and its outcome."""
+"""Base class of all policies, and the values they work with: a send, its predicted cost, and its outcome.
+
+A send is a packet to a peer or one call of a collective. A collective's `Plan` counts its bytes, messages and
+coded elements. Figures are the measurements that ranks exchange, as one vector. Names that end in ``_s`` are
+seconds.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ Figures: TypeAlias = "npt.NDArray[np.float64]"
 ALONE = "one rank sends nothing; say how many there are: Send(..., world=4)"
 # The size of lossless packets of normal data, as a share of the upper bound that plans and layouts state.
 _LOSSLESS_SHARES = {"float32": 0.84, "float16": 0.87, "bfloat16": 0.68}
+_TIME_COLUMNS = ("encode", "wire", "decode", "total")  # of an explanation's table
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,6 +94,7 @@ class Shape(NamedTuple):
 
 
 def shape_of(send: Send) -> Shape:
+    """Returns the class of ``send``; sizes between two powers of two count as equal."""
     return Shape(send.kind, send.world, send.dtype, send.feedback, send.numel.bit_length(), send.two_hops)
 
 
@@ -160,10 +167,13 @@ def link_cost(send: Send, codec: Codec, speed: Speed | None = None) -> Cost | No
     if not send.links:
         return None
     num_bytes = packet_nbytes(codec, send)
-    link_times_s = [link.predict_s(num_bytes) for link in send.links]
-    if None in link_times_s:
-        return None
-    wire_s = max(seconds for seconds in link_times_s if seconds is not None)
+    link_times_s = []
+    for link in send.links:
+        link_s = link.predict_s(num_bytes)
+        if link_s is None:
+            return None
+        link_times_s.append(link_s)
+    wire_s = max(link_times_s)
     if speed is None:
         return Cost(encode_s=0.0, wire_s=wire_s, decode_s=0.0, total_s=wire_s)
     encode_s = speed.encode_s * send.numel
@@ -218,17 +228,21 @@ class Explanation:
         return next(row for row in self.rows if row.chosen)
 
     def __str__(self) -> str:
-        lines = [_align("codec", ("bytes", "encode", "wire", "decode", "total", "error"), "fits")]
+        lines = [_align("codec", ("bytes", *_TIME_COLUMNS, "error"), "fits")]
         lines.extend(_format_row(row) for row in self.rows)
         lines.append(f"{self.send.kind} of {self.send.numel}, round {self.send.round}: {self.reason}")
         return "\n".join(lines)
 
 
 def _format_row(row: CandidateCost) -> str:
-    times = ["unknown"] * 4
-    if row.cost is not None:
-        times = [_format_seconds(seconds) for seconds in asdict(row.cost).values()]
-    line = _align(row.codec, [str(row.num_bytes), *times, f"{row.error:.1e}"], "yes" if row.fits else "no")
+    cost = row.cost
+    if cost is None:
+        times = ["unknown"] * len(_TIME_COLUMNS)
+    else:
+        times_s = (cost.encode_s, cost.wire_s, cost.decode_s, cost.total_s)
+        times = [_format_seconds(seconds) for seconds in times_s]
+    numbers = [str(row.num_bytes), *times, f"{row.error:.1e}"]
+    line = _align(row.codec, numbers, "yes" if row.fits else "no")
     if row.chosen:
         return f"{line}  <- chosen"
     if row.note:
@@ -288,7 +302,7 @@ class Policy:
         self.log = []
         self.round = 0
         """Number of the last collective; saved, so that a resumed run continues the count."""
-        self._latest: dict[tuple[str, str], Codec] = {}
+        self._latest: dict[tuple[str, str], Codec] = {}  # the codec in use, by kind and target
 
     def _decide(self, send: Send) -> Codec:
         """Returns the codec for ``send``; subclasses implement it, and `choose` does the logging."""
@@ -303,8 +317,8 @@ class Policy:
         codec = self._decide(send)
         if send.is_collective:
             self.round = send.round
-        latest = self._latest.get((send.kind, send.target))
-        if latest is not codec and latest != codec:
+        previous_codec = self._latest.get((send.kind, send.target))
+        if previous_codec is not codec and previous_codec != codec:  # the first test is the faster one
             cost = self._cost(send, codec)
             self._latest[send.kind, send.target] = codec
             self.log.append(

@@ -1,4 +1,9 @@
-"""Candidate codecs of a policy: which ones a send may use, and the cost of each."""
+"""Candidate codecs of a policy: which ones a send may use, and the cost of each.
+
+A send is a packet to a peer or one call of a collective. Its kind is what the packet carries, or the
+collective's name. A collective's `Plan` counts its bytes, its chunks, and the elements that it encodes and
+decodes; it is "direct" if torch's own uncompressed collective is called.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +14,7 @@ from typing import TypeAlias
 
 import numpy as np
 
+from dance.bandwidth import LinkEstimate
 from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.codecs.coding import decode, encode
@@ -24,7 +30,8 @@ WITH_FEEDBACK = (*WITHOUT_FEEDBACK, "int4:block=256", "eden:bits=3", "sign:block
 EXACT = ("none", "lossless")  # for max_error=0
 # Largest relative error of one encoding, without and with feedback (int8: 0.7 %, int4: 13 %, eden:bits=3:
 # 19 %, sign: 60 %).
-_MAX_ERROR = {False: 0.02, True: 0.2}
+_MAX_ERROR = 0.02
+_MAX_ERROR_WITH_FEEDBACK = 0.2
 
 # Fixed time of a compressed call, besides coding and the wire; measured calls correct it.
 CALL_S = 2e-4
@@ -57,23 +64,28 @@ class CandidateCodecs:
         return self._allowed[key]
 
     def _filter_by_error(self, send: Send) -> tuple[Codec, ...]:
+        """Returns the codecs that are precise enough and, with feedback, keep residuals bounded."""
         codecs = self._list_codecs(send)
         if self.max_error is None and not send.is_collective:
             return codecs
-        bound = _MAX_ERROR[send.feedback] if self.max_error is None else self.max_error
-        allowed = [codec for codec in codecs if relative_error(codec) <= bound]
+        bound = self.max_error
+        if bound is None:
+            bound = _MAX_ERROR_WITH_FEEDBACK if send.feedback else _MAX_ERROR
+        allowed_codecs = [codec for codec in codecs if relative_error(codec) <= bound]
         if send.feedback:
-            allowed = [codec for codec in allowed if codec.bounded]
-        if not allowed:
+            allowed_codecs = [codec for codec in allowed_codecs if codec.bounded]
+        if not allowed_codecs:
             listing = ", ".join(f"{codec} ({relative_error(codec):.2g})" for codec in codecs)
             remedy = "add none to the candidates, or raise max_error"
             raise ValueError(f"auto: none of {listing} has an error of at most {bound:g}; {remedy}")
-        return tuple(allowed)
+        return tuple(allowed_codecs)
 
     def _list_codecs(self, send: Send) -> tuple[Codec, ...]:
+        """Returns the user's list for this kind of send, or the default candidates."""
         if self._lists is None:
             return tuple(map(to_codec, _get_default_candidates(send, self.max_error)))
-        codecs = self._lists.get(send.kind) or self._lists.get("")
+        default_codecs = self._lists.get("")
+        codecs = self._lists.get(send.kind, default_codecs)
         if codecs is None:
             kinds = ", ".join(sorted(self._lists))
             raise ValueError(f"auto: no candidates for kind {send.kind!r}; known kinds: {kinds}")
@@ -87,6 +99,7 @@ class CandidateCodecs:
 
 
 def _parse_lists(lists: Lists) -> dict[str, tuple[Codec, ...]]:
+    """Returns the candidates by kind; a single list gets the kind "", which stands for all."""
     if not isinstance(lists, Mapping):
         lists = {"": lists}
     codecs_by_kind = {}
@@ -118,7 +131,8 @@ def relative_error(codec: Codec) -> float:
     quantiles = np.array([normal.inv_cdf((k + 0.5) / _NUMEL) for k in range(_NUMEL)])
     x = quantiles[order].astype(np.float32)
     error = decode(encode(x, codec)).astype(np.float64) - x
-    return float(f"{np.linalg.norm(error) / np.linalg.norm(x.astype(np.float64)):.2e}")
+    ratio = np.linalg.norm(error) / np.linalg.norm(x.astype(np.float64))
+    return float(f"{ratio:.2e}")
 
 
 def call_cost(call_plan: Plan, speed: Speed, wire_s: float) -> Cost:
@@ -136,6 +150,12 @@ def call_cost(call_plan: Plan, speed: Speed, wire_s: float) -> Cost:
     return Cost(encode_s=encode_s, wire_s=wire_s, decode_s=decode_s, total_s=total_s)
 
 
+def estimate_links(send: Send) -> list[LinkEstimate]:
+    """Returns the estimates of those links of a packet that are measured."""
+    estimates = [link.estimate() for link in send.links]
+    return [estimate for estimate in estimates if estimate is not None]
+
+
 def link_uncertainty(send: Send, codec: Codec) -> tuple[float, float]:
     """Returns the standard deviation and the minimum of a packet's seconds on the slowest link of ``send``.
 
@@ -143,25 +163,32 @@ def link_uncertainty(send: Send, codec: Codec) -> tuple[float, float]:
     time of the packets so far was latency.
     """
     num_bytes = packet_nbytes(codec, send)
-    estimates = [estimate for link in send.links if (estimate := link.estimate()) is not None]
-    slowest = max(estimates, key=lambda estimate: estimate.predict_s(num_bytes))
-    best_case_nbytes = num_bytes if slowest.latency_s else min(num_bytes, round(slowest.center_bytes))
-    return slowest.predict_deviation_s(num_bytes), slowest.predict_s(best_case_nbytes)
+    slowest_link = max(estimate_links(send), key=lambda estimate: estimate.predict_s(num_bytes))
+    best_case_nbytes = num_bytes
+    if not slowest_link.latency_s:
+        # At best, a larger packet takes no longer than those of the typical size so far.
+        best_case_nbytes = min(num_bytes, round(slowest_link.center_bytes))
+    return slowest_link.predict_deviation_s(num_bytes), slowest_link.predict_s(best_case_nbytes)
 
 
 def make_explanation(
-    send: Send, costs: Mapping[Codec, Cost | None], chosen: Codec, reason: str, budget_s: float | None = None
+    send: Send,
+    costs: Mapping[Codec, Cost | None],
+    chosen_codec: Codec,
+    reason: str,
+    budget_s: float | None = None,
 ) -> Explanation:
     """Returns the table of candidates; ``costs`` has all of them, with None if the link is not measured."""
-    rows = tuple(
-        CandidateCost(
+    rows = []
+    for codec, cost in costs.items():
+        fits = budget_s is None or (cost is not None and cost.total_s <= budget_s)
+        row = CandidateCost(
             codec=str(codec),
             num_bytes=sent_nbytes(codec, send),
             cost=cost,
             error=relative_error(codec),
-            fits=budget_s is None or (cost is not None and cost.total_s <= budget_s),
-            chosen=codec == chosen,
+            fits=fits,
+            chosen=codec == chosen_codec,
         )
-        for codec, cost in costs.items()
-    )
-    return Explanation(send=send, rows=rows, reason=reason)
+        rows.append(row)
+    return Explanation(send=send, rows=tuple(rows), reason=reason)

@@ -10,6 +10,10 @@ Waiting for stragglers must not count against the codec. The shortest duration i
 start, which waits for no one. It shows the speed of the link, but understates the cost of a compressed call:
 the others' messages have already arrived at that rank, while the others still wait for its message. So the
 cost is the mean over many calls, at the rank where that mean is lowest.
+
+That vector is called the figures, and a call is agreed once it has been part of an exchange. A `Send`
+describes a call, whose number is ``send.round``; its shape is the class of similar calls. A direct call is
+torch's own uncompressed collective. The path is the kernel's estimate of the TCP connections.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ import math
 import threading
 from collections import deque
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypedDict, cast
 
 import numpy as np
 
@@ -30,9 +34,10 @@ from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import CodecSpeeds, Speed
+from dance.plan import Plan
 from dance.policy.base import Figures, Outcome, Policy, Send, Shape, plan_of, shape_of
 from dance.policy.candidates import CALL_S
-from dance.policy.model import AgreedCall, GroupModel
+from dance.policy.model import AgreedCall, GroupModel, ModelSnapshot, Record
 
 # Calls that are remembered: more than occur from one exchange until the result of the next one is delivered.
 # Outcomes of older calls are ignored.
@@ -63,6 +68,25 @@ _EXCHANGE_SHARE = 0.01  # share of the calls' time that exchanges may take
 # Calls between exchanges while nothing is unexpected.
 _MIN_INTERVAL = 8
 _MAX_INTERVAL = 32
+_FULL_LINK_SHARE = 0.9  # the lowest rate is exact if a link that the traffic has filled is nearly as slow
+
+
+class HistorySnapshot(TypedDict):
+    """The entries of `CallHistory.state_dict`."""
+
+    digest: str
+    coded: list[Record]  # [codec, feedback, device] of each speed that is exchanged
+
+
+class _ConsensusSnapshot(TypedDict):
+    """The entries that `ConsensusPolicy.state_dict` adds to those of `Policy`."""
+
+    model: ModelSnapshot
+    ledger: HistorySnapshot
+    seen: list[Record]  # [shape, number of calls, number of agreed calls]
+    calls: int
+    gaps: list[int]  # calls between exchanges: [at present, while nothing is unexpected]
+    alarmed: bool  # whether the last exchange was unexpected
 
 
 class CallHistory(Copyable):
@@ -126,15 +150,18 @@ class CallHistory(Copyable):
                 parts_s = CALL_S + outcome.encode_s + outcome.wire_s + outcome.decode_s
                 self._figures[_PARTS_S, slot] = min(outcome.seconds, parts_s)
                 self._figures[_WIRE_S_PER_BYTE, slot] = outcome.wire_s / max(1, outcome.wire_bytes)
-            if (
-                (codec, send.feedback, send.device) in self._codecs
-                and call_plan.encoded
-                and call_plan.decoded
-            ):
-                encode_s = outcome.encode_s / call_plan.encoded
-                decode_s = outcome.decode_s / call_plan.decoded
-                speed = Speed(encode_s=encode_s, decode_s=decode_s)
-                self.speeds.observe(codec, speed, feedback=send.feedback, device=send.device)
+            self._observe_speed(send, codec, call_plan, outcome)
+
+    def _observe_speed(self, send: Send, codec: Codec, call_plan: Plan, outcome: Outcome) -> None:
+        """Updates the codec's seconds per element, if ranks exchange them and the call coded both ways."""
+        if (codec, send.feedback, send.device) not in self._codecs:
+            return
+        if not call_plan.encoded or not call_plan.decoded:  # numbers of elements
+            return
+        encode_s = outcome.encode_s / call_plan.encoded
+        decode_s = outcome.decode_s / call_plan.decoded
+        speed = Speed(encode_s=encode_s, decode_s=decode_s)
+        self.speeds.observe(codec, speed, feedback=send.feedback, device=send.device)
 
     def _update_mean_s(self, send: Send, codec: Codec, seconds: float) -> float:
         """Adds a call, and returns the mean of the latest ones of its shape and codec.
@@ -159,7 +186,7 @@ class CallHistory(Copyable):
     def figures(self) -> Figures:
         """Returns this rank's vector; measures the speeds of new codecs."""
         vector = np.zeros(_LENGTH)
-        speed_rows = vector[_SPEEDS].reshape(_CODEC_SLOTS, 2)
+        speed_rows = vector[_SPEEDS].reshape(_CODEC_SLOTS, 2)  # a view
         with self._lock:
             vector[_CALLS] = self._figures.ravel()
             for slot, (codec, feedback, device) in enumerate(self._codecs):
@@ -177,7 +204,8 @@ class CallHistory(Copyable):
 
         Raises ValueError if ranks have decided differently.
         """
-        if figures.shape != (_LENGTH,) or figures[_DIGEST] != -figures[_MINUS_DIGEST]:  # largest and smallest
+        # The ranks have the same digest if the largest equals the smallest.
+        if figures.shape != (_LENGTH,) or figures[_DIGEST] != -figures[_MINUS_DIGEST]:
             raise ValueError(
                 "policy: the ranks of this group have decided differently; give all of them a policy with "
                 "the same arguments and state, one policy per group, and the same calls in the same order"
@@ -188,6 +216,7 @@ class CallHistory(Copyable):
         return sorted(calls, key=lambda call: call.send.round)
 
     def _read_speeds(self, figures: Figures) -> None:
+        """Stores the speed of each codec at the slowest rank in `agreed_speeds`."""
         speed_rows = figures[_SPEEDS].reshape(_CODEC_SLOTS, 2).tolist()
         for slot, (codec, feedback, device) in enumerate(self._codecs):
             encode_s, decode_s = speed_rows[slot]
@@ -226,13 +255,13 @@ class CallHistory(Copyable):
         digest = hashlib.blake2s((self.digest + text).encode()).digest()
         return int.from_bytes(digest[:_DIGEST_NBYTES], "little")
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> HistorySnapshot:
         return {
             "digest": self.digest,
             "coded": [[str(codec), feedback, device] for codec, feedback, device in self._codecs],
         }
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: HistorySnapshot) -> None:
         self.digest = state["digest"]
         self._codecs = [(to_codec(text), feedback, device) for text, feedback, device in state["coded"]]
         self._latest = None
@@ -244,21 +273,22 @@ def _encode_path(path: PathEstimate | None) -> tuple[float, float, float, float]
     """Returns numbers whose maximum over the ranks describes the worst link."""
     if path is None:
         return 0.0, 0.0, 0.0, 0.0
-    megabit_s = 1.0 / path.rate_mbps if path.rate_mbps else 0.0
-    full_megabit_s = 0.0 if path.is_lower_bound else megabit_s  # only of links that the traffic has filled
-    return path.round_trip_s, path.packet_loss, megabit_s, full_megabit_s
+    s_per_megabit = 1.0 / path.rate_mbps if path.rate_mbps else 0.0
+    # The same, but only of links that the traffic has filled.
+    full_s_per_megabit = 0.0 if path.is_lower_bound else s_per_megabit
+    return path.round_trip_s, path.packet_loss, s_per_megabit, full_s_per_megabit
 
 
 def _decode_path(figures: Figures) -> PathEstimate | None:
     """Returns the worst link, from the maximum of `_encode_path` over the ranks; None within one machine."""
-    round_trip_s, packet_loss, megabit_s, full_megabit_s = figures[_PATH].tolist()
+    round_trip_s, packet_loss, s_per_megabit, full_s_per_megabit = figures[_PATH].tolist()
     if not round_trip_s:
         return None
     return PathEstimate(
         round_trip_s=round_trip_s,
         packet_loss=packet_loss,
-        rate_mbps=1.0 / megabit_s if megabit_s else None,
-        is_lower_bound=full_megabit_s <= 0.9 * megabit_s,
+        rate_mbps=1.0 / s_per_megabit if s_per_megabit else None,
+        is_lower_bound=full_s_per_megabit <= _FULL_LINK_SHARE * s_per_megabit,
     )
 
 
@@ -286,7 +316,10 @@ class ConsensusPolicy(Policy):
         self._settled: dict[tuple[object, ...], Codec] = {}  # cached choices, until the next exchange
 
     def _count_call(self, send: Send) -> tuple[int, int]:
-        """Returns the number of calls of this shape, this one included, and of those agreed on."""
+        """Counts a call, and notes whether its shape is still so new that every call is exchanged.
+
+        Returns the number of calls of this shape, this one included, and of those agreed on.
+        """
         shape = shape_of(send)
         self._calls += 1
         num_calls = self._seen.get(shape, 0) + 1
@@ -335,9 +368,8 @@ class ConsensusPolicy(Policy):
         if estimate is None or path is None:
             return estimate
         if path.is_distant:
-            estimate = LinkEstimate(
-                rate_mbps=path.rate_mbps or estimate.rate_mbps, latency_s=path.round_trip_s
-            )
+            rate_mbps = path.rate_mbps if path.rate_mbps else estimate.rate_mbps
+            estimate = LinkEstimate(rate_mbps=rate_mbps, latency_s=path.round_trip_s)
         return add_path(estimate, path)
 
     def observe(self, send: Send, codec: Codec, outcome: Outcome) -> None:
@@ -368,13 +400,15 @@ class ConsensusPolicy(Policy):
         for call in calls:
             shape = shape_of(call.send)
             self._agreed[shape] = self._agreed.get(shape, 0) + 1
-        regime = self._model.regime
-        unexpected = self._model.learn(calls) >= 1.0
-        link_changed = self._model.regime != regime
+        previous_regime = self._model.regime  # counts the changes of the link
+        surprise = self._model.learn(calls)
+        unexpected = surprise >= 1.0  # more than noise explains
+        link_changed = self._model.regime != previous_regime
         if link_changed:
             self._history.forget_costs()
         mean_s = sum(call.seconds for call in calls) / len(calls)
-        exchange_s = _EXCHANGE_S + (self._model.link.predict_s(figures.nbytes) or 0.0)
+        wire_s = self._model.link.predict_s(figures.nbytes)
+        exchange_s = _EXCHANGE_S if wire_s is None else _EXCHANGE_S + wire_s
         self._schedule_exchanges(mean_s, exchange_s, unexpected=unexpected, link_changed=link_changed)
 
     def _schedule_exchanges(
@@ -392,26 +426,28 @@ class ConsensusPolicy(Policy):
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state for a resumed run, without measurements that are not agreed on yet."""
-        return {
-            **super().state_dict(),
-            "model": self._model.state_dict(),
-            "ledger": self._history.state_dict(),
-            "seen": [
-                [list(shape), num_calls, self._agreed.get(shape, 0)]
-                for shape, num_calls in self._seen.items()
-            ],
-            "calls": self._calls,
-            "gaps": [self._gap, self._interval],
-            "alarmed": self._surprised,
-        }
+        call_counts = []
+        for shape, num_calls in self._seen.items():
+            call_counts.append([list(shape), num_calls, self._agreed.get(shape, 0)])
+        snapshot = _ConsensusSnapshot(
+            model=self._model.state_dict(),
+            ledger=self._history.state_dict(),
+            seen=call_counts,
+            calls=self._calls,
+            gaps=[self._gap, self._interval],
+            alarmed=self._surprised,
+        )
+        return {**super().state_dict(), **snapshot}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        self._model.load_state_dict(state["model"])
-        self._history.load_state_dict(state["ledger"])
-        self._seen = {Shape(*shape): num_calls for shape, num_calls, _ in state["seen"]}
-        self._agreed = {Shape(*shape): num_agreed for shape, _, num_agreed in state["seen"]}
-        self._calls = self._shared_at = state["calls"]
-        self._gap, self._interval = state["gaps"]
-        self._surprised = state["alarmed"]
+        snapshot = cast(_ConsensusSnapshot, state)
+        self._model.load_state_dict(snapshot["model"])
+        self._history.load_state_dict(snapshot["ledger"])
+        self._seen = {Shape(*shape): num_calls for shape, num_calls, _ in snapshot["seen"]}
+        self._agreed = {Shape(*shape): num_agreed for shape, _, num_agreed in snapshot["seen"]}
+        self._calls = snapshot["calls"]
+        self._shared_at = self._calls
+        self._gap, self._interval = snapshot["gaps"]
+        self._surprised = snapshot["alarmed"]
         self._settled.clear()

@@ -1,4 +1,8 @@
-"""Policies that measure nothing: always the same codec, or a replayed log."""
+"""Policies that measure nothing: always the same codec, or a replayed log.
+
+A `Send` is a packet or collective that needs a codec. Its kind is what it carries or the collective's name,
+and its target is the receiver or the tensor's name.
+"""
 
 from __future__ import annotations
 
@@ -66,9 +70,11 @@ class Schedule(Policy):
         return ", ".join(sorted(_describe_kind(kind, target) for kind, target in self._codecs))
 
     def _find_entry(self, send: Send) -> tuple[int, Codec]:
-        """Returns the codec to replay and the round in which it was logged."""
+        """Returns the round and the codec of the latest decision up to the round of ``send``."""
         entries = self._codecs.get((send.kind, send.target), ())
-        earlier_entries = [(start, codec) for start, codec in entries if start <= send.round]
+        earlier_entries = [
+            (first_round, codec) for first_round, codec in entries if first_round <= send.round
+        ]
         if not earlier_entries:
             raise ValueError(
                 f"schedule: no decision for {_describe_kind(send.kind, send.target)} "
@@ -81,8 +87,8 @@ class Schedule(Policy):
         return codec
 
     def explain(self, send: Send) -> Explanation:
-        start, codec = self._find_entry(send)
-        reason = f"replayed from round {start}"
+        first_round, codec = self._find_entry(send)
+        reason = f"replayed from round {first_round}"
         return make_explanation(send, {codec: link_cost(send, codec)}, codec, reason, send.budget_s)
 
 

@@ -1,4 +1,8 @@
-"""A log of predicted and measured times of each call."""
+"""A log of predicted and measured times of each call.
+
+`CallLog.choose` keeps the prediction for a call (a `Send`), and `CallLog.observe` writes it together with the
+measured `Outcome`. The other methods of a policy are passed on to the wrapped one.
+"""
 
 from __future__ import annotations
 
@@ -54,34 +58,37 @@ class CallLog(Policy):
         return self.policy.round
 
     def for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
-        nested, has_rule = for_tensor(self.policy, target)
-        return self._wrap(nested), has_rule
+        """Returns the codec or logging policy of a tensor, and whether a `PerLayer` rule matched."""
+        codec_or_policy, has_rule = for_tensor(self.policy, target)
+        return self._wrap(codec_or_policy), has_rule
 
     def rule_of(self, target: str) -> Codec | Policy | None:
         """Returns the codec or policy of a `PerLayer` rule for ``target``, None without one."""
-        nested, has_rule = self.for_tensor(target)
-        return nested if has_rule else None
+        codec_or_policy, has_rule = self.for_tensor(target)
+        return codec_or_policy if has_rule else None
 
     @property
     def default(self) -> Codec | Policy:
         """The codec or policy of tensors without a rule."""
         return self._wrap(getattr(self.policy, "default", self.policy))
 
-    def _wrap(self, nested: Codec | Policy) -> Codec | Policy:
+    def _wrap(self, codec_or_policy: Codec | Policy) -> Codec | Policy:
         """Returns a codec unchanged, and wraps a policy of a `PerLayer` to log to the same file."""
-        if isinstance(nested, Codec):
-            return nested
-        if nested is self.policy:
+        if isinstance(codec_or_policy, Codec):
+            return codec_or_policy
+        if codec_or_policy is self.policy:
             return self
-        if id(nested) not in self._nested_logs:
-            self._nested_logs[id(nested)] = CallLog(nested, self.path)
-        return self._nested_logs[id(nested)]
+        if id(codec_or_policy) not in self._nested_logs:
+            self._nested_logs[id(codec_or_policy)] = CallLog(codec_or_policy, self.path)
+        return self._nested_logs[id(codec_or_policy)]
 
     def choose(self, send: Send) -> Codec:
+        """Returns the wrapped policy's codec, and keeps its prediction until the call is observed."""
         explanation = self.policy.explain(send)
         codec = self.policy.choose(send)
         # A trial may use a different codec than the one explained, but that also has a row.
-        row = next((row for row in explanation.rows if row.codec == str(codec)), explanation.chosen)
+        rows_by_codec = {row.codec: row for row in explanation.rows}
+        row = rows_by_codec.get(str(codec), explanation.chosen)
         cost = {} if row.cost is None else asdict(row.cost)
         prediction = {
             "num_bytes": row.num_bytes,

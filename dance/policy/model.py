@@ -8,6 +8,10 @@ A call consists of phases, in each of which every rank waits for the others once
 
 Between distant ranks the kernel knows the round trip. A call's round trips are taken off all measurements,
 and added to all predictions, so that they do not count as a low rate.
+
+A `Send` describes a call, and its shape is the class of similar calls. Its `Plan` counts its bytes, phases
+and coded elements. A `LinkMeter` fits seconds to bytes, and detects changes of the link; the regime is the
+number of those changes. A first call is cold: page faults make it slower than later ones.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from statistics import median
-from typing import Any
+from typing import Any, TypeAlias, TypedDict
 
 from dance.bandwidth import LinkMeter
 from dance.base.tcp.meter import PathEstimate
@@ -45,6 +49,37 @@ _BELIEVED_NBYTES = (1 << 10, 1 << 14, 1 << 18, 1 << 22)  # sizes of the syntheti
 _UNRESOLVED_SHARE = 0.05  # share of the latency below which a transfer cannot be timed
 _REDUCTIONS = ("all_reduce", "reduce_scatter")  # other collectives time a payload from the request for it
 _MIN_CORRECTED_SHARE = 0.3  # lower bound on a corrected prediction, as a share of the uncorrected one
+_TWO_HOP_ROUND_TRIPS = 1.5  # of an all-reduce among more than two ranks
+_RECENT_CALLS = 3  # the median of this many calls is compared with the prediction
+_NOISE_DEVIATIONS = 3.0  # standard deviations that noise explains
+_MIN_WIRE_SHARE = 0.1  # least share of a call that is attributed to a wire that was not timed
+_MEGABITS_PER_BYTE = 8e-6
+_EPSILON = 1e-9  # keeps divisors above 0
+
+Record: TypeAlias = list[Any]  # a row in a snapshot: a list, so that it is the same after JSON
+
+
+class _TransportSnapshot(TypedDict):
+    """The attributes of a `_Transport`."""
+
+    meter: Mapping[str, object]
+    cold: bool
+    at: int
+    num_bytes: int
+    coding_s: float  # earlier versions lack it
+    other: tuple[float, int] | None
+
+
+class ModelSnapshot(TypedDict):
+    """The entries of `GroupModel.state_dict`."""
+
+    speeds: list[Record]  # [codec, feedback, device, encode_s, decode_s]
+    time: int
+    regime: int
+    path: dict[str, Any] | None  # the fields of a `PathEstimate`; earlier versions lack it
+    direct: _TransportSnapshot
+    compressed: _TransportSnapshot
+    cells: list[Record]  # [shape, codec, and the fields of its `Correction`]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,19 +110,29 @@ class _Transport:
         self.other: tuple[float, int] | None = None
 
     @property
-    def known(self) -> bool:
+    def is_measured(self) -> bool:
         return self.meter.num_observations > 0
 
-    def state_dict(self) -> dict[str, Any]:
-        return {**vars(self), "meter": self.meter.state_dict()}
+    def state_dict(self) -> _TransportSnapshot:
+        return _TransportSnapshot(
+            meter=self.meter.state_dict(),
+            cold=self.cold,
+            at=self.at,
+            num_bytes=self.num_bytes,
+            coding_s=self.coding_s,
+            other=self.other,
+        )
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: _TransportSnapshot) -> None:
         self.meter.load_state_dict(state["meter"])
         self.cold = state["cold"]
         self.at = state["at"]
         self.num_bytes = state["num_bytes"]
         self.coding_s = state.get("coding_s", 0.0)
-        self.other = None if state["other"] is None else tuple(state["other"])
+        self.other = None
+        if state["other"] is not None:
+            baseline_s, baseline_changes = state["other"]  # JSON has made it a list
+            self.other = (baseline_s, baseline_changes)
 
 
 @dataclass(kw_only=True)
@@ -119,7 +164,7 @@ class GroupModel:
 
     @property
     def knows_link(self) -> bool:
-        return any(transport.known for transport in self._transports.values())
+        return any(transport.is_measured for transport in self._transports.values())
 
     @property
     def link(self) -> LinkMeter:
@@ -131,9 +176,10 @@ class GroupModel:
         if self.path is None or not self.path.is_distant:
             return 0.0
         has_two_hops = send.kind == "all_reduce" and send.world > 2
-        return self.path.round_trip_s * (1.5 if has_two_hops else 1.0)
+        num_round_trips = _TWO_HOP_ROUND_TRIPS if has_two_hops else 1.0
+        return self.path.round_trip_s * num_round_trips
 
-    def measured(self, send: Send, codec: Codec) -> int:
+    def count_measurements(self, send: Send, codec: Codec) -> int:
         """Returns the number of measurements of this shape and codec since the link changed."""
         correction = self._corrections.get((shape_of(send), codec))
         return correction.count if correction is not None and correction.regime == self.regime else 0
@@ -147,7 +193,8 @@ class GroupModel:
             return None
         cost = self._predict_corrected(send, codec, speed)
         latency_s = self.latency_s(send)
-        return replace(cost, wire_s=(cost.wire_s or 0.0) + latency_s, total_s=cost.total_s + latency_s)
+        assert cost.wire_s is not None
+        return replace(cost, wire_s=cost.wire_s + latency_s, total_s=cost.total_s + latency_s)
 
     def _predict_corrected(self, send: Send, codec: Codec, speed: Speed | None = None) -> Cost:
         """Returns the cost of coding and wire, plus what similar calls took beyond that."""
@@ -156,6 +203,7 @@ class GroupModel:
         if correction is None:
             return cost
         base_s = cost.total_s
+        # A correction shrinks for calls that are shorter than the measured ones, but never grows.
         extra_s = correction.extra_s * min(1.0, base_s / correction.base_s)
         return replace(cost, total_s=max(base_s + extra_s, _MIN_CORRECTED_SHARE * base_s))
 
@@ -174,7 +222,8 @@ class GroupModel:
         return latency_s + self._least_compressed_s(send, codec, predicted_s)
 
     def _least_compressed_s(self, send: Send, codec: Codec, predicted_s: float) -> float:
-        num_measured = self.measured(send, codec)
+        """Returns the best case of a compressed call: while it is uncertain, that without correction."""
+        num_measured = self.count_measurements(send, codec)
         if num_measured > _UNCERTAIN_COUNT:
             return predicted_s
         base_s = self._predict_uncorrected(send, codec).total_s
@@ -183,20 +232,24 @@ class GroupModel:
         return min(predicted_s, base_s)
 
     def _least_direct_s(self, send: Send, codec: Codec, predicted_s: float) -> float:
-        num_measured = self.measured(send, codec)
+        """Returns the best case of a direct call, without round trips; `least_s` gives the reasons."""
+        num_measured = self.count_measurements(send, codec)
         if num_measured > 1:
             return predicted_s - self._uncertainty_s(send, codec)
-        warm_s = predicted_s / (_MAX_COLD_FACTOR if num_measured else _COLD_FACTOR)
-        compressed = self._transports[_COMPRESSED]
-        if not compressed.known or compressed.cold:
+        cold_factor = _MAX_COLD_FACTOR if num_measured else _COLD_FACTOR
+        warm_s = predicted_s / cold_factor
+        transport = self._transports[_COMPRESSED]
+        if not transport.is_measured or transport.cold:
             return warm_s
 
         # Extrapolate from compressed calls, without what may have been latency or waiting for the codec.
         call_plan = plan_of(send, codec)
-        measured_phase_s = self._predict_phase_s(_COMPRESSED, compressed.num_bytes)
+        measured_phase_s = self._predict_phase_s(_COMPRESSED, transport.num_bytes)
         wire_s = call_plan.phases * self._predict_phase_s(_COMPRESSED, _phase_nbytes(call_plan))
-        wire_s *= max(0.0, 1.0 - _LATENCY_S / measured_phase_s)
-        wire_s *= max(1.0 / _MAX_COLD_FACTOR, 1.0 - _STALL_FACTOR * compressed.coding_s / measured_phase_s)
+        latency_share = _LATENCY_S / measured_phase_s
+        stall_share = _STALL_FACTOR * transport.coding_s / measured_phase_s
+        wire_s *= max(0.0, 1.0 - latency_share)
+        wire_s *= max(1.0 / _MAX_COLD_FACTOR, 1.0 - stall_share)
         return min(warm_s, wire_s) if num_measured else wire_s
 
     def _uncertainty_s(self, send: Send, codec: Codec) -> float:
@@ -204,15 +257,15 @@ class GroupModel:
         correction = self._corrections[shape_of(send), codec]
         if len(correction.extras_s) == 1:
             return (correction.base_s + correction.extra_s) * (1.0 - 1.0 / _EQUAL_FACTOR)
-        return (
-            (max(correction.extras_s) - min(correction.extras_s)) / 2.0 / math.sqrt(len(correction.extras_s))
-        )
+        range_s = max(correction.extras_s) - min(correction.extras_s)
+        return range_s / 2.0 / math.sqrt(len(correction.extras_s))
 
     def believe(self, rate_mbps: float, latency_s: float) -> None:
         """Assumes this link until a call has measured it."""
-        transport = self._transports[_COMPRESSED] = _Transport()
+        transport = _Transport()
+        self._transports[_COMPRESSED] = transport
         for num_bytes in _BELIEVED_NBYTES:
-            transport.meter.observe(num_bytes, latency_s + num_bytes * 8e-6 / rate_mbps)
+            transport.meter.observe(num_bytes, latency_s + num_bytes * _MEGABITS_PER_BYTE / rate_mbps)
         self._time += 1
         transport.at = self._time
         transport.cold = True  # any call replaces it
@@ -224,35 +277,39 @@ class GroupModel:
         """
         similar_calls: dict[tuple[Shape, Codec], list[AgreedCall]] = {}
         for call in calls:
-            similar_calls.setdefault((shape_of(call.send), call.codec), []).append(
-                self._subtract_latency(call)
-            )
-        return max(map(self._learn_from_similar, similar_calls.values()), default=0.0)
+            key = (shape_of(call.send), call.codec)
+            similar_calls.setdefault(key, []).append(self._subtract_latency(call))
+        surprises = [self._learn_from_similar(call_group) for call_group in similar_calls.values()]
+        return max(surprises, default=0.0)
 
     def _subtract_latency(self, call: AgreedCall) -> AgreedCall:
+        """Returns ``call`` without the round trips between distant ranks; its times stay above 0."""
         latency_s = self.latency_s(call.send)
         if not latency_s:
             return call
         least_s = _UNRESOLVED_SHARE * latency_s
-        byte_s = call.wire_s_per_byte
-        if byte_s is not None and call.send.kind not in _REDUCTIONS:
+        s_per_byte = call.wire_s_per_byte
+        if s_per_byte is not None and call.send.kind not in _REDUCTIONS:
             num_bytes = max(1, plan_of(call.send, call.codec).bytes_sent)
-            byte_s = max(byte_s * num_bytes - latency_s, least_s) / num_bytes
+            s_per_byte = max(s_per_byte * num_bytes - latency_s, least_s) / num_bytes
         return replace(
             call,
             seconds=max(call.seconds - latency_s, least_s),
             cost_s=max(call.cost_s - latency_s, least_s),
-            wire_s_per_byte=byte_s,
+            wire_s_per_byte=s_per_byte,
         )
 
     def _learn_from_similar(self, calls: list[AgreedCall]) -> float:
-        """Learns from calls of one shape and codec: their median if it is as predicted, else each of them."""
+        """Learns from calls of one shape and codec: their median if it is as predicted, else each of them.
+
+        Returns their surprise; see `_compute_surprise`.
+        """
         latest = calls[-1]
         call_plan = plan_of(latest.send, latest.codec)
         direct = call_plan.algorithm == "direct"
         num_bytes = _phase_nbytes(call_plan)
         phases_s = [self._measured_phase_s(call, call_plan) for call in calls]
-        surprise = self._compute_surprise(direct, num_bytes, median(phases_s[-3:]))
+        surprise = self._compute_surprise(direct, num_bytes, median(phases_s[-_RECENT_CALLS:]))
         if surprise < 1.0:
             phases_s = [median(phases_s)]
         for seconds in phases_s:
@@ -270,9 +327,14 @@ class GroupModel:
             return 0.0
         log_error = math.log(_factor_between(seconds, self._predict_phase_s(direct, num_bytes)))
         surprise = log_error / math.log(_EQUAL_FACTOR)
-        if surprise >= 1.0 and (estimate := self.link.estimate()) is not None:
-            return min(surprise, log_error / max(3.0 * estimate.deviation, 1e-9))
-        return surprise
+        if surprise < 1.0:
+            return surprise
+        estimate = self.link.estimate()
+        if estimate is None:
+            return surprise
+        # A noisy link explains larger errors.
+        noise = max(_NOISE_DEVIATIONS * estimate.deviation, _EPSILON)
+        return min(surprise, log_error / noise)
 
     def _measured_phase_s(self, call: AgreedCall, call_plan: Plan) -> float:
         """Returns the wire time of one phase of the call."""
@@ -282,7 +344,7 @@ class GroupModel:
             seconds = call.wire_s_per_byte * call_plan.bytes_sent
         else:  # the wire was not timed: take what remains without coding
             cost = call_cost(call_plan, self._get_speed(call.send, call.codec), 0.0)
-            seconds = max(call.seconds - cost.total_s, 0.1 * call.seconds)
+            seconds = max(call.seconds - cost.total_s, _MIN_WIRE_SHARE * call.seconds)
         return seconds / max(1, call_plan.phases)
 
     def _observe_phase(self, direct: bool, num_bytes: int, seconds: float) -> None:
@@ -291,7 +353,8 @@ class GroupModel:
         counterpart = self._transports[not direct]
         # Drop a cold first call, and measurements from before a change of the link.
         size_factor = _factor_between(num_bytes, transport.num_bytes) if transport.num_bytes else 1.0
-        if (transport.cold and size_factor < _SIMILAR_SIZE_FACTOR) or self._estimate_slowdown(direct) != 1.0:
+        replaces_cold_call = transport.cold and size_factor < _SIMILAR_SIZE_FACTOR
+        if replaces_cold_call or self._estimate_slowdown(direct) != 1.0:
             transport.meter = LinkMeter()
             counterpart.other = None
 
@@ -304,7 +367,7 @@ class GroupModel:
         self.regime += transport.meter.num_changes - previous_changes
 
         # Each notes what the other predicts now, as the baseline of `_estimate_slowdown`.
-        if counterpart.known:
+        if counterpart.is_measured:
             baseline_s = self._predict_phase_s(not direct, num_bytes)
             transport.other = (baseline_s, counterpart.meter.num_changes)
             if counterpart.other is None:
@@ -315,17 +378,17 @@ class GroupModel:
         """Records by how much ``call`` took longer than its coding and wire."""
         base_s = self._predict_uncorrected(call.send, call.codec).total_s
         key = (shape_of(call.send), call.codec)
-        previous = self._corrections.get(key)
+        old_correction = self._corrections.get(key)
         seconds = call.cost_s
         count = 1
         extras_s = []
-        if previous is None:
+        if old_correction is None:
             expected_s = self._predict_corrected(call.send, call.codec).total_s  # from similar calls
             seconds = min(max(seconds, expected_s / _COLD_FACTOR), expected_s * _COLD_FACTOR)
-        elif previous.regime == self.regime:
-            count = previous.count + 1
-            if previous.count > 1:  # the first was cold
-                extras_s.extend(previous.extras_s)
+        elif old_correction.regime == self.regime:
+            count = old_correction.count + 1
+            if old_correction.count > 1:  # the first was cold
+                extras_s.extend(old_correction.extras_s)
         extras_s.append(seconds - base_s)
         self._corrections[key] = Correction(
             extras_s=extras_s[-_MEDIAN_COUNT:], base_s=base_s, count=count, regime=self.regime
@@ -339,25 +402,31 @@ class GroupModel:
         return call_cost(call_plan, self._get_speed(send, codec, speed), wire_s)
 
     def _get_speed(self, send: Send, codec: Codec, speed: Speed | None = None) -> Speed:
-        agreed = self.speeds.get((codec, send.feedback, send.device), speed)
-        return Speed(encode_s=0.0, decode_s=0.0) if agreed is None else agreed
+        """Returns the codec's agreed speed, else ``speed``, else one that takes no time."""
+        agreed_speed = self.speeds.get((codec, send.feedback, send.device), speed)
+        return Speed(encode_s=0.0, decode_s=0.0) if agreed_speed is None else agreed_speed
 
     def _predict_phase_s(self, direct: bool, num_bytes: int) -> float:
+        """Returns the seconds of a phase on a transport; by the other's meter until it is measured."""
         transport = self._transports[direct]
         counterpart = self._transports[not direct]
-        if not transport.known:
+        if not transport.is_measured:
             return _predict_s(counterpart.meter, num_bytes)
         return _predict_s(transport.meter, num_bytes) * self._estimate_slowdown(direct)
 
     def _estimate_slowdown(self, direct: bool) -> float:
-        """Returns how much slower the link became since this transport's latest measurement."""
+        """Returns how much slower the link became since this transport's latest measurement.
+
+        That is the factor by which the other transport's prediction has moved since; 1 if it moved little.
+        """
         transport = self._transports[direct]
         counterpart = self._transports[not direct]
         if counterpart.at < transport.at or transport.other is None:
             return 1.0
         baseline_s, baseline_changes = transport.other
         now_s = _predict_s(counterpart.meter, transport.num_bytes)
-        threshold = _EQUAL_FACTOR if counterpart.meter.num_changes > baseline_changes else _DRIFT_FACTOR
+        has_link_changed = counterpart.meter.num_changes > baseline_changes
+        threshold = _EQUAL_FACTOR if has_link_changed else _DRIFT_FACTOR
         return now_s / baseline_s if _factor_between(now_s, baseline_s) > threshold else 1.0
 
     def _find_correction(self, send: Send, codec: Codec) -> Correction | None:
@@ -370,43 +439,46 @@ class GroupModel:
         if (shape, codec) in self._corrections:
             return self._corrections[shape, codec]
         direct = plan_of(send, codec).algorithm == "direct"
-        nearest = None
+        nearest_correction = None
         min_distance = None
         for (other_shape, other_codec), correction in self._corrections.items():
             differs_only_in_size = other_shape._replace(octave=shape.octave) == shape
-            if not differs_only_in_size or (other_codec.name == "none") != direct:
+            is_other_direct = other_codec.name == "none"
+            if not differs_only_in_size or is_other_direct != direct:
                 continue
+            # Prefer the nearest size (an octave is a factor of two), then this codec, then more measurements.
             distance = (abs(other_shape.octave - shape.octave), other_codec != codec, -correction.count)
             if min_distance is None or distance < min_distance:
-                nearest = correction
+                nearest_correction = correction
                 min_distance = distance
-        return nearest
+        return nearest_correction
 
-    def state_dict(self) -> dict[str, Any]:
-        return {
-            "speeds": [
-                [str(codec), feedback, device, speed.encode_s, speed.decode_s]
-                for (codec, feedback, device), speed in self.speeds.items()
-            ],
-            "time": self._time,
-            "regime": self.regime,
-            "path": None if self.path is None else asdict(self.path),
-            "direct": self._transports[_DIRECT].state_dict(),
-            "compressed": self._transports[_COMPRESSED].state_dict(),
-            "cells": [
-                [list(shape), str(codec), *asdict(correction).values()]
-                for (shape, codec), correction in self._corrections.items()
-            ],
-        }
+    def state_dict(self) -> ModelSnapshot:
+        speeds = []
+        for (codec, feedback, device), speed in self.speeds.items():
+            speeds.append([str(codec), feedback, device, speed.encode_s, speed.decode_s])
+        corrections = []
+        for (shape, codec), correction in self._corrections.items():
+            corrections.append([list(shape), str(codec), *asdict(correction).values()])
+        return ModelSnapshot(
+            speeds=speeds,
+            time=self._time,
+            regime=self.regime,
+            path=None if self.path is None else asdict(self.path),
+            direct=self._transports[_DIRECT].state_dict(),
+            compressed=self._transports[_COMPRESSED].state_dict(),
+            cells=corrections,
+        )
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: ModelSnapshot) -> None:
         self.speeds = {
             (to_codec(text), feedback, device): Speed(encode_s=encode_s, decode_s=decode_s)
             for text, feedback, device, encode_s, decode_s in state["speeds"]
         }
         self._time = state["time"]
         self.regime = state["regime"]
-        self.path = PathEstimate(**state["path"]) if state.get("path") else None
+        path_fields = state.get("path")
+        self.path = PathEstimate(**path_fields) if path_fields else None
         self._transports[_DIRECT].load_state_dict(state["direct"])
         self._transports[_COMPRESSED].load_state_dict(state["compressed"])
         self._corrections = {}
@@ -416,14 +488,17 @@ class GroupModel:
 
 
 def _phase_nbytes(call_plan: Plan) -> int:
+    """Returns the bytes that a rank sends per phase, at least 1."""
     return max(1, call_plan.bytes_sent // max(1, call_plan.phases))
 
 
 def _predict_s(meter: LinkMeter, num_bytes: int) -> float:
+    """Returns the prediction, above 0, of a meter that has measurements."""
     seconds = meter.predict_s(num_bytes)
     assert seconds is not None
-    return max(seconds, 1e-9)
+    return max(seconds, _EPSILON)
 
 
 def _factor_between(a: float, b: float) -> float:
-    return max(a, b) / max(min(a, b), 1e-9)
+    """Returns the larger number divided by the smaller one."""
+    return max(a, b) / max(min(a, b), _EPSILON)

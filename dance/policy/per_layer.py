@@ -1,4 +1,8 @@
-"""Policy with rules by tensor name, such as bf16 for biases and `Auto` for the rest."""
+"""Policy with rules by tensor name, such as bf16 for biases and `Auto` for the rest.
+
+A `Send` describes a call, and its ``target`` is the tensor's name. Figures are a policy's measurements as a
+vector; the ranks reduce them, and pass the result to ``agree``.
+"""
 
 from __future__ import annotations
 
@@ -65,14 +69,18 @@ class PerLayer(Policy):
         return _unwrap_fixed(self._default)
 
     def for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
+        """Returns the innermost codec or policy of the tensor ``target``, and whether a rule matched."""
         rule = self.rule_of(target)
-        outer = self.default if rule is None else rule
-        innermost, _ = for_tensor(outer, target)  # it may have rules of its own
-        return innermost, rule is not None
+        outer_choice = self.default if rule is None else rule
+        inner_choice, _ = for_tensor(outer_choice, target)  # it may have rules of its own
+        return inner_choice, rule is not None
 
     @property
     def log(self) -> list[Decision]:  # type: ignore[override]  # made of other logs, so it cannot be set
-        return [decision for policy in self._policies for decision in policy.log]
+        decisions = []
+        for policy in self._policies:
+            decisions.extend(policy.log)
+        return decisions
 
     def _match_rule(self, target: str) -> Policy | None:
         for pattern, policy in self._rules:
@@ -81,7 +89,8 @@ class PerLayer(Policy):
         return None
 
     def _get_policy(self, send: Send) -> Policy:
-        return self._match_rule(send.target) or self._default
+        policy = self._match_rule(send.target)
+        return self._default if policy is None else policy
 
     def choose(self, send: Send) -> Codec:
         self._latest_asked = self._get_policy(send)
@@ -94,6 +103,7 @@ class PerLayer(Policy):
         self._get_policy(send).observe(send, codec, outcome)
 
     def shares(self, call: int) -> bool:
+        """Returns whether the policy that chose for ``call`` wants the ranks to exchange figures now."""
         return self._latest_asked.shares(call)
 
     def figures(self) -> Figures:
@@ -103,7 +113,9 @@ class PerLayer(Policy):
         return np.concatenate(figures)
 
     def agree(self, figures: Figures) -> None:
-        parts = np.split(figures, np.cumsum(self._lengths)[:-1])
+        """Passes each nested policy its part of the reduced figures."""
+        boundaries = np.cumsum(self._lengths)[:-1]
+        parts = np.split(figures, boundaries)
         for policy, part in zip(self._policies, parts, strict=True):
             policy.agree(part)
 

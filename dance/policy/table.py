@@ -2,6 +2,10 @@
 
 `dance calibrate` computes it offline for links of several rates and deviations, as Oboe does (Akhtar et al.,
 SIGCOMM 2018). The file is JSON.
+
+A `Send` is a packet to a peer or one call of a collective. For collectives the base class of `Table` makes
+the ranks agree on one estimate of the link, and clears the cache ``_settled`` when that changes. The
+functions that read and write tables also serve the calibration of GAN recipes.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from dance.base.read_text import located, read_json
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key, packet_nbytes
-from dance.policy.candidates import CandidateCodecs, make_explanation
+from dance.policy.candidates import CandidateCodecs, estimate_links, make_explanation
 from dance.policy.consensus import ConsensusPolicy
 
 FORMAT = "dance calibration"
@@ -110,14 +114,20 @@ def interpolate(table: Array, axis: Array, value: float) -> Array:
 
 
 def checked_seconds(table: TimingTable, axes: Sequence[str], choices: Sized) -> Array:
-    """Returns ``table.seconds``. Raises ValueError unless they fit its ``axes`` and ``choices``."""
+    """Returns ``table.seconds`` as an array; ValueError unless they are positive and of the right shape.
+
+    They have a dimension for each attribute named in ``axes``, and a last one for ``choices``, such as
+    codecs.
+    """
     for name in axes:
         axis = list(getattr(table, name))
-        if not axis or axis != sorted(set(axis)) or axis[0] < 0 or not math.isfinite(axis[-1]):
+        is_rising = axis == sorted(set(axis))
+        if not axis or not is_rising or axis[0] < 0 or not math.isfinite(axis[-1]):
             raise ValueError(f"expected rising {name}, got {axis}")
     if table.mbps[0] <= 0.0 or not len(choices):
         raise ValueError(f"expected rates above 0 and at least one choice, got {table.mbps}, {choices}")
-    shape = (*(len(getattr(table, name)) for name in axes), len(choices))
+    axis_lengths = [len(getattr(table, name)) for name in axes]
+    shape = (*axis_lengths, len(choices))
     seconds = np.asarray(table.seconds, dtype=np.float64)
     if seconds.shape != shape or not (np.isfinite(seconds) & (seconds > 0.0)).all():
         raise ValueError(f"expected positive seconds of shape {shape}, got shape {seconds.shape}")
@@ -133,21 +143,29 @@ def table_json(format_name: str, table: TimingTable, **values: object) -> str:
 def read_table(
     path: str | Path, format_name: str, make: Callable[..., T], command: str, **readers: Reader
 ) -> T:
-    """Reads a file of `table_json`. ``readers`` convert further entries; ``command`` writes such files."""
+    """Reads a file of `table_json`, and returns ``make(**entries)``.
+
+    ``readers`` convert the entries that not every table has. `located` adds the path to each ValueError, and
+    as its remedy ``command``, which writes such files.
+    """
     with located("", f"; no calibration can be read; make one: {command}"):
         values = read_json(path)
     readers |= {"about": dict, "mbps": [_read_float], "deviations": [_read_float], "seconds": np.float64}
     with located(f"{path}: ", f"; make a new one: {command}"):
         if not isinstance(values, dict) or values.pop("format", None) != format_name:
             raise ValueError(f"expected an object of format {format_name!r}")
-        if (version := values.pop("version", None)) != VERSION:
+        version = values.pop("version", None)
+        if version != VERSION:
             raise ValueError(f"expected version {VERSION}, got {version!r}")
-        if mismatched := values.keys() ^ readers.keys():
-            raise ValueError(f"missing or unknown entries: {', '.join(sorted(mismatched))}")
-        return make(**{name: _read_entry(name, values[name], read) for name, read in readers.items()})
+        mismatched_names = set(values).symmetric_difference(readers)
+        if mismatched_names:
+            raise ValueError(f"missing or unknown entries: {', '.join(sorted(mismatched_names))}")
+        entries = {name: _read_entry(name, values[name], reader) for name, reader in readers.items()}
+        return make(**entries)
 
 
 def _read_entry(name: str, value: Any, reader: Reader) -> object:
+    """Returns the entry ``name`` of a file as ``reader`` converts it; ValueError if it cannot."""
     if isinstance(reader, list) and not isinstance(value, list):
         raise ValueError(f"expected a list of {name}, got {type(value).__name__}")
     try:
@@ -238,41 +256,44 @@ class Table(ConsensusPolicy):
 
     def _decide(self, send: Send) -> Codec:
         key = decision_key(send)
-        current = self._current.get(key)
+        current_codec = self._current.get(key)
         if not send.is_collective:
-            chosen = self._look_up(send, current).codec
+            codec = self._look_up(send, current_codec).codec
         else:
             self._count_call(send)
             cache_key = (send.kind, send.target, send.numel)
             if cache_key not in self._settled:
-                self._settled[cache_key] = self._look_up(send, current).codec
-            chosen = self._settled[cache_key]
-            self._record_choice(send, chosen, changed=chosen != current)
-        self._current[key] = chosen
-        return chosen
+                self._settled[cache_key] = self._look_up(send, current_codec).codec
+            codec = self._settled[cache_key]
+            self._record_choice(send, codec, changed=codec != current_codec)
+        self._current[key] = codec
+        return codec
 
-    def _look_up(self, send: Send, current: Codec | None) -> _Lookup:
-        """Selects the fastest codec, or keeps ``current`` if that is nearly as fast."""
+    def _look_up(self, send: Send, current_codec: Codec | None) -> _Lookup:
+        """Selects the fastest codec, or keeps ``current_codec`` if that is nearly as fast."""
         if send.is_alone:
             return _Lookup(Uncompressed(), {Uncompressed(): None}, ALONE)
         self._check_calibrated(send)
         candidates = self._candidates.of(send)
         link = self._estimate_link(send)
         if link is None:
-            smallest = min(candidates, key=lambda codec: packet_nbytes(codec, send))
+            smallest_codec = min(candidates, key=lambda codec: packet_nbytes(codec, send))
             reason = "the link is not measured yet: the smallest packet"
-            return _Lookup(smallest, dict.fromkeys(candidates), reason)
+            return _Lookup(smallest_codec, dict.fromkeys(candidates), reason)
 
         row = self.calibration.at(send.numel, link.rate_mbps, link.deviation).tolist()
         seconds = dict(zip(self.calibration.codecs, row, strict=True))
         costs = {codec: Cost(total_s=seconds[codec]) for codec in candidates}
-        fastest = min(candidates, key=lambda codec: seconds[codec])
+        fastest_codec = min(candidates, key=lambda codec: seconds[codec])
         link_text = f"a link of {link.rate_mbps:.3g} Mbit/s, deviation {link.deviation:.0%}"
-        if current in costs and seconds[fastest] > (1.0 - _MIN_GAIN) * seconds[current]:
-            return _Lookup(current, costs, f"{fastest} would save less than {_MIN_GAIN:.0%} on {link_text}")
-        return _Lookup(fastest, costs, f"the least time calibrated for {link_text}")
+        if current_codec in costs and seconds[fastest_codec] > (1.0 - _MIN_GAIN) * seconds[current_codec]:
+            return _Lookup(
+                current_codec, costs, f"{fastest_codec} would save less than {_MIN_GAIN:.0%} on {link_text}"
+            )
+        return _Lookup(fastest_codec, costs, f"the least time calibrated for {link_text}")
 
     def _check_calibrated(self, send: Send) -> None:
+        """Raises ValueError unless the calibration covers ``send``; a packet counts as two ranks."""
         calibration = self.calibration
         world = send.world if send.is_collective else 2
         if world != calibration.world or (send.is_collective and send.kind != calibration.collective):
@@ -285,7 +306,7 @@ class Table(ConsensusPolicy):
         """Returns the agreed link of a collective or the slowest one of a packet, None if not measured."""
         if send.is_collective:
             return self._model.link.estimate()  # without the round trips, which no codec saves
-        estimates = [estimate for link in send.links if (estimate := link.estimate()) is not None]
+        estimates = estimate_links(send)
         if len(estimates) < len(send.links):
             return None
         return min(estimates, key=lambda estimate: estimate.rate_mbps, default=None)
@@ -299,8 +320,8 @@ class Table(ConsensusPolicy):
         return make_explanation(send, lookup.costs, lookup.codec, lookup.reason, send.budget_s)
 
     def state_dict(self) -> dict[str, Any]:
-        current = [[list(key), str(codec)] for key, codec in self._current.items()]
-        return {**super().state_dict(), "held": current}
+        codecs_in_use = [[list(key), str(codec)] for key, codec in self._current.items()]
+        return {**super().state_dict(), "held": codecs_in_use}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)

@@ -64,7 +64,7 @@ def test_a_change_seen_one_way_counts_for_the_other(
         model.learn([call(used, after)])
     assert model.regime >= 1
     assert total_s(model, other) == pytest.approx(old_s * before / after, rel=0.1)
-    assert model.measured(SEND, codec(other)) == 0
+    assert model.count_measurements(SEND, codec(other)) == 0
 
 
 def test_calls_teach_what_their_parts_do_not_tell() -> None:
