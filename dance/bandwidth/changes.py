@@ -7,8 +7,8 @@ likely as a new level, so that it takes two observations to declare a change.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
+from typing import TypedDict
 
 import numpy as np
 import numpy.typing as npt
@@ -28,10 +28,19 @@ _MAX_RUNS = 40  # most hypotheses; beyond this the less likely half is dropped
 _ROWS = 5
 _LENGTH, _PROBABILITY, _WEIGHT, _MEAN, _SQUARES = range(_ROWS)
 
+Floats = npt.NDArray[np.float64]
+
 _GAINS = (0.2, 0.5)  # of the exponential smoothing
 _MIN_VALUES = 4  # least number of values for a drift
 _MAX_ERROR_RATIO = 0.95  # of smoothing to no smoothing, so that noise is not mistaken for drift
 _MAX_ERROR = 0.3  # errors are clipped to this, which limits the effect of outliers
+
+
+class DetectorSnapshot(TypedDict):
+    """The entries of `ChangeDetector.state_dict`."""
+
+    runs: list[list[float]]
+    length: int
 
 
 class ChangeDetector:
@@ -54,12 +63,8 @@ class ChangeDetector:
         be logarithms, or have a noise of about 0.15 and changes of at most ten.
         """
         length, probability, weight, mean, squares = self._runs
-        shape = _SHAPE - 0.5 + 0.5 * weight
-        spread = (2.0 * _SCALE + squares) * (1.0 + 1.0 / weight)  # 2 * shape * (scale of the t)^2
         difference = value - mean
-        # Gamma(a + 1/2) / Gamma(a) is sqrt(a - 1/4 + 1/(32 a)), with an error below 2e-4 for a >= 2.
-        density = np.sqrt((shape - 0.25 + 0.03125 / shape) / (np.pi * spread))
-        density *= np.exp(-(shape + 0.5) * np.log1p(difference * difference / spread))
+        density = _compute_student_density(difference, weight, squares)
         density *= 1.0 - _OUTLIERS
         likelihood = density + _OUTLIERS * _UNIFORM_DENSITY
         inlier_probability = density / likelihood
@@ -69,11 +74,11 @@ class ChangeDetector:
         runs[_LENGTH, :-1] = length + 1.0
         runs[_PROBABILITY, :-1] = probability * likelihood * (1.0 - _HAZARD)
         runs[_WEIGHT, :-1] = weight + inlier_probability
-        step = difference * inlier_probability / runs[_WEIGHT, :-1]
+        step = difference * inlier_probability / runs[_WEIGHT, :-1]  # Welford's update, with weights
         runs[_MEAN, :-1] = mean + step
         runs[_SQUARES, :-1] = squares + step * weight * difference
         new_probability = _HAZARD * _UNIFORM_DENSITY if length.size else 1.0
-        runs[:, -1] = (1.0, new_probability, 1.0, value, 0.0)
+        runs[:, -1] = (1.0, new_probability, 1.0, value, 0.0)  # length, probability, weight, mean, squares
         runs[_PROBABILITY] /= runs[_PROBABILITY].sum()
         self._runs = runs
         self.length += 1
@@ -85,23 +90,36 @@ class ChangeDetector:
         length = self._runs[_LENGTH]
         probability = self._runs[_PROBABILITY]
         if probability[0] < 1.0 - _CHANGE_PROBABILITY:  # the first and longest run is the present level
-            self.length = int(length[1 + probability[1:].argmax()])
+            likeliest_new_run = 1 + probability[1:].argmax()
+            self.length = int(length[likeliest_new_run])
             self._keep_runs(length <= self.length)
         elif length.size > _MAX_RUNS:
-            likely = probability >= np.partition(probability, -_MAX_RUNS // 2)[-_MAX_RUNS // 2]
-            likely[0] = True
-            self._keep_runs(likely)
+            num_survivors = _MAX_RUNS // 2
+            min_probability = np.partition(probability, -num_survivors)[-num_survivors]
+            is_likely = probability >= min_probability
+            is_likely[0] = True  # the present level always stays
+            self._keep_runs(is_likely)
 
     def _keep_runs(self, mask: npt.NDArray[np.bool_]) -> None:
         self._runs = self._runs[:, mask]
         self._runs[_PROBABILITY] /= self._runs[_PROBABILITY].sum()
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> DetectorSnapshot:
         return {"runs": self._runs.tolist(), "length": self.length}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: DetectorSnapshot) -> None:
         self._runs = np.array(state["runs"], dtype=np.float64).reshape(_ROWS, -1)
         self.length = int(state["length"])
+
+
+def _compute_student_density(difference: Floats, weight: Floats, squares: Floats) -> Floats:
+    """Returns for each run the density of a next value that is ``difference`` away from its mean."""
+    shape = _SHAPE - 0.5 + 0.5 * weight  # half the degrees of freedom
+    spread = (2.0 * _SCALE + squares) * (1.0 + 1.0 / weight)  # 2 * shape * (scale of the t)^2
+    # Gamma(a + 1/2) / Gamma(a) is sqrt(a - 1/4 + 1/(32 a)), with an error below 2e-4 for a >= 2.
+    density: Floats = np.sqrt((shape - 0.25 + 0.03125 / shape) / (np.pi * spread))
+    density *= np.exp(-(shape + 0.5) * np.log1p(difference * difference / spread))
+    return density
 
 
 def drift(values: Sequence[float]) -> float:
@@ -125,7 +143,8 @@ def drift(values: Sequence[float]) -> float:
 
 def _smooth(values: Sequence[float], gain: float) -> tuple[float, float]:
     """Returns the sum of the absolute errors of a smoothing, and its last level."""
-    total_error = level = 0.0
+    total_error = 0.0
+    level = 0.0
     for value in values:
         error = value - level
         if error > _MAX_ERROR:  # comparisons are several times as fast as min and max

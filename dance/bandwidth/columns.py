@@ -24,6 +24,13 @@ _OTHER_TIMES = frozenset(
 )
 _RATE_WORDS = re.compile("rate|throughput|bandwidth", re.IGNORECASE)
 _SEPARATORS = ("\t", ";", ",", "|")
+_MAX_UNIT_WORDS = 4  # as in "mega bits per second"
+
+# How well a column's name shows that it holds the time of its row.
+_NO_TIME = 0
+_ONLY_DATE = 1
+_HAS_TIME_UNIT = 2
+_HAS_TIME_WORD = 3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,18 +70,20 @@ def parse_header(line: str) -> Columns | None:
     Raises ValueError for a header whose rates have an ambiguous unit, or with several columns of times or
     rates.
     """
-    first_error: ValueError | None = None
+    errors = []
     line = normalize("NFKC", line.replace("\udcb5", "µ"))  # µ in Windows and Latin code pages
     if line.isupper():  # databases write rate_mbps as RATE_MBPS; MB/S stays unclear
         line = line.replace("BPS", "bps")
     for separator in _list_separators(line):
         try:
-            if (columns := _identify_columns(split_header(line, separator), separator)) is not None:
-                return columns
-        except ValueError as error:  # noqa: PERF203
-            first_error = first_error or error
-    if first_error is not None:
-        raise first_error
+            columns = _identify_columns(split_header(line, separator), separator)
+        except ValueError as error:
+            errors.append(error)  # another separator may still work
+            continue
+        if columns is not None:
+            return columns
+    if errors:
+        raise errors[0]
     return None
 
 
@@ -82,9 +91,10 @@ def find_rate_without_unit(line: str) -> str | None:
     """Returns the name of a column of rates that has no unit, if the line looks like a header."""
     for separator in _list_separators(line):
         names = split_header(line, separator)
-        rates = [name for name in names if _RATE_WORDS.search(name)]
-        if rates and any(_time_score(name) for name in names if name not in rates):
-            return rates[0]
+        rate_names = [name for name in names if _RATE_WORDS.search(name)]
+        other_names = [name for name in names if name not in rate_names]
+        if rate_names and any(_score_time_name(name) != _NO_TIME for name in other_names):
+            return rate_names[0]
     return None
 
 
@@ -100,12 +110,12 @@ def _identify_columns(names: Sequence[str], separator: str | None) -> Columns | 
             unit_errors.append(error)
             continue
         if unit_mbps is None:
-            time_scores[index] = _time_score(name)
+            time_scores[index] = _score_time_name(name)
         else:
             rate_units[index] = unit_mbps
 
-    best_score = max(time_scores.values(), default=0)
-    if best_score == 0 or not (rate_units or unit_errors):
+    best_score = max(time_scores.values(), default=_NO_TIME)
+    if best_score == _NO_TIME or not (rate_units or unit_errors):
         return None
     if not rate_units:
         raise unit_errors[0]
@@ -130,24 +140,26 @@ def _get_only_column(names: Sequence[str], indices: Sequence[int], content: str)
     return indices[0]
 
 
-def _time_score(name: str) -> int:
-    """Returns how likely a column is the time of its row, from 0 (it is not) to 3."""
+def _score_time_name(name: str) -> int:
+    """Returns how likely a column is the time of its row, from `_NO_TIME` to `_HAS_TIME_WORD`."""
     words = _split_words(name)
-    if not words or _OTHER_TIMES & set(words):
-        return 0
-    if _TIME_WORDS & set(words):
-        return 1 if words == ["date"] else 3
-    return 2 if words[-1] in _TIME_UNITS_S else 0
+    if not words or _OTHER_TIMES.intersection(words):
+        return _NO_TIME
+    if words == ["date"]:
+        return _ONLY_DATE
+    if _TIME_WORDS.intersection(words):
+        return _HAS_TIME_WORD
+    return _HAS_TIME_UNIT if words[-1] in _TIME_UNITS_S else _NO_TIME
 
 
 def _parse_rate_unit(name: str) -> float | None:
     """Returns the Mbit/s of the unit at the end of a column's name, None without a unit of a rate."""
     name = name.strip()
-    bracket = re.search(r"[(\[]([^()\[\]]*)[)\]]$", name)
+    bracket = re.search(r"[(\[]([^()\[\]]*)[)\]]$", name)  # as in 'rate (MB/s)' or 'rate [kbps]'
     if bracket is not None:
         return rate_unit(bracket[1])
     # The unit may be several words, as in 'MB / s', or part of one, as in 'throughputMbps'.
-    last_words = re.split(r"[\s_,:]+", name)[-4:]
+    last_words = re.split(r"[\s_,:]+", name)[-_MAX_UNIT_WORDS:]
     for start in range(len(last_words)):
         unit_mbps = rate_unit(" ".join(last_words[start:]))
         if unit_mbps is not None:

@@ -58,6 +58,7 @@ def read_intervals(lines: Iterable[tuple[int, str]]) -> list[Interval]:
 
 
 def _parse_interval(number: int, line: str) -> Interval | None:
+    """Returns the measurement in a line; None for other lines, totals and the omitted warm-up."""
     match = _INTERVAL.search(line)
     if match is None or _TOTAL_OR_WARM_UP.search(line):
         return None

@@ -26,6 +26,11 @@ import numpy.typing as npt
 
 _EFFICIENCY = 2.0  # variance of these medians, relative to that of least squares
 _BURST_ERROR_RATIO = 0.7  # a negative intercept must reduce the errors by this factor
+_MAX_LATENCY_SHARE = 0.5  # of the fastest delivery, for the latency known so far
+_MEDIAN_TO_DEVIATION = 1.4826  # the standard deviation of normal errors, over their median magnitude
+_PRIOR_NOISE = 0.15  # relative noise that is assumed before any delivery, ...
+_PRIOR_COUNT = 4  # ... with the weight of this many
+_NUM_FITTED = 2  # intercept and slope, each of which uses up one delivery
 
 Floats = npt.NDArray[np.float64]
 
@@ -45,10 +50,11 @@ class LinearTimeModel:
     def seconds(self, num_bytes: float) -> float:
         return max(self.intercept_s + num_bytes * self.slope_s, num_bytes * self.least_s)
 
-    def slower(self, factor: float) -> LinearTimeModel:
+    def slow_down(self, factor: float) -> LinearTimeModel:
         """Returns the model of a rate lower by ``factor``, with the same latency and burst."""
+        has_burst = self.intercept_s < 0.0  # its bytes take longer at a lower rate; a latency does not
         return LinearTimeModel(
-            intercept_s=self.intercept_s * (factor if self.intercept_s < 0.0 else 1.0),
+            intercept_s=self.intercept_s * factor if has_burst else self.intercept_s,
             slope_s=self.slope_s * factor,
             least_s=self.least_s * min(factor, 1.0),
         )
@@ -58,7 +64,7 @@ def fit(sizes: Sequence[int], times: Sequence[float], latency_s: float = 0.0) ->
     """Fits deliveries of ``sizes`` bytes in ``times`` seconds, all above 0; ``latency_s`` is the prior."""
     times_per_byte = [seconds / num_bytes for num_bytes, seconds in zip(sizes, times, strict=True)]
     least_s = min(times_per_byte)
-    latency_s = min(latency_s, 0.5 * min(times))
+    latency_s = min(latency_s, _MAX_LATENCY_SHARE * min(times))
     if len(set(sizes)) == 1:
         slope = (median(times) - latency_s) / sizes[0]
         return LinearTimeModel(intercept_s=latency_s, slope_s=slope, least_s=least_s)
@@ -70,15 +76,16 @@ def fit(sizes: Sequence[int], times: Sequence[float], latency_s: float = 0.0) ->
         return LinearTimeModel(intercept_s=0.0, slope_s=median(times_per_byte), least_s=least_s)
     weights = 1.0 / all_times[1:]
     residuals = all_times - slope * all_sizes
-    intercept = _weighted_median(residuals, np.concatenate(((weights.max(),), weights)))
+    all_weights = np.concatenate(([weights.max()], weights))  # the prior counts like the fastest delivery
+    intercept = _weighted_median(residuals, all_weights)
     line = LinearTimeModel(intercept_s=intercept, slope_s=slope, least_s=least_s)
     if intercept >= 0.0:
         return line
     # Assume a burst only if it explains much of the error of a line without it.
-    without_burst = LinearTimeModel(intercept_s=0.0, slope_s=median(times_per_byte), least_s=least_s)
-    if _sum_errors(sizes, times, line) < _BURST_ERROR_RATIO * _sum_errors(sizes, times, without_burst):
+    line_without_burst = LinearTimeModel(intercept_s=0.0, slope_s=median(times_per_byte), least_s=least_s)
+    if _sum_errors(sizes, times, line) < _BURST_ERROR_RATIO * _sum_errors(sizes, times, line_without_burst):
         return line
-    return without_burst
+    return line_without_burst
 
 
 def _sum_errors(sizes: Sequence[int], times: Sequence[float], line: LinearTimeModel) -> float:
@@ -93,12 +100,12 @@ def _log_errors(sizes: Sequence[int], times: Sequence[float], line: LinearTimeMo
 
 def _fit_slope(sizes: Floats, times: Floats) -> float:
     """Returns the weighted median of the slopes between all pairs of deliveries."""
-    first, second = _index_pairs(sizes.size)
-    size_gaps = sizes.take(second) - sizes.take(first)
+    first_indices, second_indices = _index_pairs(sizes.size)
+    size_gaps = sizes.take(second_indices) - sizes.take(first_indices)
     roots = np.sqrt(sizes)
-    weights = np.abs(size_gaps) / np.maximum(roots.take(first), roots.take(second))
+    weights = np.abs(size_gaps) / np.maximum(roots.take(first_indices), roots.take(second_indices))
     size_gaps[size_gaps == 0.0] = 1.0  # their weight is 0
-    return _weighted_median((times.take(second) - times.take(first)) / size_gaps, weights)
+    return _weighted_median((times.take(second_indices) - times.take(first_indices)) / size_gaps, weights)
 
 
 @cache
@@ -108,8 +115,9 @@ def _index_pairs(size: int) -> tuple[npt.NDArray[np.intp], npt.NDArray[np.intp]]
 
 def _weighted_median(values: Floats, weights: Floats) -> float:
     order = values.argsort()
-    total = weights.take(order).cumsum()
-    return float(values[order[total.searchsorted(0.5 * total[-1])]])
+    cumulative_weights = weights.take(order).cumsum()
+    middle = cumulative_weights.searchsorted(0.5 * cumulative_weights[-1])
+    return float(values[order[middle]])
 
 
 @dataclass(kw_only=True)
@@ -125,9 +133,8 @@ class Uncertainty:
 def estimate_uncertainty(sizes: Sequence[int], times: Sequence[float], line: LinearTimeModel) -> Uncertainty:
     """Returns the uncertainty of a fitted ``line`` by the formulas of least squares, with robust noise."""
     count = len(sizes)
-    noise = 1.4826 * median(_log_errors(sizes, times, line))  # the standard deviation, if errors are normal
-    # The prior is a noise of 15 %, with the weight of four deliveries; the fit used up two.
-    variance = (count * noise**2 + 4 * 0.15**2) / (count + 2)
+    noise = _MEDIAN_TO_DEVIATION * median(_log_errors(sizes, times, line))
+    variance = (count * noise**2 + _PRIOR_COUNT * _PRIOR_NOISE**2) / (count + _PRIOR_COUNT - _NUM_FITTED)
 
     predictions_s = [line.seconds(size) for size in sizes]
     weights = [1.0 / (seconds * seconds) for seconds in predictions_s]

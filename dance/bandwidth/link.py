@@ -1,4 +1,8 @@
-"""Access links of nodes, and parsers of their descriptions."""
+"""Access links of nodes, and parsers of their descriptions.
+
+An access link connects one node of a simulation to the network. A clause gives some nodes a value, as in
+``3,5-7: 1mbit``. ``with located(prefix, suffix)`` adds both texts to the message of a ValueError.
+"""
 
 from __future__ import annotations
 
@@ -90,10 +94,11 @@ def parse_link(text: str) -> Link:
         return Link(trace=parse_trace(rates), delay_s=delay_s)
     with located(f"link {text[:200]!r}: "):
         mbps = [parse_mbps(rate) for rate in _BETWEEN_RATES.split(rates)]
-    up = mbps[0]
-    down = mbps[-1]
-    if len(mbps) <= 2 and up is not None and down is not None:
-        return Link(rate_mbps=up, down_mbps=down if len(mbps) == 2 else None, delay_s=delay_s)
+    match mbps:  # an item is None if it is no rate
+        case [float(rate_mbps)]:
+            return Link(rate_mbps=rate_mbps, delay_s=delay_s)
+        case [float(up_mbps), float(down_mbps)]:
+            return Link(rate_mbps=up_mbps, down_mbps=down_mbps, delay_s=delay_s)
     if isfile(expanduser(rates)):
         with located("", f" (a file of links for nodes is given as @{rates})"):
             return Link(trace=read_trace(rates), delay_s=delay_s)
@@ -136,7 +141,7 @@ def describe_traces(links: Links) -> list[str]:
             first_nodes.setdefault(link.trace, node)
     lines = [f"the trace of node {node} has {trace}" for trace, node in first_nodes.items()]
     if len(lines) > _MAX_DESCRIBED:
-        lines[_MAX_DESCRIBED:] = [f"there are {len(lines)} traces in all"]
+        return [*lines[:_MAX_DESCRIBED], f"there are {len(lines)} traces in all"]
     return lines
 
 
@@ -203,13 +208,18 @@ def of_nodes(text: str, num_nodes: int, parse: Callable[[str], T]) -> dict[int, 
 def _split_clauses(text: str) -> list[_Clause]:
     """Returns the clauses of ``text``, or those of the file that it names as @FILE."""
     text = text.strip()
-    clauses = _read_clauses(text[1:].strip()) if text.startswith("@") else _split_line(text)
+    if text.startswith("@"):
+        path = text.removeprefix("@").strip()
+        clauses = _read_clauses(path)
+    else:
+        clauses = _split_line(text)
     if not clauses:
         raise ValueError(f"{text!r}: found no value; expected one for all nodes or some such as '0: 1gbit'")
     return clauses
 
 
 def _read_clauses(path: str) -> list[_Clause]:
+    """Returns the clauses in a file, without comments and without quotes around a line."""
     with located("", "; expected a file of lines such as '0: 1gbit'"):
         lines = read_text(path, _MAX_FILE_NBYTES).split("\n")
     clauses = []

@@ -1,4 +1,10 @@
-"""Meter that estimates the rate and latency of a link from deliveries, and detects changes."""
+"""Meter that estimates the rate and latency of a link from deliveries, and detects changes.
+
+A delivery is one received message: its bytes and its seconds. A line models seconds as intercept + bytes x
+slope; a negative intercept is the burst of a token bucket. The `ChangeDetector` watches log(seconds /
+predicted) against a reference line that is rarely replaced. A level is a stretch of deliveries without a
+change. The path is the kernel's estimate of the TCP connections.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +13,9 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from statistics import median
-from typing import Any, Protocol
+from typing import Any, Protocol, TypedDict, cast
 
-from dance.bandwidth.changes import ChangeDetector, drift
+from dance.bandwidth.changes import ChangeDetector, DetectorSnapshot, drift
 from dance.bandwidth.line import LinearTimeModel, estimate_uncertainty, fit
 from dance.bandwidth.units import mbps_of, seconds_per_byte
 from dance.base.tcp.meter import PathEstimate
@@ -24,6 +30,22 @@ _TICK_S = 1e-9  # least time of a delivery
 _GRAIN_S = 1e-4  # shorter differences come from the scheduler, not from the link
 _RATE_TOLERANCE = 0.15  # relative difference between a timed rate and the kernel's
 _MAX_BEND = 0.1  # if the new line's shape differs by this log ratio, change detection is rerun
+# The noise within a level is a Student t of n = 4 degrees and scale s = 0.15.
+_STUDENT_EXPONENT = 2.5  # (n + 1) / 2
+_STUDENT_SPREAD = 0.09  # n s^2
+
+
+class _MeterSnapshot(TypedDict):
+    """The entries of `LinkMeter.state_dict`."""
+
+    sizes: list[int]
+    seconds: list[float]
+    reference: dict[str, float] | None  # the fields of a `LinearTimeModel`
+    latency_s: float
+    detector: DetectorSnapshot
+    num_observations: int
+    num_changes: int
+    changed_at: int
 
 
 class LinkInfo(Protocol):
@@ -75,11 +97,11 @@ class LinkEstimate:
 
         It includes the noise of deliveries and the uncertainty of the prediction.
         """
-        slope = seconds_per_byte(self.rate_mbps) * self.rate_deviation_mbps / self.rate_mbps
+        slope_deviation = seconds_per_byte(self.rate_mbps) * self.rate_deviation_mbps / self.rate_mbps
         return math.hypot(
             self.deviation * self.predict_s(num_bytes),
             self.center_deviation_s,
-            (num_bytes - self.center_bytes) * slope,
+            (num_bytes - self.center_bytes) * slope_deviation,
         )
 
 
@@ -96,13 +118,17 @@ class TcpEstimate(LinkEstimate):
 
 
 def add_path(estimate: LinkEstimate, path: PathEstimate) -> TcpEstimate:
-    """Returns both as one. The rate is a lower bound unless the kernel has found the link full at it."""
-    agrees = math.isclose(estimate.rate_mbps, path.rate_mbps or 0.0, rel_tol=_RATE_TOLERANCE)
+    """Returns ``estimate`` together with the kernel's measurements.
+
+    The rate is a lower bound unless the kernel has found the link full at about that rate.
+    """
+    kernel_mbps = 0.0 if path.rate_mbps is None else path.rate_mbps
+    rates_agree = math.isclose(estimate.rate_mbps, kernel_mbps, rel_tol=_RATE_TOLERANCE)
     return TcpEstimate(
         **asdict(estimate),
         round_trip_s=path.round_trip_s,
         packet_loss=path.packet_loss,
-        is_lower_bound=path.is_lower_bound or not agrees,
+        is_lower_bound=path.is_lower_bound or not rates_agree,
     )
 
 
@@ -187,7 +213,7 @@ class LinkMeter:
         seconds = max(seconds, _TICK_S)
         self._sizes.append(num_bytes)
         self._times.append(seconds)
-        self._line = self._now = None
+        self._invalidate_fit()
         self._num_observations += 1
         if self._reference is None:
             self._reference = self._fit_line()
@@ -243,7 +269,12 @@ class LinkMeter:
         self._process_backlog()
         return self._fit_current_line().seconds(num_bytes) if self._sizes else None
 
+    def _invalidate_fit(self) -> None:
+        self._line = None
+        self._now = None
+
     def _fit_line(self) -> LinearTimeModel:
+        """Returns the line through the window's deliveries, cached until they change."""
         if self._line is None:
             self._line = fit(self._sizes, self._times, self._latency_s)
         return self._line
@@ -252,7 +283,9 @@ class LinkMeter:
         """Returns the fitted line, corrected for the drift of the rate within the window."""
         if self._now is None:
             line = self._fit_line()
-            self._now = line.slower(math.exp(drift(self._log_ratios(line))))
+            log_slowdown = drift(self._log_ratios(line))
+            self._now = line.slow_down(math.exp(log_slowdown))
+        # Between distant ranks the latency is at least the round trip.
         if self.path is not None and self.path.is_distant and self._now.intercept_s < self.path.round_trip_s:
             return replace(self._now, intercept_s=self.path.round_trip_s)
         return self._now
@@ -262,7 +295,7 @@ class LinkMeter:
         assert self._reference is not None
         min_size = min(self._sizes)
         max_size = max(self._sizes)
-        if 2.0 * line.intercept_s > line.seconds(max_size):
+        if 2.0 * line.intercept_s > line.seconds(max_size):  # latency dominates even the largest delivery
             return False  # this is more likely a change of rate together with a change of sizes
         ratio_at_max = _log_ratio(max_size, line.seconds(max_size), self._reference)
         ratio_at_min = _log_ratio(min_size, line.seconds(min_size), self._reference)
@@ -307,14 +340,14 @@ class LinkMeter:
         self._latency_s = max(old_line.intercept_s, 0.0)
         self._sizes = deque(sizes[-level_length:], self._sizes.maxlen)
         self._times = deque(times[-level_length:], self._times.maxlen)
-        self._line = self._now = None
+        self._invalidate_fit()
         self._replay(self._fit_line())
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state as numbers, lists and dictionaries."""
         self._process_backlog()
         reference = self._reference
-        return {
+        snapshot: _MeterSnapshot = {
             "sizes": list(self._sizes),
             "seconds": list(self._times),
             "reference": None if reference is None else asdict(reference),
@@ -324,19 +357,21 @@ class LinkMeter:
             "num_changes": self._num_changes,
             "changed_at": self._changed_at,
         }
+        return dict(snapshot)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores the state of another meter and continues exactly as it would."""
+        snapshot = cast(_MeterSnapshot, state)
         self._waiting.clear()
-        self._sizes = deque(map(int, state["sizes"]), self._sizes.maxlen)
-        self._times = deque(map(float, state["seconds"]), self._times.maxlen)
-        self._reference = None if state["reference"] is None else LinearTimeModel(**state["reference"])
-        self._latency_s = float(state["latency_s"])
-        self._detector.load_state_dict(state["detector"])
-        self._line = self._now = None
-        self._num_observations = int(state["num_observations"])
-        self._num_changes = int(state["num_changes"])
-        self._changed_at = int(state["changed_at"])
+        self._sizes = deque(map(int, snapshot["sizes"]), self._sizes.maxlen)
+        self._times = deque(map(float, snapshot["seconds"]), self._times.maxlen)
+        self._reference = None if snapshot["reference"] is None else LinearTimeModel(**snapshot["reference"])
+        self._latency_s = float(snapshot["latency_s"])
+        self._detector.load_state_dict(snapshot["detector"])
+        self._invalidate_fit()
+        self._num_observations = int(snapshot["num_observations"])
+        self._num_changes = int(snapshot["num_changes"])
+        self._changed_at = int(snapshot["changed_at"])
 
 
 def _log_ratio(num_bytes: int, seconds: float, line: LinearTimeModel) -> float:
@@ -347,6 +382,10 @@ def _log_ratio(num_bytes: int, seconds: float, line: LinearTimeModel) -> float:
 
 
 def _misfit(values: list[float]) -> float:
-    """Returns minus the log likelihood of one level, up to a constant: Student t of 4 degrees, outliers."""
+    """Returns how badly ``values`` fit one level: minus their log likelihood, up to a constant."""
     level = median(values)
-    return sum(min(2.5 * math.log1p((value - level) ** 2 / 0.09), _OUTLIER_PENALTY) for value in values)
+    penalties = []
+    for value in values:
+        penalty = _STUDENT_EXPONENT * math.log1p((value - level) ** 2 / _STUDENT_SPREAD)
+        penalties.append(min(penalty, _OUTLIER_PENALTY))
+    return sum(penalties)

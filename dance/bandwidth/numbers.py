@@ -14,8 +14,8 @@ Floats = npt.NDArray[np.float64]
 
 _SPACES = " \u00a0\u202f'\u2019"
 _CLOCK = re.compile(
-    r"(?:(?P<date>\S.*?)[T ,]\s*)?(?P<h>\d{1,3}):(?P<m>\d\d)(?::(?P<s>\d\d))?(?:[.,](?P<part>\d+))?"
-    r"\s*(?P<half>[AaPp]\.?[Mm]\.?)?\s*(?P<zone>Z|UTC|GMT|[+-]\d\d:?\d\d)?"
+    r"(?:(?P<date>\S.*?)[T ,]\s*)?(?P<h>\d{1,3}):(?P<m>\d\d)(?::(?P<s>\d\d))?(?:[.,](?P<fraction>\d+))?"
+    r"\s*(?P<am_pm>[AaPp]\.?[Mm]\.?)?\s*(?P<zone>Z|UTC|GMT|[+-]\d\d:?\d\d)?"
 )
 # Loggers on phones write 2019.12.14_10.16.30.
 _DOTTED = re.compile(r"^(\d{4}\.\d\d\.\d\d)_(\d\d)\.(\d\d)\.(\d\d)$")
@@ -43,26 +43,34 @@ class Numbers:
 
     def __init__(self, *, may_group: bool) -> None:
         self._may_group = may_group
-        self._mark = ""
+        self._mark = ""  # the decimal mark, once it is known
 
     def read(self, cells: Sequence[str]) -> Floats:
         """Returns the numbers in the cells. Raises CellError for the first cell without one."""
-        joined = "\n".join(cells)
-        if len(joined) > _MAX_CELL_LENGTH * len(cells) and max(map(len, cells)) > _MAX_CELL_LENGTH:
-            raise CellError(next(index for index, cell in enumerate(cells) if len(cell) > _MAX_CELL_LENGTH))
-        if self._mark != "," and "," not in joined:
-            with suppress(ValueError):
+        all_text = "\n".join(cells)
+        if len(all_text) > _MAX_CELL_LENGTH * len(cells):  # a quick test that spares most files the loop
+            for index, cell in enumerate(cells):
+                if len(cell) > _MAX_CELL_LENGTH:
+                    raise CellError(index)
+        if self._mark != "," and "," not in all_text:
+            with suppress(ValueError):  # most files have plain numbers
                 return np.array(list(map(float, cells)), dtype=np.float64)
-        mark = self._mark or "."
-        separators = re.escape(("." if mark == "," else ",") + _SPACES)
-        number_pattern = re.compile(
-            rf"[-+]?(?:\d+|\d{{1,3}}(?:[{separators}]\d{{3}})+)?(?:{re.escape(mark)}\d+)?(?:[eE][-+]?\d+)?"
-        )
+        return self._read_with_separators(cells)
+
+    def _read_with_separators(self, cells: Sequence[str]) -> Floats:
+        """Like `read`, for numbers that may have a decimal comma or thousands separators."""
+        mark = "," if self._mark == "," else "."
+        other_mark = "." if mark == "," else ","
+        separator = f"[{re.escape(other_mark + _SPACES)}]"
+        integer = rf"\d+|\d{{1,3}}(?:{separator}\d{{3}})+"  # 1234 or 1,234
+        fraction = rf"{re.escape(mark)}\d+"
+        exponent = r"[eE][-+]?\d+"
+        number_pattern = re.compile(f"[-+]?(?:{integer})?(?:{fraction})?(?:{exponent})?")
         values = np.empty(len(cells))
         for index, cell in enumerate(cells):
             text = cell.strip()
             if number_pattern.fullmatch(text):
-                text = re.sub(f"[{separators}]", "", text).replace(mark, ".")
+                text = re.sub(separator, "", text).replace(mark, ".")
             try:
                 values[index] = float(text)  # inf and nan are reported later
             except ValueError:
@@ -76,13 +84,13 @@ class Numbers:
         """
         if self._mark:
             return
-        joined = "\n".join(cells)
-        if "," not in joined and not (self._may_group and "." in joined):
+        all_text = "\n".join(cells)
+        if "," not in all_text and not (self._may_group and "." in all_text):
             return
         if max(map(len, cells)) > _MAX_CELL_LENGTH:
             return  # `read` reports the cell
         for mark, separator in ((".", ","), (",", ".")):
-            if _shows_decimal_mark(joined, mark, separator):
+            if _shows_decimal_mark(all_text, mark, separator):
                 self._mark = mark
                 return
         for index, cell in enumerate(cells):
@@ -125,6 +133,7 @@ class Clock:
         )
 
     def _parse_cell(self, index: int, text: str) -> float:
+        """Returns the seconds of the clock time ``text``; ``index`` is its cell, for errors."""
         text = _DOTTED.sub(r"\1 \2:\3:\4", text)
         match = _CLOCK.fullmatch(text) if len(text) <= _MAX_CELL_LENGTH else None
         if match is None:
@@ -132,7 +141,7 @@ class Clock:
         seconds = _parse_time_of_day(index, match) - _parse_zone_offset_s(match["zone"])
         if match["date"] is not None:
             return seconds + self._parse_day_s(index, match["date"].strip(" ,"))
-        if seconds < self._previous_s - 0.5 * _DAY_S:
+        if seconds < self._previous_s - 0.5 * _DAY_S:  # the clock has passed midnight
             self._midnights += 1
         self._previous_s = seconds
         return seconds + self._midnights * _DAY_S
@@ -160,17 +169,20 @@ def _parse_time_of_day(index: int, match: re.Match[str]) -> float:
     text = match.string
     hours = int(match["h"])
     minutes = int(match["m"])
-    seconds = int(match["s"] or 0)
-    fraction = float(f"0.{match['part']}") if match["part"] else 0.0
+    seconds = int(match["s"]) if match["s"] else 0
+    fraction = float(f"0.{match['fraction']}") if match["fraction"] else 0.0
     if match["s"] is None and match["date"] is None:
-        if not match["part"]:
+        if not match["fraction"]:
             raise CellError(
                 index, f"{text!r} may be hours or minutes; write hours:minutes:seconds, or seconds"
             )
-        hours, minutes, seconds = 0, hours, minutes  # spreadsheets shorten 0:30:05.3 to 30:05.3
-    if match["half"]:
+        # Spreadsheets shorten 0:30:05.3 to 30:05.3, so the fields are minutes and seconds.
+        seconds = minutes
+        minutes = hours
+        hours = 0
+    if match["am_pm"]:
         hours %= 12
-        if match["half"].lower().startswith("p"):
+        if match["am_pm"].lower().startswith("p"):
             hours += 12
     if seconds > 59 or (minutes > 59 and match["s"] is not None):
         raise CellError(index, f"{text!r} is not a time")
@@ -181,7 +193,9 @@ def _parse_zone_offset_s(zone: str | None) -> float:
     """Returns the seconds by which a zone such as +02:00 or -0530 is ahead of UTC."""
     if zone is None or not zone.startswith(("+", "-")):
         return 0.0
-    offset_s = 3600.0 * int(zone[1:3]) + 60.0 * int(zone[-2:])
+    hours = int(zone[1:3])
+    minutes = int(zone[-2:])
+    offset_s = 3600.0 * hours + 60.0 * minutes
     return -offset_s if zone.startswith("-") else offset_s
 
 
@@ -206,6 +220,7 @@ def is_clock(cell: str) -> bool:
 
 def epoch_unit_s(timestamp: float) -> float:
     """Returns the seconds per unit of time stamps without a named unit: s, ms, us or ns since 1970."""
+    # 10^11 s after 1970 is the year 5138, so a larger number has a smaller unit.
     for minimum, unit_s in ((1e17, 1e-9), (1e14, 1e-6), (1e11, 1e-3)):
         if timestamp > minimum:
             return unit_s

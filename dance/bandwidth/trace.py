@@ -39,9 +39,10 @@ class Trace:
         rates = np.asarray(self.mbps, dtype=np.float64)
         if times.ndim != 1 or times.shape != rates.shape or times.size == 0:
             raise ValueError(f"trace: expected as many times as rates, got {times.shape} and {rates.shape}")
-        if not (np.isfinite(times).all() and np.isfinite(rates).all()) or bool((np.diff(times) <= 0.0).any()):
+        are_finite = np.isfinite(times).all() and np.isfinite(rates).all()
+        if not are_finite or (np.diff(times) <= 0.0).any():
             raise ValueError("trace: expected finite, strictly rising times and finite rates")
-        if bool((rates < 0.0).any()) or not bool((rates > 0.0).any()):
+        if (rates < 0.0).any() or not (rates > 0.0).any():
             raise ValueError(
                 f"trace: expected rates >= 0 Mbit/s and one > 0, got {rates.min()}..{rates.max()}"
             )
@@ -50,8 +51,8 @@ class Trace:
         edges = np.append(times, times[-1] + last_step_s)
         object.__setattr__(self, "times_s", edges)
         object.__setattr__(self, "mbps", rates)
-        sent = np.concatenate(([0.0], np.cumsum(np.diff(edges) * rates * BYTES_PER_MEGABIT)))
-        object.__setattr__(self, "_sent", sent)
+        bytes_per_step = np.diff(edges) * rates * BYTES_PER_MEGABIT
+        object.__setattr__(self, "_sent", np.concatenate(([0.0], np.cumsum(bytes_per_step))))
 
     def __str__(self) -> str:
         mean_mbps = self.mean_mbps(0.0, self.period_s)
@@ -70,8 +71,8 @@ class Trace:
         """Returns the mean rate from ``start_s`` to ``end_s``, which must be later."""
         if not end_s > start_s:
             raise ValueError(f"trace: expected an end after {start_s} s, got {end_s}")
-        sent = self._sent_until(end_s) - self._sent_until(start_s)
-        return sent / BYTES_PER_MEGABIT / (end_s - start_s)
+        num_bytes = self._sent_until(end_s) - self._sent_until(start_s)
+        return num_bytes / BYTES_PER_MEGABIT / (end_s - start_s)
 
     def save(self, path: str | Path) -> None:
         """Writes the trace as lines 'seconds mbps'; `read_trace` returns an equal one."""
@@ -83,12 +84,14 @@ class Trace:
         """Returns when a transfer of ``num_bytes`` that starts at ``start_s`` ends."""
         if num_bytes <= 0.0:
             return start_s
-        sent = self._sent_until(start_s) + num_bytes
-        periods = math.floor(sent / self._sent[-1])
-        remaining_bytes = sent - periods * self._sent[-1]
+        # The transfer ends when the link has carried this many bytes since time 0.
+        total_bytes = self._sent_until(start_s) + num_bytes
+        bytes_per_period = self._sent[-1]
+        periods = math.floor(total_bytes / bytes_per_period)
+        remaining_bytes = total_bytes - periods * bytes_per_period
         if remaining_bytes <= 0.0:  # exactly at the end of a period: take the last time with a rate above 0
             periods = periods - 1
-            remaining_bytes = float(self._sent[-1])
+            remaining_bytes = float(bytes_per_period)
         index = int(np.searchsorted(self._sent, remaining_bytes, side="left")) - 1
         seconds = (remaining_bytes - float(self._sent[index])) / BYTES_PER_MEGABIT / float(self.mbps[index])
         return float(max(start_s, periods * self.period_s + float(self.times_s[index]) + seconds))
@@ -103,7 +106,8 @@ class Trace:
         """Returns the number of whole periods, the index of the rate, and the seconds since it began."""
         periods = math.floor(time_s / self.period_s)
         offset_s = time_s - periods * self.period_s
-        index = min(int(np.searchsorted(self.times_s, offset_s, side="right")) - 1, len(self.mbps) - 1)
+        index = int(np.searchsorted(self.times_s, offset_s, side="right")) - 1
+        index = min(index, len(self.mbps) - 1)  # rounding may put the offset at the end of the period
         return periods, index, offset_s - float(self.times_s[index])
 
 
@@ -160,6 +164,7 @@ def markov(
         )
     random = np.random.default_rng(seed)
     leaves_state = random.random(count) < step_s / hold_s
+    # The states form a circle. A move of 1 to len - 1 places reaches each other state.
     moves = np.where(leaves_state, random.integers(1, len(mbps), count), 0)
     moves[0] = random.integers(len(mbps))
     states = moves.cumsum() % len(mbps)
@@ -268,7 +273,8 @@ def cellular(
     for innovation in noise[1:].tolist():
         levels.append(correlation * levels[-1] + noise_scale * innovation)
     variance = math.log1p(deviation * deviation)
-    return _make_even_trace(mbps * np.exp(math.sqrt(variance) * np.array(levels) - 0.5 * variance), step_s)
+    log_factors = math.sqrt(variance) * np.array(levels) - 0.5 * variance  # the factors have the mean 1
+    return _make_even_trace(mbps * np.exp(log_factors), step_s)
 
 
 _GENERATORS: dict[str, Callable[..., Trace]] = {
@@ -282,7 +288,8 @@ _GENERATORS: dict[str, Callable[..., Trace]] = {
 
 def is_synthetic(text: str) -> bool:
     """Returns whether ``text`` describes a synthetic trace (`parse_trace`)."""
-    return text.partition(":")[0].strip() in _GENERATORS
+    name, _, _ = text.partition(":")
+    return name.strip() in _GENERATORS
 
 
 def parse_trace(text: str) -> Trace:
@@ -309,17 +316,7 @@ def parse_trace(text: str) -> Trace:
             raise ValueError(f"unknown generator {kind!r}; expected one of {', '.join(_GENERATORS)}")
         parameters = inspect.signature(generate).parameters.values()
         keywords = [parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY]
-        rates: list[float] = []
-        options: dict[str, float] = {}
-        for item in arguments.split(","):
-            name, equals, value = item.partition("=")
-            if equals:
-                options.update(_parse_option(name.strip(), value.strip(), keywords))
-                continue
-            rate, at_sign, hold = item.partition("@")
-            rates.append(_parse_rate(rate.strip()))
-            if at_sign:
-                options.update(_parse_option("hold", hold.strip(), keywords))
+        rates, options = _parse_arguments(arguments, keywords)
         if generate in (steps, markov):
             return generate(rates, **options)
         if len(rates) != 1:
@@ -327,10 +324,29 @@ def parse_trace(text: str) -> Trace:
         return generate(rates[0], **options)
 
 
+def _parse_arguments(text: str, keywords: Sequence[str]) -> tuple[list[float], dict[str, float]]:
+    """Returns the rates and the keyword arguments in a text such as "100,10@30s,seed=1"."""
+    rates: list[float] = []
+    options: dict[str, float] = {}
+    for item in text.split(","):
+        name, equals, value = item.partition("=")
+        if equals:
+            options.update(_parse_option(name.strip(), value.strip(), keywords))
+            continue
+        rate, at_sign, hold = item.partition("@")
+        rates.append(_parse_rate(rate.strip()))
+        if at_sign:
+            options.update(_parse_option("hold", hold.strip(), keywords))
+    return rates, options
+
+
 def _parse_rate(word: str) -> float:
-    rate = parse_mbps(word)
+    """Returns the Mbit/s of a rate with a unit, or of a plain number."""
+    mbps = parse_mbps(word)
+    if mbps is not None:
+        return mbps
     try:
-        return float(word) if rate is None else rate
+        return float(word)
     except ValueError:
         raise ValueError(f"expected a rate in Mbit/s, got {word!r}") from None
 

@@ -57,9 +57,11 @@ def rate_unit(text: str) -> float | None:
         raise ValueError(f"{text[:80]!r} is an amount, not a rate; write Mbit/s (bits) or MB/s (bytes)")
     if amount == "B" and text.upper() == text:
         raise ValueError(f"{text!r} may mean bits or bytes; write Mbit/s (bits) or MB/s (bytes)")
-    bits = 1.0 if amount == "b" or amount.lower().startswith("bit") else 8.0
+    counts_bits = amount == "b" or amount.lower().startswith("bit")
+    bits = 1.0 if counts_bits else 8.0
     prefix = prefix.lower()
-    return bits * _PREFIXES[_PREFIX_SYMBOLS.get(prefix, prefix)] / 1e6
+    symbol = _PREFIX_SYMBOLS.get(prefix, prefix)
+    return bits * _PREFIXES[symbol] / 1e6
 
 
 def parse_mbps(text: str) -> float | None:
