@@ -32,6 +32,11 @@ _UNITLESS_HEADER_LINES = 5  # lines that are searched for one whose rates lack a
 _MAX_HEADER_LENGTH = 5000  # characters
 
 
+# A run reads its traces to validate them, and again to use them. Python's own record of the warnings that it
+# has shown does not last that long: any change of the filters, as by an import, clears it.
+_shown_warnings: set[str] = set()
+
+
 def read_trace(path: str | Path, *, bin_s: float = _BIN_S) -> Trace:
     """Reads a file of one of four formats; empty lines and # comments are skipped.
 
@@ -103,14 +108,17 @@ def _read_any_format(path: str | Path, bin_s: float) -> Trace:
 
 
 def _warn_if_implausible(trace: Trace, path: str | Path) -> None:
-    """Warns if a file without a header seems to have smaller units than seconds and Mbit/s."""
+    """Warns, once, if a file without a header seems to have smaller units than seconds and Mbit/s."""
     mean_step_s = trace.period_s / len(trace.mbps)
-    if mean_step_s > _MAX_PLAUSIBLE_STEP_S or trace.mbps.mean() > _MAX_PLAUSIBLE_MBPS:
-        warnings.warn(
-            f"trace {path} has no header and was read as seconds and Mbit/s: {trace}. Name its units in a "
-            "first line, such as 'ms kbps', or 'seconds mbps' if that is right",
-            stacklevel=4,  # the caller of `read_trace`
-        )
+    if mean_step_s <= _MAX_PLAUSIBLE_STEP_S and trace.mbps.mean() <= _MAX_PLAUSIBLE_MBPS:
+        return
+    message = (
+        f"trace {path} has no header and was read as seconds and Mbit/s: {trace}. Name its units in a "
+        "first line, such as 'ms kbps', or 'seconds mbps' if that is right"
+    )
+    if message not in _shown_warnings:
+        warnings.warn(message, stacklevel=4)  # the caller of `read_trace`
+        _shown_warnings.add(message)
 
 
 def _read_iperf(blocks: Iterable[Rows]) -> Trace:

@@ -414,3 +414,10 @@ def test_texts_that_name_no_trace(text: str, message: str) -> None:
 def test_an_unknown_generator_is_named() -> None:
     with pytest.raises(ValueError, match="unknown generator 'waves'; expected one of steps, markov, walk"):
         parse_trace("waves:1")
+
+
+def test_a_trace_that_is_read_twice_warns_once(tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
+    path = written(tmp_path, "0 3000000\n1 4000000\n")
+    read_trace(path)
+    parse_link(str(path))
+    assert len(recwarn) == 1
