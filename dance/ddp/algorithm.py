@@ -5,7 +5,7 @@ from __future__ import annotations
 import reprlib
 from typing import Any, TypeAlias
 
-from dance.codecs import CODECS, Codec, Like
+from dance.codecs import CODECS, Codec, Like, Lossless
 from dance.codecs import codec as to_codec
 from dance.codecs.base import unknown_codec
 from dance.ddp.powersgd_settings import PowerSGD
@@ -22,7 +22,8 @@ def parse_algorithm(text: str) -> Codec | PowerSGD:
     name = name.strip()
     if name == "powersgd":
         return PowerSGD.parse(text)
-    examples = {codec_class.name: codec_class.examples[0] for codec_class in CODECS}
+    codec_classes: tuple[type[Codec], ...] = (*CODECS, Lossless)
+    examples = {codec_class.name: codec_class.examples[0] for codec_class in codec_classes}
     examples |= {PowerSGD.name: PowerSGD.examples[0], "auto": "auto"}
     if name not in examples:
         raise unknown_codec(text, examples)

@@ -330,3 +330,7 @@ def test_reshard_wants_all_snapshots_in_their_order() -> None:
         reshard([snapshot, of_two[1]], 0, 2)
     with pytest.raises(ValueError, match="expected what state_dict or reshard gave"):
         CompressionState("int8").load_state_dict({})
+
+
+def test_lossless_is_accepted_by_name() -> None:
+    assert CompressionState("lossless").codec == dance.codec("lossless")
