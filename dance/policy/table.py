@@ -24,7 +24,7 @@ from dance.bandwidth import LinkEstimate
 from dance.base.read_text import located, read_json
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
-from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key, packet_nbytes
+from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key, packet_nbytes, shape_of
 from dance.policy.candidates import CandidateCodecs, estimate_links, make_explanation
 from dance.policy.consensus import ConsensusPolicy
 
@@ -261,7 +261,7 @@ class Table(ConsensusPolicy):
             codec = self._look_up(send, current_codec).codec
         else:
             self._count_call(send)
-            cache_key = (send.kind, send.target, send.numel)
+            cache_key = (shape_of(send), send.target, send.numel)
             if cache_key not in self._settled:
                 self._settled[cache_key] = self._look_up(send, current_codec).codec
             codec = self._settled[cache_key]

@@ -215,3 +215,10 @@ def test_a_table_takes_none_for_one_rank() -> None:
     send = Send(kind="all_reduce", round=1, numel=1 << 20)
     assert policy.choose(send).name == "none"
     assert [row.codec for row in policy.explain(send).rows] == ["none"]
+
+
+def test_a_codec_that_needs_feedback_is_not_reused_without_it() -> None:
+    table = Table(calibration(codecs=(codec("none"), codec("int8"), codec("int4"))))
+    send = Send(kind="all_reduce", round=1, numel=1 << 20, world=2, feedback=True)
+    assert table.choose(send) == codec("int4")
+    assert table.choose(replace(send, round=2, feedback=False)) == codec("int8")
