@@ -286,10 +286,11 @@ class Table(ConsensusPolicy):
         costs = {codec: Cost(total_s=seconds[codec]) for codec in candidates}
         fastest_codec = min(candidates, key=lambda codec: seconds[codec])
         link_text = f"a link of {link.rate_mbps:.3g} Mbit/s, deviation {link.deviation:.0%}"
-        if current_codec in costs and seconds[fastest_codec] > (1.0 - _MIN_GAIN) * seconds[current_codec]:
-            return _Lookup(
-                current_codec, costs, f"{fastest_codec} would save less than {_MIN_GAIN:.0%} on {link_text}"
-            )
+        if current_codec in costs and current_codec != fastest_codec:
+            saves_little = seconds[fastest_codec] > (1.0 - _MIN_GAIN) * seconds[current_codec]
+            if saves_little:
+                reason = f"{fastest_codec} would save less than {_MIN_GAIN:.0%} on {link_text}"
+                return _Lookup(current_codec, costs, reason)
         return _Lookup(fastest_codec, costs, f"the least time calibrated for {link_text}")
 
     def _check_calibrated(self, send: Send) -> None:

@@ -222,3 +222,11 @@ def test_a_codec_that_needs_feedback_is_not_reused_without_it() -> None:
     send = Send(kind="all_reduce", round=1, numel=1 << 20, world=2, feedback=True)
     assert table.choose(send) == codec("int4")
     assert table.choose(replace(send, round=2, feedback=False)) == codec("int8")
+
+
+def test_the_fastest_codec_is_explained_as_such_while_it_is_in_use() -> None:
+    table = Table(calibration())
+    table.believe(rate_mbps=10.0)
+    send = Send(kind="all_reduce", round=1, numel=1 << 20, world=2)
+    table.choose(send)
+    assert table.explain(send).reason.startswith("the least time")
