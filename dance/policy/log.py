@@ -11,9 +11,10 @@ import threading
 from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from dance.base.files import plain, writing
+from dance.base.snapshot import Copyable
 from dance.codecs import Codec
 from dance.policy.base import Decision, Explanation, Figures, Outcome, Policy, Send
 from dance.policy.per_layer import for_tensor
@@ -21,7 +22,7 @@ from dance.policy.per_layer import for_tensor
 _UNFINISHED_CALLS = 256  # most unfinished calls whose predictions are kept
 
 
-class CallLog(Policy):
+class CallLog(Policy, Copyable):
     """Wraps a policy and writes one JSON line per collective.
 
     A line has round, kind, target, numel, codec, num_bytes, predicted_s (null until the link is measured)
@@ -38,6 +39,8 @@ class CallLog(Policy):
     Example:
         >>> dd.all_reduce(grad, codec=CallLog(Auto(), "calls.jsonl"))
     """
+
+    _recreated: ClassVar = {"_lock": threading.Lock, "_nested_logs": dict}  # a copy gets new ones
 
     def __init__(self, policy: Policy, path: str | Path) -> None:
         self.policy = policy

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 from dataclasses import replace
 from pathlib import Path
@@ -278,3 +279,8 @@ def test_policies_show_what_they_are() -> None:
     }
     for text, beginning in shown.items():
         assert text.startswith(beginning), text
+
+
+def test_a_call_log_can_be_copied_with_the_model_that_holds_it(tmp_path: Path) -> None:
+    log = CallLog(Fixed("int8"), tmp_path / "calls.jsonl")
+    assert copy.deepcopy(log).choose(send()) == codec("int8")
