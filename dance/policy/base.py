@@ -95,7 +95,8 @@ class Shape(NamedTuple):
 
 def shape_of(send: Send) -> Shape:
     """Returns the class of ``send``; sizes between two powers of two count as equal."""
-    return Shape(send.kind, send.world, send.dtype, send.feedback, send.numel.bit_length(), send.two_hops)
+    octave = int(send.numel).bit_length()  # NumPy's integers lack that method
+    return Shape(send.kind, send.world, send.dtype, send.feedback, octave, send.two_hops)
 
 
 def decision_key(send: Send) -> tuple[object, ...]:

@@ -284,3 +284,8 @@ def test_policies_show_what_they_are() -> None:
 def test_a_call_log_can_be_copied_with_the_model_that_holds_it(tmp_path: Path) -> None:
     log = CallLog(Fixed("int8"), tmp_path / "calls.jsonl")
     assert copy.deepcopy(log).choose(send()) == codec("int8")
+
+
+def test_the_size_of_a_collective_may_be_a_numpy_integer() -> None:
+    collective = Send(kind="all_reduce", round=1, numel=np.prod((100, 100)), world=2)
+    assert Auto().choose(collective) == codec("int8")
