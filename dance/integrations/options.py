@@ -20,7 +20,7 @@ def _list_options(function: Callable[..., object]) -> set[str]:
     return inspect.signature(function).parameters.keys() - {"parameters", "module"}
 
 
-def check_options(codec: Any, every: Any, options: Mapping[str, Any]) -> dict[str, Any]:
+def check_options(codec: object, every: object, options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the keyword arguments of `LocalSGD` or, without ``every``, those for gradients."""
     _check_names(options.keys(), is_local=every is not None)
     kwargs = dict(options)
@@ -39,6 +39,7 @@ def check_options(codec: Any, every: Any, options: Mapping[str, Any]) -> dict[st
 
 
 def _check_names(names: Iterable[str], *, is_local: bool) -> None:
+    """Raises ValueError for an option that local SGD (``is_local``) or gradient compression lacks."""
     local_names = _list_options(LocalSGD)
     gradient_names = _list_options(CompressionState) | _list_options(dance.fsdp.attach)
     valid_names = {"own_data"} | (local_names if is_local else gradient_names)
@@ -50,17 +51,20 @@ def _check_names(names: Iterable[str], *, is_local: bool) -> None:
         elif name in gradient_names:
             remedy = "it is for gradients, so leave every out"
         else:
-            suggestions = get_close_matches(name, valid_names) or sorted(valid_names)
+            suggestions = get_close_matches(name, valid_names)
+            if not suggestions:
+                suggestions = sorted(valid_names)
             remedy = f"there are {', '.join(suggestions)}"
         raise ValueError(f"attach: unknown option {name!r}; {remedy}")
 
 
 def _check_local_sgd_values(kwargs: Mapping[str, Any]) -> None:
+    """Runs those checks of the arguments of `LocalSGD` that need neither a model nor other ranks."""
     every = kwargs["every"]
     delay = kwargs.get("delay")
-    as_codec(kwargs.get("codec"))
+    as_codec(kwargs.get("codec"))  # raises ValueError for an invalid string
     steps = kwargs.get("steps", 1 if every == "auto" else None)  # the trainer may know them later
-    limits = Limits.of(steps, kwargs.get("deadline"), kwargs.get("budget"), time.time())
+    limits = Limits.parse(steps, kwargs.get("deadline"), kwargs.get("budget"), time.time())
     feedback = kwargs.get("feedback", True)
     check_arguments(every, delay, kwargs.get("decay"), kwargs.get("outer_optimizer"), feedback, limits)
     check_extra_steps(kwargs.get("extra_steps", 0), every, delay)

@@ -13,6 +13,8 @@ extra_steps   `ExtraStepRounds`: extends the loop for ``extra_steps``
 replica       `LocalReplica`: wraps the loop for ``members``
 learning_rate `RateScale`: hooks on the inner optimizers, for ``scale_lr``
 swaps         `SwapWatcher`: notices weights that the program has put in, such as a moving average
+realign       makes the ranks agree again after layers were added, replaced or loaded
+snapshot      the typed form of `LocalSGD.state_dict`, with `message_state` and `tuner_state`
 emergency     recognizes a save that must not wait for a peer
 stats         the figures of `LocalSGD.stats`
 waiting       the warning about waiting, and its cause

@@ -11,8 +11,9 @@ from dance.codecs import SPARSE, Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.distributed.request import CodecLike
 
-LONGEST = 1024
+MAX_INTERVAL = 1024
 """The longest interval that is chosen automatically, unless a budget requires a longer one."""
+_MAX_LOW_RANK = 4096  # up to this rank the product of two factors is exact in float64
 
 
 def as_codec(codec: CodecLike) -> CodecLike:
@@ -44,7 +45,7 @@ def check_arguments(
         raise ValueError(
             f"local_sgd: expected every to be a number of steps, at least 1, or 'auto', got {every!r}"
         )
-    max_delay = every if is_integer(every) else LONGEST
+    max_delay = every if is_integer(every) else MAX_INTERVAL
     if delay is not None and (not is_integer(delay) or not 0 <= delay <= max_delay):
         raise ValueError(
             f"local_sgd: expected delay to be a number of steps, at most the {max_delay} of every, got "
@@ -54,9 +55,8 @@ def check_arguments(
         raise ValueError(
             f"local_sgd: expected decay, the part of the errors that is kept, in [0, 1], got {decay!r}"
         )
-    if isinstance(outer_optimizer, torch.optim.Optimizer) or (
-        outer_optimizer and not callable(outer_optimizer)
-    ):
+    is_factory = callable(outer_optimizer) and not isinstance(outer_optimizer, torch.optim.Optimizer)
+    if outer_optimizer and not is_factory:
         raise ValueError(
             "local_sgd: expected outer_optimizer to make an optimizer from a list of tensors, got "
             f"{type(outer_optimizer).__name__}; pass functools.partial(torch.optim.SGD, lr=0.5), say"
@@ -69,7 +69,7 @@ def check_arguments(
 
 
 def check_extra_steps(extra_steps: object, every: int | str, delay: int | None) -> None:
-    """Raises ValueError unless ranks can take up to ``extra_steps`` while a message is late."""
+    """Raises ValueError unless ``extra_steps`` is 0, or a count with a fixed interval and a delay."""
     if not is_integer(extra_steps) or extra_steps < 0:
         raise ValueError(
             f"local_sgd: expected extra_steps to be the most steps that a rank takes while a message is "
@@ -82,7 +82,7 @@ def check_extra_steps(extra_steps: object, every: int | str, delay: int | None) 
         )
 
 
-def optimizers_of(scale_lr: object) -> list[torch.optim.Optimizer]:
+def list_optimizers(scale_lr: object) -> list[torch.optim.Optimizer]:
     """Returns the optimizers that ``scale_lr`` names; raises ValueError if it is neither those nor a bool."""
     if isinstance(scale_lr, bool):
         return []
@@ -96,13 +96,16 @@ def optimizers_of(scale_lr: object) -> list[torch.optim.Optimizer]:
     return optimizers
 
 
-def check_low_memory(decay: object, outer_optimizer: object, feedback: object, *, atomic: bool) -> None:
-    """Raises ValueError for options that need the float32 copies which ``low_memory`` omits."""
+def check_low_memory(decay: object, outer_optimizer: object, feedback: object, *, has_members: bool) -> None:
+    """Raises ValueError for options that need the float32 copies which ``low_memory`` omits.
+
+    ``has_members`` says that the run recovers from lost nodes.
+    """
     conflicts = {
         "decay": decay is not None,
         "outer_optimizer": outer_optimizer is not None,
         "an ErrorFeedback": not isinstance(feedback, bool),
-        "recovery from lost nodes": atomic,
+        "recovery from lost nodes": has_members,
     }
     for name, is_requested in conflicts.items():
         if is_requested:
@@ -110,9 +113,11 @@ def check_low_memory(decay: object, outer_optimizer: object, feedback: object, *
 
 
 def check_low_rank(rank: object, every: object, codec: object) -> None:
-    """Raises ValueError unless factors of ``rank`` can be sent with these arguments."""
-    if not is_integer(rank) or not 1 <= rank <= 4096:
-        raise ValueError(f"local_sgd: expected low_rank to be a number from 1 to 4096, got {rank!r}")
+    """Raises ValueError unless matrices can be sent as factors of this ``rank`` with these arguments."""
+    if not is_integer(rank) or not 1 <= rank <= _MAX_LOW_RANK:
+        raise ValueError(
+            f"local_sgd: expected low_rank to be a number from 1 to {_MAX_LOW_RANK}, got {rank!r}"
+        )
     if every == "auto" or not isinstance(codec, Codec) or isinstance(codec, (*SPARSE, Uncompressed)):
         raise ValueError(
             f"local_sgd: low_rank needs a number as every and a dense codec, got every={every!r} and "

@@ -1,14 +1,19 @@
 """`TunedRounds`: rounds that feed a `Tuner` with measurements and follow its choices (``every="auto"``).
 
 A *row* is a vector of one rank's measurements. The rows of all ranks are gathered beside some messages.
+
+A *message* is one all-reduce of the ranks' updates; with a ``delay`` it travels while they train on. `Spans`
+map the names of parameters to ranges of their elements. The *start* holds the weights that all ranks shared
+after the last outer step. A *site* is a set of ranks that train one model together, or that share fast links.
+With a delay the model is sent in several *parts* per round. A *sketch* is a few sums of a rank's update, from
+which the tuner estimates how far the ranks diverge.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
 
 import torch
 
@@ -24,11 +29,14 @@ from dance.local_sgd.checks import Checks
 from dance.local_sgd.choice import Choice
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
-from dance.local_sgd.rounds import Rounds
+from dance.local_sgd.rounds import Progress, Rounds
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
-from dance.local_sgd.tuner import SKETCH_NUMEL, Tuner, as_list, average_sketches_by_site, from_list
-from dance.local_sgd.vectors import Spans, count, pieces_of, sample
+from dance.local_sgd.tuner import SKETCH_NUMEL, Tuner, average_sketches_by_site
+from dance.local_sgd.tuner_state import load_choice, save_choice
+from dance.local_sgd.vectors import Spans, count_elements, sample, view_spans
+
+_FAR_SHORTER = 4  # an interval that is this many times shorter applies before the round has ended
 
 
 def make_tuner(
@@ -41,13 +49,10 @@ def make_tuner(
     """Returns a tuner that chooses among ``codecs``, and the delay if that is None; all ranks call it."""
     placement = shared.placement
     bytes_sent = placement.bytes_sent
-    if limits.nbytes is not None and not shared.options.atomic:  # a node that joins takes the run's count
+    # All ranks must charge the same bytes to the budget. With members, a node copies the count of the run.
+    if limits.nbytes is not None and not shared.options.has_members:
         bytes_sent = int(placement.max_over_ranks(bytes_sent))
-    _, group_state = group_and_state(placement.whole_group())
-    device, over_gloo = group_state.route(shared.model.device)
-    if over_gloo and (placement.sites is None or placement.sharded):  # no sum within a site, on the host
-        device = coding_device(shared.model.device)
-    speed_of = partial(CodecSpeeds().of, feedback=True, device=str(device))
+    speed_of = partial(CodecSpeeds().of, feedback=True, device=str(_find_coding_device(shared)))
     return Tuner(
         _count_sent_elements(shared),
         placement.num_senders(),
@@ -59,6 +64,17 @@ def make_tuner(
         speed_of=speed_of,
         sent=bytes_sent,
     )
+
+
+def _find_coding_device(shared: SharedModel) -> torch.device:
+    """Returns the device on which this rank encodes its messages."""
+    placement = shared.placement
+    _, group_state = group_and_state(placement.whole_group())
+    device, over_gloo = group_state.route(shared.model.device)
+    adds_within_site = placement.sites is not None and not placement.sharded  # over gloo, on the host
+    if over_gloo and not adds_within_site:
+        return coding_device(shared.model.device)
+    return device
 
 
 def _count_sent_elements(shared: SharedModel) -> list[int]:
@@ -82,11 +98,12 @@ class TunedRounds(Rounds):
             self.receive()
             self.tuner.agree_on_limits(self.shared.placement.max_over_ranks)
             self.apply_choice()
-        ended = super().step()
+        has_round_ended = super().step()
         self.tuner.left()
-        return ended
+        return has_round_ended
 
     def average(self, codec: Codec | None = None) -> None:
+        """Averages the whole model, and restarts the timer of the next training step."""
         super().average(codec)
         self.tuner.left()  # a sync does not count as training
 
@@ -98,13 +115,13 @@ class TunedRounds(Rounds):
         world = group.size()
         row = self.tuner.row([self._sample_change(part)]).to(group_state.device)
         rows = row.new_empty(world, len(row))
-        gathering = dd.all_gather_into_tensor(rows, row, group, async_op=True, hierarchical=False)
-        assert gathering is not None
+        gather_work = dd.all_gather_into_tensor(rows, row, group, async_op=True, hierarchical=False)
+        assert gather_work is not None
         message = super().send(part, buffers=buffers, delay=delay, codec=codec)
-        message.works = [gathering, *message.works]
+        message.works = [gather_work, *message.works]
         message.rows = rows
-        message.at = self.tuner.steps
-        message.bytes_sent += gather_nbytes(0, world)
+        message.rows_step = self.tuner.steps
+        message.bytes_sent += gather_nbytes(0, world)  # the framing; the work counts the rows
         return message
 
     def _sample_change(self, part: Spans) -> torch.Tensor:
@@ -112,10 +129,10 @@ class TunedRounds(Rounds):
         shared = self.shared
         spans = shared.select_fitting(shared.to_shard_spans(part))
         start = sample(shared.start.pieces(spans), SKETCH_NUMEL)
-        weights = sample(pieces_of(shared.model.weights(), spans), SKETCH_NUMEL)
+        weights = sample(view_spans(shared.model.weights(), spans), SKETCH_NUMEL)
         return (start - weights).nan_to_num(0.0, 0.0, 0.0)
 
-    def arrived(self, message: Message, *, is_usual: bool) -> None:
+    def on_applied(self, message: Message, *, has_usual_codec: bool) -> None:
         """Measures a completed message, and switches to the best choice when the round allows it."""
         placement = self.shared.placement
         rows = message.rows
@@ -123,31 +140,34 @@ class TunedRounds(Rounds):
             levels = placement.levels()
             if levels is not None:
                 rows = average_sketches_by_site(rows, levels.sites)
-            self.tuner.learn(rows, message.at)
-        numel = count(message.spans) if is_usual else 0  # of one in another codec only the bytes count
+            self.tuner.learn(rows, message.rows_step)
+        # A message in another codec is not timed; the tuner only counts its bytes.
+        numel = count_elements(message.spans) if has_usual_codec else 0
         if not placement.sharded:
             numel = math.ceil(numel * placement.sent_fraction())
         self.tuner.arrived(to_codec(self.shared.options.codec), numel, message)
         # Finish the round so that all parts are sent equally often, unless the new interval is far shorter.
-        is_far_shorter = 4 * self.tuner.choice.every <= self.schedule.every
+        is_far_shorter = _FAR_SHORTER * self.tuner.choice.every <= self.schedule.every
         if is_far_shorter or not self._is_between_parts(message):
             self.apply_choice()
 
     def _is_between_parts(self, message: Message) -> bool:
         """Returns whether ``message`` was delayed, and this round has sent some parts but not all."""
         schedule = self.schedule
-        was_delayed = message.update is not None and message.update.before is not None
+        was_delayed = message.update is not None and message.update.weights_copy is not None
         if not was_delayed or not schedule.delay:
             return False
-        num_parts = len(self.parts(schedule.slots()))
-        num_sent = schedule.since * num_parts // schedule.every
+        num_parts = len(self.parts(schedule.num_slots()))
+        num_sent = schedule.steps_in_round * num_parts // schedule.every
         return 0 < num_sent < num_parts
 
     def realign(self, codec: Codec | None) -> None:
         """Makes the ranks agree on a changed model, and tells the tuner its new sizes."""
         bytes_before = self.shared.placement.bytes_sent
         super().realign(codec)
-        self.tuner.resized(_count_sent_elements(self.shared), self.shared.placement.bytes_sent - bytes_before)
+        self.tuner.on_resize(
+            _count_sent_elements(self.shared), self.shared.placement.bytes_sent - bytes_before
+        )
 
     def apply_choice(self) -> None:
         """Starts a round with the tuner's choice if that is a new one; no message may be pending."""
@@ -156,48 +176,64 @@ class TunedRounds(Rounds):
         options = self.shared.options
         if (options.codec, schedule.every, schedule.delay) == (choice.codec, choice.every, choice.delay):
             return
-        if isinstance(options.codec, SPARSE) and not isinstance(choice.codec, SPARSE) and options.feedback:
+        if isinstance(options.codec, SPARSE) and not isinstance(choice.codec, SPARSE):
             # A dense codec would apply a sparse codec's whole residual at once, which undoes progress.
-            for name in self.shared.tensors:
-                residual = options.feedback.residual(name)
-                if residual is not None:
-                    residual.zero_()
-        self._use(choice)
-        schedule.since = 0
+            self._zero_residuals()
+        self._set_choice(choice)
+        schedule.steps_in_round = 0
 
-    def _use(self, choice: Choice) -> None:
+    def _zero_residuals(self) -> None:
+        """Drops the encoding errors that earlier messages have left."""
+        feedback = self.shared.options.feedback
+        if not feedback:
+            return
+        for name in self.shared.tensors:
+            residual = feedback.residual(name)
+            if residual is not None:
+                residual.zero_()
+
+    def _set_choice(self, choice: Choice) -> None:
+        """Sets the codec, the interval and the delay of the following messages."""
         self.shared.options.codec = choice.codec
         self.schedule.every = choice.every
         self.schedule.delay = choice.delay
 
     def is_done(self) -> bool:
+        """Returns whether the run has reached its deadline or its number of steps."""
         return self.tuner.is_over
 
     def needs_equal_steps(self) -> bool:
+        """Returns True, because the tuner's choices depend on the step count."""
         return True
 
-    def progress(self) -> dict[str, Any]:
+    def progress(self) -> Progress:
         """Adds the state of the tuner, and the choice in use, which may be older than its latest."""
-        schedule = self.schedule
-        used = Choice(codec=to_codec(self.shared.options.codec), every=schedule.every, delay=schedule.delay)
-        return super().progress() | {"learning": {**self.tuner.state_dict(), "used": as_list(used)}}
+        codec = to_codec(self.shared.options.codec)
+        choice_in_use = Choice(codec=codec, every=self.schedule.every, delay=self.schedule.delay)
+        tuner_state = self.tuner.state_dict()
+        tuner_state["used"] = save_choice(choice_in_use)
+        progress = super().progress()
+        progress["learning"] = tuner_state
+        return progress
 
-    def resume(self, progress: Mapping[str, Any]) -> None:
+    def resume(self, progress: Progress) -> None:
         """Continues from the `progress` in a snapshot, which has no tuner if its interval was fixed."""
         super().resume(progress)
-        if "learning" in progress:
-            self.tuner.load_state_dict(progress["learning"])
-            self.tuner.sent += self.shared.placement.copied_nbytes
-            self._use(from_list(progress["learning"]["used"]))
+        tuner_state = progress.get("learning")
+        if tuner_state is not None:
+            self.tuner.load_state_dict(tuner_state)
+            self.tuner.sent += self.shared.placement.copied_nbytes  # the restart has copied the model again
+            self._set_choice(load_choice(tuner_state["used"]))
 
-    def catch_up(self, progress: Mapping[str, Any]) -> None:
+    def catch_up(self, progress: Progress) -> None:
         """Continues from the `progress` of another node, including the last step that it has agreed on."""
-        state = progress["learning"]
-        self.tuner.load_state_dict(state)
-        self.tuner.last = state["last"]
+        tuner_state = progress["learning"]
+        self.tuner.load_state_dict(tuner_state)
+        self.tuner.last = tuner_state["last"]
         self.tuner.limits_are_new = False
-        self._use(from_list(state["used"]))
+        self._set_choice(load_choice(tuner_state["used"]))
         super().catch_up(progress)
 
-    def regrouped(self, world: int) -> None:
-        self.tuner.regrouped(world)
+    def on_regroup(self, world: int) -> None:
+        """Tells the tuner the new number of ranks, after nodes have left or joined."""
+        self.tuner.on_regroup(world)

@@ -1,4 +1,10 @@
-"""Warnings about uses of `LocalSGD` that run without an error, but do not do what the user expects."""
+"""Warnings about uses of `LocalSGD` that run without an error, but do not do what the user expects.
+
+The *start* holds the weights that all ranks shared after the last outer step. A *residual* is the part of an
+update that a codec has not sent yet; it is added to the next update. A *site* is a set of ranks that train
+one model together, or that share fast links. A *sample* is a few thousand elements of the model, always at
+the same positions.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +30,8 @@ def find_ddp(modules: Iterable[object], parameters: Iterable[torch.Tensor]) -> D
     for module in modules:
         if not isinstance(module, DistributedDataParallel) or "forward" in vars(module):
             continue  # a forward set on the instance bypasses DDP
-        reduces = getattr(module, "require_forward_param_sync", False)  # False after no_sync
-        if reduces and any(id(param) in param_ids for param in module.parameters()):
+        reduces_grads = getattr(module, "require_forward_param_sync", False)  # False after no_sync
+        if reduces_grads and any(id(param) in param_ids for param in module.parameters()):
             return module
     return None
 
@@ -33,7 +39,10 @@ def find_ddp(modules: Iterable[object], parameters: Iterable[torch.Tensor]) -> D
 def check_ddp(
     ddp: DistributedDataParallel | None, group: dist.ProcessGroup | None, *, automatic: bool
 ) -> bool:
-    """Warns, and returns True, if ``ddp``, whose ranks do not form a site, conflicts with local SGD."""
+    """Warns, and returns True, if ``ddp`` conflicts with local SGD over ``group``.
+
+    It is called only if the ranks of ``ddp`` do not form a site. ``automatic`` stands for ``every="auto"``.
+    """
     if ddp is None:
         return False
     replicas = set(dist.get_process_group_ranks(ddp.process_group)) - {dist.get_rank()}
@@ -59,7 +68,8 @@ def check_first_step(start: torch.Tensor, weights: torch.Tensor) -> None:
     if start.shape != weights.shape:
         return
     distance = (weights - start).norm()
-    if 0.0 < _MAX_FIRST_STEP * start.norm() < distance < torch.inf:
+    max_distance = _MAX_FIRST_STEP * start.norm()
+    if max_distance > 0.0 and distance.isfinite() and distance > max_distance:
         warn(
             "the weights seem to have been replaced after the constructor, and a lossy codec will send them "
             "as if they had been learned; make LocalSGD after loading them, or pass it the module and use "
@@ -67,9 +77,9 @@ def check_first_step(start: torch.Tensor, weights: torch.Tensor) -> None:
         )
 
 
-def check_unsent(applied: torch.Tensor, residuals: torch.Tensor) -> bool:
+def check_unsent(applied_change: torch.Tensor, residuals: torch.Tensor) -> bool:
     """Warns, and returns True, if samples show that much of the learned change is still in the residuals."""
-    share = float(residuals.norm() / (applied + residuals).norm())
+    share = float(residuals.norm() / (applied_change + residuals).norm())
     if share > _MAX_UNSENT:
         warn(
             f"after sync() the model lacks up to {min(share, 1.0):.0%} of what this rank has learned, which "
@@ -95,25 +105,30 @@ class Resumed:
     found: Mapping[str, int]
     found_sample: torch.Tensor
 
-    def check(self, loaded: dict[str, torch.Tensor], sample: torch.Tensor) -> None:
-        """Warns unless the weights are this rank's saved ones; removes matching weights from ``loaded``."""
-        loaded_digests = {name: digest(weight) for name, weight in loaded.items()}
+    def check(self, loaded_weights: dict[str, torch.Tensor], sample: torch.Tensor) -> None:
+        """Warns unless the model holds the weights that this rank has saved.
+
+        ``loaded_weights`` are those that `load_state_dict` has loaded after the snapshot. The ones that match
+        it are removed from that dictionary, since the ranks need not compare them. ``sample`` is of the
+        present weights.
+        """
+        loaded_digests = {name: digest(weight) for name, weight in loaded_weights.items()}
         for name, loaded_digest in loaded_digests.items():
             if name not in self.saved or self.saved[name] == loaded_digest:
-                del loaded[name]
+                del loaded_weights[name]
         digests = {**self.found, **loaded_digests}
-        mismatched = [name for name in self.saved if digests[name] != self.saved[name]]
-        if not mismatched:
+        mismatched_names = [name for name in self.saved if digests[name] != self.saved[name]]
+        if not mismatched_names:
             return
         if not loaded_digests and sample.shape == self.saved_sample.shape == self.found_sample.shape:
             distance_to_saved = (sample - self.saved_sample).norm()
-            distance_to_found = (sample - self.found_sample).norm()
-            if 2.0 * distance_to_saved < distance_to_found:
+            distance_to_initial = (sample - self.found_sample).norm()
+            if 2.0 * distance_to_saved < distance_to_initial:
                 return  # they were copied in without load_state_dict
         warn(
-            f"{mismatched[0]!r} is not the weight that this rank's snapshot was saved with, so the run will "
-            "differ from an uninterrupted one; save each rank's own model, or call sync() before saving one "
-            "for all"
+            f"{mismatched_names[0]!r} is not the weight that this rank's snapshot was saved with, so the run "
+            "will differ from an uninterrupted one; save each rank's own model, or call sync() before saving "
+            "one for all"
         )
 
 
@@ -124,18 +139,18 @@ class Checks:
     Attributes:
         automatic: Whether the ranks choose their interval.
         has_ddp: Whether a DDP module was found, and accepted as a site or warned about.
-        stepped: Whether the checks of the first step are done.
-        resumed: The input of those checks after a snapshot was loaded.
-        told_unsent: Whether `sync` has warned about large residuals.
-        told_waiting: Whether `step` has warned that this rank mostly waits.
+        has_stepped: Whether the checks of the first step are done.
+        resume_check: The input of those checks after a snapshot was loaded.
+        has_warned_of_unsent: Whether `sync` has warned about large residuals.
+        has_warned_of_waiting: Whether `step` has warned that this rank mostly waits.
     """
 
     automatic: bool = False
     has_ddp: bool = False
-    stepped: bool = False
-    resumed: Resumed | None = None
-    told_unsent: bool = False
-    told_waiting: bool = False
+    has_stepped: bool = False
+    resume_check: Resumed | None = None
+    has_warned_of_unsent: bool = False
+    has_warned_of_waiting: bool = False
 
     def warn_about_ddp(self, modules: Iterable[object], shared: SharedModel) -> None:
         """Warns if one of ``modules`` is a DDP module that conflicts with local SGD."""
@@ -143,24 +158,24 @@ class Checks:
             ddp = find_ddp(modules, shared.model.trained.values())
             self.has_ddp = check_ddp(ddp, shared.placement.group, automatic=self.automatic)
 
-    def inspect_first_step(self, shared: SharedModel, *, begins: bool) -> None:
-        """Checks the first step after the constructor or a snapshot; ``begins``: it is the run's first."""
-        self.stepped = True
-        resumed = self.resumed
-        self.resumed = None
+    def inspect_first_step(self, shared: SharedModel, *, is_first_of_run: bool) -> None:
+        """Runs the checks of the first step after the constructor, or after a snapshot was loaded."""
+        self.has_stepped = True
+        resume_check = self.resume_check
+        self.resume_check = None
         self.warn_about_ddp(all_ddp_modules(), shared)
         model = shared.model
-        if resumed is not None:
-            resumed.check(model.loaded, model.sample())
-        elif begins and not model.loaded and not shared.is_exact():
-            check_first_step(shared.origin, model.sample())
+        if resume_check is not None:
+            resume_check.check(model.loaded, model.sample())
+        elif is_first_of_run and not model.loaded and not shared.is_exact():
+            check_first_step(shared.initial_sample, model.sample())
 
     def warn_about_unsent(self, shared: SharedModel) -> None:
         """Warns if much of what this rank has learned is still in its residuals."""
         feedback = shared.options.feedback
-        if self.told_unsent or feedback is None or not feedback.has_any_residual(shared.tensors):
+        if self.has_warned_of_unsent or feedback is None or not feedback.has_any_residual(shared.tensors):
             return
         name = next(name for name in shared.tensors if feedback.residual(name) is not None)
         residuals, _ = shared.residuals(feedback, feedback.residual(name).device)
-        applied = shared.origin - shared.start.sample()
-        self.told_unsent = check_unsent(applied, residuals.sample())
+        applied_change = shared.initial_sample - shared.start.sample()
+        self.has_warned_of_unsent = check_unsent(applied_change, residuals.sample())

@@ -3,6 +3,11 @@
 A step costs its compute time plus the time that ranks wait for messages. With longer intervals and coarser
 codecs, updates reach other ranks later and training needs more steps, far more if the ranks diverge. The
 choice minimizes the product of the time per step and the number of steps.
+
+A *round* is the ``every`` optimizer steps between two averages of the model. A *message* is one all-reduce of
+the ranks' updates; with a ``delay`` it travels while they train on. A *residual* is the part of an update
+that a codec has not sent yet; it is added to the next update. The *staleness* of an update is the number of
+steps until the other ranks have it.
 """
 
 from __future__ import annotations
@@ -18,7 +23,7 @@ from dance.codecs import HEADER_NBYTES, Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import Speed
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
-from dance.local_sgd.arguments import LONGEST
+from dance.local_sgd.arguments import MAX_INTERVAL
 from dance.plan import adds_again, for_two_hops, plan
 from dance.policy.candidates import relative_error
 
@@ -29,8 +34,8 @@ CANDIDATES = (
     "topk:ratio=0.0625,values=sign",
     "topk:ratio=0.015625,values=sign",
 )
-_INTERVALS = (1, 2, 4, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512, 768, LONGEST)
-# Weights in `setback`, from about 60 short runs on digits.
+_INTERVALS = (1, 2, 4, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512, 768, MAX_INTERVAL)
+# Weights in `_predict_staleness_penalty`, from about 60 short runs on digits.
 _STALENESS_PENALTY = 5.0  # of staleness as a share of the run
 _RESIDUAL_STALENESS = 0.3  # of what a codec leaves unsent, relative to local steps
 _FULL_SPREAD = 2.5  # from this divergence on, the next three penalties apply fully
@@ -43,6 +48,10 @@ _CALL_S = 3e-4  # overhead of a message in the training thread
 _ROW_NBYTES = 512  # bound on the measurements sent with a message, framing included
 _MIN_GAIN = 0.1  # least predicted gain for which the choice changes
 _DELAY_FACTOR = 1.01  # penalty for a delay, which costs memory and leaves ranks unequal between rounds
+_HARMLESS_DELAY_DIVISOR = 4  # a delay of up to a quarter of the interval costs no quality
+_INITIAL_MAX_EVERY = 12  # the longest interval at the beginning of a run
+_CODEC_PENALTY_EXPONENT = 0.125
+_MIN_DELIVERED_SHARE = 1e-3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,7 +101,7 @@ class _Cost(NamedTuple):
     seconds: float
 
 
-def candidates(codec: object) -> tuple[Codec, ...]:
+def list_candidates(codec: object) -> tuple[Codec, ...]:
     """Returns the codecs to choose from, given the user's ``codec`` argument."""
     if codec == "auto":
         return tuple(map(to_codec, CANDIDATES))
@@ -115,31 +124,33 @@ def choose(
     if situation.world == 1:
         return Choice(codec=Uncompressed(), every=_INTERVALS[-1], delay=0)
     if situation.link is None:
-        smallest = min(codecs, key=lambda codec: message_nbytes(codec, situation))
-        every = max(1, delay or 0, least_every(smallest, situation))
-        return Choice(codec=smallest, every=every, delay=delay or 0)
+        smallest_codec = min(codecs, key=lambda codec: message_nbytes(codec, situation))
+        first_delay = 0 if delay is None else delay
+        every = max(1, first_delay, _find_min_interval(smallest_codec, situation))
+        return Choice(codec=smallest_codec, every=every, delay=first_delay)
     choices = _list_choices(codecs, situation, delay)
-    best = min(choices, key=lambda choice: _predict_cost(choice, situation))
-    if current is None or current.every < least_every(current.codec, situation):
-        return best
+    best_choice = min(choices, key=lambda choice: _predict_cost(choice, situation))
+    if current is None or current.every < _find_min_interval(current.codec, situation):
+        return best_choice
     current_cost = _predict_cost(current, situation)
-    best_cost = _predict_cost(best, situation)
+    best_cost = _predict_cost(best_choice, situation)
     saves_deadline = current_cost.misses_deadline and not best_cost.misses_deadline
     saves_time = best_cost.seconds < (1.0 - _MIN_GAIN) * current_cost.seconds
     if not saves_deadline and not saves_time:
         return current
-    return best
+    return best_choice
 
 
 def message_nbytes(codec: Codec, situation: Situation) -> int:
     """Returns an upper bound on the bytes that a rank sends in a round."""
     traffic = plan("all_reduce", codec, sum(situation.sizes), situation.world, two_hops=True)
-    frames = 1 + traffic.phases * (1 + traffic.chunks)  # the note; in each phase a header and the chunks
+    # One frame announces the message; each phase of the all-reduce then sends a header and the chunks.
+    frames = 1 + traffic.phases * (1 + traffic.chunks)
     framing = HEADER_NBYTES + _ROW_NBYTES + frames * (SEND_FRAMING_NBYTES + RECEIVE_FRAMING_NBYTES)
     return traffic.bytes_sent + (situation.world - 1) * framing
 
 
-def least_every(codec: Codec, situation: Situation) -> int:
+def _find_min_interval(codec: Codec, situation: Situation) -> int:
     """Returns the shortest interval within the byte budget, which always reserves one final message."""
     missing_nbytes = 2 * message_nbytes(codec, situation) - situation.credit_nbytes
     if missing_nbytes <= 0.0:
@@ -153,60 +164,62 @@ def least_every(codec: Codec, situation: Situation) -> int:
 def _list_choices(codecs: Sequence[Codec], situation: Situation, fixed_delay: int | None) -> list[Choice]:
     """Returns the choices that the budget allows."""
     choices = []
-    max_every = max(12, situation.steps // 2)  # a choice is made again before the run is much longer
+    # The next choice must come before the run is much longer.
+    max_every = max(_INITIAL_MAX_EVERY, situation.steps // 2)
     for codec in codecs:
-        min_every = max(least_every(codec, situation), fixed_delay or 1)
+        min_every = _find_min_interval(codec, situation)
+        if fixed_delay is not None:
+            min_every = max(min_every, fixed_delay)
         longer_intervals = [every for every in _INTERVALS if min_every < every <= max_every]
         for every in [min_every, *longer_intervals]:
-            delays = sorted({0, every // 4}) if fixed_delay is None else [fixed_delay]
+            delays = sorted({0, every // _HARMLESS_DELAY_DIVISOR}) if fixed_delay is None else [fixed_delay]
             choices += [Choice(codec=codec, every=every, delay=delay) for delay in delays]
     return choices
 
 
 def _predict_cost(choice: Choice, situation: Situation) -> _Cost:
-    waiting_s = waiting(choice, situation)
+    """Returns the cost of ``choice``; of choices that miss the deadline, the shortest wait costs least."""
+    waiting_s = predict_wait_s(choice, situation)
     if waiting_s > situation.spare_s:
         return _Cost(misses_deadline=True, seconds=waiting_s)
     seconds = situation.step_s
     # If a run of known length meets its deadline, only quality counts, not the time spent waiting.
     if math.isinf(situation.spare_s):
         seconds += waiting_s
-    seconds *= math.exp(setback(choice, situation))
+    seconds *= math.exp(_predict_staleness_penalty(choice, situation))
     if choice.delay:
         seconds *= _DELAY_FACTOR
     return _Cost(misses_deadline=False, seconds=seconds)
 
 
-def waiting(choice: Choice, situation: Situation) -> float:
+def predict_wait_s(choice: Choice, situation: Situation) -> float:
     """Returns the seconds that messages add to a step."""
     num_parts = max(1, choice.every // choice.delay) if choice.delay else 1
     part_numel = math.ceil(sum(situation.sizes) / num_parts)
     # The training thread does the arithmetic or, with a delay, about as much work in copying and applying.
     compute_s = _CALL_S + part_numel * situation.work_s
-    message_s = seconds_of(choice.codec, part_numel, situation)
+    message_s = predict_message_s(choice.codec, part_numel, situation)
     wait_s = max(0.0, message_s - choice.delay * situation.step_s)
     return num_parts * (compute_s + wait_s) / choice.every
 
 
-def setback(choice: Choice, situation: Situation) -> float:
+def _predict_staleness_penalty(choice: Choice, situation: Situation) -> float:
     """Returns the staleness penalty: the log of the ratio of steps needed, relative to syncing every step.
 
     It is bounded by the cost of training without communication, where a rank sees only its own data.
     """
-    residual_rounds = (
-        1.0 / share_kept(choice.codec, situation.world) - 1.0
-    )  # an update's mean stay in the residual
+    # The mean number of rounds for which an update stays in the residual.
+    residual_rounds = 1.0 / _estimate_delivered_share(choice.codec, situation.world) - 1.0
     local_steps = choice.every - 1.0
-    if choice.delay > choice.every // 4:
+    if choice.delay > choice.every // _HARMLESS_DELAY_DIVISOR:
         local_steps += choice.delay
     stale_steps = local_steps + choice.every * _RESIDUAL_STALENESS * residual_rounds
-    run_steps = 2 * situation.steps + _EXTRA_RUN_STEPS
+    run_steps = 2 * situation.steps + _EXTRA_RUN_STEPS  # the run is assumed to be half over
     penalty = _STALENESS_PENALTY * stale_steps / run_steps
 
     divergence = min(1.0, max(0.0, (situation.spread - 1.0) / (_FULL_SPREAD - 1.0)))
-    divergence_penalty = _CODEC_PENALTY * residual_rounds**0.125 + _LOCAL_STEP_PENALTY * math.sqrt(
-        local_steps
-    )
+    divergence_penalty = _CODEC_PENALTY * residual_rounds**_CODEC_PENALTY_EXPONENT
+    divergence_penalty += _LOCAL_STEP_PENALTY * math.sqrt(local_steps)
     if choice.delay:
         divergence_penalty += _DELAY_PENALTY
     penalty += divergence * divergence_penalty
@@ -215,20 +228,23 @@ def setback(choice: Choice, situation: Situation) -> float:
     return max_penalty * (1.0 - math.exp(-penalty / max_penalty))
 
 
-def seconds_of(codec: Codec, numel: int, situation: Situation) -> float:
+def predict_message_s(codec: Codec, numel: int, situation: Situation) -> float:
     """Returns the predicted time to average ``numel`` elements."""
     assert situation.link is not None
     traffic = plan("all_reduce", codec, numel, situation.world, two_hops=True)
-    wire_s = situation.link.predict_s(max(1, traffic.bytes_sent // traffic.phases)) or 0.0
+    phase_nbytes = max(1, traffic.bytes_sent // traffic.phases)
+    wire_s = situation.link.predict_s(phase_nbytes)
+    if wire_s is None:
+        wire_s = 0.0
     speed = situation.speeds.get(codec)
     coding_s = 0.0 if speed is None else traffic.encoded * speed.encode_s + traffic.decoded * speed.decode_s
     return traffic.phases * wire_s + coding_s
 
 
 @lru_cache(maxsize=256)
-def share_kept(codec: Codec, world: int) -> float:
+def _estimate_delivered_share(codec: Codec, world: int) -> float:
     """Returns the share of an update that is delivered in the same round, not left in the residual."""
-    if adds_again(codec, world):
-        kept = 1.0 - relative_error(for_two_hops(codec, world)) ** 2
-        return kept / (2.0 - kept)  # the second hop leaves a residual, too
-    return max(1e-3, 1.0 - relative_error(codec) ** 2)
+    if adds_again(codec, world):  # the sum is encoded again for its way back, the second hop
+        hop_share = 1.0 - relative_error(for_two_hops(codec, world)) ** 2
+        return hop_share / (2.0 - hop_share)  # the second hop leaves a residual, too
+    return max(_MIN_DELIVERED_SHARE, 1.0 - relative_error(codec) ** 2)

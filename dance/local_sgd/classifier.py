@@ -51,6 +51,7 @@ def fit_classifier(
     _check_arguments(layer, features, labels, steps)
 
     def average_over_ranks(rows: Tensor, row_codec: str | Codec) -> Tensor:
+        """Returns the mean over all ranks; ``rows`` has one row, since this process is one worker."""
         vector = rows[0].clone()
         bundles = [one_bundle(vector, row_codec, None)]
         submit(Request(collective="all_reduce", inputs=bundles, op=dist.ReduceOp.AVG, two_hops=True), group)
@@ -90,31 +91,37 @@ def fitted(
     num_classes, width = weight.shape
 
     # Scale each input to a root mean square of 1.
-    sums = [torch.cat([x.new_tensor([len(x)]), x.square().sum(0)]) for x, _ in examples]
-    num_examples, squares = mean(torch.stack(sums), "none").tensor_split([1])
-    num_examples = num_examples.clamp(min=1.0)
+    sums = []
+    for features, _ in examples:
+        count = features.new_tensor([len(features)])
+        sums.append(torch.cat([count, features.square().sum(0)]))
+    mean_sums = mean(torch.stack(sums), "none")
+    num_examples = mean_sums[:1].clamp(min=1.0)
+    squares = mean_sums[1:]
     scale = torch.where(squares > 0.0, squares / num_examples, 1.0).sqrt()
-    inputs = [x / scale for x, _ in examples]
-    targets = [one_hot(labels, num_classes).to(x.dtype) for x, labels in examples]
+    inputs = [features / scale for features, _ in examples]
+    targets = [one_hot(labels, num_classes).to(features.dtype) for features, labels in examples]
 
     # Gradients are whitened before they are sent, so that quantization error weighs equally on all axes.
     upper_triangle = torch.triu_indices(width, width, 1, device=weight.device).unbind()
-    products = torch.stack([(x.T @ x)[upper_triangle] for x in inputs])
+    products = torch.stack([(features.T @ features)[upper_triangle] for features in inputs])
     fine_codec = "none" if dance.codec(codec).name == "none" else "fp16"
     correlations = torch.eye(width, device=weight.device)
     correlations[upper_triangle] = mean(products / num_examples, fine_codec)
     variances, axes = torch.linalg.eigh(correlations, UPLO="U")
-    whitening = axes / (variances.clamp(min=0.0) + _RIDGE).sqrt() @ axes.T
+    deviations = (variances.clamp(min=0.0) + _RIDGE).sqrt()
+    whitening = (axes / deviations) @ axes.T
 
     # Nesterov's accelerated gradient descent.
     weight = weight * scale
     previous_weight = weight
     for step in range(steps):
-        lookahead = weight + step / (step + 3) * (weight - previous_weight)
+        momentum = step / (step + 3)
+        lookahead = weight + momentum * (weight - previous_weight)
         grads = []
-        for x, target in zip(inputs, targets, strict=True):
-            errors = (x @ lookahead.T).softmax(1) - target
-            grads.append(errors.T @ x @ whitening)
+        for features, target in zip(inputs, targets, strict=True):
+            errors = (features @ lookahead.T).softmax(1) - target
+            grads.append(errors.T @ features @ whitening)
         grad = mean(torch.stack(grads).flatten(1) / num_examples, codec).view_as(weight)
         previous_weight = weight
         weight = lookahead - 2.0 * grad @ whitening
@@ -122,6 +129,7 @@ def fitted(
 
 
 def _check_arguments(layer: nn.Linear, features: Tensor, labels: Tensor, steps: int) -> None:
+    """Raises ValueError unless the examples fit ``layer`` and ``steps`` is positive."""
     if features.ndim != 2 or features.shape[1] != layer.in_features:
         raise ValueError(
             f"fit_classifier: expected features (examples, {layer.in_features}), got {tuple(features.shape)}"
@@ -132,6 +140,9 @@ def _check_arguments(layer: nn.Linear, features: Tensor, labels: Tensor, steps: 
             f"got {labels.dtype} of shape {tuple(labels.shape)}"
         )
     if len(labels) and not 0 <= int(labels.min()) <= int(labels.max()) < layer.out_features:
-        raise ValueError(f"fit_classifier: expected classes below {layer.out_features}")
+        raise ValueError(
+            f"fit_classifier: expected classes below {layer.out_features}, "
+            f"got {int(labels.min())} to {int(labels.max())}"
+        )
     if steps < 1:
         raise ValueError(f"fit_classifier: expected steps of at least 1, got {steps}")

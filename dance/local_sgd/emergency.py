@@ -12,7 +12,7 @@ from types import CodeType
 
 from dance.errors import NonFiniteError
 
-GRACE_S = 1.0  # that such a save leaves to a message under way, with which the run would resume exactly
+GRACE_S = 1.0  # how long such a save waits for a pending message, which an exact resume needs
 
 
 class EmergencyDetector:
@@ -25,12 +25,16 @@ class EmergencyDetector:
     def __init__(self) -> None:
         self.is_unfinished = False
         # A whole run may take place in an except block, as after a checkpoint was not found.
-        self._usual_exception_id = id(sys.exc_info()[1])
+        self._enclosing_exception_id = id(sys.exc_info()[1])
 
     @contextmanager
     def communicating(self) -> Iterator[None]:
-        """Marks a step or an average in which all ranks take part."""
-        self._usual_exception_id = id(sys.exc_info()[1])
+        """Marks a step or an average in which all ranks take part.
+
+        If an exception ends the block at this rank alone, `is_unfinished` stays True. An exception that is
+        already being handled when the block begins is no emergency.
+        """
+        self._enclosing_exception_id = id(sys.exc_info()[1])
         self.is_unfinished = True
         try:
             yield
@@ -43,7 +47,7 @@ class EmergencyDetector:
         """Returns whether the caller handles a new exception or a signal, or a step was broken off."""
         exception = sys.exc_info()[1]
         is_failure = exception is not None and not isinstance(exception, (StopIteration, GeneratorExit))
-        if is_failure and id(exception) != self._usual_exception_id:
+        if is_failure and id(exception) != self._enclosing_exception_id:
             return True
         return self.is_unfinished or _is_in_signal_handler()
 

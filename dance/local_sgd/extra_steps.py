@@ -3,14 +3,18 @@
 The schedule does not count those steps, so all ranks still send the same parts in the same order. A row of
 four numbers travels beside each message. It tells the rank's pace, from which the weights of the mean follow,
 and whether the rank has called `sync`.
+
+A *round* is the ``every`` optimizer steps between two averages of the model. A *message* is one all-reduce of
+the ranks' updates; with a ``delay`` it travels while they train on. A *site* is a set of ranks that train one
+model together, or that share fast links. A message is *late* if it has not arrived when its delay is over.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -23,20 +27,28 @@ from dance.distributed.staging import working_device
 from dance.distributed.streams import keep_pace, upload
 from dance.local_sgd.checks import Checks
 from dance.local_sgd.message import Message
-from dance.local_sgd.rounds import Rounds
+from dance.local_sgd.rounds import Progress, Rounds
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
-from dance.local_sgd.sites import groups_of_model
+from dance.local_sgd.sites import find_model_groups
 from dance.local_sgd.vectors import Spans
 from dance.local_sgd.warning import warn
 
 
 class _Row(NamedTuple):
-    pace: float
-    """Steps taken for each counted one, over the latest round."""
-    wants_sync: float
-    since: float
-    steps: float
+    """The numbers that a rank sends beside each message."""
+
+    pace: float  # steps taken per counted step, over the latest round
+    wants_sync: float  # 1 if the rank has called `sync`
+    steps_in_round: float  # counted steps in this round
+    steps: float  # counted steps in the whole run
+
+
+class _StepCounts(NamedTuple):
+    """The counted and the extra steps that this rank had taken when it sent a message."""
+
+    steps: int
+    extra_steps: int
 
 
 def weigh_by_pace(paces: Sequence[float]) -> list[float]:
@@ -55,15 +67,16 @@ class ExtraStepRounds(Rounds):
     def __init__(self, schedule: Schedule, shared: SharedModel, checks: Checks) -> None:
         super().__init__(schedule, shared, checks)
         self._extra_streak = 0  # uncounted steps since the last counted one
-        self._calls_when_late = 0
-        self._counts: deque[tuple[int, int]] = deque()  # counted and extra steps at the latest messages
+        self._calls_when_late = 0  # the result of `_count_calls` after the latest extra step
+        self._counts: deque[_StepCounts] = deque()  # at the latest messages
         self._pace = 1.0
         self._rows: torch.Tensor | None = None  # of the latest message
         self._has_gathered = False  # whether `sync` has exchanged the rows of the next message
-        self._syncs = 0
+        self._num_syncs = 0
         self._has_warned = False
 
     def is_late(self) -> bool:
+        """Returns whether the latest step was an extra one."""
         return self._extra_streak > 0
 
     def step(self) -> bool:
@@ -75,14 +88,14 @@ class ExtraStepRounds(Rounds):
             return super().step()
         self._note_step()
         self._extra_streak += 1
-        self.schedule.extra_taken += 1
+        self.schedule.extra_steps_taken += 1
         self._calls_when_late = self._count_calls()
         return False
 
     def _should_train_on(self) -> bool:
         """Returns whether a message is due in this step but has not arrived, and extra steps are left."""
         message = self.pending
-        if message is None or message.steps > 1 or self._extra_streak >= self.schedule.extra_steps:
+        if message is None or message.steps_left > 1 or self._extra_streak >= self.schedule.extra_steps:
             return False
         is_late = not all(work.is_completed() for work in message.works)
         for group in self._site_groups:  # ranks that share a model must take the same steps
@@ -93,7 +106,8 @@ class ExtraStepRounds(Rounds):
 
     @cached_property
     def _site_groups(self) -> list[dist.ProcessGroup]:
-        groups = groups_of_model(self.shared.model)
+        """The groups of the model's DDP or sharding. Raises ValueError if their ranks form no site."""
+        groups = find_model_groups(self.shared.model)
         if groups and self.shared.placement.sites is None:
             raise ValueError(
                 "local_sgd: with extra_steps, ranks that train one model by DDP or sharding must form a "
@@ -106,10 +120,13 @@ class ExtraStepRounds(Rounds):
         """Returns how many compressed collectives the group has started."""
         placement = self.shared.placement
         levels = placement.levels()
-        calls = group_and_state(placement.whole_group())[1].calls
-        return calls if levels is None else calls + levels.state.calls
+        _, group_state = group_and_state(placement.whole_group())
+        if levels is None:
+            return group_state.calls
+        return group_state.calls + levels.state.calls  # those between sites are counted separately
 
     def _check_no_other_calls(self) -> None:
+        """Raises ValueError if the program has started a compressed collective after an extra step."""
         if self.is_late() and self._count_calls() != self._calls_when_late:
             raise ValueError(
                 "local_sgd: the group was used in an extra step, which other ranks do not take; skip "
@@ -122,25 +139,28 @@ class ExtraStepRounds(Rounds):
             self._has_gathered = False
             return super().send(part, buffers=buffers, delay=delay, codec=codec)
         self._measure_pace()
-        gathering = self._gather_rows(wants_sync=False)
+        gather_work = self._gather_rows(wants_sync=False)
         message = super().send(part, buffers=buffers, delay=delay, codec=codec)
-        message.works = [gathering, *message.works]
+        message.works = [gather_work, *message.works]
         return message
 
     def _measure_pace(self) -> None:
         """Sets the pace: all steps divided by the counted ones, over about the latest round."""
         schedule = self.schedule
-        self._counts.append((schedule.steps, schedule.extra_taken))
-        while len(self._counts) > 2 and self._counts[0][0] < schedule.steps - schedule.every:
+        self._counts.append(_StepCounts(schedule.steps, schedule.extra_steps_taken))
+        window_start = schedule.steps - schedule.every
+        while len(self._counts) > 2 and self._counts[0].steps < window_start:
             self._counts.popleft()
-        steps_before, extra_before = self._counts[0]
-        self._pace = 1.0 + (schedule.extra_taken - extra_before) / max(1, schedule.steps - steps_before)
+        oldest_counts = self._counts[0]
+        extra_steps = schedule.extra_steps_taken - oldest_counts.extra_steps
+        counted_steps = max(1, schedule.steps - oldest_counts.steps)
+        self._pace = 1.0 + extra_steps / counted_steps
 
     def _gather_rows(self, *, wants_sync: bool) -> dd.Work:
         """Starts to gather the `_Row` of every rank."""
         placement = self.shared.placement
         group, state = group_and_state(placement.whole_group())
-        row = _Row(self._pace, wants_sync, self.schedule.since, self.schedule.steps)
+        row = _Row(self._pace, wants_sync, self.schedule.steps_in_round, self.schedule.steps)
         numbers = upload(torch.tensor(row, dtype=torch.float64, device="cpu"), state.device)
         self._rows = numbers.new_empty(state.world, len(row))
         work = dd.all_gather_into_tensor(
@@ -151,10 +171,11 @@ class ExtraStepRounds(Rounds):
         return work
 
     def _read_rows(self) -> list[_Row]:
+        """Returns the row of each rank; the work of `_gather_rows` must be complete."""
         assert self._rows is not None
         return [_Row(*numbers) for numbers in self._rows.tolist()]
 
-    def arrived(self, message: Message, *, is_usual: bool) -> None:
+    def on_applied(self, message: Message, *, has_usual_codec: bool) -> None:
         """Sets this rank's weight in the next mean from the paces that came with ``message``."""
         if message.is_new:
             weights = weigh_by_pace([row.pace for row in self._read_rows()])
@@ -170,10 +191,10 @@ class ExtraStepRounds(Rounds):
                 super().step()
             self._warn_if_far_ahead(self.schedule.steps - first_step)
             rows = self._ask_for_sync()
-        self.schedule.since = int(max(row.since for row in rows))
+        self.schedule.steps_in_round = int(max(row.steps_in_round for row in rows))
         self.schedule.steps = int(max(row.steps for row in rows))
         super().sync()
-        self._syncs += 1
+        self._num_syncs += 1
 
     def _ask_for_sync(self) -> list[_Row]:
         """Tells the others that this rank wants to sync; returns their rows for the next message."""
@@ -186,6 +207,7 @@ class ExtraStepRounds(Rounds):
         return self._read_rows()
 
     def _warn_if_far_ahead(self, idle_steps: int) -> None:
+        """Warns once if the others have trained for more than a round since this rank called `sync`."""
         if idle_steps > self.schedule.every and not self._has_warned:
             self._has_warned = True
             warn(
@@ -194,24 +216,32 @@ class ExtraStepRounds(Rounds):
             )
 
     def sync_count(self) -> int:
-        return self._syncs
+        """Returns the number of completed syncs; unlike in `Rounds`, rounds may end while one waits."""
+        return self._num_syncs
 
-    def progress(self) -> dict[str, Any]:
-        return super().progress() | {"steps": self.schedule.steps, "syncs": self._syncs}
+    def progress(self) -> Progress:
+        """Adds the numbers of steps and of syncs, which a node that joins must take over."""
+        progress = super().progress()
+        progress["steps"] = self.schedule.steps
+        progress["syncs"] = self._num_syncs
+        return progress
 
-    def resume(self, progress: Mapping[str, Any]) -> None:
+    def resume(self, progress: Progress) -> None:
+        """Continues from the `progress` in a snapshot, and measures the paces anew."""
         super().resume(progress)
-        self._start_anew()
+        self._reset_paces()
 
-    def catch_up(self, progress: Mapping[str, Any]) -> None:
+    def catch_up(self, progress: Progress) -> None:
+        """Continues from the `progress` of another node in this run."""
         super().catch_up(progress)
         self.schedule.steps = progress["steps"]
-        self._syncs = progress["syncs"]
+        self._num_syncs = progress["syncs"]
 
-    def regrouped(self, world: int) -> None:
-        self._start_anew()
+    def on_regroup(self, world: int) -> None:
+        """Measures the paces anew, after nodes have left or joined."""
+        self._reset_paces()
 
-    def _start_anew(self) -> None:
+    def _reset_paces(self) -> None:
         """Forgets the paces, since the ranks or their machines may be others now."""
         self._extra_streak = 0
         self._has_gathered = False

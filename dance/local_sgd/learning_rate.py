@@ -16,8 +16,8 @@ from weakref import WeakKeyDictionary, ref
 
 from torch.optim import Optimizer
 
-# Their weight decay is added to the gradient, unless a group says otherwise; others subtract lr * decay.
-_COUPLED = {"Adadelta", "Adagrad", "Adam", "Adamax", "NAdam", "RAdam", "RMSprop"}
+# These add weight decay to the gradient, unless a group says otherwise. Others subtract lr * decay.
+_COUPLED_OPTIMIZERS = {"Adadelta", "Adagrad", "Adam", "Adamax", "NAdam", "RAdam", "RMSprop"}
 _HOOKS: WeakKeyDictionary[Optimizer, _Hooks] = WeakKeyDictionary()
 
 
@@ -51,27 +51,30 @@ class RateScale:
         num_learners = self._learners() if callable(self._learners) else self._learners
         return math.sqrt(num_learners)
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         return RateScale, (self._learners, self.optimizers)  # copies of optimizers have no hooks
 
 
 class _ScaledSetting(NamedTuple):
+    """An entry of a parameter group that is changed for the duration of one step."""
+
     param_group: dict[str, Any]
     key: str
-    original: object
-    scaled: object
+    original_value: object
+    scaled_value: object
 
 
 class _Hooks:
     """Changes the settings of one optimizer during its steps only, so that schedulers never see it."""
 
     def __init__(self, optimizer: Optimizer) -> None:
-        self.scale: Callable[[], RateScale | None] = lambda: None
+        self.scale: Callable[[], RateScale | None] = lambda: None  # a weak reference, set by `RateScale.add`
         self._settings: list[_ScaledSetting] = []
         optimizer.register_step_pre_hook(self._scale_settings)
         optimizer.register_step_post_hook(self._restore_settings)
 
     def _scale_settings(self, optimizer: Optimizer, *_: object) -> None:
+        """Multiplies the learning rates by the factor before a step, and divides decoupled weight decay."""
         self._restore_settings()  # the previous step may have raised, or this one be that of a base class
         scale = self.scale()
         factor = 1.0 if scale is None else scale.factor(optimizer)
@@ -85,14 +88,16 @@ class _Hooks:
                 self._multiply(group, "weight_decay", 1.0 / factor)  # weights shrink as under DDP
 
     def _multiply(self, group: dict[str, Any], key: str, factor: float) -> None:
-        original = group[key]
-        group[key] = original * factor
-        self._settings.append(_ScaledSetting(group, key, original, group[key]))
+        """Multiplies ``group[key]`` by ``factor``, and remembers its value for `_restore_settings`."""
+        original_value = group[key]
+        group[key] = original_value * factor
+        self._settings.append(_ScaledSetting(group, key, original_value, group[key]))
 
     def _restore_settings(self, *_: object) -> None:
-        for group, key, original, scaled in self._settings:
-            if group[key] is scaled:  # unless a closure or a scheduler has set another
-                group[key] = original
+        """Gives the scaled settings their original values back."""
+        for group, key, original_value, scaled_value in self._settings:
+            if group[key] is scaled_value:  # unless a closure or a scheduler has set another
+                group[key] = original_value
         self._settings = []
 
 
@@ -101,4 +106,4 @@ def _is_decoupled(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
     if group.get("decoupled_weight_decay"):
         return True
     torch_class = next(base for base in type(optimizer).__mro__ if base.__module__.startswith("torch."))
-    return torch_class.__name__ not in _COUPLED
+    return torch_class.__name__ not in _COUPLED_OPTIMIZERS

@@ -53,7 +53,7 @@ class Limits:
     period_s: float | None = None
 
     @classmethod
-    def of(cls, steps: int | None, deadline: object, budget: object, now_s: float) -> Limits:
+    def parse(cls, steps: int | None, deadline: object, budget: object, now_s: float) -> Limits:
         """Returns the limits of a run that begins at ``now_s``, in seconds since 1970."""
         if steps is not None and (not is_integer(steps) or steps < 1):
             raise ValueError(
@@ -61,11 +61,14 @@ class Limits:
                 "it out if it is not known"
             )
         end_s = None if deadline is None else _parse_deadline(deadline, now_s)
-        nbytes, period_s = (None, None) if budget is None else _parse_budget(budget)
+        nbytes = None
+        period_s = None
+        if budget is not None:
+            nbytes, period_s = _parse_budget(budget)
         if nbytes is not None and period_s is None and steps is None and end_s is None:
             raise ValueError(
                 f"local_sgd: a budget of {budget!r} for the whole run is spread over it; pass steps or "
-                "deadline, too, or write '2 GB a day'"
+                "deadline, too, or write '2 GB per day'"
             )
         return cls(steps=steps, end_s=end_s, nbytes=nbytes, period_s=period_s)
 
@@ -112,10 +115,11 @@ def _parse_budget(budget: object) -> tuple[float, float | None]:
         period = match["period"]
         if period is None:
             return nbytes, None
-        period_s = _PERIODS_S.get(period) or _PERIODS_S.get(period.removesuffix("s"))
-        if period_s is not None:
-            return nbytes, period_s
+        if period not in _PERIODS_S:
+            period = period.removesuffix("s")  # a plural
+        if period in _PERIODS_S:
+            return nbytes, _PERIODS_S[period]
     raise ValueError(
-        "local_sgd: expected budget to be a number of bytes, or a text such as '500 MB' or '2 GB a day', "
+        "local_sgd: expected budget to be a number of bytes, or a text such as '500 MB' or '2 GB per day', "
         f"got {budget!r}; B is a byte, and a period is one of {', '.join(_PERIODS_S)}"
     )

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Mapping
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
 from torch.utils.hooks import RemovableHandle
 
 
 class _Listener(Protocol):
-    def note_loaded(self, module: torch.nn.Module, state: Mapping[str, Any], prefix: str) -> None: ...
+    """The part of `TrackedModel` that the hook calls."""
+
+    def note_loaded(self, module: torch.nn.Module, state: Mapping[str, object], prefix: str) -> None: ...
 
 
 class LoadWatcher:
@@ -30,14 +32,17 @@ class LoadWatcher:
         if module not in self._handles:
             self._handles[module] = module.register_load_state_dict_pre_hook(self)  # type: ignore[no-untyped-call]
 
-    def name_of(self, parameter: torch.Tensor | None, trained: Mapping[str, torch.Tensor]) -> str | None:
-        """Returns the name of ``parameter`` in ``trained``, if it is there."""
+    def find_name(
+        self, parameter: torch.Tensor | None, trained_params: Mapping[str, torch.Tensor]
+    ) -> str | None:
+        """Returns the name of ``parameter`` in ``trained_params``, if it is there."""
         cached_name = self._names_by_id.get(id(parameter), "")
-        if trained.get(cached_name) is not parameter:
-            self._names_by_id = {id(param): name for name, param in trained.items()}
+        if trained_params.get(cached_name) is not parameter:  # the cache may be outdated
+            self._names_by_id = {id(param): name for name, param in trained_params.items()}
         return self._names_by_id.get(id(parameter))
 
-    def __call__(self, module: torch.nn.Module, state: Mapping[str, Any], prefix: str, *_: object) -> None:
+    def __call__(self, module: torch.nn.Module, state: Mapping[str, object], prefix: str, *_: object) -> None:
+        """Tells the model, if it still exists, that ``module`` is about to load ``state``."""
         model = self._model()
         if model is not None:
             model.note_loaded(module, state, prefix)
@@ -47,5 +52,5 @@ class LoadWatcher:
             handle.remove()
 
     def __reduce__(self) -> tuple[object, ...]:
-        # A built-in that ignores its arguments, so that a pickled model loads without this package.
+        # The copy is `"".format`, which ignores its arguments. So a pickled model loads without this package.
         return getattr, ("", "format")

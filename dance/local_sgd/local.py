@@ -3,6 +3,10 @@
 After H inner steps each rank sends its pseudo-gradient theta_start - theta, compressed. The mean over all
 ranks is the gradient of an outer optimizer, whose step every rank takes from theta_start. That is one
 message per H steps instead of one per step, and a codec makes it smaller.
+
+A *residual* is the part of an update that a codec has not sent yet; it is added to the next update. A *site*
+is a set of ranks that train one model together, or that share fast links. `Rounds` runs the loop. With
+``members`` a `LocalReplica` wraps it, and recovers from lost nodes.
 """
 
 from __future__ import annotations
@@ -28,11 +32,11 @@ from dance.errors import PeerError
 from dance.local_sgd import arguments, pickles, replica, snapshot
 from dance.local_sgd.auto import TunedRounds, make_tuner
 from dance.local_sgd.checks import Checks
-from dance.local_sgd.choice import candidates
+from dance.local_sgd.choice import list_candidates
 from dance.local_sgd.emergency import GRACE_S
-from dance.local_sgd.extra_steps import ExtraStepRounds
 from dance.local_sgd.learning_rate import RateScale
 from dance.local_sgd.limits import Limits
+from dance.local_sgd.loops import make_rounds
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.outer import averaging
 from dance.local_sgd.placement import Placement
@@ -40,18 +44,21 @@ from dance.local_sgd.rounds import Rounds
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shards import check_shards
 from dance.local_sgd.shared_model import Options, SharedModel
-from dance.local_sgd.sites import place
-from dance.local_sgd.stats import stats_of
+from dance.local_sgd.sites import find_placement
+from dance.local_sgd.stats import collect_stats
 from dance.local_sgd.warning import warn
 
 _T = TypeVar("_T")
 
 
-class _HeldBy(Generic[_T]):
-    """An attribute of `LocalSGD` that is the one of the same name in a ``part`` of its `Rounds`."""
+class _ForwardedAttribute(Generic[_T]):
+    """A descriptor that forwards an attribute of `LocalSGD` to one of its parts.
+
+    With ``every = _ForwardedAttribute("schedule")``, ``self.every`` is ``self._rounds.schedule.every``.
+    """
 
     def __init__(self, part: str) -> None:
-        self._part = attrgetter(f"_rounds.{part}")
+        self._get_part = attrgetter(f"_rounds.{part}")
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
@@ -59,11 +66,11 @@ class _HeldBy(Generic[_T]):
     def __get__(self, local: LocalSGD | None, owner: type | None = None) -> _T:
         if local is None:  # accessed on the class
             return self  # type: ignore[return-value]
-        value: _T = getattr(self._part(local), self._name)
+        value: _T = getattr(self._get_part(local), self._name)
         return value
 
     def __set__(self, local: LocalSGD, value: _T) -> None:
-        setattr(self._part(local), self._name, value)
+        setattr(self._get_part(local), self._name, value)
 
 
 class LocalSGD(HasRankState):
@@ -122,7 +129,7 @@ class LocalSGD(HasRankState):
         deadline: With ``every="auto"``, the end of the run: seconds from now, a timedelta, a datetime, or a
             string such as "18:00".
         budget: With ``every="auto"``, the bytes that a rank may send, startup included: a number, or a string
-            such as "500 MB" or "2 GB a day".
+            such as "500 MB" or "2 GB per day".
         clock: Returns seconds since 1970.
 
     Attributes:
@@ -137,16 +144,16 @@ class LocalSGD(HasRankState):
         ValueError: For an invalid argument; at all ranks if they differ in settings, names or shapes.
     """
 
-    round = _HeldBy[int]("schedule")
-    every = _HeldBy[int]("schedule")
-    delay = _HeldBy[int]("schedule")
-    bytes_sent = _HeldBy[int]("shared.placement")
-    raw_bytes = _HeldBy[int]("shared.placement")
-    codec = _HeldBy[Any]("shared.options")
-    sync_codec = _HeldBy[Any]("shared.options")
-    decay = _HeldBy[float | None]("shared.options")
-    feedback = _HeldBy[ErrorFeedback | None]("shared.options")
-    outer_optimizer = _HeldBy[torch.optim.Optimizer]("shared")
+    round = _ForwardedAttribute[int]("schedule")
+    every = _ForwardedAttribute[int]("schedule")
+    delay = _ForwardedAttribute[int]("schedule")
+    bytes_sent = _ForwardedAttribute[int]("shared.placement")
+    raw_bytes = _ForwardedAttribute[int]("shared.placement")
+    codec = _ForwardedAttribute[Any]("shared.options")
+    sync_codec = _ForwardedAttribute[Any]("shared.options")
+    decay = _ForwardedAttribute[float | None]("shared.options")
+    feedback = _ForwardedAttribute[ErrorFeedback | None]("shared.options")
+    outer_optimizer = _ForwardedAttribute[torch.optim.Optimizer]("shared")
     _scale: RateScale | None = None
 
     def __init__(
@@ -175,12 +182,12 @@ class LocalSGD(HasRankState):
         budget: float | str | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        limits = Limits.of(steps, deadline, budget, clock())
+        limits = Limits.parse(steps, deadline, budget, clock())
         arguments.check_arguments(every, delay, decay, outer_optimizer, feedback, limits)
         arguments.check_extra_steps(extra_steps, every, delay)
-        optimizers = arguments.optimizers_of(scale_lr)
+        optimizers = arguments.list_optimizers(scale_lr)
         if low_memory:
-            arguments.check_low_memory(decay, outer_optimizer, feedback, atomic=members is not None)
+            arguments.check_low_memory(decay, outer_optimizer, feedback, has_members=members is not None)
         if low_rank is not None:
             arguments.check_low_rank(low_rank, every, arguments.as_codec(codec))
         arguments.check_nodes(group, members, min_nodes)
@@ -189,19 +196,21 @@ class LocalSGD(HasRankState):
         options = Options(
             codec=arguments.as_codec(codec),
             make_outer=outer_optimizer or averaging,
-            has_rule=outer_optimizer is None,
+            has_default_outer=outer_optimizer is None,
             sync_codec=None if sync_codec is None else to_codec(sync_codec),
             low_rank=low_rank,
             decay=decay,
             feedback=feedback if isinstance(feedback, ErrorFeedback) else None,
             owns_feedback=feedback is True and not low_memory,
             low_memory=low_memory,
-            folds=feedback is True and low_memory,
-            atomic=members is not None,
+            folds_errors=feedback is True and low_memory,
+            has_members=members is not None,
         )
-        if options.owns_feedback:  # residuals fit any codec that a policy may choose
-            options.feedback = ErrorFeedback(options.codec if isinstance(options.codec, Codec) else "int8")
-        candidate_codecs = candidates(codec) if every == "auto" else ()
+        if options.owns_feedback:
+            # With a policy any codec will do here, since residuals fit all that it may choose.
+            feedback_codec = options.codec if isinstance(options.codec, Codec) else "int8"
+            options.feedback = ErrorFeedback(feedback_codec)
+        candidate_codecs = list_candidates(codec) if every == "auto" else ()
 
         # Ranks that differ in these would deadlock, or continue from different means.
         settings = {
@@ -220,18 +229,22 @@ class LocalSGD(HasRankState):
             "deadline": str(deadline is not None),
             "budget": budget,
         }
+
+        # Meet the other ranks, and compare the settings and the models.
         recovery = None
         site_shares_model = False
         with model.inference_mode():
             if members is None:
                 settings["hierarchical"] = str(hierarchical)
                 settings["group"] = str(sites_of(group))
-                placement, site_shares_model = place(model, settings, group, hierarchical=hierarchical)
+                placement, site_shares_model = find_placement(
+                    model, settings, group, hierarchical=hierarchical
+                )
             else:
                 recovery = replica.enter(members, model, settings, min_nodes=min_nodes, wait_s=wait_s)
                 placement = Placement(model=model, group=recovery.roster.group.process_group)
                 check_shards(model, placement.group)
-            model.agree_on_all()
+            model.record_full_agreement()
 
         shared = SharedModel(placement, options, model.weights())
         checks = Checks(automatic=every == "auto", has_ddp=site_shares_model)
@@ -244,30 +257,38 @@ class LocalSGD(HasRankState):
             extra_steps=extra_steps,
             lockstep=lockstep,
         )
-        self._rounds: Rounds
+        tuner = None
         if every == "auto":
             tuner = make_tuner(shared, candidate_codecs, delay, limits, clock)
-            self._rounds = TunedRounds(schedule, shared, checks, tuner)
+        self._rounds = make_rounds(schedule, shared, checks, tuner)
+        if isinstance(self._rounds, TunedRounds):
             self._rounds.apply_choice()
-        elif extra_steps:
-            self._rounds = ExtraStepRounds(schedule, shared, checks)
-        else:
-            self._rounds = Rounds(schedule, shared, checks)
 
         self._replica: replica.LocalReplica | None = None
         if recovery is not None:
             self._replica = replica.LocalReplica(self._rounds, recovery)
             recovery.attach(self._replica)
+        if scale_lr:
+            self._scale = self._make_rate_scale(optimizers, site_shares_model=site_shares_model)
 
-        if scale_lr and self._replica is not None:
-            self._scale = RateScale(self._replica.size, optimizers)
-        elif scale_lr:
-            self._scale = RateScale(placement.count_learners(together=site_shares_model), optimizers)
+    def _make_rate_scale(
+        self, optimizers: Sequence[torch.optim.Optimizer], *, site_shares_model: bool
+    ) -> RateScale:
+        """Returns the hooks of ``scale_lr``, for the number of models that are averaged."""
+        if self._replica is not None:
+            return RateScale(self._replica.size, optimizers)  # a function, since nodes leave and join
+        placement = self._rounds.shared.placement
+        return RateScale(placement.count_learners(site_shares_model=site_shares_model), optimizers)
+
+    def _select_loop(self) -> Rounds | replica.LocalReplica:
+        """Returns the object that takes steps and syncs."""
+        return self._rounds if self._replica is None else self._replica
 
     def add_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Applies ``scale_lr`` to an inner optimizer, from its next step on; does nothing without it."""
         if self._scale is not None:
-            self._scale.add(*arguments.optimizers_of([optimizer]))
+            arguments.list_optimizers([optimizer])  # raises ValueError if it is no optimizer
+            self._scale.add(optimizer)
 
     def step(self) -> bool:
         """Counts an inner step, and sends and takes outer steps when they are due.
@@ -284,9 +305,8 @@ class LocalSGD(HasRankState):
                 "local_sgd: scale_lr=True has no optimizer to scale; pass scale_lr=optimizer, or call "
                 "add_optimizer before the first step"
             )
-        loop = self._replica or self._rounds
         with self._rounds.emergencies.communicating():
-            has_round_ended = loop.step()
+            has_round_ended = self._select_loop().step()
         self._rounds.swaps.after_step()
         return has_round_ended
 
@@ -300,10 +320,9 @@ class LocalSGD(HasRankState):
         Raises:
             NonFiniteError: At all ranks, if any rank's weights are not finite; nothing has changed.
         """
-        loop = self._replica or self._rounds
         self._rounds.swaps.before_sync()
         with self._rounds.emergencies.communicating():
-            loop.sync()
+            self._select_loop().sync()
         self._rounds.swaps.after_sync()
 
     def has_swapped_weights(self) -> bool:
@@ -323,7 +342,7 @@ class LocalSGD(HasRankState):
     def in_sync(self) -> bool:
         """Whether all ranks hold the same model, as after `sync`; the same at all ranks."""
         shared = self._rounds.shared
-        weights_hold_errors = shared.options.folds and shared.folded
+        weights_hold_errors = shared.options.folds_errors and shared.has_folded_errors
         return self._rounds.is_idle() and not weights_hold_errors
 
     @property
@@ -354,12 +373,12 @@ class LocalSGD(HasRankState):
             machines ``link_is_lower_bound``, ``round_trip_s`` and ``packet_loss`` are the kernel's figures.
         """
         rounds = self._rounds
-        stats = stats_of(rounds.schedule, rounds.shared, rounds.costs)
+        stats = collect_stats(rounds.schedule, rounds.shared, rounds.costs)
         stats["lr_scale"] = 1.0
         if self._scale is not None and self._scale.optimizers:
             stats["lr_scale"] = max(self._scale.factor(optimizer) for optimizer in self._scale.optimizers)
         if rounds.schedule.extra_steps:
-            stats["extra_steps"] = rounds.schedule.extra_taken
+            stats["extra_steps"] = rounds.schedule.extra_steps_taken
             stats["weight"] = rounds.shared.weight
         return stats
 
@@ -374,7 +393,7 @@ class LocalSGD(HasRankState):
         """
         if self.feedback is None or not self._rounds.is_idle():
             return
-        if self._rounds.shared.skipped or applied:
+        if self._rounds.shared.has_skipped_step or applied:
             self.feedback.forget_step(applied)
 
     @property
@@ -415,7 +434,8 @@ class LocalSGD(HasRankState):
         if timeout_s is None and emergencies.is_emergency():
             timeout_s = GRACE_S
         is_missing = timeout_s is not None and not self.wait_for_message(timeout_s)
-        is_broken_off = emergencies.is_unfinished and self._replica is None  # members revert such a message
+        # An exception has interrupted a message. With members, the replica reverts such a message.
+        is_broken_off = emergencies.is_unfinished and self._replica is None
         if is_missing or is_broken_off:
             return snapshot.save(self._rounds, with_message=False)
         if self._replica is not None:
@@ -443,14 +463,17 @@ class LocalSGD(HasRankState):
             self._replica.load(state)
 
     def _state_group(self) -> dist.ProcessGroup | None:
+        """Returns the group whose snapshots `full_state_dict` gathers."""
         return self._rounds.shared.placement.snapshot_group()
 
     def __getstate__(self) -> dict[str, Any]:
+        """Returns the attributes of this object and of its parts in one dictionary."""
         attributes = dict(vars(self))
         rounds = attributes.pop("_rounds")
         return pickles.flatten(rounds) | attributes
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
+        """Rebuilds the parts from a result of `__getstate__`, also from one of an earlier version."""
         self._rounds, attributes = pickles.rebuild(state)
         vars(self).update(attributes)
         self._replica = None  # a copy is no member of the run

@@ -2,6 +2,10 @@
 
 Over a few steps, a layer's update lies mostly in a few directions. Each rank finds those of its own update by
 a randomised SVD (Halko et al. 2011) and sends the factors to all others; the rest is its residual.
+
+`Spans` map the names of parameters to ranges of their elements. A *site* is a set of ranks that train one
+model together, or that share fast links. A *buffer* supplies a vector to the all-reduce (`read`), and takes
+the result. A `Segment` is the buffer of some spans of the update; `Factors` wraps one.
 """
 
 from __future__ import annotations
@@ -15,34 +19,40 @@ import torch
 
 from dance.distributed.buffers import EncodeBuffer, placeholder
 from dance.distributed.streams import upload
-from dance.local_sgd.update import Derived, Segment
-from dance.local_sgd.vectors import Spans, cut
+from dance.local_sgd.update import DerivedBuffer, Segment
+from dance.local_sgd.vectors import Spans, split_spans
 from dance.plan import CHUNK_NUMEL, Span
 
 _MATRIX_NUMEL = 1 << 22  # larger matrices are factored in blocks of rows, which bounds memory
 _GRID = 2.0**20  # products of two such integers, and sums of 4096 of them, are exact in float64
+_MIN_MAGNITUDE = 1e-30  # these two prevent divisions by zero
+_MIN_SCALE = 1e-18
 
 
 def make_low_rank_buffers(
     spans: Spans,
     tensors: Mapping[str, torch.Tensor],
-    rank: int,
+    matrix_rank: int,
     make_segment: Callable[[Spans], Segment],
-    numel: int,
+    max_numel: int,
 ) -> list[EncodeBuffer]:
-    """Returns the buffers that send ``spans``: factors, and segments of at most ``numel`` other elements."""
+    """Returns the buffers that send ``spans`` of ``tensors``.
+
+    Whole rows of large matrices become `Factors`. All other elements go into segments of at most
+    ``max_numel``.
+    """
     buffers: list[EncodeBuffer] = []
-    leftovers: list[Spans] = [{}]
+    leftovers: list[Spans] = [{}]  # the elements that are not factored
     for name, (start, stop) in spans.items():
         num_columns = max(1, math.prod(tensors[name].shape[1:]))  # shape (n, ...) is a matrix of n rows
-        blocks = _divide_into_blocks((start, stop), num_columns, rank)
+        blocks = _divide_into_blocks((start, stop), num_columns, matrix_rank)
         if not blocks:
             leftovers[-1][name] = (start, stop)
             continue
-        buffers += [Factors(make_segment({name: block}), num_columns, rank) for block in blocks]
+        buffers += [Factors(make_segment({name: block}), num_columns, matrix_rank) for block in blocks]
         # The span may begin and end within a row.
-        blocks_start = blocks[0][0]
-        blocks_stop = blocks[-1][1]
+        blocks_start, _ = blocks[0]
+        _, blocks_stop = blocks[-1]
         if start < blocks_start:
             leftovers[-1][name] = (start, blocks_start)
         if blocks_stop < stop:
@@ -50,27 +60,29 @@ def make_low_rank_buffers(
                 leftovers.append({})
             leftovers[-1][name] = (blocks_stop, stop)
     for leftover in leftovers:
-        buffers += [make_segment(segment_spans) for segment_spans in cut(leftover, numel)]
+        buffers += [make_segment(segment_spans) for segment_spans in split_spans(leftover, max_numel)]
     return buffers
 
 
-def _divide_into_blocks(span: Span, num_columns: int, rank: int) -> list[Span]:
+def _divide_into_blocks(span: Span, num_columns: int, matrix_rank: int) -> list[Span]:
     """Divides the whole rows in ``span`` into even blocks; none unless factors would halve their size."""
     start, stop = span
     first_row = math.ceil(start / num_columns)
     num_rows = stop // num_columns - first_row
-    max_rows = min(_MATRIX_NUMEL // num_columns, CHUNK_NUMEL // rank - num_columns)  # factors are one packet
+    rows_per_packet = CHUNK_NUMEL // matrix_rank - num_columns  # both factors must fit into one packet
+    max_rows = min(_MATRIX_NUMEL // num_columns, rows_per_packet)
     if num_rows <= 0 or max_rows <= 0:
         return []
     num_blocks = math.ceil(num_rows / max_rows)
     block_rows = num_rows // num_blocks
-    if 2 * rank * (block_rows + num_columns) > block_rows * num_columns:
+    factors_numel = matrix_rank * (block_rows + num_columns)
+    if 2 * factors_numel > block_rows * num_columns:
         return []
     edge_rows = [first_row + num_rows * index // num_blocks for index in range(num_blocks + 1)]
     return list(pairwise(row * num_columns for row in edge_rows))
 
 
-class Factors(Derived):
+class Factors(DerivedBuffer):
     """Sends ``segment``, a matrix of ``num_columns`` columns, as two factors of rank ``matrix_rank``."""
 
     def __init__(self, segment: Segment, num_columns: int, matrix_rank: int) -> None:
@@ -87,8 +99,8 @@ class Factors(Derived):
             segment.codec, values, key=segment.key, seed=segment.seed, step=segment.step, rank=segment.rank
         )
 
-    def over(self, share: EncodeBuffer) -> Factors:
-        """Returns factors of ``share``, the sum within a site, which they replace by the sum of all sites."""
+    def with_source(self, share: EncodeBuffer) -> Factors:
+        """Returns a copy that factors ``share``, the sum within a site, and stores the total there."""
         factors = copy(self)
         factors.source = share
         factors._is_between_sites = True
@@ -111,11 +123,12 @@ class Factors(Derived):
             shape = (matrix.shape[1], self._matrix_rank)
             directions = torch.randn(shape, generator=generator, dtype=torch.float32, device="cpu")
             projection = matrix @ upload(directions, matrix.device)
-            projection /= projection.abs().amax().clamp(min=1e-30)  # the next products must not underflow
-            left = torch.linalg.qr(matrix @ (matrix.T @ projection)).Q.T
+            projection /= projection.abs().amax().clamp(min=_MIN_MAGNITUDE)  # or the products may underflow
+            projection = matrix @ (matrix.T @ projection)
+            left = torch.linalg.qr(projection).Q.T
             right = left @ matrix
             # Both factors of a direction get the same norm, so that quantization error affects them equally.
-            scale = torch.linalg.vector_norm(right, dim=1, keepdim=True).sqrt().clamp(min=1e-18)
+            scale = torch.linalg.vector_norm(right, dim=1, keepdim=True).sqrt().clamp(min=_MIN_SCALE)
             return torch.cat([(left * scale).flatten(), (right / scale).flatten()])
 
     def store_each(self, vectors: Sequence[torch.Tensor]) -> None:
@@ -139,7 +152,7 @@ class Factors(Derived):
 
     def _multiply(self, factors: torch.Tensor) -> torch.Tensor:
         """Returns the product of ``factors``; it sums integers, so all machines get the same bits."""
-        unit = factors.abs().amax().double().clamp(min=1e-30) / _GRID
+        unit = factors.abs().amax().double().clamp(min=_MIN_MAGNITUDE) / _GRID
         integers = (factors.double() / unit).round()
         left, right = integers.tensor_split([self._matrix_rank * self._num_rows])
         product = left.view(self._matrix_rank, -1).T @ right.view(self._matrix_rank, -1)

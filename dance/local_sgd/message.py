@@ -1,4 +1,11 @@
-"""A message: the note that announces it, what a rank has sent, when the means are due, and its cost."""
+"""`Message`: one all-reduce of the ranks' updates, from its start until it is applied, and its cost.
+
+Before a message the ranks compare a *note*, a number that describes it. If the notes differ, the message is
+*refused* and changes nothing.
+
+The *start* holds the weights that all ranks shared after the last outer step. `Spans` map the names of
+parameters to ranges of their elements. A pseudo-gradient is the start minus a rank's weights.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +26,7 @@ from dance.local_sgd.wait_timer import WaitTimer
 # Notes that end a call even if all ranks send them.
 NOT_READY = 0
 NOT_FINITE = 1
+_ORDINARY_BIT = 2  # set in all other notes
 
 
 class NotesDifferError(DanceError):
@@ -41,16 +49,16 @@ class Note:
     is_finite: Callable[[], bool]
     prepare_send_ahead: Callable[[], tuple[torch.Tensor, Callable[[], None]]]
 
-    def number(self, *, checked: bool = True) -> int:
-        """Returns the 64-bit value that the ranks compare; if ``checked``, it calls `is_finite`."""
-        if checked and not self.is_finite():
+    def to_number(self, *, check_finite: bool = True) -> int:
+        """Returns the 64-bit value that the ranks compare; ``check_finite`` may wait for the GPU."""
+        if check_finite and not self.is_finite():
             return NOT_FINITE
         if self.position is None:
             return NOT_READY
-        return digest_of(self.position) | 2  # never one of the two special notes
+        return compute_digest(self.position) | _ORDINARY_BIT
 
 
-def digest_of(value: object) -> int:
+def compute_digest(value: object) -> int:
     """Returns a number of 56 bits that is the same at all ranks for equal values."""
     return int.from_bytes(hashlib.sha256(repr(value).encode()).digest()[:7], "little")
 
@@ -60,13 +68,13 @@ class Message:
     """Pseudo-gradients of ``spans`` of the parameters, and buffers, which ``works`` average.
 
     Attributes:
-        steps: Inner steps until it is applied.
+        steps_left: Inner steps until it is applied.
         buffers: Copies of the buffers that were sent; ``buffer_means`` receives their means.
-        frozen: Frozen parameters that changed, identically at all ranks unless the message is refused.
+        frozen_names: Frozen parameters that changed, identically at all ranks unless the message is refused.
         is_new: Whether this process has sent it; otherwise it comes from a snapshot.
-        failed: The error text, if weights were not finite; there are then no means.
-        refused: Whether the ranks' notes, which describe what they send, differed; no means then either.
-        rows: Measurements of all ranks after step ``at``, for automatic choices.
+        nonfinite_error: The error text, if weights were not finite; there are then no means.
+        is_refused: Whether the ranks' notes, which describe what they send, differed; no means then either.
+        rows: Measurements of all ranks after step ``rows_step``, for automatic choices.
         seconds: Duration of the call, of which ``wire_s`` were on the wire (None: not known).
         late_s: The part of it spent waiting for the others' notes, longest for that of ``late_rank``.
         work_s: Time of the arithmetic around the codec.
@@ -77,17 +85,17 @@ class Message:
     spans: Spans
     update: Update | None = None
     works: Sequence[dd.Work] = ()
-    steps: int = 0
+    steps_left: int = 0
     buffers: dict[str, torch.Tensor] = field(default_factory=dict)
     buffer_means: Vector | None = None
-    frozen: Sequence[str] = ()
+    frozen_names: Sequence[str] = ()
     is_new: bool = False
-    failed: str = ""
-    refused: bool = False
+    nonfinite_error: str = ""
+    is_refused: bool = False
     bytes_sent: int = 0
     raw_bytes: int = 0
     rows: torch.Tensor | None = None
-    at: int = 0
+    rows_step: int = 0
     seconds: float = 0.0
     wire_s: float | None = None
     late_s: float = 0.0
@@ -119,22 +127,24 @@ class Message:
         self.works = ()
 
     def _wait_for_works(self) -> None:
+        """Waits for all works. Records the two errors that all ranks get alike, and raises any other."""
         for work in self.works:
             error = capture_exception(work.wait)
             if isinstance(error, NonFiniteError):
-                self.failed = str(error)
+                self.nonfinite_error = str(error)
             elif isinstance(error, NotesDifferError):
-                self.refused = True
+                self.is_refused = True
             elif error is not None:
                 raise error
 
     def _read_stats(self) -> None:
+        """Adds up the bytes of the completed works, and takes the timings of the last one."""
         for work in self.works:
             stats = work.stats()
             self.bytes_sent += stats.bytes_sent + stats.framing_bytes
-            if not self.failed and not self.refused:
+            if not self.nonfinite_error and not self.is_refused:
                 self.raw_bytes += stats.raw_bytes
-            # The last work is the pseudo-gradients.
+            # The last work sends the pseudo-gradients.
             self.seconds = stats.seconds
             self.wire_s = stats.wire_s
             self.codec = stats.codec
@@ -144,13 +154,13 @@ class Message:
 
 @dataclass(kw_only=True)
 class Costs:
-    """What messages have cost this process since step ``began_at`` of the run, at the time ``began_s``.
+    """The cost of this process's messages since step ``first_step`` of the run, at the time ``began_s``.
 
     Attributes:
-        recent: The latest messages, a round's worth, without their vectors.
+        recent_messages: The latest messages, a round's worth, without their vectors.
     """
 
-    began_at: int
+    first_step: int
     began_s: float = field(default_factory=time.monotonic)
     waits: WaitTimer = field(default_factory=WaitTimer)
-    recent: list[Message] = field(default_factory=list)
+    recent_messages: list[Message] = field(default_factory=list)

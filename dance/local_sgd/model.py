@@ -5,6 +5,9 @@ reassigned, and weights are loaded. So the model is inspected before every messa
 
 A parameter is *trained* if it is averaged; it then has a *start*, its value after the last outer step. The
 others are *frozen*, and are only watched for changes. A complex number counts as two real ones.
+
+Three values show such a change, at rising cost: the *stamp* (address and version counter), the *probes* (a
+few elements) and the *digest* (a hash of all elements). Together they are the parameter's *mark*.
 """
 
 from __future__ import annotations
@@ -12,11 +15,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 
-from dance.codecs import DTYPES
 from dance.distributed.model_tensors import (
     ModelTensors,
     Parameters,
@@ -28,7 +29,14 @@ from dance.distributed.model_tensors import (
 )
 from dance.local_sgd.loads import LoadWatcher
 from dance.local_sgd.probes import ProbeWatcher, read_probes, read_stamp
-from dance.local_sgd.vectors import SAMPLE_NUMEL, pieces_of, sample, select_flagged, whole
+from dance.local_sgd.vectors import (
+    SAMPLE_NUMEL,
+    is_encodable,
+    make_full_spans,
+    sample,
+    select_flagged,
+    view_spans,
+)
 
 Tensors = dict[str, torch.Tensor]
 _WRAPPERS = re.compile(
@@ -36,7 +44,7 @@ _WRAPPERS = re.compile(
 )
 
 
-def plain(name: str) -> str:
+def strip_wrappers(name: str) -> str:
     """Returns ``name`` without the parts that DDP, torch.compile and activation checkpointing add."""
     return _WRAPPERS.sub("", name)
 
@@ -47,19 +55,19 @@ class Survey:
 
     Attributes:
         parameters: All parameters, trained or frozen, by current name.
-        former: Maps the current name of each tracked parameter to the name under which it is tracked.
-        fresh: Parameters without a start that need one: new, replaced, resized or unfrozen.
-        moved: Digests of frozen parameters that have changed.
+        former_names: Maps the current name of each tracked parameter to the name under which it is tracked.
+        fresh_names: Parameters without a start that need one: new, replaced, resized or unfrozen.
+        changed_digests: Digests of frozen parameters that have changed.
         buffers: Persistent floating-point buffers that have changed.
-        settled: Whether the model has the same parameters as before, and none is fresh.
+        is_settled: Whether the model has the same parameters as before, and none is fresh.
     """
 
     parameters: Tensors
-    former: dict[str, str]
-    fresh: list[str]
-    moved: dict[str, int]
+    former_names: dict[str, str]
+    fresh_names: list[str]
+    changed_digests: dict[str, int]
     buffers: Tensors
-    settled: bool
+    is_settled: bool
 
 
 class TrackedModel:
@@ -75,31 +83,30 @@ class TrackedModel:
     _has_moving_frozen = False  # whether a frozen parameter has ever changed
     is_replaced = False
 
-    def __init__(self, source: Parameters, known: ModelTensors, statistics: Tensors | None = None) -> None:
+    def __init__(self, source: Parameters, tensors: ModelTensors, statistics: Tensors | None = None) -> None:
+        """``source`` is the user's argument of `LocalSGD`, and ``tensors`` are those that it has now."""
         self._statistics = statistics or {}  # buffers without a module, from pickles of version 0.2
-        self._source: torch.nn.Module | Mapping[str, torch.Tensor] = known.trained | known.frozen
+        self._source: torch.nn.Module | Mapping[str, torch.Tensor] = tensors.trained | tensors.frozen
         if isinstance(source, (torch.nn.Module, Mapping)):
             self._source = source
         # Whether requires_grad tells what is frozen; not if the caller trains without gradients.
-        self._freezes = any(param.requires_grad for param in known.trained.values())
+        self._freezes = any(param.requires_grad for param in tensors.trained.values())
         self.loaded: Tensors = {}
         self.touched: set[str] = set()
         self._unfrozen: set[str] = set()  # frozen parameters that have required a gradient in some step
         self._buffers: Tensors = {}  # copies, as the ranks last agreed on them
         self._watcher: LoadWatcher | None = None
-        self.track(known.trained, known.frozen)
+        self.track(tensors.trained, tensors.frozen)
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
+        """Leaves out the watchers, which a copy makes anew when it needs them."""
         return {**vars(self), "_watcher": None, "_probe_watcher": None}
 
     def track(self, trained: Tensors, frozen: Tensors) -> None:
         """Tracks these parameters from now on. Raises ValueError if they cannot be averaged."""
         device = next(iter(trained.values())).device
         for name, param in trained.items():
-            if (
-                str(real_values_of(param).dtype).removeprefix("torch.") not in DTYPES
-                or param.device != device
-            ):
+            if not is_encodable(real_values_of(param)) or param.device != device:
                 raise ValueError(
                     "local_sgd: expected float32, float16, bfloat16 or complex64 on one device, got "
                     f"{param.dtype} on {param.device} for {name!r}; cast or move it first"
@@ -115,8 +122,8 @@ class TrackedModel:
     def retrack(self, trained: Tensors) -> None:
         """Makes ``trained`` the parameters with a start, and all others frozen ones."""
         marks = self._marks
-        tracked = self.trained | self.frozen
-        frozen = {name: tracked[name] for name in sorted(tracked) if name not in trained}
+        tracked_params = self.trained | self.frozen
+        frozen = {name: tracked_params[name] for name in sorted(tracked_params) if name not in trained}
         self.track(trained, frozen)
         self._marks = {name: marks[name] for name in frozen if name in marks}
 
@@ -132,7 +139,7 @@ class TrackedModel:
     def sample(self) -> torch.Tensor:
         """Returns a few thousand of the weights."""
         weights = self.weights()
-        return sample(pieces_of(weights, whole(weights)), SAMPLE_NUMEL)
+        return sample(view_spans(weights, make_full_spans(weights)), SAMPLE_NUMEL)
 
     def inference_mode(self) -> torch.inference_mode:
         """Returns the mode in which the weights may be changed."""
@@ -144,7 +151,7 @@ class TrackedModel:
         buffers = distinct(source.named_buffers()) if isinstance(source, torch.nn.Module) else {}
         return ModelTensors(caller="local_sgd", trained=self.trained, frozen=self.frozen, buffers=buffers)
 
-    def statistics(self) -> Tensors:
+    def averaged_buffers(self) -> Tensors:
         """Returns the buffers that are averaged if they change: the persistent floating-point ones."""
         buffers = []
         for prefix, module in self.modules():
@@ -154,7 +161,7 @@ class TrackedModel:
                 if buffer.is_floating_point() or buffer.is_complex():
                     buffers.append((f"{prefix}.{name}".lstrip("."), buffer))
         buffers += self._statistics.items()
-        return {plain(name): real_values_of(buffer) for name, buffer in distinct(buffers).items()}
+        return {strip_wrappers(name): real_values_of(buffer) for name, buffer in distinct(buffers).items()}
 
     def modules(self) -> Iterable[tuple[str, torch.nn.Module]]:
         """Returns the modules by name; none if only tensors were given."""
@@ -166,26 +173,27 @@ class TrackedModel:
         if self._watcher is None:
             self.watch()
         for name, param in self.trained.items():
-            if param.requires_grad or not (self._freezes and is_frozen(param)):
+            if param.requires_grad or not self._freezes or not is_frozen(param):
                 self.touched.add(name)
 
-    def agree(self, frozen: Iterable[str], buffers: Mapping[str, torch.Tensor]) -> None:
+    def record_agreement(self, frozen: Iterable[str], buffers: Mapping[str, torch.Tensor]) -> None:
         """Records that all ranks hold these ``frozen`` parameters, as they are now, and these ``buffers``."""
         params = {name: self.frozen[name] for name in frozen}
         for name, probes in read_probes(params).items():
-            self._marks[name] = (read_stamp(params[name]), probes, digest(real_values_of(params[name])))
+            param = params[name]
+            self._marks[name] = (read_stamp(param), probes, digest(real_values_of(param)))
         if params:
             self._probe_watcher = None
         for name, buffer in buffers.items():
             self._buffers[name] = buffer.clone()
 
-    def agree_on_all(self) -> None:
+    def record_full_agreement(self) -> None:
         """Records that all ranks hold the same frozen parameters and buffers."""
         self._buffers = {}
         frozen = [
             name for name, param in self.frozen.items() if param.is_floating_point() or param.is_complex()
         ]
-        self.agree(frozen, self.statistics())
+        self.record_agreement(frozen, self.averaged_buffers())
         self.watch()
 
     def survey(self, *, buffers: bool, may_lag: bool = False) -> Survey:
@@ -194,33 +202,39 @@ class TrackedModel:
         With ``may_lag`` the first write to the ``.data`` of a frozen CUDA tensor is found one call late.
         """
         parameters = self._list_parameters()
-        former = self._match_parameters(parameters)
-        fresh = [name for name in parameters if name not in former or self._was_unfrozen(former[name])]
-        has_all_tracked = len(former) == len(self.trained) + len(self.frozen)
+        former_names = self._match_parameters(parameters)
+        fresh_names = [
+            name for name in parameters if name not in former_names or self._was_unfrozen(former_names[name])
+        ]
+        has_all_tracked = len(former_names) == len(self.trained) + len(self.frozen)
         is_on_device = all(param.device == self.device for param in self.trained.values())
         return Survey(
             parameters=parameters,
-            former=former,
-            fresh=fresh,
-            moved=self._find_moved(set(former.values()), may_lag=may_lag),
+            former_names=former_names,
+            fresh_names=fresh_names,
+            changed_digests=self._find_changed_frozen(set(former_names.values()), may_lag=may_lag),
             buffers=self._find_changed_buffers() if buffers else {},
-            settled=not fresh and has_all_tracked and is_on_device,
+            is_settled=not fresh_names and has_all_tracked and is_on_device,
         )
 
     def _list_parameters(self) -> Tensors:
         """Returns the present parameters in order of name; wrapping a layer does not change its names."""
         source = self._source
-        present: Tensors = dict(source.named_parameters() if isinstance(source, torch.nn.Module) else source)
-        tracked = self.trained | self.frozen
-        if len(present) == len(tracked) and all(tracked.get(name) is present[name] for name in present):
-            return {name: present[name] for name in sorted(present)}
-        tracked_names = {plain(name): name for name in tracked}
-        renamed = []
-        for name, param in present.items():
-            if name not in tracked:
-                name = tracked_names.get(plain(name), name)
-            renamed.append((name, param))
-        return distinct(renamed)
+        if isinstance(source, torch.nn.Module):
+            params: Tensors = dict(source.named_parameters())
+        else:
+            params = dict(source)
+        tracked_params = self.trained | self.frozen
+        are_all_tracked = all(tracked_params.get(name) is param for name, param in params.items())
+        if are_all_tracked and len(params) == len(tracked_params):
+            return {name: params[name] for name in sorted(params)}
+        tracked_names = {strip_wrappers(name): name for name in tracked_params}
+        named_params = []
+        for name, param in params.items():
+            if name not in tracked_params:
+                name = tracked_names.get(strip_wrappers(name), name)
+            named_params.append((name, param))
+        return distinct(named_params)
 
     def _match_parameters(self, parameters: Tensors) -> dict[str, str]:
         """Maps the names of those ``parameters`` that are tracked to the names under which they are.
@@ -229,7 +243,7 @@ class TrackedModel:
         loaded, or if both are frozen. It is then tracked in the other's place.
         """
         names_by_id = {id(param): name for name, param in (self.trained | self.frozen).items()}
-        former = {}
+        former_names = {}
         for name, param in parameters.items():
             if id(param) in names_by_id:
                 tracked_name = names_by_id[id(param)]
@@ -239,34 +253,35 @@ class TrackedModel:
                 continue
             if param.shape != self._shapes[tracked_name]:
                 continue
-            former[name] = tracked_name
+            former_names[name] = tracked_name
             if tracked_name in self.trained:
                 self.trained[tracked_name] = param
             else:
                 self.frozen[tracked_name] = param
-        return former
+        return former_names
 
     def _was_unfrozen(self, name: str) -> bool:
+        """Returns whether a parameter that is tracked as frozen has required a gradient since then."""
         return name in self.frozen and (name in self._unfrozen or self.frozen[name].requires_grad)
 
-    def _find_moved(self, present: set[str], *, may_lag: bool) -> dict[str, int]:
-        """Returns the digests of the frozen parameters among ``present`` that have changed."""
-        params = {name: self.frozen[name] for name in self._marks if name in present}
+    def _find_changed_frozen(self, present_names: set[str], *, may_lag: bool) -> dict[str, int]:
+        """Returns the digests of the frozen parameters among ``present_names`` that have changed."""
+        params = {name: self.frozen[name] for name in self._marks if name in present_names}
         # Once they change, all ranks must notice that in the same message, with or without a GPU.
         may_lag = may_lag and not self._has_moving_frozen
         if self._probe_watcher is not None and not self._probe_watcher.sees_change(params, may_lag=may_lag):
             return {}
-        moved = self._compare_with_marks(params)
+        changed_digests = self._compare_with_marks(params)
         self._probe_watcher = None
-        if moved:
+        if changed_digests:
             self._has_moving_frozen = True
         elif self.device.type == "cuda":
             self._probe_watcher = ProbeWatcher(params)
-        return moved
+        return changed_digests
 
     def _compare_with_marks(self, params: Tensors) -> dict[str, int]:
         """Returns the digests that differ from the agreed ones; computes only those that may differ."""
-        moved = {}
+        changed_digests = {}
         probes = read_probes(params)
         for name, param in params.items():
             agreed_stamp, agreed_probes, agreed_digest = self._marks[name]
@@ -277,38 +292,40 @@ class TrackedModel:
             if new_digest == agreed_digest:
                 self._marks[name] = (stamp, probes[name], agreed_digest)
             else:
-                moved[name] = new_digest
-        return moved
+                changed_digests[name] = new_digest
+        return changed_digests
 
     def _find_changed_buffers(self) -> Tensors:
-        buffers = self.statistics()
+        """Returns the averaged buffers that differ from the copies on which the ranks last agreed."""
+        buffers = self.averaged_buffers()
         differs = {name: _differs(buffer, self._buffers.get(name)) for name, buffer in buffers.items()}
         changed_names = select_flagged(differs)
         return {name: buffer for name, buffer in buffers.items() if name in changed_names}
 
     def watch(self) -> None:
         """Registers a `load_state_dict` hook on every module that has parameters."""
-        self._watcher = self._watcher or LoadWatcher(self)
+        if self._watcher is None:
+            self._watcher = LoadWatcher(self)
         for _, module in self.modules():
             self._watcher.watch(module)
 
-    def note_loaded(self, module: torch.nn.Module, state: Mapping[str, Any], prefix: str) -> None:
+    def note_loaded(self, module: torch.nn.Module, state: Mapping[str, object], prefix: str) -> None:
         """Copies the trained weights in ``state`` that ``module`` is about to load."""
         assert self._watcher is not None
         for key, param in module._parameters.items():
-            name = self._watcher.name_of(param, self.trained)
+            name = self._watcher.find_name(param, self.trained)
             value = state.get(prefix + key)
             if name is not None and isinstance(value, torch.Tensor) and value.shape == self._shapes[name]:
                 weight = values_of(value).to(self.device, self.trained[name].dtype, copy=True)
                 self.loaded[name] = real_values_of(weight)
 
 
-def _differs(buffer: torch.Tensor, agreed: torch.Tensor | None) -> torch.Tensor:
-    """Returns whether ``buffer`` differs from its ``agreed`` copy, as a tensor; NaN equals NaN."""
+def _differs(buffer: torch.Tensor, agreed_copy: torch.Tensor | None) -> torch.Tensor:
+    """Returns whether ``buffer`` differs from ``agreed_copy``, as a tensor; NaN equals NaN."""
     layout = (buffer.shape, buffer.dtype, buffer.device)
-    if agreed is None or layout != (agreed.shape, agreed.dtype, agreed.device):
+    if agreed_copy is None or layout != (agreed_copy.shape, agreed_copy.dtype, agreed_copy.device):
         return buffer.new_ones((), dtype=torch.bool)
-    if buffer.is_cpu and torch.equal(buffer, agreed):  # faster, but the host would wait for a GPU
+    if buffer.is_cpu and torch.equal(buffer, agreed_copy):  # faster, but the host would wait for a GPU
         return buffer.new_zeros((), dtype=torch.bool)
-    both_nan = buffer.isnan() & agreed.isnan()
-    return ((buffer != agreed) & ~both_nan).any()
+    both_nan = buffer.isnan() & agreed_copy.isnan()
+    return ((buffer != agreed_copy) & ~both_nan).any()

@@ -20,6 +20,7 @@ from dance.distributed.model_tensors import in_groups
 GROUP_NBYTES = 1 << 18  # bytes of tensors in one foreach call; intermediate results take as much memory
 _DECAY = 0.95
 _MAX_EXTRA_RATE = 1.0  # reached at a ratio of 1/128; sparser codecs would need more, but are too noisy
+_UNIT_RATE_SPARSITY = 128.0  # with the default decay, a ratio of 1/128 adds 1 to the rate
 
 
 class OuterSGD(torch.optim.Optimizer):
@@ -47,11 +48,11 @@ class OuterSGD(torch.optim.Optimizer):
         """Changes the parameters that have a gradient, in place."""
         assert closure is None
         for group in self.param_groups:
-            with_grads = [param for param in group["params"] if param.grad is not None]
-            for params in in_groups(with_grads, GROUP_NBYTES):
+            params_with_grads = [param for param in group["params"] if param.grad is not None]
+            for params in in_groups(params_with_grads, GROUP_NBYTES):
                 grads = [param.grad for param in params if param.grad is not None]
                 buffers = [self.momentum_buffer(param) for param in params] if group["momentum"] else []
-                torch._foreach_sub_(params, steps_of(grads, buffers, group))
+                torch._foreach_sub_(params, compute_steps(grads, buffers, group))
 
     def momentum_buffer(self, parameter: torch.Tensor) -> torch.Tensor:
         """Returns the momentum of ``parameter``, which starts as zeros."""
@@ -62,7 +63,7 @@ class OuterSGD(torch.optim.Optimizer):
         return buffer
 
 
-def steps_of(
+def compute_steps(
     gradients: list[torch.Tensor], buffers: list[torch.Tensor], settings: Mapping[str, Any]
 ) -> list[torch.Tensor]:
     """Returns the updates that `OuterSGD` subtracts, and advances the momentum ``buffers`` in place."""
@@ -81,19 +82,28 @@ def steps_of(
 
 
 def rebind(
-    optimizer: torch.optim.Optimizer, old: Mapping[str, torch.Tensor], new: Mapping[str, torch.Tensor]
+    optimizer: torch.optim.Optimizer,
+    old_params: Mapping[str, torch.Tensor],
+    new_params: Mapping[str, torch.Tensor],
 ) -> None:
-    """Points ``optimizer`` at the ``new`` tensors; each keeps the group and state of its ``old`` version."""
-    states = {new[name]: optimizer.state[param] for name, param in old.items() if param in optimizer.state}
+    """Makes ``optimizer`` step ``new_params`` instead of its present parameters.
+
+    One whose name is in ``old_params`` takes over that tensor's group and state. Others join the first group.
+    """
+    states = {}
+    for name, old_param in old_params.items():
+        if old_param in optimizer.state:
+            states[new_params[name]] = optimizer.state[old_param]
     optimizer.state.clear()
     optimizer.state.update(states)
+
     group_by_param = {}
     for group in optimizer.param_groups:
         for param in group["params"]:
             group_by_param[param] = group
         group["params"] = []
-    for name, param in new.items():
-        group = group_by_param.get(old.get(name), optimizer.param_groups[0])
+    for name, param in new_params.items():
+        group = group_by_param.get(old_params.get(name), optimizer.param_groups[0])
         group["params"].append(param)
 
 
@@ -111,7 +121,7 @@ def rate_of(codec: Codec, decay: float, hops: int = 1) -> float:
     """
     if not isinstance(codec, (TopK, Dgc)):
         return 1.0
-    extra_rate = (1.0 - decay) / (1.0 - _DECAY) / (128.0 * codec.ratio)
+    extra_rate = (1.0 - decay) / (1.0 - _DECAY) / (_UNIT_RATE_SPARSITY * codec.ratio)
     return 1.0 + hops * min(_MAX_EXTRA_RATE, extra_rate)
 
 

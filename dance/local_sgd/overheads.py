@@ -35,16 +35,16 @@ def warn_if_sharded(optimizer: torch.optim.Optimizer) -> None:
 
 def warn_if_buffers_dominate(buffers: Mapping[str, torch.Tensor], num_weights: int, codec: object) -> bool:
     """Warns, and returns True, if ``buffers`` take more bytes than ``num_weights`` weights in ``codec``."""
-    buffer_nbytes = 4 * sum(buffer.numel() for buffer in buffers.values())
+    buffer_nbytes = torch.float32.itemsize * sum(buffer.numel() for buffer in buffers.values())
     if buffer_nbytes <= NEGLIGIBLE_NBYTES:
         return False
     # A policy counts as one byte per weight.
     weight_nbytes = codec.packet_nbytes(num_weights) if isinstance(codec, Codec) else num_weights
     if buffer_nbytes <= weight_nbytes:
         return False
-    largest = max(buffers, key=lambda name: buffers[name].numel())
+    largest_name = max(buffers, key=lambda name: buffers[name].numel())
     warn(
-        f"buffers that change, such as {largest!r}, are sent uncompressed: {buffer_nbytes:,} bytes per "
+        f"buffers that change, such as {largest_name!r}, are sent uncompressed: {buffer_nbytes:,} bytes per "
         f"round, against {weight_nbytes:,} for the parameters. If each rank may keep its own, as with a "
         "moving average or a queue, register them with persistent=False and save them yourself"
     )

@@ -1,22 +1,25 @@
-"""The division of a model into the parts that are sent one after another with a delay."""
+"""The division of a model into the parts that are sent one after another with a delay.
+
+`Spans` map the names of parameters to ranges of their elements.
+"""
 
 from __future__ import annotations
 
 import math
 
-from dance.local_sgd.vectors import Spans, count, cut
+from dance.local_sgd.vectors import Spans, count_elements, split_spans
 
 
 def even_parts(spans: Spans, max_parts: int) -> list[Spans]:
     """Divides ``spans`` into at most ``max_parts`` parts of equal size, across and within tensors."""
-    return cut(spans, math.ceil(count(spans) / max_parts))
+    return split_spans(spans, math.ceil(count_elements(spans) / max_parts))
 
 
 def whole_parts(spans: Spans, max_parts: int) -> list[Spans]:
     """Divides ``spans`` into at most ``max_parts`` parts of whole tensors, minimizing the largest part."""
     # Binary search for the smallest limit on the size of a part.
     low = max(stop - start for start, stop in spans.values())
-    high = count(spans)
+    high = count_elements(spans)
     while low < high:
         middle = (low + high) // 2
         if len(_pack(spans, middle)) <= max_parts:

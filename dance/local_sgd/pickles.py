@@ -1,4 +1,8 @@
-"""Copies and pickles of `LocalSGD`: one flat dictionary, with the same keys in all versions."""
+"""Copies and pickles of `LocalSGD`: one flat dictionary, with the same keys in all versions.
+
+The *start* holds the weights that all ranks shared after the last outer step. The *parts* are the objects
+that hold the state: the schedule, the placement, the options, the shared model and the checks.
+"""
 
 from __future__ import annotations
 
@@ -10,23 +14,23 @@ from dance.base.snapshot import check_group
 from dance.distributed.model_tensors import ModelTensors
 from dance.local_sgd.auto import TunedRounds
 from dance.local_sgd.checks import Checks
-from dance.local_sgd.extra_steps import ExtraStepRounds
+from dance.local_sgd.loops import make_rounds
+from dance.local_sgd.message_state import load_message, save_message
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.rounds import Rounds
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import Options, SharedModel
-from dance.local_sgd.snapshot import load_message, save_message
 
 # For each part, the key of each attribute. One that is missing from an earlier pickle keeps its default.
 _SCHEDULE_KEYS = {
     "every": "every",
     "delay": "delay",
     "round": "round",
-    "since": "_since",
+    "steps_in_round": "_since",
     "whole_tensors": "_whole_tensors",
     "extra_steps": "_extra_steps",
-    "extra_taken": "_extra_taken",
+    "extra_steps_taken": "_extra_taken",
     "lockstep": "_in_lockstep",
     "steps": "_inner_steps",
 }
@@ -44,28 +48,28 @@ _OPTIONS_KEYS = {
     "decay": "decay",
     "feedback": "feedback",
     "make_outer": "_make_outer",
-    "has_rule": "_has_rule",
+    "has_default_outer": "_has_rule",
     "low_rank": "_low_rank",
     "owns_feedback": "_owns_feedback",
     "low_memory": "_low_memory",
-    "folds": "_folds",
-    "atomic": "_atomic",
+    "folds_errors": "_folds",
+    "has_members": "_atomic",
 }
 _SHARED_KEYS = {
-    "origin": "_origin",
-    "landed": "_landed",
+    "initial_sample": "_origin",
+    "num_applied": "_landed",
     "has_unapplied": "_has_unapplied",
-    "skipped": "_skipped",
-    "folded": "_folded",
-    "resumed": "_resumed",
-    "warned": "_warned",
+    "has_skipped_step": "_skipped",
+    "has_folded_errors": "_folded",
+    "resume_point": "_resumed",
+    "has_warned_of_momentum": "_warned",
 }
 _CHECKS_KEYS = {
     "has_ddp": "_has_ddp",
-    "told_unsent": "_told_unsent",
-    "told_waiting": "_told_waiting",
-    "stepped": "_checked",
-    "resumed": "_resuming",
+    "has_warned_of_unsent": "_told_unsent",
+    "has_warned_of_waiting": "_told_waiting",
+    "has_stepped": "_checked",
+    "resume_check": "_resuming",
 }
 _RETIRED_KEYS = ("_group", "_given", "_hierarchical", "_least", "_wait_s", "_start_vector")
 
@@ -74,9 +78,9 @@ def flatten(rounds: Rounds) -> dict[str, Any]:
     """Returns the state of all parts. Raises TypeError unless they use the default process group."""
     shared = rounds.shared
     placement = shared.placement
-    check_group(placement.given or placement.group, "local_sgd")
+    check_group(placement.user_group or placement.group, "local_sgd")
     state: dict[str, object] = {
-        "_message": save_message(rounds.pending),  # first: it waits
+        "_message": save_message(rounds.pending),  # comes first: a message changes the start as it arrives
         "_model": shared.model,
         "_trained": shared.model.touched,
         "_start": {name: start.clone() for name, start in shared.tensors.items()},
@@ -92,16 +96,18 @@ def flatten(rounds: Rounds) -> dict[str, Any]:
 
 
 def _read_attributes(part: object, keys: Mapping[str, str]) -> dict[str, object]:
+    """Returns the attributes of ``part`` under their stored keys; ``keys`` maps attributes to those."""
     return {key: getattr(part, attribute) for attribute, key in keys.items()}
 
 
 def _pop_attributes(state: dict[str, Any], keys: Mapping[str, str]) -> dict[str, Any]:
+    """Removes the entries of one part from ``state``, and returns them by the names of its attributes."""
     return {attribute: state.pop(key) for attribute, key in keys.items() if key in state}
 
 
-def rebuild(flat: Mapping[str, Any]) -> tuple[Rounds, dict[str, Any]]:
+def rebuild(flat_state: Mapping[str, Any]) -> tuple[Rounds, dict[str, Any]]:
     """Returns the parts of a result of `flatten`, and its other entries, such as those of a subclass."""
-    state = {key: value for key, value in flat.items() if key not in _RETIRED_KEYS}
+    state = {key: value for key, value in flat_state.items() if key not in _RETIRED_KEYS}
     model = state.pop("_model")
     tuner = state.pop("_learning")
     if isinstance(model, ModelTensors):  # of version 0.2, which did not keep the module
@@ -115,12 +121,6 @@ def rebuild(flat: Mapping[str, Any]) -> tuple[Rounds, dict[str, Any]]:
     shared = SharedModel(placement, options, state.pop("_start"))
     vars(shared).update(_pop_attributes(state, _SHARED_KEYS))
     shared.outer_optimizer.load_state_dict(state.pop("outer_optimizer"))
-    rounds: Rounds
-    if tuner is not None:
-        rounds = TunedRounds(schedule, shared, checks, tuner)
-    elif schedule.extra_steps:
-        rounds = ExtraStepRounds(schedule, shared, checks)
-    else:
-        rounds = Rounds(schedule, shared, checks)
+    rounds = make_rounds(schedule, shared, checks, tuner)
     rounds.pending = load_message(state.pop("_message"), shared)
     return rounds, state

@@ -1,4 +1,8 @@
-"""`Placement`: the process groups in which a rank of local SGD sends, and the bytes that it has sent."""
+"""`Placement`: the process groups in which a rank of local SGD sends, and the bytes that it has sent.
+
+A *lane* is a group with one rank of each site. The lanes divide the traffic between sites among the ranks of
+a site.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ class Placement:
         group: The ranks that average this rank's tensors.
         sites: The sites, if there are any.
         sharded: Whether each rank of a site holds a shard of the model.
-        given: With sites, the caller's group.
+        user_group: With sites, the caller's group.
         all_on_gpus: Whether all ranks have said at the beginning that they encode on GPUs.
         raw_bytes: The bytes that the messages would have taken uncompressed.
         copied_nbytes: The part of ``bytes_sent`` that copied tensors from rank 0 at the beginning.
@@ -38,7 +42,7 @@ class Placement:
     group: dist.ProcessGroup | None = None
     sites: GroupLike = None
     sharded: bool = False
-    given: dist.ProcessGroup | None = None
+    user_group: dist.ProcessGroup | None = None
     all_on_gpus: bool = False
     bytes_sent: int = 0
     raw_bytes: int = 0
@@ -51,9 +55,9 @@ class Placement:
         if levels is None or not 1 < len(levels.sites) < levels.world:
             return
         self.sites = sites_in_group
-        self.given = self.group
+        self.user_group = self.group
         if self.sharded:
-            self.group = levels.lanes[levels.index]
+            self.group = levels.lanes[levels.index]  # the ranks that hold the same shard
         else:
             self.group = self.whole_group()
 
@@ -67,17 +71,20 @@ class Placement:
 
     def snapshot_group(self) -> dist.ProcessGroup | None:
         """Returns the group whose ranks each have a part of the state."""
-        return self.group if self.sites is None else self.given
+        return self.group if self.sites is None else self.user_group
 
     def num_senders(self) -> int:
         """Returns the number of sites, or else of ranks."""
         levels = self.levels()
         return dist.get_world_size(self.group) if levels is None else len(levels.sites)
 
-    def count_learners(self, *, together: bool) -> float:
-        """Returns how many batches like this rank's the mean covers; ``together``: a site has one batch."""
+    def count_learners(self, *, site_shares_model: bool) -> float:
+        """Returns the number of models that train independently, for ``scale_lr``.
+
+        If ``site_shares_model``, as under DDP or FSDP, it counts in sites of the size of this rank's.
+        """
         levels = self.levels()
-        ranks_per_batch = levels.size if levels is not None and together else 1
+        ranks_per_batch = levels.size if levels is not None and site_shares_model else 1
         return dist.get_world_size(self.whole_group()) / ranks_per_batch
 
     def sent_fraction(self) -> float:
@@ -88,7 +95,7 @@ class Placement:
         smallest_site = min(len(ranks) for ranks in levels.sites)
         return math.ceil(levels.num_lanes / smallest_site) / levels.num_lanes
 
-    def shard(self) -> str | None:
+    def describe_shard(self) -> str | None:
         """Returns the name of this rank's shard, if the model is sharded."""
         levels = self.levels()
         return f"{levels.index} of {levels.size}" if levels and self.sharded else None

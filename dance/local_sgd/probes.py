@@ -26,9 +26,9 @@ def read_probes(params: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
     """Returns the probes of each parameter; the host waits once for each device and dtype."""
     probes = {}
     for views in _view_probes(params):
-        joined = Download(torch.cat(list(views.values()))).wait().double()
+        all_probes = Download(torch.cat(list(views.values()))).wait().double()
         sizes = [len(view) for view in views.values()]
-        for name, values in zip(views, torch.split(joined, sizes), strict=True):
+        for name, values in zip(views, torch.split(all_probes, sizes), strict=True):
             probes[name] = values.numpy().tobytes()
     return probes
 

@@ -1,6 +1,12 @@
-"""Handles a refused message: finds out how the ranks differ, and makes them agree on one model again.
+"""Finds out how the ranks' models differ, and makes them agree on one model again.
 
-This is rare, so it blocks on the other ranks and sends descriptions as JSON.
+A message is *refused* if the ranks were about to send different tensors, as after a layer was replaced. This
+is rare, so the repair blocks on the other ranks and sends descriptions as JSON.
+
+The *start* holds the weights that all ranks shared after the last outer step. A parameter is *touched* if a
+step may have changed it since it was last sent. A *residual* is the part of an update that a codec has not
+sent yet; it is added to the next update. A parameter's *former name* is the one that it had when the ranks
+last agreed.
 """
 
 from __future__ import annotations
@@ -13,7 +19,6 @@ import torch
 import torch.distributed as dist
 
 from dance.base.snapshot import restored
-from dance.codecs import DTYPES
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.bypass import bypass
 from dance.distributed.group import group_and_state
@@ -23,7 +28,7 @@ from dance.distributed.settings_check import GroupGather, by_value, gather_setti
 from dance.local_sgd.model import Survey, Tensors, TrackedModel
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
-from dance.local_sgd.vectors import copy
+from dance.local_sgd.vectors import copy_tensors, is_encodable
 from dance.local_sgd.warning import warn
 
 _RESUME_REMEDY = (
@@ -40,7 +45,7 @@ _REMEDIES = {
 
 @dataclass(kw_only=True)
 class _Report:
-    """What a rank tells the others about its model, by the parameters' current names.
+    """A rank's description of its model for the others, by the parameters' current names.
 
     Attributes:
         position: Values that must be equal at all ranks, by their keys in `_REMEDIES`.
@@ -66,8 +71,6 @@ class _Report:
 def realign(shared: SharedModel, schedule: Schedule) -> None:
     """Makes the ranks agree on the current parameters and buffers, and gives ``shared`` their start.
 
-    The *start* holds the weights that all ranks share; messages carry a rank's distance from it.
-
     Raises:
         ValueError: At all ranks, if they are at different places in the run, or hold different tensors.
     """
@@ -80,54 +83,56 @@ def realign(shared: SharedModel, schedule: Schedule) -> None:
     fresh_names = _union(report.fresh for report in reports)
     diverged_names = _average_fresh_tensors(model, survey, reports, peers)
     trained_names = _union(report.trained for report in reports) | diverged_names
-    former_names = {  # of the parameters that keep their start
-        name: former_name
-        for name, former_name in survey.former.items()
-        if name in trained_names and name not in fresh_names and former_name in model.trained
-    }
+    former_names = {}  # of the parameters that already have a start
+    for name, former_name in survey.former_names.items():
+        has_start = former_name in model.trained and name not in fresh_names
+        if has_start and name in trained_names:
+            former_names[name] = former_name
 
-    new_starts = {}
     if any(report.is_replaced for report in reports):
         new_starts = {name: real_values_of(survey.parameters[name]) for name in former_names}
         peers.average_unequal(list(new_starts.values()), contributes=model.is_replaced)
         model.touched = set()
-        if len({report.position["start"] for report in reports}) > 1:
+        start_digests = {report.position["start"] for report in reports}
+        if len(start_digests) > 1:
             shared.outer_optimizer.state.clear()  # an interrupted message has changed it at some ranks
     else:
-        for name in _find_loaded_by_all(reports, schedule.round):
-            if name in former_names:
-                new_starts[name] = model.loaded[former_names[name]]
-        if new_starts:
-            peers.average_unequal(list(new_starts.values()))
+        loaded_names = _find_loaded_by_all(reports, schedule.round)
+        new_starts = _average_loaded_weights(model, loaded_names, former_names, peers)
         changed_names = _union(report.changed for report in reports)
-        model.touched = (former_names.keys() & changed_names) | new_starts.keys()
+        model.touched = changed_names.intersection(former_names)
+        model.touched.update(new_starts)
 
     trained = {name: param for name, param in survey.parameters.items() if name in trained_names}
     frozen = {name: param for name, param in survey.parameters.items() if name not in trained_names}
     model.track(trained, frozen)
-    model.agree_on_all()
+    model.record_full_agreement()
     model.loaded = {}
     model.is_replaced = False
-    shared.resumed = None
+    shared.resume_point = None
     shared.placement.bytes_sent += peers.bytes_sent
     _rebuild_start(shared, former_names, new_starts)
 
 
 def _make_report(shared: SharedModel, schedule: Schedule, survey: Survey) -> _Report:
+    """Returns this rank's report; ``survey`` lists the model's present tensors and their changes."""
     model = shared.model
     position = schedule.position()
     position["start"] = f"digest {digest(shared.start.values):014x}"
-    if not shared.options.atomic:  # with members, a node that joins has loaded nothing
-        position["step at the resume"] = None if shared.resumed is None else shared.resumed[1]
-    current_names = {former_name: name for name, former_name in survey.former.items()}
-    changed = shared.select_changed(shared.make_update(), shared.select_fitting(shared.start.spans))
-    tensors = survey.parameters | model.statistics()
+    if not shared.options.has_members:  # with members, a node that joins has loaded nothing
+        resume_step = None
+        if shared.resume_point is not None:
+            _, resume_step = shared.resume_point
+        position["step at the resume"] = resume_step
+    current_names = {former_name: name for name, former_name in survey.former_names.items()}
+    changed_spans = shared.select_changed(shared.make_update(), shared.select_fitting(shared.start.spans))
+    tensors = survey.parameters | model.averaged_buffers()
     loaded_names = model.loaded.keys() & current_names.keys()
     return _Report(
         position=position,
         layout={name: str(tuple(tensor.shape)) for name, tensor in tensors.items()},
-        changed=sorted(current_names[name] for name in changed if name in current_names),
-        fresh=survey.fresh + [current_names[name] for name in survey.moved],
+        changed=sorted(current_names[name] for name in changed_spans if name in current_names),
+        fresh=survey.fresh_names + [current_names[name] for name in survey.changed_digests],
         trained=[name for name in survey.parameters if _is_trained(name, survey, model)],
         buffers=list(survey.buffers),
         loaded=sorted(current_names[name] for name in loaded_names),
@@ -136,10 +141,11 @@ def _make_report(shared: SharedModel, schedule: Schedule, survey: Survey) -> _Re
 
 
 def _is_trained(name: str, survey: Survey, model: TrackedModel) -> bool:
-    former_name = survey.former.get(name)
+    """Returns whether a parameter needs a start: it had one, was unfrozen, or is new and not frozen."""
+    former_name = survey.former_names.get(name)
     if former_name is None:
         return not is_frozen(survey.parameters[name])
-    return former_name in model.trained or name in survey.fresh
+    return former_name in model.trained or name in survey.fresh_names
 
 
 def _check_reports(reports: list[_Report]) -> None:
@@ -156,6 +162,7 @@ def _check_reports(reports: list[_Report]) -> None:
 
 
 def _union(names_by_rank: Iterable[Iterable[str]]) -> set[str]:
+    """Returns the names that any rank has listed."""
     return set(chain.from_iterable(names_by_rank))
 
 
@@ -169,12 +176,12 @@ def _average_fresh_tensors(
         as a moving average is.
     """
     fresh_names = sorted(_union(report.fresh for report in reports))
-    fresh = {name: real_values_of(survey.parameters[name]) for name in fresh_names}
-    buffers = model.statistics()
+    fresh_weights = {name: real_values_of(survey.parameters[name]) for name in fresh_names}
+    buffers = model.averaged_buffers()
     changed_buffers = [buffers[name] for name in sorted(_union(report.buffers for report in reports))]
-    averaged = peers.average_unequal([*fresh.values(), *changed_buffers])
-    encodable_ids = {id(tensor) for tensor in averaged if str(tensor.dtype).removeprefix("torch.") in DTYPES}
-    return {name for name, weight in fresh.items() if id(weight) in encodable_ids}
+    unequal_tensors = peers.average_unequal([*fresh_weights.values(), *changed_buffers])
+    encodable_ids = {id(tensor) for tensor in unequal_tensors if is_encodable(tensor)}
+    return {name for name, weight in fresh_weights.items() if id(weight) in encodable_ids}
 
 
 def _find_loaded_by_all(reports: list[_Report], round_index: int) -> list[str]:
@@ -190,6 +197,19 @@ def _find_loaded_by_all(reports: list[_Report], round_index: int) -> list[str]:
     return sorted(loaded_by_all)
 
 
+def _average_loaded_weights(
+    model: TrackedModel, loaded_names: list[str], former_names: Mapping[str, str], peers: _Peers
+) -> Tensors:
+    """Returns the means of the weights that all ranks have loaded into parameters with a start."""
+    weights = {}
+    for name in loaded_names:
+        if name in former_names:
+            weights[name] = model.loaded[former_names[name]]
+    if weights:
+        peers.average_unequal(list(weights.values()))
+    return weights
+
+
 def _rebuild_start(shared: SharedModel, former_names: Mapping[str, str], new_starts: Tensors) -> None:
     """Gives each trained parameter a start: from ``new_starts``, else its former one, else its weights.
 
@@ -202,21 +222,25 @@ def _rebuild_start(shared: SharedModel, former_names: Mapping[str, str], new_sta
         kept_starts = {name: old_starts[former_name] for name, former_name in former_names.items()}
         shared.reallocate(model.weights() | kept_starts, kept_starts)
     if new_starts:
-        copy({name: shared.tensors[name] for name in new_starts}, new_starts)
-        shared.origin = shared.start.sample()
+        copy_tensors({name: shared.tensors[name] for name in new_starts}, new_starts)
+        shared.initial_sample = shared.start.sample()
     feedback = shared.options.feedback
     residual_names = {name: former_names[name] for name in former_names if name not in new_starts}
-    if feedback is not None and residual_names != {name: name for name in old_starts}:
+    keeps_all_residuals = residual_names == {name: name for name in old_starts}
+    if feedback is not None and not keeps_all_residuals:
         _keep_residuals(feedback, residual_names)
 
 
 def _keep_residuals(feedback: ErrorFeedback, former_names: Mapping[str, str]) -> None:
-    """Renames the residuals of ``former_names`` to its keys, and drops all others."""
+    """Keeps only the residuals of ``former_names``, which maps their new names to the old ones."""
     state = restored(feedback.state_dict())
     for kind in ("residuals", "velocities", "steps"):
         entries = state[kind]
-        state[kind] = {name: entries[former] for name, former in former_names.items() if former in entries}
-    state["owed"] = tuple(state["residuals"])
+        state[kind] = {}
+        for name, former_name in former_names.items():
+            if former_name in entries:
+                state[kind][name] = entries[former_name]
+    state["owed"] = tuple(state["residuals"])  # loading checks that none of these is missing
     feedback.load_state_dict(state)
 
 
@@ -233,6 +257,7 @@ class _Peers:
 
     @property
     def bytes_sent(self) -> int:
+        """The bytes that this rank has sent; a ring all-reduce sends 2 (N - 1) / N times its input."""
         return self._gather.bytes_sent + 2 * (self._world - 1) * self._reduced_nbytes // self._world
 
     def exchange(self, report: _Report) -> list[_Report]:
@@ -244,10 +269,12 @@ class _Peers:
 
     def average_unequal(self, tensors: list[torch.Tensor], *, contributes: bool = True) -> list[torch.Tensor]:
         """Averages those floating-point ``tensors`` that differ between ranks, and returns them."""
-        unequal = differing([tensor for tensor in tensors if tensor.is_floating_point()], self._gather)
-        for tensor in unequal:
+        unequal_tensors = differing(
+            [tensor for tensor in tensors if tensor.is_floating_point()], self._gather
+        )
+        for tensor in unequal_tensors:
             self._average(tensor, contributes)
-        return unequal
+        return unequal_tensors
 
     def _average(self, tensor: torch.Tensor, contributes: bool) -> None:
         """Replaces each element by its mean over the ranks that contribute, and at which it is finite."""
@@ -257,9 +284,8 @@ class _Peers:
             is_counted = values.isfinite() & contributes
             total = self._sum(torch.where(is_counted, values, 0.0))
             # Ranks are counted element by element only if some rank leaves out a part of the span.
-            ranks_with_all, ranks_with_any = self._sum(
-                torch.stack([is_counted.all(), is_counted.any()]).int()
-            )
+            coverage = torch.stack([is_counted.all(), is_counted.any()]).int()
+            ranks_with_all, ranks_with_any = self._sum(coverage)
             num_ranks = ranks_with_all.reshape(1)
             if ranks_with_any > ranks_with_all:
                 num_ranks = self._sum(is_counted.int())
@@ -267,6 +293,7 @@ class _Peers:
             pieces.scatter(span, mean.to(tensor.device))
 
     def _sum(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Replaces ``tensor`` by its sum over all ranks, past the codecs of `compress_all`."""
         with bypass():
             dist.all_reduce(tensor, group=self._group)
         self._reduced_nbytes += tensor.nbytes

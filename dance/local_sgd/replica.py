@@ -3,7 +3,9 @@
 A message changes nothing until all of it has arrived. So after a failure a node either has the newest shared
 start, or copies it from a node that has. If no node received the message, the residuals are reverted.
 
-The *start* holds the shared weights after the last outer step, and ``landed`` counts the messages applied.
+The *start* holds the shared weights after the last outer step. A *node* is an independently started process.
+Nodes *regroup* by making a new process group, whose `Roster` has the `_Status` of every node that has begun
+to train. A *donor* is the node from which another one copies its state.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from operator import itemgetter
-from typing import Any
+from typing import Any, TypedDict, cast
 
 from dance.base.snapshot import rank_and_world, restored
 from dance.distributed.group import group_and_state
@@ -27,24 +29,48 @@ from dance.errors import NonFiniteError, PeerError
 from dance.local_sgd import snapshot
 from dance.local_sgd.message import Message
 from dance.local_sgd.model import Tensors, TrackedModel
-from dance.local_sgd.rounds import Rounds
-from dance.local_sgd.vectors import copy
+from dance.local_sgd.rounds import Progress, Rounds
+from dance.local_sgd.vectors import copy_tensors
 
 _LOG = logging.getLogger("dance.elastic")
 _FIRST_TIMEOUT_S = 60.0  # timeout of the first message; doubled after each failure with no node lost
 _FIRST_SILENCE_S = 30.0  # how long a node may be silent until the duration of a message is known
 _POLICY_NBYTES = 1 << 26  # bound on the state of a policy
 _MAX_RESETS = 3  # consecutive resets of non-finite weights after which a node leaves
+_MIN_TIMEOUT_S = 10.0
+_TIMEOUT_MESSAGES = 3.0  # the timeout adds the duration of this many messages to its minimum
+_TIMEOUT_DECAY = 0.9  # one fast message shortens the timeout to no less than this share
+_SILENCE_MESSAGES = 2.0  # a node may be silent for the duration of this many messages
+_STATE_NBYTES_PER_ELEMENT = 24  # in float32: the start, and up to five vectors of an outer optimizer
+_STATE_NBYTES_PER_TENSOR = 4096  # for its name and its shape
+_STATE_BASE_NBYTES = 1 << 20
+
+
+class _Status(Progress):
+    """The report of a node to the others when they regroup."""
+
+    landed: int  # the number of messages that it has applied
+    start: int  # the digest of its start
+
+
+class _DonorState(TypedDict):
+    """The state that a node copies from its donor."""
+
+    local: Mapping[str, object]  # a snapshot without residuals
+    others: Tensors  # the frozen parameters and the buffers that the node lacks
 
 
 def enter(
-    members: Members, model: TrackedModel, settings: Mapping[str, Any], *, min_nodes: int, wait_s: float
+    members: Members, model: TrackedModel, settings: Mapping[str, object], *, min_nodes: int, wait_s: float
 ) -> Recovery:
     """Waits for the first group of nodes, which must have the same ``settings`` and layout of the model."""
     layout = {name: list(tensor.shape) for name, tensor in _list_tensors(model).items()}
-    compared = {name: str(value) for name, value in settings.items()}
-    compared["model"] = hashlib.sha256(json.dumps(layout, sort_keys=True).encode()).hexdigest()[:16]
-    recovery = Recovery(members, "local_sgd", compared, least=min_nodes, wait_s=wait_s, report=_LOG.warning)
+    setting_texts = {name: str(value) for name, value in settings.items()}
+    layout_json = json.dumps(layout, sort_keys=True)
+    setting_texts["model"] = hashlib.sha256(layout_json.encode()).hexdigest()[:16]
+    recovery = Recovery(
+        members, "local_sgd", setting_texts, least=min_nodes, wait_s=wait_s, report=_LOG.warning
+    )
     roster = recovery.enter()
     if members.joins and not roster.statuses:
         _LOG.warning("no node still has the previous run's model; resuming from the nodes' checkpoints")
@@ -65,10 +91,10 @@ class LocalReplica:
         self._world = len(recovery.roster.nodes)
         self._timeout_s = _FIRST_TIMEOUT_S
         self._applied_timeout: object = None  # the group and timeout that were last applied
-        self._missed: Message | None = None  # a delayed message that failed at this node
-        self._loaded = False  # whether a snapshot was loaded since the last regrouping
+        self._missed_message: Message | None = None  # a delayed message that failed at this node
+        self._has_loaded = False  # whether a snapshot was loaded since the last regrouping
         self._num_resets = 0
-        self._landed_at_reset = 0
+        self._num_applied_at_reset = 0
         self._num_errors = 0  # errors since a message was last applied
 
     def step(self) -> bool:
@@ -102,8 +128,8 @@ class LocalReplica:
     def load(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot, whatever this node's rank was; the next step compares it with the others'."""
         self.wait()
-        self._loaded = True
-        if "ranks" not in state:
+        self._has_loaded = True
+        if "ranks" not in state:  # a single snapshot, not a result of full_state_dict
             rank, world = rank_and_world(self._placement.group)
             state = {**restored(state), "rank": rank, "world": world}
         snapshot.load(self._rounds, state)
@@ -116,7 +142,7 @@ class LocalReplica:
 
     def _meet_if_due(self) -> bool:
         """Regroups, and returns True, if a snapshot was loaded or the nodes have changed."""
-        is_due = self._loaded or self.recovery.changed()
+        is_due = self._has_loaded or self.recovery.changed()
         if is_due:
             self.meet()
         return is_due
@@ -128,7 +154,7 @@ class LocalReplica:
     def _run_or_recover(self, work: Callable[[], object]) -> bool:
         """Calls ``work`` and recovers if it fails. Returns False if recovery has regrouped the nodes."""
         pending = self._rounds.pending
-        landed_before = self._shared.landed
+        num_applied_before = self._shared.num_applied
         start_s = time.monotonic()
         self._apply_timeout()
         try:
@@ -145,11 +171,15 @@ class LocalReplica:
             if failure is None:
                 self._count_error(error, max_errors=1)
             # The failure may have come after the pending message was applied or refused.
-            if pending is not None and not pending.refused and self._shared.landed == landed_before:
-                self._missed = pending
+            if (
+                pending is not None
+                and not pending.is_refused
+                and self._shared.num_applied == num_applied_before
+            ):
+                self._missed_message = pending
             self._rounds.pending = None
         else:
-            if self._shared.landed > landed_before:
+            if self._shared.num_applied > num_applied_before:
                 self._num_errors = 0
                 background_s = 0.0 if pending is None else pending.seconds
                 self._adapt_timeouts(max(time.monotonic() - start_s, background_s))
@@ -159,8 +189,9 @@ class LocalReplica:
 
     def _adapt_timeouts(self, message_s: float) -> None:
         """Fits the timeouts of messages and heartbeats to a message that took ``message_s``."""
-        self._timeout_s = max(10.0 + 3.0 * message_s, 0.9 * self._timeout_s)
-        self.recovery.members.allow(2.0 * message_s)
+        timeout_s = _MIN_TIMEOUT_S + _TIMEOUT_MESSAGES * message_s
+        self._timeout_s = max(timeout_s, _TIMEOUT_DECAY * self._timeout_s)
+        self.recovery.members.allow(_SILENCE_MESSAGES * message_s)
 
     def _count_error(self, error: Exception, *, max_errors: int) -> None:
         """Raises ``error`` after more than ``max_errors`` without a successful message between them."""
@@ -169,6 +200,7 @@ class LocalReplica:
             raise error
 
     def _recover(self, error: Exception | None) -> None:
+        """Regroups the nodes, which calls `rebuild`; ``error`` is the failure that has led to it, if any."""
         self.recovery.recover(error)
         if self.recovery.failures:
             self._timeout_s *= 2.0  # the link may be slow
@@ -186,12 +218,14 @@ class LocalReplica:
         start = self._shared.tensors
         members = self.recovery.members
         weights = self._model.weights()
+        # An infinite constant, such as a mask, is valid if the start has it too.
         if all((weight.isfinite() | (weight == start[name])).all() for name, weight in weights.items()):
             return
-        if self._shared.landed - self._landed_at_reset > 1:
+        messages_since_reset = self._shared.num_applied - self._num_applied_at_reset
+        if messages_since_reset > 1:
             self._num_resets = 0
         self._num_resets += 1
-        self._landed_at_reset = self._shared.landed
+        self._num_applied_at_reset = self._shared.num_applied
         if self._num_resets >= _MAX_RESETS:
             members.close()
             raise NonFiniteError(
@@ -200,52 +234,65 @@ class LocalReplica:
             )
         _LOG.warning("node %d: its weights are not finite; it is reset to the shared model", members.node)
         with self._model.inference_mode():
-            copy(weights, start)
+            copy_tensors(weights, start)
 
-    def status(self) -> Mapping[str, Any]:
-        """Returns what this node tells the others when they regroup."""
+    def status(self) -> _Status:
+        """Returns this node's report to the others when they regroup."""
         shared = self._shared
-        return self._rounds.progress() | {"landed": shared.landed, "start": digest(shared.start.values)}
+        return {**self._rounds.progress(), "landed": shared.num_applied, "start": digest(shared.start.values)}
 
     def rebuild(self, roster: Roster) -> None:
         """Sends the newest start to the nodes that lack it, and resumes all nodes from the same step."""
-        shared = self._shared
         group = roster.group.process_group
         self._placement.group = group
         source = _find_newest_node(roster)
-        up_to_date = _find_nodes_like(source, roster)
-        donors = {node: source for node in roster.nodes if node not in up_to_date}
-
-        tensors = self._model.tensors()
-        untrained = lacking(group, roster.nodes, donors, tensors.frozen | tensors.buffers)
-        state = transfer(
-            group, roster.nodes, donors, lambda: self._export_state(untrained), self._max_state_nbytes()
-        )
-        if state is not None:
-            missed = self._missed if self._is_one_message_behind(source, roster) else None
-            self._import_state(state, missed)
-        elif shared.has_unapplied and shared.options.feedback is not None:
-            shared.options.feedback.forget_step()
-        shared.has_unapplied = False
-        self._missed = None
-        self._loaded = False
-        shared.resumed = None
-
+        up_to_date_nodes = _find_nodes_like(source, roster)
+        donors = {node: source for node in roster.nodes if node not in up_to_date_nodes}
+        self._share_start(roster, source, donors)
         if roster.statuses:  # there are none at the beginning of a run
-            self._model.touched = set(shared.tensors)
-            if self._rounds.needs_equal_steps() or self.recovery.members.node not in up_to_date:
-                statuses = [roster.statuses[node] for node in sorted(up_to_date)]
-                self._rounds.catch_up(max(statuses, key=itemgetter("round", "since")))
+            self._model.touched = set(self._shared.tensors)  # the next messages send all parameters
+            self._catch_up(roster, up_to_date_nodes)
         self._rescale_residuals(len(roster.nodes))
         self._share_policy(roster, source)
         if donors:  # no timeout may start while a model is still being transferred
             group.barrier().wait()
 
+    def _share_start(self, roster: Roster, source: int, donors: Mapping[int, int]) -> None:
+        """Copies the state of ``source`` to the nodes that have a donor; the others revert a lost message."""
+        shared = self._shared
+        group = roster.group.process_group
+        tensors = self._model.tensors()
+        untrained_tensors = lacking(group, roster.nodes, donors, tensors.frozen | tensors.buffers)
+        state = transfer(
+            group,
+            roster.nodes,
+            donors,
+            lambda: self._export_state(untrained_tensors),
+            self._max_state_nbytes(),
+        )
+        if state is not None:
+            missed_message = self._missed_message if self._is_one_message_behind(source, roster) else None
+            self._import_state(state, missed_message)
+        elif shared.has_unapplied and shared.options.feedback is not None:
+            shared.options.feedback.forget_step()
+        shared.has_unapplied = False
+        self._missed_message = None
+        self._has_loaded = False
+        shared.resume_point = None
+
+    def _catch_up(self, roster: Roster, up_to_date_nodes: set[int]) -> None:
+        """Takes the counters of the most advanced node, unless this one may keep its own."""
+        if not self._rounds.needs_equal_steps() and self.recovery.members.node in up_to_date_nodes:
+            return
+        statuses = [_read_status(roster, node) for node in sorted(up_to_date_nodes)]
+        latest_status = max(statuses, key=itemgetter("round", "since"))  # the round, and the steps within it
+        self._rounds.catch_up(latest_status)
+
     def _is_one_message_behind(self, source: int, roster: Roster) -> bool:
         """Returns whether ``source`` has applied the message that this node has sent last."""
         if self.recovery.members.node not in roster.current or source not in roster.statuses:
             return False
-        return bool(roster.statuses[source]["landed"] == self._shared.landed + 1)
+        return _read_status(roster, source)["landed"] == self._shared.num_applied + 1
 
     def _share_policy(self, roster: Roster, source: int) -> None:
         """Gives all nodes the state of the policy at ``source``, so that they choose the same codecs."""
@@ -259,41 +306,53 @@ class LocalReplica:
         except (KeyError, TypeError, ValueError) as error:
             raise PeerError(f"a peer has sent no state of this policy: {error}") from error
 
-    def _export_state(self, untrained: Mapping[str, Any]) -> dict[str, Any]:
+    def _export_state(self, untrained_tensors: Tensors) -> _DonorState:
         """Returns the state that another node needs to resume from the last outer step."""
         state = restored(snapshot.save(self._rounds))
-        state.pop("learning", None)  # the status has it
-        return {"local": {**state, "feedback": None}, "others": untrained}
+        state.pop("learning", None)  # the tuner's state travels in the status
+        state["feedback"] = None  # every node keeps its own residuals
+        return _DonorState(local=state, others=untrained_tensors)
 
     def _max_state_nbytes(self) -> int:
         """Returns a bound on the bytes of `_export_state`, for an outer optimizer with up to five vectors."""
-        tensors = _list_tensors(self._model).values()
-        return int(sum(24 * tensor.numel() + tensor.nbytes + 4096 for tensor in tensors)) + (1 << 20)
+        nbytes = _STATE_BASE_NBYTES
+        for tensor in _list_tensors(self._model).values():
+            nbytes += _STATE_NBYTES_PER_ELEMENT * tensor.numel() + tensor.nbytes + _STATE_NBYTES_PER_TENSOR
+        return nbytes
 
-    def _import_state(self, state: Mapping[str, Any], missed: Message | None) -> None:
-        """Resumes from another node's `_export_state`, which already includes the message ``missed``."""
+    def _import_state(self, state: _DonorState, missed_message: Message | None) -> None:
+        """Resumes from another node's `_export_state`, which already includes ``missed_message``."""
         placement = self._placement
-        own_counters = (placement.bytes_sent, placement.raw_bytes, self._schedule.steps)
+        # These counters describe this node, so the donor's must not replace them.
+        bytes_sent = placement.bytes_sent
+        raw_bytes = placement.raw_bytes
+        steps = self._schedule.steps
         try:
             self.load(state["local"])
         except (KeyError, TypeError, ValueError) as error:
             raise PeerError(f"a peer has sent no state of this run: {error}") from error
-        placement.bytes_sent, placement.raw_bytes, self._schedule.steps = own_counters
+        placement.bytes_sent = bytes_sent
+        placement.raw_bytes = raw_bytes
+        self._schedule.steps = steps
         # The weights are set below, so the first step need not compare them with the snapshot.
-        self._rounds.checks.resumed = None
-        self._rounds.checks.stepped = True
+        self._rounds.checks.resume_check = None
+        self._rounds.checks.has_stepped = True
         tensors = self._model.tensors()
         with self._model.inference_mode():
-            if missed is not None and missed.update is not None and missed.update.before is not None:
-                missed.update.keep_progress(missed.spans)  # keeps the inner steps taken during the delay
+            if (
+                missed_message is not None
+                and missed_message.update is not None
+                and missed_message.update.weights_copy is not None
+            ):
+                missed_message.update.rebase_weights(missed_message.spans)  # the steps taken during the delay
             else:
-                copy(self._model.weights(), self._shared.tensors)
+                copy_tensors(self._model.weights(), self._shared.tensors)
             take_finite(tensors.frozen | tensors.buffers, state["others"])
-            self._model.agree_on_all()
+            self._model.record_full_agreement()
 
     def _rescale_residuals(self, world: int) -> None:
         """Rescales the residuals for a new number of nodes, so that their mean is preserved (`reshard`)."""
-        self._rounds.regrouped(world)
+        self._rounds.on_regroup(world)
         feedback = self._shared.options.feedback
         if feedback is not None and world != self._world:
             state = restored(feedback.state_dict())
@@ -304,18 +363,25 @@ class LocalReplica:
 
 
 def _list_tensors(model: TrackedModel) -> Tensors:
+    """Returns all parameters and buffers of ``model`` by name."""
     tensors = model.tensors()
     return tensors.trained | tensors.frozen | tensors.buffers
+
+
+def _read_status(roster: Roster, node: int) -> _Status:
+    """Returns the result of `LocalReplica.status` at ``node``."""
+    return cast(_Status, roster.statuses[node])
 
 
 def _find_newest_node(roster: Roster) -> int:
     """Returns the node that has applied the most messages; of several, one that has stayed in the run."""
 
-    def seniority(node: int) -> tuple[int, bool, int, int]:
-        status = roster.statuses[node]
+    def make_sort_key(node: int) -> tuple[int, bool, int, int]:
+        """Orders nodes by applied messages, by having stayed, by round, and last by the lowest number."""
+        status = _read_status(roster, node)
         return status["landed"], node in roster.current, status["round"], -node
 
-    return max(roster.statuses, key=seniority, default=roster.nodes[0])
+    return max(roster.statuses, key=make_sort_key, default=roster.nodes[0])
 
 
 def _find_nodes_like(source: int, roster: Roster) -> set[int]:

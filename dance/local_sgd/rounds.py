@@ -3,13 +3,17 @@
 Without a delay a round ends with one message that holds the whole model. With a delay it is divided into
 slots; each sends one part of the model, whose mean is applied ``delay`` steps later. A message is *refused*,
 at all ranks, if they were about to send different tensors; they then compare their models (`realign`).
+
+`Spans` map the names of parameters to ranges of their elements. A *residual* is the part of an update that a
+codec has not sent yet; it is added to the next update. A parameter is *touched* if a step may have changed it
+since it was last sent. `SharedModel` holds the weights that all ranks share, and does the arithmetic. With
+``low_memory`` there are no residuals; encoding errors are *folded* into the rank's own weights instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import TypedDict
 
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
@@ -21,14 +25,25 @@ from dance.local_sgd.realign import realign
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.swaps import SwapWatcher
+from dance.local_sgd.tuner_state import TunerState
 from dance.local_sgd.vectors import Spans
 from dance.local_sgd.waiting import check_waiting
 
 _PATIENCE_S = 10.0  # a rank that has waited less in all gets no warning about it
 
 
+class Progress(TypedDict, total=False):
+    """The counters of a run, as snapshots store them and nodes exchange them."""
+
+    round: int
+    since: int  # inner steps in this round
+    steps: int  # inner steps in the whole run
+    syncs: int  # completed calls of `sync`; only with ``extra_steps``
+    learning: TunerState  # only with ``every="auto"``
+
+
 class Rounds:
-    """Runs rounds with fixed settings. To change them, a subclass extends `send`, `arrived` and `realign`.
+    """Runs rounds with fixed settings. To change them, a subclass extends `send`, `on_applied` and `realign`.
 
     Attributes:
         pending: The delayed message that is not applied yet.
@@ -41,18 +56,18 @@ class Rounds:
         self.swaps = SwapWatcher(shared.model)
         self.emergencies = EmergencyDetector()
         self.pending: Message | None = None
-        self._has_named_buffers = False
-        self.costs = Costs(began_at=schedule.steps)
+        self._has_warned_of_buffers = False
+        self.costs = Costs(first_step=schedule.steps)
 
     def step(self) -> bool:
         """Counts an inner step, and sends and applies what is due; returns whether the round has ended."""
         schedule = self.schedule
         self._note_step()
         if self.pending is not None:
-            self.pending.steps -= 1
-            if self.pending.steps <= 0:
+            self.pending.steps_left -= 1
+            if self.pending.steps_left <= 0:
                 self.receive()
-        schedule.since += 1
+        schedule.steps_in_round += 1
         schedule.steps += 1
         if schedule.delay:
             self._send_part()
@@ -66,10 +81,11 @@ class Rounds:
         return True
 
     def _warn_if_mostly_waiting(self) -> None:
-        if self.checks.told_waiting or self.checks.automatic:
+        """Warns once if this rank mostly waits for messages, unless a tuner chooses the settings."""
+        if self.checks.has_warned_of_waiting or self.checks.automatic:
             return
         if self.costs.waits.seconds > _PATIENCE_S:
-            self.checks.told_waiting = check_waiting(self.schedule, self.shared, self.costs)
+            self.checks.has_warned_of_waiting = check_waiting(self.schedule, self.shared, self.costs)
 
     def sync(self) -> None:
         """Ends the round now, with a codec that leaves all ranks with the same model."""
@@ -88,18 +104,20 @@ class Rounds:
     def _choose_sync_codec(self) -> Codec | None:
         """Returns the codec of `sync`; None if it sends an ordinary message."""
         options = self.shared.options
-        if options.sync_codec is not None or not options.folds:
+        if options.sync_codec is not None or not options.folds_errors:
             return options.sync_codec
         # With low_memory no residual keeps the error of this message, so it must be small.
-        return to_codec(options.codec if self.shared.is_exact() else "int8")
+        if self.shared.is_exact():
+            return to_codec(options.codec)
+        return to_codec("int8")
 
     def _note_step(self) -> None:
         """Records which parameters may have changed; the first call also starts the clock and the checks."""
         self.shared.model.note_step()
-        if not self.checks.stepped:
-            self.costs = Costs(began_at=self.schedule.steps)
-            is_first_of_run = self.schedule.round == 0 and self.schedule.since == 0
-            self.checks.inspect_first_step(self.shared, begins=is_first_of_run)
+        if not self.checks.has_stepped:
+            self.costs = Costs(first_step=self.schedule.steps)
+            is_first_of_run = self.schedule.round == 0 and self.schedule.steps_in_round == 0
+            self.checks.inspect_first_step(self.shared, is_first_of_run=is_first_of_run)
 
     def average(self, codec: Codec | None = None) -> None:
         """Sends the whole model, with ``codec`` if one is given, waits for it and ends the round."""
@@ -108,19 +126,19 @@ class Rounds:
         with shared.model.inference_mode():
             message = self.send(shared.spans(), buffers=True, codec=codec)
             self._apply(message)
-            if message.refused:
+            if message.is_refused:
                 self.realign(codec)
             else:
-                self.arrived(message, is_usual=codec is None)
-        shared.folded = codec is None
+                self.on_applied(message, has_usual_codec=codec is None)
+        shared.has_folded_errors = codec is None
         self.schedule.end_round()
 
     def _send_part(self) -> None:
         """Starts the delayed message of the slot that ends with this step, if one does."""
-        slot = self.schedule.slot_due()  # counted from 1
+        slot = self.schedule.find_due_slot()  # counted from 1
         if slot == 0:
             return
-        num_slots = self.schedule.slots()
+        num_slots = self.schedule.num_slots()
         sends_buffers = slot == num_slots
         if slot > len(self.parts(num_slots)) and not sends_buffers:
             return
@@ -129,12 +147,12 @@ class Rounds:
         part = parts[slot - 1] if slot <= len(parts) else {}
         with self.shared.model.inference_mode():
             self.pending = self.send(part, buffers=sends_buffers, delay=self.schedule.delay)
-        self.shared.folded = True
+        self.shared.has_folded_errors = True
 
     def parts(self, slots: int) -> list[Spans]:
         """Returns the parts of the model for a round of ``slots`` slots."""
-        splits = self.shared.is_elementwise()  # other optimizers may need whole tensors
-        return self.schedule.parts(self.shared.spans(), slots, splits=splits)
+        may_split_tensors = self.shared.is_elementwise()  # other optimizers may need whole tensors
+        return self.schedule.parts(self.shared.spans(), slots, may_split_tensors=may_split_tensors)
 
     def receive(self) -> None:
         """Takes the outer step of the pending message, if there is one."""
@@ -145,42 +163,49 @@ class Rounds:
         shared = self.shared
         with shared.model.inference_mode():
             self._apply(message)
-            if message.refused:
+            if message.is_refused:
                 self.realign(None)
                 return
-        if shared.skipped and shared.options.feedback is not None:
+        if shared.has_skipped_step and shared.options.feedback is not None:
             shared.options.feedback.forget_step()
-        self.arrived(message, is_usual=True)
+        self.on_applied(message, has_usual_codec=True)
 
     def _apply(self, message: Message) -> None:
         """Waits for ``message``, takes its outer step, and records what it has cost."""
         self.shared.apply(message)
         self.costs.waits.add(message.waits)
-        if message.buffers and not self._has_named_buffers:
-            self._has_named_buffers = warn_if_buffers_dominate(
+        if message.buffers and not self._has_warned_of_buffers:
+            self._has_warned_of_buffers = warn_if_buffers_dominate(
                 message.buffers, self.shared.start.values.numel(), self.shared.options.codec
             )
-        if message.refused or not message.samples:
-            return
-        without_vectors = replace(message, update=None, buffers={}, buffer_means=None)
-        self.costs.recent.append(without_vectors)
+        if not message.is_refused and message.samples:  # an empty message has no samples
+            self._remember_message(message)
+
+    def _remember_message(self, message: Message) -> None:
+        """Adds ``message`` to those of the latest round, from which the statistics are computed."""
+        summary = replace(message, update=None, buffers={}, buffer_means=None)
+        self.costs.recent_messages.append(summary)
         is_part = self.schedule.delay > 0 and message.spans != self.shared.start.spans
-        messages_per_round = self.schedule.slots() if is_part else 1
-        self.costs.recent = self.costs.recent[-messages_per_round:]
+        messages_per_round = self.schedule.num_slots() if is_part else 1
+        self.costs.recent_messages = self.costs.recent_messages[-messages_per_round:]
 
     def send(self, part: Spans, *, buffers: bool, delay: int = 0, codec: Codec | None = None) -> Message:
-        """Starts a message; see `SharedModel.send`."""
+        """Starts to average ``part`` of the parameters, and with ``buffers`` the model's buffers too.
+
+        The mean is due after ``delay`` steps. A ``codec`` replaces the usual one, and sends the residuals in
+        full.
+        """
         return self.shared.send(part, self.schedule, buffers=buffers, delay=delay, codec=codec)
 
-    def arrived(self, message: Message, *, is_usual: bool) -> None:
-        """Is called when a message was applied; ``is_usual`` unless it had a codec of its own."""
+    def on_applied(self, message: Message, *, has_usual_codec: bool) -> None:
+        """Lets a subclass act on an applied ``message``, which may have had the codec of `sync`."""
 
     def realign(self, codec: Codec | None) -> None:
         """After a refused message, makes the ranks agree on the model and averages all of it."""
         realign(self.shared, self.schedule)
         message = self.shared.send(self.shared.spans(), self.schedule, buffers=True, codec=codec)
         self._apply(message)
-        if message.refused:
+        if message.is_refused:
             raise ValueError(
                 "local_sgd: the ranks are about to send with different codecs; set codec, every and delay "
                 "alike at all ranks, and call step and sync at all of them"
@@ -188,14 +213,17 @@ class Rounds:
 
     def is_idle(self) -> bool:
         """Returns whether a round has just ended, and no message is pending."""
-        return not self.schedule.since and self.pending is None
+        return self.schedule.steps_in_round == 0 and self.pending is None
 
     def is_late(self) -> bool:
         """Returns whether the latest step was not counted, because the pending message has not arrived."""
         return False
 
     def sync_count(self) -> int:
-        """Returns a number that changes when the ranks complete the `sync` that this one begins now."""
+        """Returns a counter that rises when a `sync` completes.
+
+        After a failure it shows whether the other ranks have completed the sync that this one had begun.
+        """
         return self.schedule.round
 
     def is_done(self) -> bool:
@@ -206,22 +234,22 @@ class Rounds:
         """Returns whether the step count decides what is sent, so that it must be equal at all ranks."""
         return bool(self.schedule.delay)
 
-    def progress(self) -> dict[str, Any]:
+    def progress(self) -> Progress:
         """Returns how far the run has come, as JSON."""
-        return {"round": self.schedule.round, "since": self.schedule.since}
+        return {"round": self.schedule.round, "since": self.schedule.steps_in_round}
 
-    def resume(self, progress: Mapping[str, Any]) -> None:
+    def resume(self, progress: Progress) -> None:
         """Continues from the `progress` in a snapshot."""
         self.schedule.round = int(progress["round"])
-        self.schedule.since = int(progress["since"])
+        self.schedule.steps_in_round = int(progress["since"])
 
-    def catch_up(self, progress: Mapping[str, Any]) -> None:
+    def catch_up(self, progress: Progress) -> None:
         """Continues from the `progress` of another rank in this run."""
         schedule = self.schedule
         schedule.round = progress["round"]
-        schedule.since = progress["since"]
+        schedule.steps_in_round = progress["since"]
         if schedule.delay and schedule.is_over():
             schedule.end_round()
 
-    def regrouped(self, world: int) -> None:
-        """Is called when the group was replaced by one of ``world`` ranks."""
+    def on_regroup(self, world: int) -> None:
+        """Lets a subclass adapt to a new group of ``world`` ranks, after nodes have left or joined."""

@@ -5,6 +5,9 @@ ranks remember which kind of message followed which, and only the predicted kind
 rank with another kind waits, learns whether any peer went ahead, and if so sends zeros of the predicted size.
 
 A *note* is the number with which a rank describes its next message; those of all peers must be equal.
+
+A rank *goes ahead* if it sends without waiting for the notes. Messages are of the same *kind* if their
+collectives have the same sizes.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
 import torch
@@ -25,7 +28,7 @@ from dance.distributed.streams import Download, upload
 from dance.distributed.transport import Transport
 from dance.distributed.two_level import TwoLevel
 from dance.errors import DanceError
-from dance.local_sgd.message import NOT_FINITE, Note, digest_of
+from dance.local_sgd.message import NOT_FINITE, Note, compute_digest
 
 _MAX_KINDS = 4096
 # For each group, by whether the model is sharded.
@@ -46,31 +49,36 @@ class RecordedCollective:
         self._start(*zeros, group=self._group(), async_op=True).wait()
 
 
+class _Successor(NamedTuple):
+    """The kind of message that followed another one, and the collectives that sent it."""
+
+    kind: int
+    collectives: Sequence[RecordedCollective]
+
+
 class Routine:
     """The order in which kinds of messages were sent; ranks that exchange them update it identically."""
 
     def __init__(self) -> None:
         self._last_kind: int | None = None
-        # For each kind, the one that followed it, with its collectives.
-        self._successors: dict[int | None, tuple[int, Sequence[RecordedCollective]]] = {}
+        self._successors: dict[int | None, _Successor] = {}  # by the kind of the message before
 
     def expects(self, kind: int) -> bool:
         """Returns whether ``kind`` followed the previous message the last time."""
-        if self._last_kind not in self._successors:
-            return False
-        expected_kind, _ = self._successors[self._last_kind]
-        return kind == expected_kind
+        successor = self._successors.get(self._last_kind)
+        return successor is not None and successor.kind == kind
 
     def advance(self) -> Sequence[RecordedCollective]:
         """Notes that some rank went ahead with the expected message, and returns its collectives."""
-        self._last_kind, collectives = self._successors[self._last_kind]
-        return collectives
+        successor = self._successors[self._last_kind]
+        self._last_kind = successor.kind
+        return successor.collectives
 
     def learn(self, kind: int, collectives: Sequence[RecordedCollective]) -> None:
         """Notes a message that all ranks have waited for and agreed on."""
         if len(self._successors) >= _MAX_KINDS:
             self._successors.clear()
-        self._successors[self._last_kind] = (kind, collectives)
+        self._successors[self._last_kind] = _Successor(kind, collectives)
         self._last_kind = kind
 
 
@@ -97,7 +105,7 @@ class DeviceCall:
         execution = self.execution
         routines = _ROUTINES.setdefault(execution.state, {})
         routine = routines.setdefault(self.is_sharded, Routine())
-        kind = digest_of((note.kind, execution.request.two_hops))
+        kind = compute_digest((note.kind, execution.request.two_hops))
         is_delayed_on_gpu = execution.request.async_op and execution.device.type == "cuda"
         has_known_sizes = all(bundle.codec.fixed_size for bundle in execution.bundles)
         if is_delayed_on_gpu and has_known_sizes and routine.expects(kind):
@@ -108,14 +116,14 @@ class DeviceCall:
     def _send_ahead(self, note: Note, transport: Transport, routine: Routine) -> None:
         """Enqueues notes and message together; the notes are checked when the message is awaited."""
         is_finite, undo = note.prepare_send_ahead()
-        rows = self._gather_notes(note.number(checked=False), is_finite)
+        rows = self._gather_notes(note.to_number(check_finite=False), is_finite)
         self.execution.work.check = partial(_check_late, self.execution, self.check_notes, rows, undo)
         routine.advance()
         self.average(transport)
 
     def _send_after_notes(self, note: Note, transport: Transport, routine: Routine, kind: int) -> None:
         """Waits for the notes, and sends the message if they agree; ``routine`` learns its collectives."""
-        rows = self._gather_notes(note.number()).wait()
+        rows = self._gather_notes(note.to_number()).wait()
         notes, went_ahead = rows.T.tolist()
         peers = next(ranks for ranks in self.peer_sets if self.group.rank() in ranks)
         peer_went_ahead = any(went_ahead[peer] for peer in peers)
@@ -123,7 +131,7 @@ class DeviceCall:
         try:
             self.check_notes(notes)
         except DanceError:
-            for collective in started_collectives:
+            for collective in started_collectives:  # or the peers that went ahead would wait forever
                 collective.send_zeros()
             raise
 
@@ -157,9 +165,12 @@ def _check_late(
     rows: Download,
     undo: Callable[[], None],
 ) -> None:
-    """Checks the notes of a message that went ahead. It holds no `DeviceCall`, which would hold the group."""
+    """Checks the notes of a message that went ahead, and calls ``undo`` before it raises their error.
+
+    This is no method of `DeviceCall`, because the call's handle would then keep the group alive.
+    """
     execution.stats.found_nonfinite()  # completes the statistics
-    notes = rows.wait()[:, 0].tolist()
+    notes, _ = rows.wait().T.tolist()
     try:
         check_notes(notes)
     except DanceError:

@@ -22,7 +22,10 @@ def check_shards(model: TrackedModel, group: dist.ProcessGroup | None) -> None:
 
 
 def group_by_sharding(model: TrackedModel, names: Iterable[str]) -> Iterable[list[str]]:
-    """Returns ``names`` in sets that are replicated over the same ranks, as under tensor parallelism."""
+    """Groups the parameters ``names`` by their mesh, and by the dimensions of it that replicate them.
+
+    Under tensor parallelism, for example, some parameters are sharded and others replicated.
+    """
     names_by_layout: dict[object, list[str]] = {}
     for name in names:
         param = model.trained[name]

@@ -3,6 +3,11 @@
 The *start* holds the shared weights after the last outer step, and a rank sends the start minus its weights.
 `Spans` name a range of elements in each of some parameters. Before a message the ranks compare a *note* that
 describes it; if the notes differ, the message is refused and changes nothing.
+
+A *residual* is the part of an update that a codec has not sent yet; it is added to the next update. A
+parameter is *touched* if a step may have changed it since it was last sent. A `Segment` supplies some spans
+to the all-reduce, and applies their mean. A message *flushes* if it sends the residuals in full, as
+`LocalSGD.sync` does with a ``sync_codec``.
 """
 
 from __future__ import annotations
@@ -22,6 +27,7 @@ from dance.errors import NonFiniteError
 from dance.local_sgd.low_rank import make_low_rank_buffers
 from dance.local_sgd.message import Message, Note
 from dance.local_sgd.model import Survey
+from dance.local_sgd.model_buffers import add_buffers, apply_buffer_means
 from dance.local_sgd.outer import OuterSGD, decay_of, rate_of, rebind
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.schedule import Schedule
@@ -31,16 +37,18 @@ from dance.local_sgd.update import Segment, Update
 from dance.local_sgd.vectors import (
     Spans,
     Vector,
-    copy,
-    count,
-    cut,
-    pieces_of,
+    copy_tensors,
+    count_elements,
+    make_full_spans,
     sample_on_device,
     select_flagged,
-    whole,
+    split_spans,
+    view_spans,
 )
 from dance.local_sgd.warning import warn
 from dance.plan import CHUNK_NUMEL, adds_again, for_two_hops
+
+_COPY_SLACK_NUMEL = 64  # a copy buffer is reused if it exceeds twice the needed size by at most this
 
 
 @dataclass(kw_only=True)
@@ -49,23 +57,23 @@ class Options:
 
     Attributes:
         make_outer: Makes the outer optimizer.
-        has_rule: Whether that is the default one, whose learning rate depends on the codec.
+        has_default_outer: Whether that is the default one, whose learning rate depends on the codec.
         owns_feedback: Whether ``feedback`` was made for this model, and not given by the user.
-        folds: Whether encoding errors stay in the weights.
-        atomic: Whether a message must change nothing until all of it has arrived.
+        folds_errors: Whether encoding errors stay in the weights.
+        has_members: Whether nodes may be lost, so that a message must change nothing until it is complete.
     """
 
     codec: Any
     make_outer: Callable[[list[torch.Tensor]], torch.optim.Optimizer]
-    has_rule: bool = False
+    has_default_outer: bool = False
     sync_codec: Codec | None = None
     low_rank: int | None = None
     decay: float | None = None
     feedback: ErrorFeedback | None = None
     owns_feedback: bool = False
     low_memory: bool = False
-    folds: bool = False
-    atomic: bool = False
+    folds_errors: bool = False
+    has_members: bool = False
 
 
 class SharedModel:
@@ -73,14 +81,14 @@ class SharedModel:
 
     Attributes:
         start: The start as one vector; ``tensors`` are its views, which the outer optimizer changes.
-        origin: A sample of the first start, to measure how far training has moved.
+        initial_sample: A sample of the first start, to measure how far training has moved.
         weight: The factor of this rank's change in the mean; those of all ranks have a mean of 1.
-        landed: The number of messages applied.
+        num_applied: The number of messages applied.
         has_unapplied: Whether the latest message was sent but not applied; its residuals are provisional.
-        skipped: Whether the outer optimizer skipped its last step.
-        folded: Whether the weights may hold encoding errors.
-        resumed: Digest and step of a loaded start, until the ranks have compared them.
-        warned: Whether `check_momentum` has warned.
+        has_skipped_step: Whether the outer optimizer skipped its last step.
+        has_folded_errors: Whether the weights may hold encoding errors.
+        resume_point: Digest and step of a loaded start, until the ranks have compared them.
+        has_warned_of_momentum: Whether `check_momentum` has warned.
     """
 
     def __init__(self, placement: Placement, options: Options, values: Mapping[str, torch.Tensor]) -> None:
@@ -88,12 +96,12 @@ class SharedModel:
         self.placement = placement
         self.options = options
         self.weight = 1.0
-        self.landed = 0
+        self.num_applied = 0
         self.has_unapplied = False
-        self.skipped = False
-        self.folded = False
-        self.warned = False
-        self.resumed: tuple[int, int] | None = None
+        self.has_skipped_step = False
+        self.has_folded_errors = False
+        self.has_warned_of_momentum = False
+        self.resume_point: tuple[int, int] | None = None
         self._copy_buffer: torch.Tensor | None = None  # for the weights of a delayed message
         with self.model.inference_mode():
             self._allocate(values)
@@ -103,15 +111,18 @@ class SharedModel:
         """Makes a start for the trained parameters, and fills it with ``values``."""
         weights = self.model.weights()
         dtype = torch.bfloat16 if self.options.low_memory else torch.float32
-        self.start = Vector.empty(whole(weights), self.model.device, dtype)
+        self.start = Vector.empty(make_full_spans(weights), self.model.device, dtype)
         self.tensors = {name: flat.view(weights[name].shape) for name, flat in self.start.by_name().items()}
-        copy(self.tensors, values)
-        self.origin = self.start.sample()
+        copy_tensors(self.tensors, values)
+        self.initial_sample = self.start.sample()
 
-    def reallocate(self, values: Mapping[str, torch.Tensor], kept: Mapping[str, torch.Tensor]) -> None:
-        """Makes a start for the model's present parameters; the former tensors ``kept`` keep their state."""
+    def reallocate(self, values: Mapping[str, torch.Tensor], kept_starts: Mapping[str, torch.Tensor]) -> None:
+        """Makes a start for the model's present parameters, and fills it with ``values``.
+
+        ``kept_starts`` are the tensors of the old start whose state in the outer optimizer carries over.
+        """
         self._allocate(values)
-        rebind(self.outer_optimizer, kept, self.tensors)
+        rebind(self.outer_optimizer, kept_starts, self.tensors)
 
     def spans(self) -> Spans:
         """Returns the spans of the whole, unsharded model; they are the same at all ranks."""
@@ -142,11 +153,11 @@ class SharedModel:
 
     def select_changed(self, update: Update, spans: Spans) -> Spans:
         """Returns those of ``spans`` that an inner step may have changed, or that differ from the start."""
-        untouched = [name for name in spans if name not in self.model.touched]
-        differing = select_flagged(
-            {name: update.differs_from_start({name: spans[name]}) for name in untouched}
-        )
-        changed_names = self.model.touched | differing
+        differs_by_name = {}
+        for name, span in spans.items():
+            if name not in self.model.touched:
+                differs_by_name[name] = update.differs_from_start({name: span})
+        changed_names = self.model.touched | select_flagged(differs_by_name)
         return {name: span for name, span in spans.items() if name in changed_names}
 
     def is_elementwise(self) -> bool:
@@ -163,8 +174,8 @@ class SharedModel:
         )
         outer = self.outer_optimizer
         if isinstance(outer, OuterSGD) and self.is_elementwise():
-            update.outer = dict(outer.param_groups[0])
-            if update.outer["momentum"]:
+            update.outer_settings = dict(outer.param_groups[0])
+            if update.outer_settings["momentum"]:
                 update.momenta = {name: outer.momentum_buffer(start) for name, start in self.tensors.items()}
         return update
 
@@ -180,14 +191,18 @@ class SharedModel:
         is_ready = self._is_ready(survey)
         flushes = codec is not None
         update = self.make_update()
-        update.folds = self.options.folds and not flushes
-        spans = self.select_changed(update, self.to_shard_spans(part)) if is_ready else {}
+        update.folds_errors = self.options.folds_errors and not flushes
+        spans: Spans = {}  # a rank that is not ready sends only its note, so that all refuse the message
+        if is_ready:
+            spans = self.select_changed(update, self.to_shard_spans(part))
         self._prepare_update(update, spans, is_delayed=delay > 0)
 
-        message = Message(spans, update, steps=delay, frozen=list(survey.moved), is_new=True)
-        if count(spans):
+        message = Message(
+            spans, update, steps_left=delay, frozen_names=list(survey.changed_digests), is_new=True
+        )
+        if count_elements(spans):  # for the drift in the statistics
             message.samples = (
-                sample_on_device(update.sent(spans)),
+                sample_on_device(update.view_sent_weights(spans)),
                 sample_on_device(self.start.pieces(spans)),
             )
         call = self._plan_call(part, codec)
@@ -198,52 +213,82 @@ class SharedModel:
                 update, codec_spans, chosen_codec, call, schedule, flushes=flushes
             )
         if is_ready and survey.buffers:
-            encode_buffers.append(self._add_model_buffers(message, survey.buffers, call.device))
+            encode_buffers.append(add_buffers(message, survey.buffers, self.model.device, call.device))
 
+        note = self._make_note(message, part, call, schedule, survey, flushes=flushes, is_ready=is_ready)
+        self.model.touched.difference_update(spans)
+        numel = count_elements(spans) + count_elements(make_full_spans(message.buffers))
+        with message.waits.measure(self.model.device):
+            message.works = [call.start(encode_buffers, note, numel=numel, wait=not delay)]
+        return message
+
+    def _make_note(
+        self,
+        message: Message,
+        part: Spans,
+        call: StreamedMean,
+        schedule: Schedule,
+        survey: Survey,
+        *,
+        flushes: bool,
+        is_ready: bool,
+    ) -> Note:
+        """Returns the note of ``message``. Its two tuples are only hashed, and never unpacked."""
+        update = message.update
+        assert update is not None
+        spans = message.spans
         shapes = [(name, tuple(buffer.shape)) for name, buffer in message.buffers.items()]
-        codec_names = [str(chosen_codec) for _, chosen_codec in call.codecs]
+        codec_names = [str(codec) for _, codec in call.codecs]
         has_residuals = update.residuals is not None
-        position = (schedule.position(), self.resumed, spans, shapes, survey.moved, codec_names)
-        note = Note(
-            kind=(
-                part,
-                spans,
-                shapes,
-                codec_names,
-                flushes,
-                self.options.low_rank,
-                update.folds,
-                has_residuals,
-            ),
+        # Everything that the sizes of the packets depend on.
+        kind = (
+            part,
+            spans,
+            shapes,
+            codec_names,
+            flushes,
+            self.options.low_rank,
+            update.folds_errors,
+            has_residuals,
+        )
+        # Everything that must be equal at all ranks.
+        position = (
+            schedule.position(),
+            self.resume_point,
+            spans,
+            shapes,
+            survey.changed_digests,
+            codec_names,
+        )
+        return Note(
+            kind=kind,
             position=position if is_ready else None,
             is_finite=partial(update.is_finite, spans),
             prepare_send_ahead=partial(update.prepare_send_ahead, spans),
         )
 
-        self.model.touched.difference_update(spans)
-        numel = count(spans) + count(whole(message.buffers))
-        with message.waits.measure(self.model.device):
-            message.works = [call.start(encode_buffers, note, numel=numel, wait=not delay)]
-        return message
-
     def _is_ready(self, survey: Survey) -> bool:
-        """Returns whether a message can be sent without first agreeing on the model."""
-        loaded = self.model.loaded
-        for name, weight in list(loaded.items()):
+        """Returns whether a message can be sent without first agreeing on the model.
+
+        It cannot if weights were loaded or replaced, if the set of parameters has changed, or if a changed
+        buffer is not finite. Loaded weights that equal the start are forgotten here.
+        """
+        loaded_weights = self.model.loaded
+        for name, weight in list(loaded_weights.items()):
             if torch.equal(weight, self.tensors[name].to(weight)):  # loading the start needs no agreement
-                del loaded[name]
-        if loaded or self.model.is_replaced or not survey.settled:
+                del loaded_weights[name]
+        if loaded_weights or self.model.is_replaced or not survey.is_settled:
             return False
         is_finite = {name: buffer.isfinite().all() for name, buffer in survey.buffers.items()}
         return select_flagged(is_finite) == survey.buffers.keys()
 
     def _prepare_update(self, update: Update, spans: Spans, *, is_delayed: bool) -> None:
         """Allocates the vectors that a message of ``spans`` needs, and begins a step of error feedback."""
-        defers_outer_step = self.options.atomic or not self.is_elementwise()
+        defers_outer_step = self.options.has_members or not self.is_elementwise()
         if defers_outer_step and spans:
             update.means = Vector.empty(spans, self.model.device)
         if is_delayed:
-            update.before = self._copy_weights(update, spans)
+            update.weights_copy = self._copy_weights(update, spans)
         feedback = self.options.feedback
         if feedback is not None:
             if self.options.owns_feedback:
@@ -253,10 +298,10 @@ class SharedModel:
 
     def _copy_weights(self, update: Update, spans: Spans) -> Vector:
         """Returns a copy of ``spans`` of the weights, in a buffer that all messages reuse."""
-        numel = count(spans)
+        numel = count_elements(spans)
         device = self.model.device
         if self._copy_buffer is not None:
-            has_suitable_size = numel <= len(self._copy_buffer) <= 2 * numel + 64
+            has_suitable_size = numel <= len(self._copy_buffer) <= 2 * numel + _COPY_SLACK_NUMEL
             if not has_suitable_size or self._copy_buffer.device != device:
                 self._copy_buffer = None  # frees it before the next one is allocated
         if self._copy_buffer is None:
@@ -264,7 +309,7 @@ class SharedModel:
         values = self._copy_buffer[:numel]
         if numel:
             with update.computing():
-                pieces_of(update.weights, spans).copy_to(values)
+                view_spans(update.weights, spans).copy_to(values)
         return Vector(spans, values)
 
     def _plan_call(self, part: Spans, codec: Codec | None) -> StreamedMean:
@@ -274,11 +319,11 @@ class SharedModel:
         return StreamedMean(
             "local_sgd",
             sizes,
-            codec or self.options.codec,
+            self.options.codec if codec is None else codec,
             placement=self.placement,
             device=self.model.device,
             feedback=self.options.feedback,
-            two_hops=self._rule_depends_on_codec(),
+            two_hops=self._step_depends_on_codec(),
         )
 
     def _divide_by_codec(self, spans: Spans, call: StreamedMean) -> Iterator[tuple[Spans, Codec]]:
@@ -301,20 +346,24 @@ class SharedModel:
         *,
         flushes: bool,
     ) -> list[EncodeBuffer]:
-        """Returns the buffers in which ``spans`` are sent; ``flushes``: with their residuals in full."""
+        """Returns the buffers in which the all-reduce ``call`` sends ``spans`` with ``codec``."""
         self.check_momentum(codec)
         uses_residuals = flushes or not isinstance(codec, Uncompressed)  # otherwise they are dropped
-        rate, decay = (1.0, 1.0) if flushes else self.rule(codec)
-        step = schedule.since
+        rate = 1.0
+        decay = 1.0
+        if not flushes:
+            rate, decay = self.choose_rate_and_decay(codec)
+        step = schedule.steps_in_round
         feedback = self.options.feedback
         if feedback is not None:
-            step = feedback.step(next(iter(spans)))
+            step = feedback.step(next(iter(spans)))  # how often the first tensor was sent
             if update.residuals is None and (uses_residuals or feedback.has_any_residual(spans)):
                 update.residuals, update.velocities = self.residuals(feedback, call.device)
 
         def make_segment(segment_spans: Spans) -> Segment:
+            """Returns the segment of these spans, with a seed that no other segment or message has."""
             segment = Segment(
-                update, segment_spans, codec, call.device, carries=uses_residuals, rate=rate, decay=decay
+                update, segment_spans, codec, call.device, keeps_errors=uses_residuals, rate=rate, decay=decay
             )
             if call.has_large_packets:
                 segment.is_one_chunk = True
@@ -330,15 +379,10 @@ class SharedModel:
             return make_low_rank_buffers(
                 spans, update.weights, self.options.low_rank, make_segment, call.buffer_numel
             )
-        return [make_segment(segment_spans) for segment_spans in update.cut(spans, codec, call.buffer_numel)]
-
-    def _add_model_buffers(
-        self, message: Message, buffers: Mapping[str, torch.Tensor], coding_device: torch.device
-    ) -> EncodeBuffer:
-        """Copies the model's ``buffers`` into ``message``; returns them as one uncompressed vector."""
-        message.buffers = {name: buffer.to(self.model.device, copy=True) for name, buffer in buffers.items()}
-        message.buffer_means = Vector.of(whole(message.buffers), message.buffers, coding_device)
-        return EncodeBuffer(EXACT, message.buffer_means.values)
+        return [
+            make_segment(segment_spans)
+            for segment_spans in update.split_into_segments(spans, codec, call.buffer_numel)
+        ]
 
     def residuals(self, feedback: ErrorFeedback, device: torch.device) -> tuple[Vector, Vector | None]:
         """Returns the residuals of all trained parameters, and their velocities if there is a momentum."""
@@ -347,9 +391,14 @@ class SharedModel:
         velocities = Vector(self.start.spans, residual.velocity) if feedback.momentum else None
         return Vector(self.start.spans, residual.values), velocities
 
-    def rule(self, codec: Codec) -> tuple[float, float]:
-        """Returns the outer learning rate and the residual decay for ``codec``."""
-        compensates = isinstance(codec, SPARSE) and self._rule_depends_on_codec() and not self.options.folds
+    def choose_rate_and_decay(self, codec: Codec) -> tuple[float, float]:
+        """Returns the outer learning rate and the residual decay for ``codec``.
+
+        By default the residuals of a sparse codec decay, and a higher rate compensates for the lost part.
+        """
+        compensates = (
+            isinstance(codec, SPARSE) and self._step_depends_on_codec() and not self.options.folds_errors
+        )
         decay = self.options.decay
         if decay is None:
             decay = decay_of(codec) if compensates else 1.0
@@ -360,12 +409,13 @@ class SharedModel:
             return rate_of(for_two_hops(codec, world), decay, hops=2), decay
         return rate_of(codec, decay, hops=1), decay
 
-    def _rule_depends_on_codec(self) -> bool:
+    def _step_depends_on_codec(self) -> bool:
         """Returns whether rate and decay depend on the codec; not if an old snapshot has set a momentum."""
-        keeps_errors = self.options.feedback is not None or self.options.folds
-        return self.options.has_rule and keeps_errors and not self._has_momentum()
+        keeps_errors = self.options.feedback is not None or self.options.folds_errors
+        return self.options.has_default_outer and keeps_errors and not self._has_momentum()
 
     def _has_momentum(self) -> bool:
+        """Returns whether the outer optimizer has momentum."""
         return any(group.get("momentum") for group in self.outer_optimizer.param_groups)
 
     def is_exact(self) -> bool:
@@ -376,8 +426,8 @@ class SharedModel:
 
     def check_momentum(self, codec: object) -> None:
         """Warns once if ``codec`` is a sparse one and the outer optimizer has momentum."""
-        if self._has_momentum() and isinstance(codec, SPARSE) and not self.warned:
-            self.warned = True
+        if self._has_momentum() and isinstance(codec, SPARSE) and not self.has_warned_of_momentum:
+            self.has_warned_of_momentum = True
             warn(
                 f"{codec} sends its residuals many rounds late, and outer momentum amplifies them: training "
                 "gets worse or diverges; leave outer_optimizer out, or use a dense codec"
@@ -395,22 +445,22 @@ class SharedModel:
         try:
             message.wait()
         except BaseException:
-            self.model.touched.update(spans)
+            self.model.touched.update(spans)  # they must be sent again
             raise
         update.stream = None  # the rest belongs in the current stream, whichever thread applies it
         self.placement.bytes_sent += message.bytes_sent
         self.placement.raw_bytes += message.raw_bytes
-        if message.failed or message.refused:
+        if message.nonfinite_error or message.is_refused:
             self.model.touched.update(spans)
-            if message.failed:
-                raise NonFiniteError(message.failed)
+            if message.nonfinite_error:
+                raise NonFiniteError(message.nonfinite_error)
             return
 
-        self.skipped = False
-        self.landed += 1
+        self.has_skipped_step = False
+        self.num_applied += 1
         self.has_unapplied = False
         if message.is_new:
-            self.resumed = None
+            self.resume_point = None
         if self.options.feedback is not None:
             self.options.feedback.count_all(spans)
         if update.means is not None:
@@ -419,12 +469,20 @@ class SharedModel:
             message.samples += (sample_on_device(self.start.pieces(spans)),)
         if self.model.is_replaced:  # the model no longer holds what was sent
             return
-        if update.before is not None:
+        self._update_model(message, update)
+        message.work_s = max(message.work_s, sum(update.seconds))
+
+    def _update_model(self, message: Message, update: Update) -> None:
+        """Moves the model's buffers to their means and, after a delay, its weights to the new start."""
+        is_delayed = update.weights_copy is not None
+        if is_delayed:
             # Layers may have been replaced or resized since; the next message deals with those.
             update.weights = self.model.weights()
-            update.keep_progress(self.select_fitting(spans))
-        self._apply_buffers(message, is_delayed=update.before is not None)
-        message.work_s = max(message.work_s, sum(update.seconds))
+            update.rebase_weights(self.select_fitting(message.spans))
+        buffer_means = apply_buffer_means(message, self.model, is_delayed=is_delayed)
+        # Frozen parameters may have changed during a delay, so the next message compares them again.
+        frozen_names = [] if is_delayed else message.frozen_names
+        self.model.record_agreement(frozen_names, buffer_means)
 
     def _take_outer_step(self, update: Update, means: Vector) -> None:
         """Takes the outer step of a message whose ``means`` were kept until it was complete."""
@@ -432,14 +490,14 @@ class SharedModel:
         update.means = None
         update.residuals = None
         update.velocities = None
-        if not update.outer:
+        if not update.outer_settings:  # the optimizer is not elementwise
             self._call_outer_optimizer(means)
-            if update.before is None:
-                copy({name: update.weights[name] for name in means.spans}, self.tensors)
+            if update.weights_copy is None:  # without a delay the weights follow at once
+                copy_tensors({name: update.weights[name] for name in means.spans}, self.tensors)
             return
-        for spans in cut(means.spans, update.span_numel):
+        for spans in split_spans(means.spans, update.span_numel):
             segment = Segment(update, spans, EXACT, self.model.device)
-            full_span = (0, count(spans))
+            full_span = (0, count_elements(spans))
             segment.store(full_span, means.pieces(spans).gather(full_span))
 
     def _call_outer_optimizer(self, means: Vector) -> None:
@@ -449,26 +507,6 @@ class SharedModel:
         values = self.start.values
         version = None if values.is_inference() else values._version
         self.outer_optimizer.step()
-        self.skipped = version is not None and values._version == version
+        self.has_skipped_step = version is not None and values._version == version
         for start in self.tensors.values():
             start.grad = None
-
-    def _apply_buffers(self, message: Message, *, is_delayed: bool) -> None:
-        """Sets the model's buffers to their means, plus their change during a delay."""
-        agreed_buffers = {}
-        if message.buffer_means is not None:
-            buffers = self.model.statistics()
-            for name, flat_mean in message.buffer_means.by_name().items():
-                sent = message.buffers[name]
-                mean = flat_mean.view_as(sent).to(sent.device)
-                agreed_buffers[name] = mean.to(sent.dtype)
-                buffer = buffers.get(name)
-                if buffer is None or buffer.shape != sent.shape:
-                    continue
-                if is_delayed:
-                    mean = (buffer.to(mean) - sent.float()) + mean
-                with torch.inference_mode(buffer.is_inference()):
-                    buffer.copy_(mean)
-        # These parameters may have changed during a delay, so the next message compares them again.
-        agreed_frozen = [] if is_delayed else message.frozen
-        self.model.agree(agreed_frozen, agreed_buffers)

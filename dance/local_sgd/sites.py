@@ -1,4 +1,7 @@
-"""Finds the sites of local SGD: the ranks over which one model is sharded or wrapped in DDP."""
+"""Finds the sites of local SGD: the ranks over which one model is sharded or wrapped in DDP.
+
+Each site then sends one model's bytes to the others, divided among its ranks.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,7 @@ from dance.local_sgd.warning import warn
 
 _PATIENCE_S = 20.0  # wait for the other ranks of a site, which have just built their DDP modules together
 _NUM_MEETINGS: Counter[Sites] = Counter()  # calls of `_all_take_part`, each of which needs new keys
+_POLL_S = 0.02
 
 
 class _ModelSite(TypedDict):
@@ -34,7 +38,7 @@ class _ModelSite(TypedDict):
     sharded: bool
 
 
-def place(
+def find_placement(
     model: TrackedModel, settings: Mapping[str, object], group: GroupLike, *, hierarchical: bool
 ) -> tuple[Placement, bool]:
     """Compares the settings of all ranks, finds their sites, and copies differing tensors from rank 0.
@@ -43,16 +47,20 @@ def place(
     """
     torch_group = process_group(group)
     placement = Placement(model=model, group=torch_group)
-    ranks = dist.get_process_group_ranks(group_and_state(torch_group)[0])
+    resolved_group, _ = group_and_state(torch_group)
+    ranks = dist.get_process_group_ranks(resolved_group)
     gather = GroupGather(torch_group, model.device)
-    local_report: dict[str, object] = {**settings, "site": _find_model_site(model) if hierarchical else None}
-    local_report["gpu"] = int(coding_device(model.device).type == "cuda")
-    reports = gather_settings(local_report, gather) if len(ranks) > 1 else None  # None if all are equal
+    site = _find_model_site(model) if hierarchical else None
+    encodes_on_gpu = coding_device(model.device).type == "cuda"
+    reports = None  # stays None if those of all ranks are equal
+    if len(ranks) > 1:
+        reports = gather_settings({**settings, "site": site, "gpu": int(encodes_on_gpu)}, gather)
     placement.bytes_sent += gather.bytes_sent
-    placement.all_on_gpus = all(report["gpu"] for report in reports or [local_report])
+    placement.all_on_gpus = encodes_on_gpu
 
     sites = None
     if reports:
+        placement.all_on_gpus = all(report["gpu"] for report in reports)
         placement.bytes_sent += check_same("local_sgd", settings, torch_group, model.device)
         sites, placement.sharded = _join_sites([report["site"] for report in reports], ranks)
     models_form_sites = sites is not None
@@ -61,7 +69,7 @@ def place(
         if has_one_rank_per_site and not _all_take_part(sites):
             sites = None
     if hierarchical:
-        placement.divide(sites or group)
+        placement.divide(group if sites is None else sites)
     check_shards(model, placement.group)
     _copy_from_first_rank(placement)
     return placement, models_form_sites
@@ -82,6 +90,7 @@ def _copy_from_first_rank(placement: Placement) -> None:
 
 
 def _find_model_site(model: TrackedModel) -> _ModelSite | None:
+    """Returns the ranks that train ``model`` with this one; None if it is neither sharded nor in DDP."""
     mesh = _find_largest_mesh(model)
     if mesh is not None:
         return _ModelSite(ranks=mesh.mesh.flatten().tolist(), sharded=True)
@@ -91,22 +100,25 @@ def _find_model_site(model: TrackedModel) -> _ModelSite | None:
     return None
 
 
-def groups_of_model(model: TrackedModel) -> list[dist.ProcessGroup]:
+def find_model_groups(model: TrackedModel) -> list[dist.ProcessGroup]:
     """Returns the groups in which the model communicates during a step."""
-    groups = []
-    if (mesh := _find_largest_mesh(model)) is not None:
+    mesh = _find_largest_mesh(model)
+    if mesh is not None:
         groups = mesh.get_all_groups()
-    elif (ddp := _find_ddp(model)) is not None:
-        groups = [ddp.process_group]
+    else:
+        ddp = _find_ddp(model)
+        groups = [] if ddp is None else [ddp.process_group]
     return [group for group in groups if group.size() > 1]
 
 
 def _find_largest_mesh(model: TrackedModel) -> DeviceMesh | None:
+    """Returns the largest mesh of the trained parameters; None if none is a DTensor."""
     meshes = [weight.device_mesh for weight in model.trained.values() if hasattr(weight, "device_mesh")]
     return max(meshes, key=DeviceMesh.size, default=None)
 
 
 def _find_ddp(model: TrackedModel) -> DistributedDataParallel | None:
+    """Returns the DDP module that reduces the model's gradients: one within it, or else one around it."""
     modules = chain((module for _, module in model.modules()), all_ddp_modules())  # the search is slow
     return checks.find_ddp(modules, model.trained.values())
 
@@ -122,7 +134,7 @@ def _all_take_part(sites: Sites) -> bool:
     keys = [str(rank) for rank in chain(*sites)]
     deadline_s = time.monotonic() + _PATIENCE_S
     while not store.check(keys) and not store.check(["all"]) and time.monotonic() < deadline_s:
-        time.sleep(0.02)
+        time.sleep(_POLL_S)
     verdict = store.compare_set("all", "", str(store.check(keys)))  # the first rank here decides for all
     if verdict == b"True":
         return True

@@ -1,28 +1,64 @@
-"""Snapshots of local SGD: saves and loads them, also for other numbers of ranks and from earlier versions."""
+"""Snapshots of local SGD: saves and loads them, also for other numbers of ranks and from earlier versions.
+
+The *start* holds the weights that all ranks shared after the last outer step. A *residual* is the part of an
+update that a codec has not sent yet; it is added to the next update. A *message* is one all-reduce of the
+ranks' updates; with a ``delay`` it travels while they train on. Weights are *swapped* if the program has
+replaced the trained ones, for example by a moving average. `with_whole` adds a copy of a snapshot that
+survives torch.distributed.checkpoint, and `restored` reverses that.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
-from typing import Any
+from typing import Any, TypedDict, cast
 
 import torch
 
 from dance.base.snapshot import check_place, rank_and_world, resharded, restored, with_whole
-from dance.codecs import Codec
-from dance.codecs import codec as to_codec
 from dance.codecs import feedback as error_feedback
 from dance.distributed.device_packets import coding_device
 from dance.distributed.model_tensors import digest, real_values_of
 from dance.local_sgd.checks import Resumed
-from dance.local_sgd.message import Message
-from dance.local_sgd.model import Tensors, TrackedModel, plain
-from dance.local_sgd.rounds import Rounds
+from dance.local_sgd.message_state import MessageState, load_message, save_message
+from dance.local_sgd.model import Tensors, TrackedModel, strip_wrappers
+from dance.local_sgd.rounds import Progress, Rounds
 from dance.local_sgd.shared_model import SharedModel
-from dance.local_sgd.vectors import Vector, copy, whole
+from dance.local_sgd.swaps import SwapState
+from dance.local_sgd.vectors import clone_tensors, copy_tensors
 
 VERSION = 2  # snapshots of version 1 do not say so
-_NUMBERS = ("steps", "failed", "refused", "bytes_sent", "raw_bytes", "at", "seconds", "wire_s", "work_s")
+
+
+class _WeightsSummary(TypedDict, total=False):
+    """Lets a resumed run tell whether its model holds the weights that this rank had."""
+
+    digests: dict[str, int]
+    sample: torch.Tensor
+    swap: SwapState  # only if the weights were swapped
+
+
+class _Snapshot(Progress, total=False):
+    """The result of `LocalSGD.state_dict`. Earlier versions lack some of the entries."""
+
+    version: int
+    message: MessageState | None  # the delayed message that is not applied yet
+    landed: int  # the number of messages applied
+    trained: list[str]  # the parameters that a step may have changed since they were sent
+    frozen: list[str]
+    bytes_sent: int
+    raw_bytes: int
+    start: Tensors
+    origin: torch.Tensor  # a sample of the run's first start
+    weights: _WeightsSummary
+    whole_tensors: bool  # whether delayed messages never split a tensor
+    folded: bool  # whether the weights may hold encoding errors
+    outer_optimizer: dict[str, Any]
+    rank: int
+    world: int
+    shard: str | None
+    feedback: Mapping[str, Any] | None  # the state of `ErrorFeedback`, with the residuals
+    replaced: bool  # whether the next average must be uncompressed
 
 
 def save(rounds: Rounds, *, with_message: bool = True) -> dict[str, Any]:
@@ -38,53 +74,54 @@ def save(rounds: Rounds, *, with_message: bool = True) -> dict[str, Any]:
     feedback = shared.options.feedback
     message = save_message(rounds.pending) if with_message else None  # first: it changes start and residuals
     rank, world = rank_and_world(placement.snapshot_group())
-    state = {
+    state: _Snapshot = {
         "version": VERSION,
         "message": message,
         "round": schedule.round,
-        "since": schedule.since,
+        "since": schedule.steps_in_round,
         "steps": schedule.steps,
-        "landed": shared.landed,
+        "landed": shared.num_applied,
         "trained": sorted(model.touched),
         "frozen": list(model.frozen),
         "bytes_sent": placement.bytes_sent,
         "raw_bytes": placement.raw_bytes,
-        "start": _clone_all(shared.tensors),
-        "origin": shared.origin.clone(),
+        "start": clone_tensors(shared.tensors),
+        "origin": shared.initial_sample.clone(),
         "weights": _describe_weights(rounds),
         "whole_tensors": schedule.whole_tensors,
-        "folded": shared.folded,
+        "folded": shared.has_folded_errors,
         "outer_optimizer": deepcopy(shared.outer_optimizer.state_dict()),
         "rank": rank,
         "world": world,
-        "shard": placement.shard(),
+        "shard": placement.describe_shard(),
         "feedback": None if feedback is None else restored(feedback.state_dict()),
     }
     if model.is_replaced or not with_message:
         state["replaced"] = True
-    return with_whole(state | rounds.progress())
+    return with_whole({**state, **rounds.progress()})
 
 
-def _describe_weights(rounds: Rounds) -> dict[str, Any]:
-    """Returns what a resumed run needs to tell whether its model holds this rank's weights."""
+def _describe_weights(rounds: Rounds) -> _WeightsSummary:
+    """Returns the summary of this rank's weights; a snapshot does not hold the weights themselves."""
     model = rounds.shared.model
-    resumed = rounds.checks.resumed
-    if resumed is not None:  # no step was taken since a snapshot was loaded
-        return {"digests": dict(resumed.saved), "sample": resumed.saved_sample.clone()}
+    resume_check = rounds.checks.resume_check
+    if resume_check is not None:  # no step was taken since a snapshot was loaded
+        return {"digests": dict(resume_check.saved), "sample": resume_check.saved_sample.clone()}
     swap = rounds.swaps.state_dict()
     if swap is not None:  # the program may resume with the swapped weights or with the trained ones
         return {"digests": {}, "sample": model.sample(), "swap": swap}
     return {"digests": _digest_weights(model), "sample": model.sample()}
 
 
-def load(rounds: Rounds, state: Mapping[str, Any]) -> None:
+def load(rounds: Rounds, state_dict: Mapping[str, Any]) -> None:
     """Loads a snapshot. Raises ValueError, with nothing changed, if it does not fit."""
     shared = rounds.shared
     model = shared.model
     feedback = shared.options.feedback
     rank, world = rank_and_world(shared.placement.snapshot_group())
     model.survey(buffers=False)  # finds tensors that were loaded with assign=True
-    state, trained = _match_parameters(_select_rank(state, rank, world), model)
+    state = _select_rank(state_dict, rank, world)
+    state, trained_params = _match_parameters(state, model)
     _check_options(state, shared)
     if rounds.pending is not None:
         rounds.pending.wait()  # its residuals must not change any more
@@ -92,10 +129,10 @@ def load(rounds: Rounds, state: Mapping[str, Any]) -> None:
         check_place((state["rank"], state["world"]), (rank, world), "local_sgd", "dance.local_sgd.reshard")
         feedback.load_state_dict(_move_to_coding_device(state["feedback"]))
     with model.inference_mode():
-        if trained.keys() != model.trained.keys():  # layers were unfrozen, before or after it was saved
-            model.retrack(trained)
+        if trained_params.keys() != model.trained.keys():  # layers were unfrozen, before or after saving
+            model.retrack(trained_params)
             shared.reallocate(state["start"], {})
-        copy(shared.tensors, state["start"])
+        copy_tensors(shared.tensors, state["start"])
         shared.outer_optimizer.load_state_dict(state["outer_optimizer"])
         rounds.pending = load_message(state.get("message"), shared)
     _load_counters(rounds, state)
@@ -103,32 +140,43 @@ def load(rounds: Rounds, state: Mapping[str, Any]) -> None:
     model.touched = set(state.get("trained", ()))
     model.loaded = {}
     model.is_replaced = state.get("replaced", False)
-    weights = state.get("weights") or {"digests": {}, "sample": shared.origin}
-    rounds.swaps.load_state_dict(weights.get("swap"))
-    rounds.checks.stepped = False
-    rounds.checks.resumed = Resumed(
-        weights["digests"], weights["sample"].cpu(), _digest_weights(model), model.sample()
+    _prepare_resume_check(rounds, state.get("weights"))
+
+
+def _prepare_resume_check(rounds: Rounds, summary: _WeightsSummary | None) -> None:
+    """Makes the next step compare the model with ``summary``; the program may load the model until then."""
+    model = rounds.shared.model
+    if not summary:  # in snapshots of earlier versions
+        summary = _WeightsSummary(digests={}, sample=rounds.shared.initial_sample)
+    rounds.swaps.load_state_dict(summary.get("swap"))
+    rounds.checks.has_stepped = False
+    rounds.checks.resume_check = Resumed(
+        saved=summary["digests"],
+        saved_sample=summary["sample"].cpu(),
+        found=_digest_weights(model),
+        found_sample=model.sample(),
     )
 
 
 def _move_to_coding_device(feedback_state: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a snapshot of error feedback without tensors on a GPU for which this build has no kernels."""
-    moved = dict(restored(feedback_state))
-    for kind in moved.keys() & {"residuals", "velocities"}:
-        moved[kind] = dict(moved[kind])
-        for name, tensor in moved[kind].items():
+    state = dict(restored(feedback_state))
+    for kind in state.keys() & {"residuals", "velocities"}:
+        state[kind] = dict(state[kind])
+        for name, tensor in state[kind].items():
             if isinstance(tensor, torch.Tensor) and tensor.is_cuda:
-                moved[kind][name] = tensor.to(coding_device(tensor.device))
-    return moved
+                state[kind][name] = tensor.to(coding_device(tensor.device))
+    return state
 
 
-def _check_options(state: Mapping[str, Any], shared: SharedModel) -> None:
+def _check_options(state: _Snapshot, shared: SharedModel) -> None:
     """Raises ValueError for a snapshot of another shard, or one with residuals that would be lost."""
     placement = shared.placement
-    if placement.sharded and state.get("shard") not in (None, placement.shard()):
+    if placement.sharded and state.get("shard") not in (None, placement.describe_shard()):
         raise ValueError(
-            f"local_sgd: the state is of shard {state['shard']}, this rank holds {placement.shard()}; load "
-            "each rank's own. After sync() the model alone can be loaded with another sharding"
+            f"local_sgd: the state is of shard {state['shard']}, this rank holds "
+            f"{placement.describe_shard()}; load each rank's own. After sync() the model alone can be loaded "
+            "with another sharding"
         )
     if shared.options.feedback is None and state["feedback"] is not None:
         raise ValueError(
@@ -137,72 +185,27 @@ def _check_options(state: Mapping[str, Any], shared: SharedModel) -> None:
         )
 
 
-def _load_counters(rounds: Rounds, state: Mapping[str, Any]) -> None:
+def _load_counters(rounds: Rounds, state: _Snapshot) -> None:
     """Loads how far the run has come. The defaults are for snapshots of earlier versions."""
     rounds.resume(state)
     schedule = rounds.schedule
-    schedule.steps = int(state.get("steps", schedule.round * schedule.every + schedule.since))
+    schedule.steps = int(state.get("steps", schedule.round * schedule.every + schedule.steps_in_round))
     schedule.whole_tensors = state.get("whole_tensors", True)
 
     shared = rounds.shared
-    shared.landed = int(state.get("landed", schedule.round))
-    shared.folded = state.get("folded", False)
-    shared.origin = state["origin"].cpu() if "origin" in state else shared.start.sample()
-    shared.resumed = (digest(shared.start.values), schedule.since)
+    shared.num_applied = int(state.get("landed", schedule.round))
+    shared.has_folded_errors = state.get("folded", False)
+    shared.initial_sample = state["origin"].cpu() if "origin" in state else shared.start.sample()
+    shared.resume_point = (digest(shared.start.values), schedule.steps_in_round)
 
     placement = shared.placement
-    placement.bytes_sent = int(state["bytes_sent"]) + placement.copied_nbytes
+    placement.bytes_sent = int(state["bytes_sent"]) + placement.copied_nbytes  # the restart's copy counts too
     placement.raw_bytes = int(state["raw_bytes"])
     placement.copied_nbytes = 0
 
 
-def save_message(message: Message | None) -> dict[str, Any] | None:
-    """Waits for a pending message and returns it, with the means that are not applied yet."""
-    if message is None:
-        return None
-    message.wait()
-    update = message.update
-    assert update is not None
-    sent = {name: getattr(message, name) for name in _NUMBERS}
-    sent["spans"] = {name: list(span) for name, span in message.spans.items()}
-    sent["infinite"] = update.infinite
-    sent["rows"] = None if message.rows is None else message.rows.clone()
-    sent["before"] = _clone_all(update.before)
-    sent["buffers"] = _clone_all(message.buffers)
-    return {"sent": sent, "means": _clone_all(update.means), "buffers": _clone_all(message.buffer_means)}
-
-
-def load_message(state: Mapping[str, Any] | None, shared: SharedModel) -> Message | None:
-    """Returns the pending message of ``shared`` from the result of `save_message`."""
-    if state is None:
-        return None
-    feedback = shared.options.feedback
-    if "spans" not in state["sent"]:
-        state = _upgrade_message(state, shared.rule, feedback)
-    sent = state["sent"]
-    device = shared.start.values.device
-    spans = {name: (start, stop) for name, (start, stop) in sent["spans"].items()}
-    update = shared.make_update()
-    update.before = Vector.of(spans, sent["before"], device)
-    update.means = Vector.of(spans, state["means"], device) if state["means"] else None
-    update.infinite = sent["infinite"]
-    buffers = {name: buffer.to(device, copy=True) for name, buffer in sent["buffers"].items()}
-    buffer_means = Vector.of(whole(buffers), state["buffers"], device) if buffers else None
-    if feedback is not None:
-        feedback.begin_step()
-    numbers = {name: sent[name] for name in _NUMBERS}
-    return Message(spans, update, buffers=buffers, buffer_means=buffer_means, rows=sent["rows"], **numbers)
-
-
-def _clone_all(tensors: Vector | Tensors | None) -> Tensors:
-    if tensors is None:
-        return {}
-    if isinstance(tensors, Vector):
-        tensors = tensors.by_name()
-    return {name: tensor.clone() for name, tensor in tensors.items()}
-
-
 def _digest_weights(model: TrackedModel) -> dict[str, int]:
+    """Returns a hash of each trained parameter."""
     return {name: digest(weight) for name, weight in model.weights().items()}
 
 
@@ -231,37 +234,44 @@ def _reshard_feedback(states: Sequence[Mapping[str, Any]], rank: int, world: int
     return state
 
 
-def _select_rank(state: object, rank: int, world: int) -> dict[str, Any]:
+def _select_rank(state: object, rank: int, world: int) -> _Snapshot:
     """Returns the snapshot of ``rank``, from its own or those of all ranks. Raises ValueError for others."""
-    if isinstance(state, Mapping):
-        state = restored(reshard(state["ranks"], rank, world) if "ranks" in state else state)
-    if not isinstance(state, dict) or not {"start", "rank", "world", "feedback"} <= state.keys():
-        raise ValueError("local_sgd: expected what state_dict or reshard gave")
-    if state.get("version", 1) > VERSION:
-        raise ValueError(f"local_sgd: the state is of version {state['version']}; upgrade dance to load it")
-    return state
+    entries: Mapping[str, Any] = {}
+    if isinstance(state, Mapping) and "ranks" in state:  # a result of full_state_dict
+        entries = restored(reshard(state["ranks"], rank, world))
+    elif isinstance(state, Mapping):
+        entries = restored(state)
+    for key in ("start", "rank", "world", "feedback"):
+        if key not in entries:
+            raise ValueError(
+                f"local_sgd: expected what state_dict or reshard gave, got a {type(state).__name__} without "
+                f"the entry {key!r}"
+            )
+    if entries.get("version", 1) > VERSION:
+        raise ValueError(f"local_sgd: the state is of version {entries['version']}; upgrade dance to load it")
+    return cast(_Snapshot, entries)
 
 
-def _match_parameters(state: dict[str, Any], model: TrackedModel) -> tuple[dict[str, Any], Tensors]:
+def _match_parameters(state: _Snapshot, model: TrackedModel) -> tuple[_Snapshot, Tensors]:
     """Returns the snapshot with the names of ``model``, and the parameters that it averages.
 
-    Names may differ by what wrappers such as torch.compile add, which `plain` removes.
+    Names may differ by what wrappers such as torch.compile add, which `strip_wrappers` removes.
 
     Raises:
         ValueError: If the snapshot is one of other parameters.
     """
     params = model.trained | model.frozen
-    names_by_plain_name = {plain(name): name for name in params}
+    names_by_plain_name = {strip_wrappers(name): name for name in params}
     current_names = {}
     mismatches = []
     for saved_name, start in state["start"].items():
-        name = saved_name if saved_name in params else names_by_plain_name.get(plain(saved_name), "")
+        name = saved_name if saved_name in params else names_by_plain_name.get(strip_wrappers(saved_name), "")
         current_names[saved_name] = name
         if name not in params or real_values_of(params[name]).shape != start.shape:
             mismatches.append(saved_name)
-    saved_as_frozen = {plain(name) for name in state.get("frozen", ())}
-    without_start = model.trained.keys() - current_names.values()
-    mismatches += [name for name in without_start if plain(name) not in saved_as_frozen]
+    frozen_names = {strip_wrappers(name) for name in state.get("frozen", ())}
+    names_without_start = model.trained.keys() - current_names.values()
+    mismatches += [name for name in names_without_start if strip_wrappers(name) not in frozen_names]
     if mismatches:
         raise ValueError(
             f"local_sgd: the state is of other parameters, such as {mismatches[0]!r}; make LocalSGD with the "
@@ -281,30 +291,3 @@ def _rename(entry: Any, new_names: Mapping[str, str]) -> Any:
     if isinstance(entry, str):
         return new_names.get(entry, entry)
     return entry
-
-
-def _upgrade_message(
-    state: Mapping[str, Any],
-    rule: Callable[[Codec], tuple[float, float]],
-    feedback: error_feedback.ErrorFeedback | None,
-) -> dict[str, Any]:
-    """Returns a message of version 1 in the present form, and updates the residuals in ``feedback``.
-
-    Version 1 applied rate and decay (``rule``) when a message arrived, and counted encodes on sending.
-    """
-    sent = dict(state["sent"])
-    means = dict(state["means"])
-    if not sent["failed"]:
-        for names, codec_name in sent["codecs"]:
-            rate, decay = rule(to_codec(codec_name))
-            for name in names:
-                means[name] = means[name] * rate
-                if feedback is not None and feedback.residual(name) is not None:
-                    feedback.residual(name).mul_(decay)
-    if feedback is not None:
-        feedback.count_all(sent["names"], -1)
-    sent["spans"] = {name: [0, means[name].numel()] for name in sent["names"]}
-    sent["buffers"] = {plain(name): buffer for name, buffer in sent["buffers"].items()}
-    sent.update(rows=None, infinite=False, refused=False, work_s=0.0)
-    buffer_means = {plain(name): mean for name, mean in state["buffers"].items()}
-    return {"sent": sent, "means": means, "buffers": buffer_means}

@@ -1,4 +1,9 @@
-"""The figures of `LocalSGD.stats`. Nothing here communicates."""
+"""The figures of `LocalSGD.stats`. Nothing here communicates.
+
+A *message* is one all-reduce of the ranks' updates; with a ``delay`` it travels while they train on. The
+*start* holds the weights that all ranks shared after the last outer step. The *kernel's figures* are those
+that the operating system reports for the group's TCP connections.
+"""
 
 from __future__ import annotations
 
@@ -17,46 +22,55 @@ from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
 from dance.plan import direct_nbytes
 
+_MEGABITS_PER_BYTE = 8e-6
 
-def stats_of(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict[str, Any]:
+
+def collect_stats(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict[str, Any]:
     """Returns the result of `LocalSGD.stats`."""
     model = shared.model
     placement = shared.placement
     codec = shared.options.codec
-    recent = costs.recent
+    recent_messages = costs.recent_messages
     costs.waits.synchronize()
     nbytes = sum(model.numel(name) * weight.element_size() for name, weight in model.weights().items())
     ddp_step_bytes = direct_nbytes(
         "all_reduce", round(nbytes * placement.sent_fraction()), placement.num_senders()
     )
+    codec_name = codec_in_words(codec)
+    if recent_messages and not isinstance(codec, Codec):
+        codec_name = recent_messages[-1].codec  # the latest choice of a policy
     return {
         "steps": schedule.steps,
         "rounds": schedule.round,
         "every": schedule.every,
         "delay": schedule.delay,
-        "codec": recent[-1].codec if recent and not isinstance(codec, Codec) else codec_in_words(codec),
+        "codec": codec_name,
         "bytes_sent": placement.bytes_sent,
         "ddp_bytes": schedule.steps * ddp_step_bytes,
         "wait_s": costs.waits.seconds,
         "wait_share": costs.waits.seconds / max(1e-9, time.monotonic() - costs.began_s),
-        **_estimate_link(recent, placement),
-        "drift": _estimate_drift(recent),
+        **_estimate_link(recent_messages, placement),
+        "drift": _estimate_drift(recent_messages),
     }
 
 
 def _estimate_link(messages: Sequence[Message], placement: Placement) -> dict[str, float | None]:
-    """Returns the kernel's figures; between near ranks the timed rate, unless the kernel knows better."""
+    """Returns the kernel's figures of the link.
+
+    The rate is timed from ``messages`` instead if the kernel has no figures, or only a lower bound for a link
+    with a short round trip.
+    """
     link = link_stats(placement.whole_group())
     path = path_of(placement.whole_group())
     if path is not None and (path.is_distant or not path.is_lower_bound):
         return link
     sent_bytes = sum(message.bytes_sent for message in messages)
-    wire_s = sum(map(wire_s_of, messages))
-    link["link_mbps"] = 8e-6 * sent_bytes / wire_s if sent_bytes and wire_s else None
+    wire_s = sum(map(get_wire_seconds, messages))
+    link["link_mbps"] = _MEGABITS_PER_BYTE * sent_bytes / wire_s if sent_bytes and wire_s else None
     return link
 
 
-def wire_s_of(message: Message) -> float:
+def get_wire_seconds(message: Message) -> float:
     """Returns how long the bytes of ``message`` were on their way; over NCCL, how long the call took."""
     return message.seconds if message.wire_s is None else message.wire_s
 
@@ -68,10 +82,10 @@ def _estimate_drift(messages: Sequence[Message]) -> float | None:
     samples = torch.cat([torch.stack(message.samples).cpu() for message in messages], dim=1)
     weights, old_start, new_start = samples.double()
     change = _measure_distance(weights, old_start)
-    remaining = _measure_distance(weights, new_start)
+    remaining_distance = _measure_distance(weights, new_start)
     if change == 0.0:
-        return 1.0 if remaining > 0.0 else 0.0
-    return remaining / change
+        return 1.0 if remaining_distance > 0.0 else 0.0
+    return remaining_distance / change
 
 
 def _measure_distance(first: torch.Tensor, second: torch.Tensor) -> float:

@@ -7,6 +7,10 @@ expected message of a `Routine` does not wait for the notes, and is rolled back 
 
 If the ranks form sites, a *lane* is a group with one rank of each site, and carries part of the message. In
 a *star* all traffic passes through rank 0, which therefore adds up everything.
+
+A *site* is a set of ranks that train one model together, or that share fast links. A *buffer* supplies the
+spans of one vector, and takes their means. The *executor* (`Execution`) chooses the codecs and the transport
+of a collective, and runs it.
 """
 
 from __future__ import annotations
@@ -36,7 +40,8 @@ from dance.local_sgd.placement import Placement
 from dance.local_sgd.routine import DeviceCall
 from dance.plan import CHUNK_NUMEL, plan
 
-_WINDOW_NBYTES = 1 << 22
+_WINDOW_NBYTES = 1 << 22  # bounds the packets that are under way at once
+_STAR_WINDOW_NBYTES = 8 * _WINDOW_NBYTES  # in a star the pipeline runs empty after each window
 _STAR_BUFFERS = 32  # so that sums go out while other parts still come in
 _MIN_STAR_NUMEL = 1 << 15
 _MAX_PACKET_NBYTES = 1 << 25  # bounds the host memory of a packet that is sized for GPUs
@@ -50,7 +55,7 @@ class StreamedMean:
         sizes: Elements by key.
         codec: A codec or a policy, as for `dance.distributed.all_reduce`.
         feedback: Only checked against the codecs; buffers bring their own residuals.
-        two_hops: See `Request`.
+        two_hops: Whether sums of sparse packets may be encoded again for their way back; see `Request`.
         placement: The ranks that send. If those of a site hold different shards, only their own lanes average
             them, and ``sizes`` are those of all shards together.
         device: That of the model.
@@ -77,11 +82,11 @@ class StreamedMean:
     ) -> None:
         self._caller = caller
         self._model_device = device
-        self._levels = placement.levels()
+        self._levels = placement.levels()  # the groups of the sites and lanes; None without sites
         self._is_sharded = placement.sharded
         self._adds_within_site = self._levels is not None and not placement.sharded
         self._group, self._state = group_and_state(placement.whole_group())
-        self._num_served_lanes = 1
+        self._num_served_lanes = 1  # the lanes to which this rank belongs
         self._num_lanes = 1
         if self._levels is not None:
             self._state = self._levels.state  # in which a site counts as one rank
@@ -96,7 +101,7 @@ class StreamedMean:
             nonfinite="zero",
             has_direct=False,
             two_hops=two_hops,
-            window_nbytes=8 * _WINDOW_NBYTES if is_star else _WINDOW_NBYTES,  # each empties the pipeline
+            window_nbytes=_STAR_WINDOW_NBYTES if is_star else _WINDOW_NBYTES,
             star=is_star,
         )
         with self._state.beside(device):
@@ -125,10 +130,11 @@ class StreamedMean:
             numel_by_keys = {(key,): numel for key, numel in sizes.items()}
         if not sizes or self._state.world == 1:
             codec = "none"
-        return [
-            Bundle(codec, [placeholder(numel, torch.float32, self._model_device)], keys, ())
-            for keys, numel in numel_by_keys.items()
-        ]
+        bundles = []
+        for keys, numel in numel_by_keys.items():
+            vector = placeholder(numel, torch.float32, self._model_device)
+            bundles.append(Bundle(codec, [vector], keys, shapes=()))
+        return bundles
 
     def _suits_large_packets(self, message_numel: int) -> bool:
         """Returns whether to send in large packets; a small message is divided as on CPUs, bit for bit."""
@@ -204,7 +210,7 @@ class StreamedMean:
 
     def _run_over_gloo(self, buffers: Sequence[EncodeBuffer], note: Note, transport: Transport) -> None:
         """Compares the notes of all ranks, and then averages ``buffers``."""
-        number = note.number()
+        number = note.to_number()
         if self._state.world == 1:
             self._check_notes([number])
             for buffer in buffers:
@@ -219,6 +225,7 @@ class StreamedMean:
         self._average(transport, buffers)
 
     def _average(self, transport: Transport, buffers: Sequence[EncodeBuffer]) -> None:
+        """Replaces ``buffers`` by their means: in one all-reduce or, with sites, along the lanes."""
         if not buffers:
             return
         if self._levels is None:
@@ -236,11 +243,13 @@ class StreamedMean:
 
     def _check_notes(self, notes: Sequence[int]) -> None:
         """Raises unless the notes of all ranks that average with each other are equal."""
-        peer_sets = self._list_peer_sets(len(notes))
-        are_equal = all(notes[rank] == notes[peers[0]] for peers in peer_sets for rank in peers)
+        are_equal = True
+        for peers in self._list_peer_sets(len(notes)):
+            if len({notes[rank] for rank in peers}) > 1:
+                are_equal = False
         if are_equal and NOT_READY not in notes and NOT_FINITE not in notes:
             return
-        self._execution.is_typical = False
+        self._execution.is_typical = False  # a policy must not learn from its time
         ranks = [str(rank) for rank, note in enumerate(notes) if note == NOT_FINITE]
         if ranks:
             raise NonFiniteError(

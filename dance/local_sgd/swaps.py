@@ -8,10 +8,9 @@ sets `TrackedModel.is_replaced`, and `realign` averages them uncompressed.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import TypedDict
 from weakref import WeakSet
 
 import torch
@@ -27,6 +26,14 @@ _PROBES_PER_TENSOR = 32
 _SWAPPED_SHARE = 0.05  # of the probes; if fewer change, the program has only clipped some weights
 _JUMP_STEPS = 5.0  # a change of this many times the latest step is not part of training
 _WATCHERS: WeakSet[SwapWatcher] = WeakSet()
+_SWAPS_UNTIL_WARNING = 3
+
+
+class SwapState(TypedDict):
+    """The probes of the weights that a resumed run expects, if it was saved during a swap."""
+
+    names: list[str]
+    values: torch.Tensor
 
 
 @dataclass(frozen=True)
@@ -37,11 +44,11 @@ class _Probes:
     values: torch.Tensor
     stamp: int = 0  # changes with the parameters' addresses and version counters
 
-    def share_changed(self, later: _Probes | None) -> float:
-        """Returns the share of elements that have other finite values in ``later``; waits for the device."""
-        if later is None or later.values.shape != self.values.shape:
+    def measure_change(self, new_probes: _Probes | None) -> float:
+        """Returns the share of elements with other finite values in ``new_probes``; waits for the device."""
+        if new_probes is None or new_probes.values.shape != self.values.shape:
             return 0.0
-        values = later.values.cpu()
+        values = new_probes.values.cpu()
         has_changed = (values != self.values.cpu()) & values.isfinite()
         return int(has_changed.sum()) / len(values)
 
@@ -54,28 +61,31 @@ class SwapWatcher:
         self._optimized_ids: set[int] = set()
         self._optimizers: WeakSet[torch.optim.Optimizer] = WeakSet()
         # The weights and `TrackedModel.loaded` after the latest step; no probes while the next is under way.
-        self._learned: _Probes | None = None
-        self._loaded: Tensors = {}
+        self._learned_probes: _Probes | None = None
+        self._loaded_weights: Tensors = {}
         # The weights after the step before that, and as the optimizer then found them.
         self._between_steps: tuple[_Probes, _Probes | None] | None = None
         # After a swap: the weights from which training can go on with compressed messages.
-        self._expected: _Probes | None = None
+        self._expected_probes: _Probes | None = None
         self._has_averaged_swap = False  # since the latest step
         self._num_averaged_swaps = 0
         _register_optimizer_hook()
         _WATCHERS.add(self)
 
     def find_swap(self) -> bool:
-        """Returns whether the weights were replaced since the latest step; if so, the next looks again."""
-        if self._learned is None:
+        """Returns whether the weights were replaced since the latest step.
+
+        If so, the next step or sync checks whether the program has put the learned weights back.
+        """
+        if self._learned_probes is None:
             return False
-        share = self._share_changed_since(self._learned)
+        share = self._measure_change_since(self._learned_probes)
         if self._between_steps is not None:  # what the program changes after every step is part of training
             after_step, before_next_step = self._between_steps
-            share -= after_step.share_changed(before_next_step)
+            share -= after_step.measure_change(before_next_step)
         is_swapped = share > _SWAPPED_SHARE
-        if is_swapped and self._expected is None:
-            self._expected = self._learned
+        if is_swapped and self._expected_probes is None:
+            self._expected_probes = self._learned_probes
         return is_swapped
 
     def after_step(self) -> None:
@@ -84,8 +94,8 @@ class SwapWatcher:
             return
         names = [name for name, param in self._model.trained.items() if id(param) in self._optimized_ids]
         stride = (len(names) // _MAX_PROBED_TENSORS + 1) | 1  # odd, since weights and biases alternate
-        self._learned = self._probe(names[::stride])
-        self._loaded = dict(self._model.loaded)
+        self._learned_probes = self._probe(names[::stride])
+        self._loaded_weights = dict(self._model.loaded)
 
     def before_sync(self) -> None:
         """Makes the coming average exact if the weights were swapped in, or back after such an average."""
@@ -100,30 +110,32 @@ class SwapWatcher:
 
     def after_sync(self) -> None:
         """Records the weights that all ranks now share."""
-        if self._has_averaged_swap and self._learned is not None:
-            self._expected = self._probe(self._learned.names)
+        if self._has_averaged_swap and self._learned_probes is not None:
+            self._expected_probes = self._probe(self._learned_probes.names)
         else:
             self.after_step()
 
     def before_optimizer_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Checks the weights from which training goes on, if ``optimizer`` steps some of this model."""
-        param_ids = {id(param) for group in optimizer.param_groups for param in group["params"]}
+        param_ids: set[int] = set()
+        for group in optimizer.param_groups:
+            param_ids.update(map(id, group["params"]))
         if param_ids.isdisjoint(map(id, self._model.trained.values())):
             return
         self._optimized_ids |= param_ids
         if optimizer not in self._optimizers:
             self._optimizers.add(optimizer)
             warn_if_sharded(optimizer)
-        if self._learned is not None and self._expected is None:
-            present = self._probe(self._learned.names)
-            if present is not None and self._has_jumped(self._learned, present):
-                self.find_swap()
-            self._between_steps = (self._learned, present)
+        if self._learned_probes is not None and self._expected_probes is None:
+            present_probes = self._probe(self._learned_probes.names)
+            if present_probes is not None and self._has_jumped(self._learned_probes, present_probes):
+                self.find_swap()  # sets the probes that `_check_restored` expects
+            self._between_steps = (self._learned_probes, present_probes)
         self._check_restored()
-        self._learned = None
+        self._learned_probes = None
         self._has_averaged_swap = False
 
-    def _has_jumped(self, learned: _Probes, present: _Probes) -> bool:
+    def _has_jumped(self, learned_probes: _Probes, present_probes: _Probes) -> bool:
         """Returns whether the program has moved the weights much farther than the latest step did.
 
         It waits for a GPU only after an unusual write that the parameters' stamps show.
@@ -131,73 +143,91 @@ class SwapWatcher:
         if self._between_steps is None or self._model.loaded:  # the ranks compare loaded weights anyway
             return False
         after_earlier_step, before_step = self._between_steps
-        if (
-            before_step is None
-            or not before_step.values.shape == learned.values.shape == present.values.shape
-        ):
+        if before_step is None:
             return False
-        has_unusual_write = present.stamp != learned.stamp and before_step.stamp == after_earlier_step.stamp
-        if not present.values.is_cpu and not has_unusual_write:
+        if not before_step.values.shape == learned_probes.values.shape == present_probes.values.shape:
             return False
-        step_length = torch.dist(learned.values.cpu(), before_step.values.cpu())
-        return bool(torch.dist(present.values.cpu(), learned.values.cpu()) > _JUMP_STEPS * step_length)
+        # A write between steps is unusual if there was none between the two steps before.
+        has_unusual_write = (
+            present_probes.stamp != learned_probes.stamp and before_step.stamp == after_earlier_step.stamp
+        )
+        if not present_probes.values.is_cpu and not has_unusual_write:
+            return False
+        step_length = torch.dist(learned_probes.values.cpu(), before_step.values.cpu())
+        jump_length = torch.dist(present_probes.values.cpu(), learned_probes.values.cpu())
+        return bool(jump_length > _JUMP_STEPS * step_length)
 
     def _check_restored(self) -> None:
         """Forgets a swap that the program has undone, and marks the model as replaced after any other."""
         model = self._model
-        if self._expected is not None and self._share_changed_since(self._expected) > _SWAPPED_SHARE:
+        if (
+            self._expected_probes is not None
+            and self._measure_change_since(self._expected_probes) > _SWAPPED_SHARE
+        ):
             model.is_replaced = True
-        elif self._learned is not None and model.loaded:
-            names = self._learned.names
-            has_loaded = any(model.loaded.get(name) is not self._loaded.get(name) for name in names)
-            if has_loaded and self._share_changed_since(self._learned) == 0.0:
-                model.loaded = dict(self._loaded)
-        self._expected = None
+        elif self._learned_probes is not None and model.loaded:
+            names = self._learned_probes.names
+            has_loaded = any(model.loaded.get(name) is not self._loaded_weights.get(name) for name in names)
+            if has_loaded and self._measure_change_since(self._learned_probes) == 0.0:
+                # load_state_dict has only put the learned weights back, so the ranks need not compare them.
+                model.loaded = dict(self._loaded_weights)
+        self._expected_probes = None
 
     def _count_averaged_swap(self) -> None:
+        """Counts an uncompressed average of swapped weights, and warns once if they recur."""
         self._num_averaged_swaps += 1
-        if self._num_averaged_swaps == 3:
+        if self._num_averaged_swaps == _SWAPS_UNTIL_WARNING:
             warn(
                 "for the third time the ranks average weights that the program has swapped in, such as a "
                 "moving average or those of optimizer.eval(). Each time costs up to 8 bytes per parameter; "
                 "call sync() or wait_for_everyone() before the swap instead, or evaluate less often"
             )
 
-    def _share_changed_since(self, probes: _Probes) -> float:
-        return probes.share_changed(self._probe(probes.names))
+    def _measure_change_since(self, probes: _Probes) -> float:
+        """Returns the share of ``probes`` that differ from the present weights."""
+        return probes.measure_change(self._probe(probes.names))
 
     def _probe(self, names: list[str]) -> _Probes | None:
-        """Copies a few elements of these parameters, without waiting for their device."""
+        """Copies a few elements of these parameters, without waiting for their device.
+
+        Returns None if one is no longer trained, if all are empty, or if they are on several devices.
+        """
         slices = []
         stamp = 0
         for name in names:
             if name not in self._model.trained:
                 return None
             weight = real_values_of(self._model.trained[name])
-            stamp += weight.data_ptr() + (0 if weight.is_inference() else weight._version)
+            version = 0 if weight.is_inference() else weight._version
+            stamp += weight.data_ptr() + version
             while weight.numel() and not weight.is_contiguous():
-                weight = weight[0]
+                weight = weight[0]  # the first row must do, since flattening would copy all
             if weight.numel():
-                stride = (weight.numel() // _PROBES_PER_TENSOR) | 1
+                stride = (weight.numel() // _PROBES_PER_TENSOR) | 1  # odd, to reach different columns
                 slices.append(weight.view(-1)[::stride])
         if len({elements.device for elements in slices}) != 1:
             return None
         return _Probes(names, torch.cat(slices), stamp)
 
-    def state_dict(self) -> dict[str, Any] | None:
+    def state_dict(self) -> SwapState | None:
         """Returns what a resumed run must know of a swap since the latest step; None if there was none."""
-        if not (self.find_swap() or self._has_averaged_swap) or self._expected is None:
+        has_swap = self.find_swap() or self._has_averaged_swap
+        if not has_swap or self._expected_probes is None:
             return None
-        return {"names": list(self._expected.names), "values": self._expected.values.float().cpu()}
+        return {
+            "names": list(self._expected_probes.names),
+            "values": self._expected_probes.values.float().cpu(),
+        }
 
-    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+    def load_state_dict(self, state: SwapState | None) -> None:
         """Continues from a result of `state_dict`."""
-        self._learned = None
+        self._learned_probes = None
         self._has_averaged_swap = False
-        self._expected = None if state is None else _Probes(list(state["names"]), state["values"])
+        self._expected_probes = None if state is None else _Probes(list(state["names"]), state["values"])
 
 
 def _notify_watchers(optimizer: torch.optim.Optimizer, args: object, kwargs: object) -> None:
+    """Tells all watchers of this process that ``optimizer`` is about to step."""
     for watcher in list(_WATCHERS):
         watcher.before_optimizer_step(optimizer)
 

@@ -2,6 +2,10 @@
 
 From time to time each rank sends a row of its measurements with a message. Every rank then holds all rows and
 derives the same choice from them. The *spread* says how much the ranks' updates differ: 1 by noise only.
+
+A *round* is the ``every`` optimizer steps between two averages of the model. A *message* is one all-reduce of
+the ranks' updates; with a ``delay`` it travels while they train on. An all-reduce has one or two *phases*,
+each of which pays the link's latency. A *choice* is a codec, an interval and a delay.
 """
 
 from __future__ import annotations
@@ -9,10 +13,10 @@ from __future__ import annotations
 import math
 import zlib
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import fmean, median
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
@@ -21,9 +25,10 @@ from dance.bandwidth.units import mbps_of
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import CodecSpeeds, Speed
-from dance.local_sgd.choice import Choice, Situation, choose, message_nbytes, seconds_of
+from dance.local_sgd.choice import Situation, choose, message_nbytes, predict_message_s
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
+from dance.local_sgd.tuner_state import TunerState, load_choice, save_choice
 from dance.plan import plan
 
 _SKETCH_SIZE = 16  # size of a sketch: sums of updates with random signs, whose squares estimate the norm
@@ -38,20 +43,13 @@ _FIRST_ROWS = 8  # this many messages at the start all carry a row
 _LATENCY_WINDOW = 3  # the latency is the median of this many messages
 _TIMER_RESOLUTION_S = 1e-3
 _STEP_WINDOW = 16  # the step time is the median of this many steps
-
-_SAVED_ATTRIBUTES = (
-    "steps",
-    "sent",
-    "_computed_s",
-    "_rounds",
-    "_gap",
-    "_rows",
-    "_spread",
-    "_byte_s",
-    "_step_s",
-    "_pace_s",
-    "_mean_s",
-)
+_END_GAPS = 4  # a row is due if at most this many times the steps since the last one remain
+_MIN_NETWORK_SHARE = 0.1  # of a message's duration, however long its coding is predicted to take
+_MIN_WIRE_SHARE = 0.5  # of its time on the network, however high the latency is
+_LATENCY_JITTER = 0.25  # relative to the latency
+_MIN_COMMON_SHARE = 1e-3  # of the updates' squared norm; bounds the spread of updates that cancel out
+_MIN_BYTE_S = 1e-13  # keeps the rate of a link finite
+_UNKNOWN_BYTE_S = -1.0
 
 SpeedOf = Callable[[Codec], Speed]
 
@@ -116,7 +114,7 @@ class Tuner:
         self._computed_s = 0.0  # sum over all steps
         self._row_at = (0, self._started_s)  # step and time of the latest row
         copied_nbytes = plan("broadcast", "none", sum(sizes), world).bytes_sent
-        byte_s = -1.0 if copied_s is None else copied_s / max(1, copied_nbytes)
+        byte_s = _UNKNOWN_BYTE_S if copied_s is None else copied_s / max(1, copied_nbytes)
         self._latest = (copied_nbytes, 0.0, byte_s)  # of the latest message: bytes per phase, call_s, byte_s
 
         # Equal at all ranks; `_Measurements` explains the times.
@@ -152,9 +150,9 @@ class Tuner:
     def entered(self) -> None:
         """Counts an inner step, and records the time since `left` as its duration."""
         self.steps += 1
-        took_s = self._clock() - self._left_s
-        self._steps_s.append(took_s)
-        self._computed_s += took_s
+        step_s = self._clock() - self._left_s
+        self._steps_s.append(step_s)
+        self._computed_s += step_s
 
     def left(self) -> None:
         """Starts to time the next inner step."""
@@ -166,10 +164,10 @@ class Tuner:
         return self.last is not None and self.steps >= self.last
 
     def wants_row(self) -> bool:
-        """Returns whether the next message carries measurements; equal at all ranks."""
+        """Counts a message, and returns whether it carries measurements; equal at all ranks."""
         self._rounds += 1
         row_step, _ = self._passed
-        is_near_end = self.last is not None and 4 * (self.steps - row_step) >= self.last - self.steps
+        is_near_end = self.last is not None and _END_GAPS * (self.steps - row_step) >= self.last - self.steps
         return self._rows < _FIRST_ROWS or self._rounds >= self._gap or is_near_end
 
     def row(self, changes: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -198,7 +196,10 @@ class Tuner:
         return torch.cat([torch.tensor(numbers, dtype=torch.float32, device="cpu"), sketch(changes)])
 
     def arrived(self, codec: Codec, numel: int, message: Message) -> None:
-        """Measures a message with ``numel`` elements; call it after `learn`, if it had rows."""
+        """Divides the duration of a message of ``numel`` elements into coding, latency and transfer.
+
+        The next row reports the result. If the message had rows, call `learn` first.
+        """
         self.sent += message.bytes_sent
         traffic = plan("all_reduce", codec, numel, self._world, two_hops=True)
         if not traffic.bytes_sent:
@@ -206,10 +207,10 @@ class Tuner:
         speed = self._speeds.get(codec, Speed(encode_s=0.0, decode_s=0.0))
         coding_s = traffic.encoded * speed.encode_s + traffic.decoded * speed.decode_s
         self._own_work_s = message.work_s / numel
-        network_s = max(message.seconds - coding_s - message.work_s, 0.1 * message.seconds)
+        network_s = max(message.seconds - coding_s - message.work_s, _MIN_NETWORK_SHARE * message.seconds)
         wire_s = message.wire_s
         if wire_s is None:  # torch's own collective is timed as a whole
-            wire_s = max(network_s - traffic.phases * self._latency_s, 0.5 * network_s)
+            wire_s = max(network_s - traffic.phases * self._latency_s, _MIN_WIRE_SHARE * network_s)
         wire_s = min(wire_s, network_s)
         phase_nbytes = max(1, traffic.bytes_sent // traffic.phases)
         call_s = (network_s - wire_s) / traffic.phases
@@ -217,6 +218,7 @@ class Tuner:
 
     @property
     def _latency_s(self) -> float:
+        """The median latency of one phase in the latest messages; 0 before the first."""
         return median(self._calls_s) if self._calls_s else 0.0
 
     def learn(self, rows: torch.Tensor, at: int) -> None:
@@ -227,27 +229,27 @@ class Tuner:
         self._rows += 1
         widths = [len(_Measurements._fields), 2 * len(self._codecs), _SKETCH_SIZE]
         measurements, speeds, sketches = torch.split(rows.cpu().double(), widths, dim=1)
-        lowest = _Measurements(*measurements.amin(0).tolist())
-        highest = _Measurements(*measurements.amax(0).tolist())
-        if lowest.choice != highest.choice:
+        minima = _Measurements(*measurements.amin(0).tolist())
+        maxima = _Measurements(*measurements.amax(0).tolist())
+        if minima.choice != maxima.choice:
             raise ValueError(
                 "local_sgd: the ranks have chosen differently; give all of them the same arguments and state"
             )
         slowest_speeds = speeds.amax(0).view(-1, 2).tolist()
         for codec, (encode_s, decode_s) in zip(self._codecs, slowest_speeds, strict=True):
             self._speeds[codec] = Speed(encode_s=encode_s, decode_s=decode_s)
-        if lowest.byte_s >= 0.0:
-            self._learn_link(lowest.call_s, lowest.byte_s)  # the last rank to arrive waits least
-        self._work_s = highest.work_s
-        self._step_s = highest.step_s
-        self._pace_s = highest.pace_s
-        self._mean_s = highest.mean_s
-        self._passed = (at, lowest.passed_s)
-        self.sent = int(highest.sent)  # rounded, but equal at all ranks
+        if minima.byte_s >= 0.0:
+            self._learn_link(minima.call_s, minima.byte_s)  # the last rank to arrive waits least
+        self._work_s = maxima.work_s
+        self._step_s = maxima.step_s
+        self._pace_s = maxima.pace_s
+        self._mean_s = maxima.mean_s
+        self._passed = (at, minima.passed_s)
+        self.sent = int(maxima.sent)  # rounded, but equal at all ranks
         self._learn_spread(sketches.tolist())
-        self._fit_last_step(at, lowest.left_s)
-        self.choice = choose(self._codecs, self._describe_situation(lowest.left_s), self.choice, self._delay)
-        row_nbytes = 4 * rows.shape[1]
+        self._fit_last_step(at, minima.left_s)
+        self.choice = choose(self._codecs, self._describe_situation(minima.left_s), self.choice, self._delay)
+        row_nbytes = torch.float32.itemsize * rows.shape[1]
         self._gap = self._rounds_between_rows(row_nbytes * (self._world - 1))
 
     def _learn_link(self, call_s: float, byte_s: float) -> None:
@@ -259,16 +261,16 @@ class Tuner:
             return
         # Timer resolution dominates a small message, so it only bounds the time per byte.
         phase_nbytes, _, _ = self._latest
-        uncertainty_s = max(_TIMER_RESOLUTION_S, self._latency_s / 4)
+        uncertainty_s = max(_TIMER_RESOLUTION_S, _LATENCY_JITTER * self._latency_s)
         min_byte_s = byte_s - uncertainty_s / max(1, phase_nbytes)
         self._byte_s = min(max(self._byte_s, min_byte_s), byte_s)
 
-    def resized(self, sizes: Sequence[int], sent: int) -> None:
+    def on_resize(self, sizes: Sequence[int], sent: int) -> None:
         """Records new parameter ``sizes``, and the bytes ``sent`` to agree on them."""
         self._sizes = tuple(sizes)
         self.sent += sent
 
-    def regrouped(self, world: int) -> None:
+    def on_regroup(self, world: int) -> None:
         """Records a new number of ranks."""
         self._world = world
 
@@ -291,7 +293,7 @@ class Tuner:
         mean_square = fmean(_sum_squares(rank_sketch) for rank_sketch in sketches)
         if self._world == 1 or not 0.0 < mean_square < math.inf:
             return
-        ratio = mean_square / max(square_of_mean, 1e-3 * mean_square)
+        ratio = mean_square / max(square_of_mean, _MIN_COMMON_SHARE * mean_square)
         spread = (ratio - 1.0) / (self._world - 1)
         spread *= self.choice.every ** (1 / 3)  # empirical: the shared part of updates grows within a round
         self._spread = self._spread**_SPREAD_DECAY * max(spread, _MIN_SPREAD) ** (1.0 - _SPREAD_DECAY)
@@ -311,7 +313,9 @@ class Tuner:
             return
         message_s = 0.0
         if self.link is not None:
-            message_s = seconds_of(self.choice.codec, sum(self._sizes), self._describe_situation(left_s))
+            message_s = predict_message_s(
+                self.choice.codec, sum(self._sizes), self._describe_situation(left_s)
+            )
         training_s = max(0.0, left_s - message_s)
         last_step = step + math.floor(training_s / max(1e-9, self._pace_s))
         if self._limits.steps is not None:
@@ -323,7 +327,7 @@ class Tuner:
         """The link as seen by one phase of a collective; None before it is measured."""
         if not self._calls_s:
             return None
-        return LinkEstimate(rate_mbps=mbps_of(max(self._byte_s, 1e-13)), latency_s=self._latency_s)
+        return LinkEstimate(rate_mbps=mbps_of(max(self._byte_s, _MIN_BYTE_S)), latency_s=self._latency_s)
 
     def _describe_situation(self, left_s: float = math.inf) -> Situation:
         """Returns the input of `choose`, with ``left_s`` seconds until the deadline."""
@@ -357,16 +361,27 @@ class Tuner:
         else:
             row_step, passed_s = self._passed
             passed_s += (self.steps - row_step) * self._pace_s
-            period_s = limits.period_s or max(1e-9, passed_s + left_s)
+            period_s = limits.period_s
+            if period_s is None:  # the budget lasts until the deadline
+                period_s = max(1e-9, passed_s + left_s)
             share_so_far = passed_s / period_s
             share_per_step = self._pace_s / period_s
         return limits.nbytes * share_so_far - self.sent, limits.nbytes * share_per_step
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> TunerState:
         """Returns the state as numbers, strings, lists and dicts, without this rank's recent step times."""
-        state = {name: getattr(self, name) for name in _SAVED_ATTRIBUTES}
         return {
-            **state,
+            "steps": self.steps,
+            "sent": self.sent,
+            "_computed_s": self._computed_s,
+            "_rounds": self._rounds,
+            "_gap": self._gap,
+            "_rows": self._rows,
+            "_spread": self._spread,
+            "_byte_s": self._byte_s,
+            "_step_s": self._step_s,
+            "_pace_s": self._pace_s,
+            "_mean_s": self._mean_s,
             "last": self.last,
             "limits": self._list_arguments(),
             "work_s": [self._own_work_s, self._work_s],
@@ -375,52 +390,69 @@ class Tuner:
             "passed_s": self._clock() - self._started_s,
             "calls_s": list(self._calls_s),
             "speeds": [[str(codec), speed.encode_s, speed.decode_s] for codec, speed in self._speeds.items()],
-            "choice": as_list(self.choice),
+            "choice": save_choice(self.choice),
         }
 
-    def _list_arguments(self) -> list[Any]:
+    def _list_arguments(self) -> list[object]:
         """Returns the arguments that a choice depends on, the budget first."""
         limits = self._limits
         return [limits.nbytes, limits.period_s, limits.steps, self._delay, *map(str, self._codecs)]
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: TunerState) -> None:
         """Resumes from a snapshot, but keeps the limits given to the constructor."""
-        for name in _SAVED_ATTRIBUTES:
-            setattr(self, name, state[name])
-        self.last = self._limits.steps
+        self.steps = state["steps"]
+        self.sent = state["sent"]
+        self._rounds = state["_rounds"]
+        self._gap = state["_gap"]
+        self._rows = state["_rows"]
+        self._spread = state["_spread"]
+        self.choice = load_choice(state["choice"])
+        self._load_step_times(state)
+        self._load_message_times(state)
+        self._compare_limits(state)
+
+    def _load_step_times(self, state: TunerState) -> None:
+        """Loads the timings of the training. The time between saving and loading does not count."""
+        self._computed_s = state["_computed_s"]
+        self._step_s = state["_step_s"]
+        self._pace_s = state["_pace_s"]
+        self._mean_s = state["_mean_s"]
+        row_step, row_passed_s = state["passed"]
+        self._passed = (int(row_step), row_passed_s)
+        now_s = self._clock()
+        self._left_s = now_s
+        self._started_s = now_s - state["passed_s"]
+        self._row_at = (self.steps, now_s)
+
+    def _load_message_times(self, state: TunerState) -> None:
+        """Loads the timings of the link and of the codecs."""
+        self._byte_s = state["_byte_s"]
+        self._calls_s = deque(state["calls_s"], maxlen=_LATENCY_WINDOW)
+        self._own_work_s, self._work_s = state.get("work_s", [0.0, 0.0])
+        phase_nbytes, call_s, byte_s = state["latest"]
+        self._latest = (int(phase_nbytes), call_s, byte_s)
+        self._speeds = {}
+        for codec_name, encode_s, decode_s in state["speeds"]:
+            codec = to_codec(str(codec_name))
+            self._speeds[codec] = Speed(encode_s=float(encode_s), decode_s=float(decode_s))
+
+    def _compare_limits(self, state: TunerState) -> None:
+        """Notes whether `agree_on_limits` is due after loading ``state``, and restarts a changed budget."""
+        limits = self._limits
+        self.last = limits.steps
         arguments = self._list_arguments()
         saved_arguments = list(state.get("limits", arguments))
         self._other_limits = saved_arguments != arguments
-        self.limits_are_new = self._other_limits or self._limits.end_s is not None
-        self._own_work_s, self._work_s = state.get("work_s", (0.0, 0.0))
-        self._passed = tuple(state["passed"])
-        self._latest = tuple(state["latest"])
-        self._left_s = self._clock()
-        self._started_s = self._left_s - state["passed_s"]
-        self._row_at = self.steps, self._left_s
-        self._calls_s = deque(state["calls_s"], maxlen=_LATENCY_WINDOW)
-        self._speeds = {
-            to_codec(text): Speed(encode_s=encode_s, decode_s=decode_s)
-            for text, encode_s, decode_s in state["speeds"]
-        }
-        self.choice = from_list(state["choice"])
-        has_new_budget = saved_arguments[:2] != arguments[:2]
-        if has_new_budget and self._limits.period_s is not None:  # its first period starts now
+        self.limits_are_new = self._other_limits or limits.end_s is not None
+        saved_nbytes, saved_period_s, *_ = saved_arguments
+        has_new_budget = saved_nbytes != limits.nbytes or saved_period_s != limits.period_s
+        if has_new_budget and limits.period_s is not None:  # its first period starts now
             self.sent = 0
             self._passed = (self.steps, 0.0)
             self._started_s = self._left_s
 
 
 Learning = Tuner  # the name in pickles of earlier versions
-
-
-def as_list(choice: Choice) -> list[Any]:
-    return [str(choice.codec), choice.every, choice.delay]
-
-
-def from_list(values: Sequence[Any]) -> Choice:
-    text, every, delay = values
-    return Choice(codec=to_codec(text), every=every, delay=delay)
 
 
 def average_sketches_by_site(rows: torch.Tensor, sites: Sequence[Sequence[int]]) -> torch.Tensor:
@@ -437,7 +469,8 @@ def sketch(changes: Sequence[torch.Tensor]) -> torch.Tensor:
     samples = [change.detach().flatten()[::stride].float().cpu() for change in changes]
     values = torch.cat(samples) if samples else torch.zeros(0, dtype=torch.float32, device="cpu")
     generator = torch.Generator().manual_seed(0)
-    signs = torch.randint(0, 2, values.shape, generator=generator, dtype=torch.int64, device="cpu") * 2 - 1
+    bits = torch.randint(0, 2, values.shape, generator=generator, dtype=torch.int64, device="cpu")
+    signs = 2 * bits - 1
     values *= signs
     return torch.stack([bucket.sum() for bucket in values.tensor_split(_SKETCH_SIZE)])
 

@@ -2,6 +2,10 @@
 
 Whole buffers are read and reduced in two levels. Their errors are then divided equally among the ranks of the
 site, so that replicas within a site keep equal states. A *lane* is a group with one rank of each site.
+
+A *site* is a set of ranks that train one model together, or that share fast links. A *buffer* supplies a
+vector to the all-reduce, and takes the result. A `TwoLevelCall` adds the vectors within each site, and lets
+each lane send a *share* of that sum to the other sites.
 """
 
 from __future__ import annotations
@@ -16,15 +20,19 @@ from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.request import Request
 from dance.distributed.transport import Transport
 from dance.distributed.two_level import Share, TwoLevel, TwoLevelCall
-from dance.local_sgd.update import Derived
+from dance.local_sgd.update import DerivedBuffer
 
 
 def gather_notes(transport: Transport, request: Request, note: int) -> list[int]:
     """Returns the note of each rank of all sites: the number that describes its next message."""
     assert isinstance(transport, TwoLevel)
     notes = torch.empty(transport.levels.world, dtype=torch.int64, device="cpu")
-    gather = replace(request, collective="all_gather")
-    TwoLevelCall(transport.levels, gather, _Notes(transport.inner, note), [notes[:1]]).run(notes)
+    gather_request = replace(request, collective="all_gather")
+    placeholder = notes[:1]  # gives only the size of the input; the transport supplies the note
+    call = TwoLevelCall(
+        transport.levels, gather_request, _NoteTransport(transport.inner, note), [placeholder]
+    )
+    call.run(notes)
     return notes.tolist()
 
 
@@ -48,20 +56,21 @@ def average_replicas(
         _store_results(call, loaded_buffers)
 
 
-class _Whole(Share):
-    """All elements of the source of the buffer ``whole``, read to be added up within a site."""
+class _LoadedBuffer(Share):
+    """The pseudo-gradients of the buffer ``whole``, read into memory to be added up within a site."""
 
     def sent_as(self, share: EncodeBuffer) -> EncodeBuffer:
-        return self.whole.over(share) if isinstance(self.whole, Derived) else share
+        """Returns the buffer that a lane sends for ``share``: that itself, or its low-rank factors."""
+        return self.whole.with_source(share) if isinstance(self.whole, DerivedBuffer) else share
 
 
-class _Undivided(_Whole):
-    """One that a single lane sends, because it is encoded as a whole."""
+class _UndividedBuffer(_LoadedBuffer):
+    """A `_LoadedBuffer` that a single lane sends, because it cannot be encoded in pieces."""
 
     gathers = True
 
 
-class _Notes(Transport):
+class _NoteTransport(Transport):
     """Wraps a transport, so that its all-gather sends ``note`` in empty headers."""
 
     def __init__(self, inner: Transport, note: int) -> None:
@@ -69,16 +78,18 @@ class _Notes(Transport):
         self._note = note
         self.stats = inner.stats
 
-    def over(self, group: dist.ProcessGroup) -> _Notes:
-        return _Notes(self._inner.over(group), self._note)
+    def over(self, group: dist.ProcessGroup) -> _NoteTransport:
+        """Returns this transport for the lane ``group``."""
+        return _NoteTransport(self._inner.over(group), self._note)
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
+        """Writes the notes of all ranks of the lane into ``out``; it ignores ``buffers``."""
         out.copy_(out.new_tensor(self._inner.gather_number(self._note)))
 
 
-def _source(buffer: EncodeBuffer) -> EncodeBuffer:
+def _find_source(buffer: EncodeBuffer) -> EncodeBuffer:
     """Returns the buffer that holds the pseudo-gradients behind ``buffer``."""
-    return buffer.source if isinstance(buffer, Derived) else buffer
+    return buffer.source if isinstance(buffer, DerivedBuffer) else buffer
 
 
 def _make_batches(buffers: Sequence[EncodeBuffer], batch_numel: int) -> Iterator[list[EncodeBuffer]]:
@@ -87,7 +98,7 @@ def _make_batches(buffers: Sequence[EncodeBuffer], batch_numel: int) -> Iterator
     numel = 0
     for buffer in buffers:
         batch.append(buffer)
-        numel += len(_source(buffer).values)
+        numel += len(_find_source(buffer).values)
         if numel >= batch_numel:
             yield batch
             batch = []
@@ -98,9 +109,9 @@ def _make_batches(buffers: Sequence[EncodeBuffer], batch_numel: int) -> Iterator
 
 def _read_whole(buffer: EncodeBuffer) -> Share:
     """Returns all elements of ``buffer`` in memory, with their residuals."""
-    source = _source(buffer)
+    source = _find_source(buffer)
     span = (0, len(source.values))
-    buffer_class = _Undivided if buffer.gathers else _Whole
+    buffer_class = _UndividedBuffer if buffer.gathers else _LoadedBuffer
     return buffer_class(
         source.codec,
         source.read(span),
@@ -116,7 +127,7 @@ def _read_whole(buffer: EncodeBuffer) -> Share:
 def _store_results(call: TwoLevelCall, loaded_buffers: Sequence[Share]) -> None:
     """Gives the original buffers their means, and an equal share of the site's encoding errors."""
     for buffer, lane_spans in zip(loaded_buffers, call.lane_spans(), strict=True):
-        source = _source(buffer.whole)
+        source = _find_source(buffer.whole)
         span = (0, len(buffer.values))
         if buffer.errors is not None:
             call.settle([buffer.errors], [lane_spans])  # broadcasts each lane's errors within the site

@@ -6,6 +6,11 @@ vector of the model's size exists beside the start and the residuals.
 The *start* holds the weights that all ranks shared after the last outer step, and the pseudo-gradient is the
 start minus a rank's weights. `Pieces` presents several tensors as one vector: ``gather`` returns a view or
 a copy of a span, and ``scatter`` writes that back.
+
+`Spans` map the names of parameters to ranges of their elements. A *residual* is the part of an update that a
+codec has not sent yet; it is added to the next update. With ``low_memory`` that error is *folded* into the
+rank's own weights instead. A *fused* pass is one kernel of the C++ core that does the work of several torch
+operations.
 """
 
 from __future__ import annotations
@@ -28,8 +33,8 @@ from dance.distributed.buffers import EncodeBuffer, placeholder
 from dance.distributed.pieces import GPU_SPAN_NUMEL, Pieces, shaped, span_numel_for
 from dance.distributed.staging import in_turn
 from dance.distributed.streams import use_stream
-from dance.local_sgd.outer import steps_of
-from dance.local_sgd.vectors import Spans, Vector, count, cut, pieces_of
+from dance.local_sgd.outer import compute_steps
+from dance.local_sgd.vectors import Spans, Vector, count_elements, split_spans, view_spans
 from dance.plan import Span
 
 _MIN_SEGMENTS = 16  # larger segments are used only if this many remain, so encoding overlaps sending
@@ -42,71 +47,73 @@ class Update:
     Attributes:
         weights: The rank's parameters.
         start: The weights that all ranks shared after the last outer step.
-        before: With a delay, a copy of the weights as they were sent; training continues meanwhile.
+        weights_copy: With a delay, a copy of the weights as they were sent; training continues meanwhile.
         factor: Multiplies this rank's pseudo-gradient.
         means: If given, receives the mean pseudo-gradients, and the outer step is left to the caller.
-        outer: Settings of an `OuterSGD`, with its ``momenta`` by name.
-        folds: Whether encoding errors stay in the weights; otherwise in ``residuals``, if there are any.
-        infinite: Whether some weights are infinite constants, whose differences count as zero.
+        outer_settings: Settings of an `OuterSGD`, with its ``momenta`` by name.
+        folds_errors: Whether encoding errors stay in the weights, instead of in ``residuals``.
+        has_infinities: Whether some weights are infinite constants, whose differences count as zero.
         stream: The CUDA stream in which other threads than that of the training compute.
         seconds: Duration of each piece of this arithmetic.
     """
 
     weights: Mapping[str, torch.Tensor]
     start: Vector
-    before: Vector | None = None
+    weights_copy: Vector | None = None
     factor: float = 1.0
     means: Vector | None = None
-    outer: Mapping[str, Any] = field(default_factory=dict)
+    outer_settings: Mapping[str, Any] = field(default_factory=dict)
     momenta: Mapping[str, torch.Tensor] | None = None
     feedback: ErrorFeedback | None = None
     residuals: Vector | None = None
     velocities: Vector | None = None
-    folds: bool = False
-    infinite: bool = False
+    folds_errors: bool = False
+    has_infinities: bool = False
     stream: torch.cuda.Stream | None = None
     seconds: list[float] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         values = self.start.values
-        self._inference = values.is_inference()
+        self._is_inference = values.is_inference()
         self.span_numel = span_numel_for(values.device)
-        self._thread = threading.get_ident()
+        self._training_thread = threading.get_ident()
 
     @contextmanager
     def computing(self) -> Iterator[None]:
         """Times the block, and runs it in the start's inference mode; in other threads, in ``stream``."""
         start_s = time.perf_counter()
         with in_turn(self.start.values.device), ExitStack() as contexts:
-            if self._inference != torch.is_inference_mode_enabled():
-                contexts.enter_context(torch.inference_mode(self._inference))
-            if self.stream is not None and threading.get_ident() != self._thread:
+            if self._is_inference != torch.is_inference_mode_enabled():
+                contexts.enter_context(torch.inference_mode(self._is_inference))
+            if self.stream is not None and threading.get_ident() != self._training_thread:
                 contexts.enter_context(use_stream(self.stream))
             yield
         self.seconds.append(time.perf_counter() - start_s)
 
-    def cut(self, spans: Spans, codec: Codec, numel: int) -> list[Spans]:
+    def split_into_segments(self, spans: Spans, codec: Codec, numel: int) -> list[Spans]:
         """Divides ``spans`` into segments of ``numel`` elements; twice that where the core fuses passes.
 
         Fused passes need not fit in the cache, and each segment costs a millisecond of Python and gloo.
         """
         is_fused = not isinstance(codec, SPARSE) and self.is_float32(spans)
-        if is_fused and numel < GPU_SPAN_NUMEL and count(spans) >= 2 * numel * _MIN_SEGMENTS:
+        if is_fused and numel < GPU_SPAN_NUMEL and count_elements(spans) >= 2 * numel * _MIN_SEGMENTS:
             numel *= 2
-        return cut(spans, numel)
+        return split_spans(spans, numel)
 
     def is_float32(self, spans: Spans) -> bool:
         """Returns whether the start and the weights of ``spans`` are all float32."""
         tensors = [self.start.values, *(self.weights[name] for name in spans)]
         return all(tensor.dtype is torch.float32 for tensor in tensors)
 
-    def sent(self, spans: Spans) -> Pieces:
+    def view_sent_weights(self, spans: Spans) -> Pieces:
         """Returns the weights to send: the current ones or, with a delay, their copy."""
-        return pieces_of(self.weights, spans) if self.before is None else self.before.pieces(spans)
+        if self.weights_copy is None:
+            return view_spans(self.weights, spans)
+        return self.weights_copy.pieces(spans)
 
     def differs_from_start(self, spans: Spans) -> torch.Tensor:
         """Returns whether any weight differs from its start, as a tensor."""
-        weights = pieces_of(self.weights, spans)
+        weights = view_spans(self.weights, spans)
         start = self.start.pieces(spans)
         differs = self.start.values.new_zeros((), dtype=torch.bool)
         for span in weights.spans(self.span_numel):
@@ -117,68 +124,73 @@ class Update:
     def is_finite(self, spans: Spans) -> bool:
         """Returns whether all weights that are sent are finite, or infinite as they were at the start."""
         with self.computing():
-            sent = self.sent(spans)
-            if sent.numel == 0:
+            sent_weights = self.view_sent_weights(spans)
+            if sent_weights.numel == 0:
                 return True
-            sums = torch.stack([tensor.sum() for tensor in sent.tensors])
+            sums = torch.stack([tensor.sum() for tensor in sent_weights.tensors])
             if sums.isfinite().all():
                 return True
             return bool(self._check_elements(spans))  # a sum of finite weights may have overflowed
 
     def _check_elements(self, spans: Spans) -> torch.Tensor:
         """Returns `is_finite` as a tensor. From now on the arithmetic allows for infinite constants."""
-        self.infinite = True
-        sent = self.sent(spans)
+        self.has_infinities = True
+        sent_weights = self.view_sent_weights(spans)
         start = self.start.pieces(spans)
         is_finite = self.start.values.new_ones((), dtype=torch.bool)
-        for span in sent.spans(self.span_numel):
-            weights = sent.gather(span, torch.float32)
+        for span in sent_weights.spans(self.span_numel):
+            weights = sent_weights.gather(span, torch.float32)
             is_finite &= (weights.isfinite() | (weights == start.gather(span))).all()
         return is_finite
 
     def prepare_send_ahead(self, spans: Spans) -> tuple[torch.Tensor, Callable[[], None]]:
-        """Returns `is_finite` as a tensor, and a function that reverts a delayed message."""
+        """Prepares a delayed message that is sent before the ranks know that it is valid.
+
+        Returns `is_finite` as a tensor, for which the host need not wait, and a function that reverts the
+        message.
+        """
         tensors = []  # all that the message changes
         for vector in (self.start, self.residuals, self.velocities):
             if vector is not None:
                 tensors += vector.pieces(spans).tensors
         if self.momenta:
-            tensors += pieces_of(self.momenta, spans).tensors
+            tensors += view_spans(self.momenta, spans).tensors
         backups = [tensor.clone() for tensor in tensors]
 
         def undo() -> None:
+            """Restores the start, the residuals and the momenta from their backups."""
             with self.computing():
                 for tensor, backup in zip(tensors, backups, strict=True):
                     tensor.copy_(backup)
 
         return self._check_elements(spans), undo
 
-    def keep_progress(self, spans: Spans) -> None:
+    def rebase_weights(self, spans: Spans) -> None:
         """Sets the weights to the new start plus their change since they were sent.
 
         Weights that have not changed become bit-identical to the start.
         """
         with self.computing():
-            weights = pieces_of(self.weights, spans)
-            sent = self.sent(spans)
+            weights = view_spans(self.weights, spans)
+            sent_weights = self.view_sent_weights(spans)
             start = self.start.pieces(spans)
             for span in weights.spans(self.span_numel):
                 new_start = start.gather(span)
                 values = weights.gather(span, torch.float32)
-                values.sub_(sent.gather(span))
-                if self.infinite:
+                values.sub_(sent_weights.gather(span))
+                if self.has_infinities:
                     values.masked_fill_(new_start.isinf(), 0.0)
                 values.add_(new_start)
                 weights.scatter(span, values)
 
 
-class Derived(EncodeBuffer):
+class DerivedBuffer(EncodeBuffer):
     """A buffer that sends a function of the whole buffer ``source``, such as its factors, to all ranks."""
 
     gathers = True
     source: EncodeBuffer
 
-    def over(self, share: EncodeBuffer) -> Derived:
+    def with_source(self, share: EncodeBuffer) -> DerivedBuffer:
         """Returns this buffer for another source, whose values it replaces by the sum over all ranks."""
         raise NotImplementedError
 
@@ -190,7 +202,7 @@ class Segment(EncodeBuffer):
     `store` with the mean of all ranks.
 
     Args:
-        carries: Whether encoding errors are kept. Otherwise earlier residuals are dropped, too.
+        keeps_errors: Whether encoding errors are kept. Otherwise earlier residuals are dropped, too.
         rate: Multiplies the means.
         decay: Multiplies the new residuals.
     """
@@ -202,53 +214,58 @@ class Segment(EncodeBuffer):
         codec: Codec,
         device: torch.device,
         *,
-        carries: bool = False,
+        keeps_errors: bool = False,
         rate: float = 1.0,
         decay: float = 1.0,
     ) -> None:
         def select(vector: Vector | None) -> Pieces | None:
+            """Returns this segment's spans of ``vector``, if there is one."""
             return None if vector is None else vector.pieces(spans)
 
-        super().__init__(codec, placeholder(count(spans), torch.float32, device))
+        super().__init__(codec, placeholder(count_elements(spans), torch.float32, device))
         self.update = update
         self.is_one_chunk = update.is_float32(spans)
         self._rate = rate
         self._decay = decay
-        self._folds = carries and update.folds
+        self._folds_errors = keeps_errors and update.folds_errors
 
-        self._weights = pieces_of(update.weights, spans)
+        self._weights = view_spans(update.weights, spans)
         self._weight_dtypes = {tensor.dtype for tensor in self._weights.tensors}
-        self._before = select(update.before)
-        self._sent = self._before or self._weights
+        self._weights_copy = select(update.weights_copy)
+        self._sent_weights = self._weights if self._weights_copy is None else self._weights_copy
         self._start = update.start.pieces(spans)
         self._means = select(update.means)
-        self._momenta = None if update.momenta is None else pieces_of(update.momenta, spans)
+        self._momenta = None if update.momenta is None else view_spans(update.momenta, spans)
         self._residuals = select(update.residuals)
         self._velocities = select(update.velocities)
-        self._dropped: list[Pieces] = []
-        if not carries:
-            self._dropped = [pieces for pieces in (self._residuals, self._velocities) if pieces is not None]
+        self._dropped_residuals: list[Pieces] = []  # `store` zeroes them
+        if not keeps_errors:
+            self._dropped_residuals = [
+                pieces for pieces in (self._residuals, self._velocities) if pieces is not None
+            ]
             self._residuals = None
             self._velocities = None
         self._is_fused = self._can_fuse()
 
     def _can_fuse(self) -> bool:
         """Returns whether the CPU's kernels can subtract and encode, or add and apply, in one pass."""
-        if isinstance(self.codec, (*SPARSE, Lossless)) or self._folds or self._velocities is not None:
+        if isinstance(self.codec, (*SPARSE, Lossless)) or self._folds_errors or self._velocities is not None:
             return False
         if self._residuals is not None and not self._residuals.is_plain():
             return False
-        return self._sent.is_plain() and self._start.is_plain() and len(self._start.tensors) == 1
+        return self._sent_weights.is_plain() and self._start.is_plain() and len(self._start.tensors) == 1
 
     def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
         """Encodes the pseudo-gradient of ``span`` into ``packet``, in one pass if possible."""
         rounds_start = self._weight_dtypes != {torch.float32}
-        if not self._is_fused or rounds_start or self.update.infinite or self.update.factor != 1.0:
+        if not self._is_fused or rounds_start or self.update.has_infinities or self.update.factor != 1.0:
             super()._encode(span, packet, codec, seed, feedback=feedback)
             return
         residual = self.residual_of(span) if feedback else None
         start_s = time.perf_counter()
-        nonfinite_at = encode_update(self._start.gather(span), self._sent.views(span), residual, seed, packet)
+        nonfinite_at = encode_update(
+            self._start.gather(span), self._sent_weights.views(span), residual, seed, packet
+        )
         if nonfinite_at >= 0:
             self._note_nonfinite(span[0] + nonfinite_at)
         self.encode_s += time.perf_counter() - start_s
@@ -257,21 +274,23 @@ class Segment(EncodeBuffer):
 
     def store_sum(self, span: Span, packets: Sequence[Packet], divisor: int) -> None:
         """Does `store` with the sum of ``packets`` over ``divisor``, in one pass if possible."""
-        if not self._is_fused or self._means or self._momenta or self._dropped:
+        is_plain_step = self._means is None and self._momenta is None and not self._dropped_residuals
+        if not self._is_fused or not is_plain_step:
             super().store_sum(span, packets, divisor)
             return
         start = self._start.gather(span)
-        weights = [] if self._before else self._weights.views(span)  # during a delay they are in use
-        factors = (1.0 / divisor, self._rate, self.update.outer["lr"])
+        # During a delay the training uses the weights, so only the start moves.
+        weights = self._weights.views(span) if self._weights_copy is None else []
+        factors = (1.0 / divisor, self._rate, self.update.outer_settings["lr"])
         outer_step(packets, factors, start, weights)
-        torch.autograd.graph.increment_version([start, *weights])
+        torch.autograd.graph.increment_version([start, *weights])  # the kernel has bypassed torch's counters
 
     def read(self, span: Span) -> torch.Tensor:
         """Returns the pseudo-gradient: the start minus the weights."""
         with self.update.computing():
-            grad = self._round_start(span) - self._sent.gather(span, torch.float32)
+            grad = self._round_start(span) - self._sent_weights.gather(span, torch.float32)
             grad = grad.to(self.values.device)
-            if self.update.infinite:
+            if self.update.has_infinities:
                 grad.nan_to_num_(0.0, 0.0, 0.0)
             if self.update.factor != 1.0:
                 grad.mul_(self.update.factor)
@@ -300,14 +319,15 @@ class Segment(EncodeBuffer):
             return
         residual = self._residuals.gather(span)
         velocity = self._velocities.gather(span)
-        residual, velocity = kind_of(grad, "residual").corrected(residual, velocity, feedback.momentum, grad)
+        array_kind = kind_of(grad, "residual")
+        residual, velocity = array_kind.corrected(residual, velocity, feedback.momentum, grad)
         self._residuals.scatter(span, residual)
         self._velocities.scatter(span, velocity)
 
     def residual_of(self, span: Span) -> torch.Tensor | None:
         """Returns the vector that an encode adds to its input, and then fills with its error."""
         with self.update.computing():
-            if self._folds:  # the weights hold the earlier errors
+            if self._folds_errors:  # the weights hold the earlier errors
                 return self.room(span).zero_()
             return None if self._residuals is None else self._residuals.gather(span)
 
@@ -328,27 +348,28 @@ class Segment(EncodeBuffer):
         error = error.to(self.update.start.values.device)
         if self.update.factor != 1.0:  # the next message multiplies it again
             error = error / self.update.factor
-        if self._before is None:
+        if self._weights_copy is None:
             self._weights.scatter(span, self._start.gather(span) - error)
         else:  # the error then counts as a change made during the delay
-            _add_to(self._before, span, error)
+            _add_to(self._weights_copy, span, error)
 
-    def _mask_momentum(self, span: Span, sent: Packet) -> None:
-        """Clears the velocity of the elements that were ``sent``, if the error feedback asks for that."""
+    def _mask_momentum(self, span: Span, packet: Packet) -> None:
+        """Clears the velocity of the elements in ``packet``, if the error feedback asks for that."""
         feedback = self.update.feedback
         if self._velocities is None or feedback is None or not feedback.masking:
             return
         velocity = self._velocities.gather(span)
-        if isinstance(sent.codec, SPARSE):
-            kind_of(velocity, "residual").clear(velocity, sent.indices())
+        if isinstance(packet.codec, SPARSE):
+            kind_of(velocity, "residual").clear(velocity, packet.indices())
         else:
             velocity.zero_()
         self._velocities.scatter(span, velocity)
 
     def room(self, span: Span) -> torch.Tensor:
         """Returns an uninitialized vector for the mean of ``span``."""
+        start, stop = span
         with torch.inference_mode(False):  # so that any thread may change it
-            return torch.empty(span[1] - span[0], dtype=torch.float32, device=self.values.device)
+            return torch.empty(stop - start, dtype=torch.float32, device=self.values.device)
 
     def store(self, span: Span, result: torch.Tensor) -> None:
         """Takes the outer step with the mean pseudo-gradient ``result``, or keeps that for later."""
@@ -356,7 +377,7 @@ class Segment(EncodeBuffer):
             mean = result.to(self.update.start.values.device)
             if self._rate != 1.0:
                 mean.mul_(self._rate)
-            for pieces in self._dropped:
+            for pieces in self._dropped_residuals:
                 torch._foreach_zero_(pieces.views(span))
             if self._means is not None:
                 self._means.scatter(span, mean)
@@ -366,19 +387,19 @@ class Segment(EncodeBuffer):
     def _take_outer_step(self, span: Span, mean: torch.Tensor) -> None:
         """Moves the start by the step of `OuterSGD`; without a delay the weights follow at once."""
         momenta = [] if self._momenta is None else [self._momenta.gather(span)]
-        [step] = steps_of([mean], momenta, self.update.outer)
+        [step] = compute_steps([mean], momenta, self.update.outer_settings)
         if self._momenta is not None:
             self._momenta.scatter(span, momenta[0])
         start = self._start.gather(span, torch.float32)
         start.sub_(step)
         self._start.scatter(span, start)
 
-        if self._before is not None:
+        if self._weights_copy is not None:
             if self.update.start.values.dtype != torch.float32:  # the weights keep its rounding error
                 rounding_error = self._start.gather(span) - start
                 rounding_error.nan_to_num_(0.0, 0.0, 0.0)
-                _add_to(self._before, span, rounding_error)
-        elif self._folds:
+                _add_to(self._weights_copy, span, rounding_error)
+        elif self._folds_errors:
             weights = self._weights.gather(span, torch.float32)
             weights.sub_(step)
             self._weights.scatter(span, weights)
@@ -387,6 +408,7 @@ class Segment(EncodeBuffer):
 
 
 def _add_to(pieces: Pieces, span: Span, addend: torch.Tensor) -> None:
+    """Adds ``addend`` to ``span`` of ``pieces``, in place."""
     values = pieces.gather(span)
     values.add_(addend)
     pieces.scatter(span, values)

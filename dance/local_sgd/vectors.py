@@ -1,4 +1,8 @@
-"""Vectors that hold spans of named tensors, and the division of tensors into spans."""
+"""Vectors that hold spans of named tensors, and the division of tensors into spans.
+
+A *span* is a range (start, stop) of elements. `Pieces` presents several tensors as one vector, without
+copying them.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ from itertools import compress
 
 import torch
 
+from dance.codecs import DTYPES
 from dance.distributed.pieces import Pieces, blocks
 from dance.distributed.streams import Download
 from dance.plan import Span
@@ -17,17 +22,17 @@ Spans = dict[str, Span]
 SAMPLE_NUMEL = 1 << 12  # size of the samples of weights on which warnings are based
 
 
-def whole(tensors: Mapping[str, torch.Tensor]) -> Spans:
+def make_full_spans(tensors: Mapping[str, torch.Tensor]) -> Spans:
     """Returns the spans of all elements of ``tensors``."""
     return {name: (0, tensor.numel()) for name, tensor in tensors.items()}
 
 
-def count(spans: Spans) -> int:
+def count_elements(spans: Spans) -> int:
     """Returns the number of elements in ``spans``."""
     return sum(stop - start for start, stop in spans.values())
 
 
-def cut(spans: Spans, size: int) -> list[Spans]:
+def split_spans(spans: Spans, size: int) -> list[Spans]:
     """Divides ``spans``, in order, into parts of ``size`` elements; the last one may have fewer."""
     parts: list[Spans] = []
     free_numel = 0  # in the last part
@@ -43,9 +48,12 @@ def cut(spans: Spans, size: int) -> list[Spans]:
     return parts
 
 
-def pieces_of(tensors: Mapping[str, torch.Tensor], spans: Spans) -> Pieces:
+def view_spans(tensors: Mapping[str, torch.Tensor], spans: Spans) -> Pieces:
     """Returns ``spans`` of ``tensors`` as one vector."""
-    return Pieces(block for name, span in spans.items() for block in blocks(tensors[name], *span))
+    views: list[torch.Tensor] = []
+    for name, (start, stop) in spans.items():
+        views.extend(blocks(tensors[name], start, stop))
+    return Pieces(views)
 
 
 class Vector:
@@ -62,24 +70,27 @@ class Vector:
 
     @classmethod
     def empty(cls, spans: Spans, device: torch.device, dtype: torch.dtype = torch.float32) -> Vector:
-        return cls(spans, torch.empty(count(spans), dtype=dtype, device=device))
+        """Returns an uninitialized vector for ``spans``."""
+        return cls(spans, torch.empty(count_elements(spans), dtype=dtype, device=device))
 
     @classmethod
-    def of(cls, spans: Spans, tensors: Mapping[str, torch.Tensor], device: torch.device) -> Vector:
+    def from_tensors(cls, spans: Spans, tensors: Mapping[str, torch.Tensor], device: torch.device) -> Vector:
         """Returns a float32 copy of ``tensors``, each of which holds only its span."""
         vector = cls.empty(spans, device)
-        copy(vector.by_name(), {name: tensor.reshape(-1) for name, tensor in tensors.items()})
+        copy_tensors(vector.by_name(), {name: tensor.reshape(-1) for name, tensor in tensors.items()})
         return vector
 
     def pieces(self, spans: Spans) -> Pieces:
         """Returns ``spans``, which lie within its own, as one vector."""
-        runs: list[Span] = []
+        runs: list[Span] = []  # ranges of `values`
+        previous_stop = None
         for name, (start, stop) in spans.items():
             start += self._offsets[name]
             stop += self._offsets[name]
-            if runs and runs[-1][1] == start:  # adjacent spans become one view
+            if start == previous_stop:  # adjacent spans become one view
                 start, _ = runs.pop()
             runs.append((start, stop))
+            previous_stop = stop
         return Pieces(self.values[start:stop] for start, stop in runs)
 
     def by_name(self) -> dict[str, torch.Tensor]:
@@ -88,14 +99,25 @@ class Vector:
         return dict(zip(self.spans, parts, strict=True))
 
     def sample(self) -> torch.Tensor:
+        """Returns a few thousand evenly spread elements, in float32 on the CPU."""
         return sample(self.pieces(self.spans), SAMPLE_NUMEL)
 
 
-def copy(into: Mapping[str, torch.Tensor], source: Mapping[str, torch.Tensor]) -> None:
-    """Copies the tensors of ``source`` to those of the same names in ``into``."""
-    if into:
+def copy_tensors(targets: Mapping[str, torch.Tensor], sources: Mapping[str, torch.Tensor]) -> None:
+    """Copies the tensors of ``sources`` to those of the same names in ``targets``."""
+    if targets:
         with torch.no_grad():
-            torch._foreach_copy_(list(into.values()), [source[name] for name in into])
+            torch._foreach_copy_(list(targets.values()), [sources[name] for name in targets])
+
+
+def clone_tensors(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Returns a copy of each tensor."""
+    return {name: tensor.clone() for name, tensor in tensors.items()}
+
+
+def is_encodable(tensor: torch.Tensor) -> bool:
+    """Returns whether the codecs accept the dtype of ``tensor``."""
+    return str(tensor.dtype).removeprefix("torch.") in DTYPES
 
 
 def select_flagged(flags: Mapping[str, torch.Tensor]) -> set[str]:

@@ -21,7 +21,7 @@ class WaitTimer:
 
     def __init__(self) -> None:
         self._seconds = 0.0
-        self._unread: deque[tuple[torch.cuda.Event, torch.cuda.Event]] = deque()  # start and end of a wait
+        self._events: deque[tuple[torch.cuda.Event, torch.cuda.Event]] = deque()  # start and end of a wait
 
     @contextmanager
     def measure(self, device: torch.device) -> Iterator[None]:
@@ -29,7 +29,7 @@ class WaitTimer:
         if device.type == "cuda":
             start = record_event(device, timed=True)
             yield
-            self._unread.append((start, record_event(device, timed=True)))
+            self._events.append((start, record_event(device, timed=True)))
         else:
             start_s = time.monotonic()
             yield
@@ -39,11 +39,11 @@ class WaitTimer:
         """Adds the waits of ``other``."""
         self._read_events()
         self._seconds += other._seconds
-        self._unread.extend(other._unread)
+        self._events.extend(other._events)
 
     def synchronize(self) -> None:
         """Returns when the GPU has passed all waits."""
-        for _, end in self._unread:
+        for _, end in self._events:
             reach(end)
 
     @property
@@ -53,9 +53,10 @@ class WaitTimer:
         return self._seconds
 
     def _read_events(self) -> None:
-        while self._unread:
-            start, end = self._unread[0]
+        """Adds the waits that the GPU has passed to the sum, without blocking."""
+        while self._events:
+            start, end = self._events[0]
             if not end.query():  # type: ignore[no-untyped-call]
                 return
             self._seconds += start.elapsed_time(end) / 1e3
-            self._unread.popleft()
+            self._events.popleft()

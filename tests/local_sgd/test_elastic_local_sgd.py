@@ -59,7 +59,7 @@ def train(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], A
     say((local.round, local.nodes, digest(model), []))
     told: tuple[int, ...] = ()
     while True:
-        if node == 2 and local.round == WAITS and local._rounds.schedule.since == 2:
+        if node == 2 and local.round == WAITS and local._rounds.schedule.steps_in_round == 2:
             say("waits")
             hear()
         x = torch.randn(8, 20) + 0.1 * node

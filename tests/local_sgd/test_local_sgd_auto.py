@@ -23,10 +23,10 @@ from dance.local_sgd.choice import (
     CANDIDATES,
     Choice,
     Situation,
-    candidates,
     choose,
+    list_candidates,
     message_nbytes,
-    waiting,
+    predict_wait_s,
 )
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
@@ -219,7 +219,7 @@ def test_limits_given_now_override_those_of_a_snapshot() -> None:
 def test_the_arithmetic_of_a_round_counts_as_its_cost() -> None:
     assert all(answers["limits"][1] > 0.0 for answers in ran(2))
     free, costly = (at(1e6, step_s=1.0, steps=100, work_s=work_s) for work_s in (0.0, 2e-7))  # 2 s a round
-    assert waiting(Choice(codec=CODECS[0], every=8, delay=2), costly) >= 2.0 / 8
+    assert predict_wait_s(Choice(codec=CODECS[0], every=8, delay=2), costly) >= 2.0 / 8
     assert choose(CODECS, free).every == 1 < choose(CODECS, costly).every
 
 
@@ -294,7 +294,9 @@ def test_a_dead_link_leaves_ranks_to_train_alone() -> None:
 
 def test_a_deadline_of_known_length_leaves_no_time_to_wait() -> None:
     free, hurried = (at(20, steps=50, spread=5.0, spare_s=spare_s) for spare_s in (math.inf, 2e-3))
-    assert waiting(choose(CODECS, free), free) > 2e-3 >= waiting(choose(CODECS, hurried), hurried)
+    assert (
+        predict_wait_s(choose(CODECS, free), free) > 2e-3 >= predict_wait_s(choose(CODECS, hurried), hurried)
+    )
 
 
 def test_a_choice_stays_unless_another_promises_more() -> None:
@@ -307,7 +309,7 @@ def test_a_choice_stays_unless_another_promises_more() -> None:
     ("options", "words"),
     [
         ({"budget": 10**9}, "steps or deadline"),
-        ({"budget": "2 gigs"}, "2 GB a day"),
+        ({"budget": "2 gigs"}, "2 GB per day"),
         ({"budget": "2 Gb a day"}, "B is a byte"),
         ({"budget": -1}, "-1"),
         ({"deadline": "soon"}, "'soon'"),
@@ -327,7 +329,7 @@ def test_wrong_arguments_are_refused_with_a_remedy(options: dict[str, Any], word
 
 def test_what_cannot_be_chosen_from_is_refused() -> None:
     with pytest.raises(ValueError, match="got Auto"):
-        candidates(Auto())
+        list_candidates(Auto())
     limits = Limits(steps=10, nbytes=1000.0)
     with pytest.raises(ValueError, match="at least 5,7"):
         Tuner([10**5], 2, CODECS, None, limits, Clock(), 0.0)
@@ -335,7 +337,7 @@ def test_what_cannot_be_chosen_from_is_refused() -> None:
 
 def test_limits_as_people_write_them() -> None:
     now_s = datetime(2030, 1, 31, 17, 0).timestamp()
-    assert Limits.of(None, "6:00", "500 KB/s", now_s) == Limits(
+    assert Limits.parse(None, "6:00", "500 KB/s", now_s) == Limits(
         end_s=now_s + 13 * 3600, nbytes=5e5, period_s=1.0
     )
     for deadline in (
@@ -346,11 +348,11 @@ def test_limits_as_people_write_them() -> None:
         "2030-01-31 18:00",
         datetime(2030, 1, 31, 18),
     ):
-        assert Limits.of(None, deadline, None, now_s).end_s == now_s + 3600
-    assert Limits.of(None, "16:00", None, now_s).end_s == now_s + 23 * 3600
+        assert Limits.parse(None, deadline, None, now_s).end_s == now_s + 3600
+    assert Limits.parse(None, "16:00", None, now_s).end_s == now_s + 23 * 3600
     for budget in ("2 GB a day", "2GB/day", "2000 MB per day", "2 GB each day"):
-        assert Limits.of(None, None, budget, now_s) == Limits(nbytes=2e9, period_s=86400.0)
-    assert Limits.of(10, None, "1.5 MiB", now_s) == Limits(steps=10, nbytes=1.5 * 2**20)
+        assert Limits.parse(None, None, budget, now_s) == Limits(nbytes=2e9, period_s=86400.0)
+    assert Limits.parse(10, None, "1.5 MiB", now_s) == Limits(steps=10, nbytes=1.5 * 2**20)
 
 
 def test_a_choice_reads_well() -> None:
