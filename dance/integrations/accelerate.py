@@ -1,4 +1,11 @@
-"""The adapter for `accelerate.Accelerator`."""
+"""The adapter for `accelerate.Accelerator`.
+
+The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
+compressed gradients. With ``members``, independently started processes (*nodes*) train together, and may
+leave or join. *Extra steps* are uncounted optimizer steps that a rank takes while an average of local SGD is
+late. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its first
+argument.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +42,15 @@ def install(accelerator: Accelerator, run: Run) -> None:
         return
 
     def add_model(model: torch.nn.Module) -> None:
+        """Starts compression for a model that has just been prepared."""
         if run.is_local and not hasattr(model, "no_sync"):  # programs expect this method of DDP
             vars(model)["no_sync"] = nullcontext
         run.add_model(model)
 
-    steps = StepTracker(accelerator, run)
+    step_tracker = StepTracker(accelerator, run)
     _add_prepared_models(accelerator, run)
     preparation = Preparation(accelerator, run, add_model)
-    _Checkpointing(accelerator, run)
+    _Checkpointing(accelerator, run)  # like `Loaders` and `Gathers`, it lives on in the methods it replaces
     _follow_schedulers(accelerator, run)
     _intercept_accelerates_local_sgd()
     if run.has_extra_steps:
@@ -54,6 +62,13 @@ def install(accelerator: Accelerator, run: Run) -> None:
         if run.is_local:
             Gathers(accelerator, run, is_training=lambda: True)
 
+    _add_stats_to_logs(accelerator, run)
+    _follow_end_of_training(accelerator, run, step_tracker, preparation)
+
+
+def _add_stats_to_logs(accelerator: Accelerator, run: Run) -> None:
+    """Makes ``accelerator.log`` also log the statistics of ``run``."""
+
     @around(accelerator, "log")
     def log(
         original: Callable[..., None], values: Mapping[str, object], *args: object, **kwargs: object
@@ -62,18 +77,26 @@ def install(accelerator: Accelerator, run: Run) -> None:
         figures = report.logged(run.stats(), texts=takes_texts)
         original({**values, **figures}, *args, **kwargs)
 
+
+def _follow_end_of_training(
+    accelerator: Accelerator, run: Run, step_tracker: StepTracker, preparation: Preparation
+) -> None:
+    """Ends ``run`` when the program frees its models, ends its training, or exits."""
+
     @around(accelerator, "free_memory")
     def free_memory(original: Callable[..., object], *objects: object) -> object:
+        """Averages and forgets the models, so that the program can prepare new ones."""
         with suppress(NonFiniteError):  # a diverged model must not prevent the next attempt
             _sync_at_end(run, "free_memory()")
         run.end()
         run.clear()
-        steps.clear()
+        step_tracker.clear()
         preparation.trained_models.clear()
         return original(*objects)
 
     @around(accelerator, "end_training")
     def end_training(original: Callable[[], None]) -> None:
+        """Averages the models and prints the summary, before Accelerate destroys the process group."""
         _sync_at_end(run, "end_training()")
         run.end()
         if run.members is not None:
@@ -92,8 +115,8 @@ def _add_prepared_models(accelerator: Accelerator, run: Run) -> None:
             if run.is_local:
                 vars(ddp)["forward"] = model.forward  # gradients now bypass DDP
             run.add_model(ddp)
-        elif is_trained and (run.members or sharded.is_sharded(model)):
-            sharded.adopt(model, is_local=run.is_local)
+        elif is_trained and (run.members is not None or sharded.is_sharded(model)):
+            sharded.prepare_if_sharded(model, is_local=run.is_local)
             run.add_model(model)
         elif is_trained:
             warn(
@@ -103,7 +126,11 @@ def _add_prepared_models(accelerator: Accelerator, run: Run) -> None:
 
 
 def _sync_at_end(run: Run, call: str) -> None:
-    """Leaves the ranks with one model. Once they have averaged, one of them may make this ``call`` alone."""
+    """Leaves the ranks with one model; ``call`` names the program's call in notices.
+
+    If the models are already averaged, a program may make the call at one rank alone, so that rank must not
+    count on the others.
+    """
     if run.averaging.in_sync:
         run.averaging.sync_if_all(call)
     else:
@@ -111,6 +138,7 @@ def _sync_at_end(run: Run, call: str) -> None:
 
 
 def _end_at_exit(run_ref: weakref.ref[Run]) -> None:
+    """Prints the summary of a run that still exists, and says if the ranks' models differ."""
     run = run_ref()
     if run is None:
         return
@@ -126,30 +154,34 @@ def _follow_schedulers(accelerator: Accelerator, run: Run) -> None:
     """Keeps the learning rates of prepared schedulers equal at all ranks."""
 
     def skip_extra_steps(original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        """Steps the scheduler, except after an extra step, which other ranks may not take."""
         if not run.is_late:
             original(*args, **kwargs)
 
     def step_on_mean(original: Callable[..., None], metrics: float, *args: object, **kwargs: object) -> None:
-        if run.states and run.averaging.all_come("scheduler.step()", "scheduler"):
-            metrics = fmean(run.gather(torch.as_tensor(metrics, dtype=torch.float64).item()))
+        """Steps `ReduceLROnPlateau` with the mean of the ranks' metrics, if all ranks call it."""
+        if run.states and run.averaging.all_ranks_arrive("scheduler.step()", "scheduler"):
+            local_metric = torch.as_tensor(metrics, dtype=torch.float64).item()
+            metrics = fmean(run.gather(local_metric))
         original(metrics, *args, **kwargs)
 
-    def follow(prepared: AcceleratedScheduler) -> None:
-        takes_metric = isinstance(prepared.scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
+    def patch_step(wrapper: AcceleratedScheduler) -> None:
+        """Replaces the ``step`` of a prepared scheduler where the run needs that."""
+        takes_metric = isinstance(wrapper.scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
         if takes_metric and run.is_local and run.members is None:
-            around(prepared, "step")(step_on_mean)
+            around(wrapper, "step")(step_on_mean)
         if run.has_extra_steps:
-            around(prepared, "step")(skip_extra_steps)
+            around(wrapper, "step")(skip_extra_steps)
 
-    for prepared in accelerator._schedulers:
-        follow(prepared)
+    for wrapper in accelerator._schedulers:
+        patch_step(wrapper)
 
     @around(accelerator, "prepare_scheduler")
     def prepare_scheduler(original: Callable[..., AcceleratedScheduler], scheduler: object) -> object:
-        prepared = original(scheduler)
-        if prepared is not scheduler:
-            follow(prepared)
-        return prepared
+        wrapper = original(scheduler)
+        if wrapper is not scheduler:  # otherwise it was prepared before
+            patch_step(wrapper)
+        return wrapper
 
 
 @cache
@@ -159,6 +191,7 @@ def _intercept_accelerates_local_sgd() -> None:
 
     @wraps(original)
     def enter(context: AccelerateLocalSGD) -> object:
+        """Warns if the Accelerator is attached; under local SGD also turns the context's averaging off."""
         run = getattr(context.accelerator, "_dance_attachment", None) if context.enabled else None
         if run is not None and run.is_local:
             run.notices.warn_once(
@@ -197,12 +230,13 @@ class _Checkpointing:
         """Returns whether the program has sharded a model itself, so that Accelerate cannot save it."""
         return not self._accelerator.is_fsdp2 and any(map(sharded.is_sharded, self._run.models))
 
-    def _collect_parts(self) -> checkpoints.Parts:
+    def _collect_parts(self) -> checkpoints.TrainerParts:
+        """Returns the objects whose state each rank saves in its own file."""
         accelerator = self._accelerator
         stateful_loaders = [
             loader for loader in accelerator._dataloaders if getattr(loader, "use_stateful_dataloader", False)
         ]
-        return checkpoints.Parts(
+        return checkpoints.TrainerParts(
             optimizers=accelerator._optimizers,
             scaler=accelerator.scaler,
             others=[*accelerator._schedulers, *accelerator._custom_objects, *stateful_loaders],
@@ -221,16 +255,19 @@ class _Checkpointing:
                 model.load_state_dict(load_file(safetensors_path))
             else:
                 model.load_state_dict(load(Path(folder, f"pytorch_{stem}.bin")))
-        models.clear()
+        models.clear()  # Accelerate loads those that remain in the list
 
     def _before_save(self, models: object, weights: object, folder: str) -> None:
+        """Writes this rank's own file into the checkpoint's ``folder``."""
         checkpoints.save_in(folder, self._run, self._collect_parts())
 
     def _load_state(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        """Lets Accelerate load a checkpoint, and then loads this rank's own file from the same folder."""
         original(*args, **kwargs)
         checkpoints.resume_from(self._loaded_folder, self._run, self._collect_parts())
 
     def _save_state(self, original: Callable[..., Path], *args: object, **kwargs: object) -> Path:
+        """Averages the models if all ranks save, saves, and removes this rank's outdated files."""
         self._run.averaging.sync_if_all("save_state")
         with self._saving:
             folder = original(*args, **kwargs)
@@ -242,10 +279,11 @@ class _Checkpointing:
     def _get_state_dict(
         self, original: Callable[..., dict[str, Any]], model: torch.nn.Module, *args: object, **kwargs: object
     ) -> dict[str, Any]:
+        """Returns the whole model's state, after an average unless `save_state` has just made one."""
         if not self._saving:
             self._run.averaging.sync_if_all("saving the model")
         if not self._accelerator.is_fsdp2 and sharded.is_sharded(model):
-            return sharded.gather_state(model, keeps=self._accelerator.is_local_main_process)
+            return sharded.gather_state(model, keeps_state=self._accelerator.is_local_main_process)
         return original(model, *args, **kwargs)
 
     def _wait_for_everyone(self, original: Callable[[], None]) -> None:

@@ -1,4 +1,10 @@
-"""`StepTracker`: finds the ends of training steps in a loop under Accelerate."""
+"""`StepTracker`: finds the ends of training steps in a loop under Accelerate.
+
+The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
+compressed gradients. ``around(owner, name)`` replaces a method by a function that gets the ``original``
+method as its first argument. Each model has its own `LocalSGD`. ``averaging.moved`` holds those whose model
+an optimizer has changed within a step that has not ended.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +18,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from dance.integrations.loaders import check_has_extra_batches
 from dance.integrations.patching import around, warn
 from dance.integrations.run import Run
+from dance.integrations.sharded import list_parameters
 from dance.local_sgd import LocalSGD
 
 
@@ -25,7 +32,7 @@ class StepTracker:
         self._accelerator = accelerator
         self._run = run
         # For each model, the optimizers that have stepped within a step that has not ended.
-        self._stepped: dict[LocalSGD, set[AcceleratedOptimizer]] = defaultdict(set)
+        self._stepped_optimizers: dict[LocalSGD, set[AcceleratedOptimizer]] = defaultdict(set)
         for optimizer in accelerator._optimizers:
             self._follow(optimizer)
         around(accelerator, "prepare_optimizer")(self._prepare_optimizer)
@@ -33,7 +40,7 @@ class StepTracker:
 
     def clear(self) -> None:
         """Forgets all models."""
-        self._stepped.clear()
+        self._stepped_optimizers.clear()
 
     def _prepare_optimizer(
         self,
@@ -42,14 +49,16 @@ class StepTracker:
         *args: object,
         **kwargs: object,
     ) -> AcceleratedOptimizer:
+        """Prepares ``optimizer``, and follows its steps unless it was prepared before."""
         self._run.check_optimizer(optimizer)
-        prepared = original(optimizer, *args, **kwargs)
-        is_followed = "step" in vars(prepared)
+        wrapper = original(optimizer, *args, **kwargs)
+        is_followed = "step" in vars(wrapper)
         if not is_followed:
-            self._follow(prepared)
-        return prepared
+            self._follow(wrapper)
+        return wrapper
 
     def _follow(self, optimizer: AcceleratedOptimizer) -> None:
+        """Adds ``optimizer`` to the run, and calls `_after_step` whenever it has really stepped."""
         run = self._run
         run.add_optimizer(optimizer.optimizer, run.averaging.sync_after_optimizer_eval)
 
@@ -61,19 +70,20 @@ class StepTracker:
             return result
 
     def _after_step(self, optimizer: AcceleratedOptimizer) -> None:
+        """Ends the training step of those models for which this step of ``optimizer`` completes one."""
         run = self._run
         scaler = self._accelerator.scaler
         if not run.is_local:
             run.end_step(scaler)
             return
-        ended = []
+        ending_sgds = []
         for local, model in run.averaging.models.items():
             if self._record_step(optimizer, local, model):
-                ended.append(local)
-        if ended:
-            run.end_step(scaler, ended)
-        for local in ended:
-            if self._stepped[local]:  # the next step has begun
+                ending_sgds.append(local)
+        if ending_sgds:
+            run.end_step(scaler, ending_sgds)
+        for local in ending_sgds:
+            if self._stepped_optimizers[local]:  # the next step has begun
                 run.averaging.moved.add(local)
 
     def _record_step(self, optimizer: AcceleratedOptimizer, local: LocalSGD, model: torch.nn.Module) -> bool:
@@ -81,17 +91,17 @@ class StepTracker:
         optimizers = self._find_optimizers(model)
         if optimizer not in optimizers:
             return False
-        moved = self._run.averaging.moved
-        stepped = self._stepped[local]
-        if local not in moved:  # it was averaged since
-            stepped.clear()
+        averaging = self._run.averaging
+        stepped_optimizers = self._stepped_optimizers[local]
+        if local not in averaging.moved:  # it was averaged since
+            stepped_optimizers.clear()
         is_last = optimizer is optimizers[-1]
-        ends_step = is_last or optimizer in stepped
+        ends_step = is_last or optimizer in stepped_optimizers
         if ends_step:
-            stepped.clear()
+            stepped_optimizers.clear()
         if not is_last:
-            stepped.add(optimizer)
-            moved.add(local)
+            stepped_optimizers.add(optimizer)
+            averaging.moved.add(local)
         return ends_step
 
     def _find_optimizers(self, model: torch.nn.Module) -> list[AcceleratedOptimizer]:
@@ -100,11 +110,7 @@ class StepTracker:
         if self._accelerator.is_fsdp2 or self._run.site is not None:
             return optimizers  # the model may show whole parameters in place of the optimizers' shards
         params = set(model.parameters())
-        return [
-            optimizer
-            for optimizer in optimizers
-            if any(params.intersection(group["params"]) for group in optimizer.param_groups)
-        ]
+        return [optimizer for optimizer in optimizers if params.intersection(list_parameters(optimizer))]
 
     def _backward(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
         """Runs the backward pass, and checks that what it trains will reach the other ranks."""
@@ -118,9 +124,9 @@ class StepTracker:
             check_has_extra_batches(self._accelerator.gradient_state.active_dataloader)
         original(*args, **kwargs)
         for model in run.averaging.models.values():
-            if not self._find_optimizers(model) and any(
-                param.grad is not None for param in model.parameters()
-            ):
+            if self._find_optimizers(model):
+                continue
+            if any(param.grad is not None for param in model.parameters()):
                 warn(
                     f"a {type(model).__name__} has gradients but is never averaged; pass its optimizer to "
                     "accelerator.prepare, or freeze it with requires_grad_(False)"

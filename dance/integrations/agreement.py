@@ -1,4 +1,8 @@
-"""Lets ranks that are at different steps agree through the rendezvous store, without a collective."""
+"""Lets ranks that are at different steps agree through the rendezvous store, without a collective.
+
+A *moment* is a key that names a point of the run, such as a save after step 40. Each rank that reaches it
+adds 1 to that key.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ class Meetings:
         self._missed_moments: dict[str, str] = {}  # by call: the last moment at which not all ranks came
         self._answers: dict[str, bool] = {}  # of the latest moments
 
-    def all_come(self, call: str, moment: str, lag_s: float) -> bool:
+    def all_ranks_arrive(self, call: str, moment: str, lag_s: float) -> bool:
         """Returns whether all ranks reach ``moment``, at most ``lag_s`` and `PATIENCE_S` after this one.
 
         All that do reach it get the same answer. If some rank never made the last such ``call``, this one
@@ -46,7 +50,10 @@ class Meetings:
         if moment in self._answers:  # a second call must not count as another rank
             return self._answers[moment]
         missed_moment = self._missed_moments.pop(call, None)
-        expects_all = missed_moment is None or self._store.add(missed_moment, 0) >= self._world
+        expects_all = True
+        if missed_moment is not None:  # the others may only have been late
+            num_arrivals = self._store.add(missed_moment, 0)  # reads the counter
+            expects_all = num_arrivals >= self._world
         answer_key = f"{moment}/all"
         is_last_rank = self._store.add(moment, 1) == self._world
         if expects_all and not is_last_rank:
@@ -55,7 +62,8 @@ class Meetings:
         all_came = self._store.compare_set(answer_key, "", str(is_last_rank)) == b"True"
         self._answers[moment] = all_came
         if len(self._answers) > _KEPT_ANSWERS:
-            del self._answers[next(iter(self._answers))]
+            oldest_moment = next(iter(self._answers))
+            del self._answers[oldest_moment]
         if not all_came:
             self._missed_moments[call] = moment
         return all_came
@@ -89,8 +97,8 @@ class Interruptions:
         self._offered_step: int | None = None
         self._decision: _Decision | None = None
         self._lock = threading.Lock()
-        self._decided = threading.Event()
-        self._acted = threading.Event()
+        self._decided = threading.Event()  # the thread has stored a decision, or has ended
+        self._acted = threading.Event()  # the training has taken that decision
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._listen, name="dance-interruptions", daemon=True)
         self._thread.start()
@@ -140,7 +148,8 @@ class Interruptions:
                     store.compare_set("reason", "", self._requests[0])
                 if not store.check(["reason"]):
                     continue
-                self._decision = _Decision(store.get("reason").decode(), self._agree_on_step(store))
+                reason = store.get("reason").decode()  # the first request of any rank
+                self._decision = _Decision(reason, self._agree_on_step(store))
                 self._decided.set()
                 self._acted.wait()
                 self._acted.clear()
@@ -149,7 +158,10 @@ class Interruptions:
         self._decided.set()
 
     def _agree_on_step(self, store: Store) -> int:
-        """Returns the step after which all ranks act."""
+        """Offers this rank's next step, and returns the latest offer; `_AT_ONCE` if one is missing.
+
+        The first rank to store its result decides for all.
+        """
         with self._lock:
             self._offered_step = self._step + 1
         store.set(str(self._rank), str(self._offered_step))

@@ -29,6 +29,7 @@ class Attachment:
 
     @property
     def _local_sgds(self) -> list[LocalSGD]:
+        """The `states` under local SGD; empty with compressed gradients."""
         return self.states if self.is_local else []
 
     @property

@@ -3,6 +3,10 @@
 They do so before they evaluate or save, with two exceptions. Weights that the program has *swapped* in, such
 as a moving average, are used as they are. And in an *emergency*, after an exception or a signal, the peers
 may be at other steps or gone, so a rank uses its own model.
+
+*Extra steps* are uncounted optimizer steps that a rank takes while an average of local SGD is late. With
+``members``, independently started processes (*nodes*) train together, and may leave or join. The argument
+``call`` names a call of the program, such as "save_model", for notices.
 """
 
 from __future__ import annotations
@@ -10,9 +14,9 @@ from __future__ import annotations
 import atexit
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import TypedDict
 
 import torch
 import torch.distributed as dist
@@ -26,6 +30,14 @@ _MAX_LAG_S = 300.0
 _MESSAGE_WAIT_S = 10.0  # beyond the lag
 _SHORT_ROUNDS_IN_A_ROW = 4  # until a warning
 _MAX_RATE_RATIO = 1.5  # between ranks; a step that one of them skips shifts its schedule by less
+_MAX_STEP_TIMES = 1024
+
+
+class _RankReport(TypedDict):
+    """The values that the ranks compare around an average on demand."""
+
+    swaps: list[bool]  # per model: whether its weights are swapped
+    rate: float  # the largest learning rate
 
 
 class Averaging:
@@ -43,7 +55,10 @@ class Averaging:
     """
 
     def __init__(
-        self, gather: Callable[[Any], list[Any]], notices: report.Notices, after_sync: Callable[[], None]
+        self,
+        gather: Callable[[_RankReport], list[_RankReport]],
+        notices: report.Notices,
+        after_sync: Callable[[], None],
     ) -> None:
         self._gather = gather
         self._notices = notices
@@ -59,13 +74,14 @@ class Averaging:
         self.is_alone = False
         self.emergencies = EmergencyDetector()
         self._swapped: set[LocalSGD] = set()  # averaged with swapped weights, which may be swapped back
-        self._step_times_s: deque[float] = deque(maxlen=1024)
+        self._step_times_s: deque[float] = deque(maxlen=_MAX_STEP_TIMES)
         self._steps = 0
         self._num_syncs = 0
         self._synced_step = 0
         self._short_rounds = 0
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
+        """Leaves out the meetings, whose store cannot be pickled."""
         return vars(self) | {"meetings": None}
 
     def count_step(self) -> None:
@@ -84,6 +100,7 @@ class Averaging:
         return not any(self._has_learned(local) for local in self.models)
 
     def _has_learned(self, local: LocalSGD) -> bool:
+        """Returns whether the model of ``local`` was trained since it was last averaged."""
         return local in self.moved or not local.in_sync
 
     def may_differ(self, local: LocalSGD) -> bool:
@@ -95,32 +112,36 @@ class Averaging:
         return self.is_alone or self.emergencies.is_emergency()
 
     def find_swaps(self) -> list[bool]:
-        """Returns for each model whether this rank has swapped weights, which no codec gets from now on."""
+        """Returns for each model whether this rank has swapped its weights.
+
+        The call also makes `LocalSGD` note the swap, so that such weights are averaged uncompressed.
+        """
         return [local.has_swapped_weights() for local in self.models]
 
     def sync(self, call: str) -> None:
         """Leaves all ranks with the same weights, also if they are swapped; all ranks make this ``call``."""
-        differing = [local for local in self.models if self.may_differ(local)]
-        self._average(differing, call)
+        unequal_sgds = [local for local in self.models if self.may_differ(local)]
+        self._average(unequal_sgds, call)
         if self.meetings is not None and self._steps > 0:
-            swapped = self._compare_ranks()
-            self._average([local for local in swapped if local not in differing], call)
-            self._swapped.update(swapped)
+            swapped_sgds = self._compare_ranks()
+            self._average([local for local in swapped_sgds if local not in unequal_sgds], call)
+            self._swapped.update(swapped_sgds)
 
     def sync_unless_emergency(self, call: str) -> None:
+        """Runs `sync`, unless the other ranks may be at other steps or gone."""
         if not self.is_emergency():
             self.sync(call)
 
     def sync_learned(self, call: str) -> None:
         """Averages the models that no rank has swapped, except in an emergency; all make this ``call``."""
-        differing = [local for local in self.models if self.may_differ(local)]
-        if not differing:
+        unequal_sgds = [local for local in self.models if self.may_differ(local)]
+        if not unequal_sgds:
             return
         if self.is_emergency():
-            self._tell_alone(call)
+            self._report_lone_call(call)
             return
-        swapped = self._compare_ranks()
-        self._average([local for local in differing if local not in swapped], call)
+        swapped_sgds = self._compare_ranks()
+        self._average([local for local in unequal_sgds if local not in swapped_sgds], call)
 
     def sync_if_all(self, call: str) -> None:
         """Runs `sync_learned` if all ranks make this ``call``, which a program may make at one rank alone."""
@@ -135,16 +156,18 @@ class Averaging:
             self.sync("optimizer.eval()")
 
     def _all_take_part(self, call: str) -> bool:
+        """Returns whether all ranks make this ``call`` now, and says so if not; False with members."""
         if self.meetings is None:
             return False
         if not self.is_emergency():
             self.check_not_late(call)
-            if self.all_come(call, f"sync {self._num_syncs}"):
+            if self.all_ranks_arrive(call, f"sync {self._num_syncs}"):
                 return True
-        self._tell_alone(call)
+        self._report_lone_call(call)
         return False
 
-    def _tell_alone(self, call: str) -> None:
+    def _report_lone_call(self, call: str) -> None:
+        """Says, once per ``call``, that it uses this rank's model instead of the average."""
         if self._notices.is_first(call):
             report.say(
                 f"not all ranks take part in {call}, so it uses the model of rank {dist.get_rank()}, which "
@@ -159,11 +182,14 @@ class Averaging:
                 "step, while the attachment's is_late is True, or leave extra_steps out"
             )
 
-    def all_come(self, call: str, purpose: str) -> bool:
-        """Returns whether all ranks make a ``call`` for this ``purpose`` after this step."""
+    def all_ranks_arrive(self, call: str, purpose: str) -> bool:
+        """Returns whether all ranks make a ``call`` for this ``purpose`` after this step.
+
+        It waits for slower ranks for a limited time, and uses the store instead of a collective.
+        """
         assert self.meetings is not None
         try:
-            return self.meetings.all_come(call, f"{self._steps}/{purpose}", self._estimate_lag_s())
+            return self.meetings.all_ranks_arrive(call, f"{self._steps}/{purpose}", self._estimate_lag_s())
         except RuntimeError:  # the rank that served the store has ended
             return False
 
@@ -172,8 +198,9 @@ class Averaging:
         if not self._step_times_s:
             return 0.0
         steps_per_round = max(local.every for local in self.models)
-        times_s = list(self._step_times_s)[-1 - steps_per_round :]
-        return min(times_s[-1] - times_s[0], _MAX_LAG_S)
+        first_index = max(0, len(self._step_times_s) - 1 - steps_per_round)
+        round_s = self._step_times_s[-1] - self._step_times_s[first_index]
+        return min(round_s, _MAX_LAG_S)
 
     def message_timeout_s(self) -> float | None:
         """Returns how long a checkpoint waits for a delayed message; None with members, who regroup."""
@@ -192,9 +219,10 @@ class Averaging:
         @atexit.register
         def linger() -> None:
             with suppress(RuntimeError):  # the store is gone
-                meetings.all_come("exit", "exit", lag_s=0.0)
+                meetings.all_ranks_arrive("exit", "exit", lag_s=0.0)
 
     def _average(self, local_sgds: list[LocalSGD], call: str) -> None:
+        """Averages the models of ``local_sgds`` now; all ranks call it with the same ones."""
         if not local_sgds:
             return
         with self.emergencies.communicating():
@@ -223,18 +251,29 @@ class Averaging:
 
     def _compare_ranks(self) -> list[LocalSGD]:
         """Returns the states whose weights some rank has swapped, and compares the ranks' learning rates."""
-        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
-        rate = max((float(group.get("lr") or 0.0) for group in groups), default=0.0)
-        rows = self._gather({"swaps": self.find_swaps(), "rate": rate})
+        reports = self._gather(_RankReport(swaps=self.find_swaps(), rate=self._find_largest_rate()))
         self._after_sync()
-        self._warn_if_rates_differ(row["rate"] for row in rows)
-        return [local for index, local in enumerate(self.models) if any(row["swaps"][index] for row in rows)]
+        self._warn_if_rates_differ([rank_report["rate"] for rank_report in reports])
+        swapped_sgds = []
+        for index, local in enumerate(self.models):
+            if any(rank_report["swaps"][index] for rank_report in reports):
+                swapped_sgds.append(local)
+        return swapped_sgds
 
-    def _warn_if_rates_differ(self, rates: Iterable[float]) -> None:
-        ascending = sorted(rates)
-        if ascending[-1] > _MAX_RATE_RATIO * ascending[0] > 0.0:
+    def _find_largest_rate(self) -> float:
+        """Returns the largest learning rate of this rank's optimizers; 0 if none has one."""
+        rates: list[float] = []
+        for optimizer in self.optimizers:
+            rates += [float(group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None]
+        return max(rates, default=0.0)
+
+    def _warn_if_rates_differ(self, rates: list[float]) -> None:
+        """Warns once if the ranks' learning ``rates`` are far apart."""
+        min_rate = min(rates)
+        max_rate = max(rates)
+        if min_rate > 0.0 and max_rate > _MAX_RATE_RATIO * min_rate:
             self._notices.warn_once(
-                f"the ranks' learning rates range from {ascending[0]:g} to {ascending[-1]:g}. If a loss sets "
+                f"the ranks' learning rates range from {min_rate:g} to {max_rate:g}. If a loss sets "
                 "them, use its mean over all ranks, since each has a model of its own between rounds",
                 topic="rates",
             )

@@ -1,4 +1,12 @@
-"""The callbacks through which a `transformers.Trainer` drives a `Run`."""
+"""The callbacks through which a `transformers.Trainer` drives a `Run`.
+
+The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
+compressed gradients. A *round* is the ``every`` optimizer steps between two averages of the model. With
+``members``, independently started processes (*nodes*) train together, and may leave or join. *Extra steps*
+are uncounted optimizer steps that a rank takes while an average of local SGD is late. An *action* is a flag
+of `TrainerControl`, such as ``should_save``. A run is *steered* if the program's own callbacks may set such
+flags, possibly at some ranks only.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +17,7 @@ import torch
 from accelerate.optimizer import AcceleratedOptimizer
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
+from dance.distributed.members import Members
 from dance.integrations import checkpoints, sharded
 from dance.integrations.extra_batches import draw_extra_batches
 from dance.integrations.patching import around
@@ -41,11 +50,12 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
     ) -> None:
+        """Adds the model and the optimizer to the run, and loads this rank's file if training resumes."""
         trainer = self._trainer
         run = self._run
         if run.is_local:
             _check_same_schedule(run, args, state)
-        sharded.adopt(trainer.model, is_local=run.is_local)
+        sharded.prepare_if_sharded(trainer.model, is_local=run.is_local)
         model = trainer.model if run.is_local else trainer.model_wrapped
         if run.is_local or model not in run.models:
             run.clear()
@@ -66,9 +76,10 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         """Finds out whether any rank has code of the program that may act on its loss or its clock."""
         events = ["on_log"] if _is_program_code(type(self._trainer).log) else []
         for callback in self._trainer.callback_handler.callbacks:
-            events += [
-                event for event in _STEERING_EVENTS if _is_program_code(getattr(callback, event, None))
-            ]
+            for event in _STEERING_EVENTS:
+                handler = getattr(callback, event, None)
+                if _is_program_code(handler):
+                    events.append(event)
         events_by_rank = self._run.gather(events)
         self._is_steered = any(events_by_rank)
         self._has_log_reader = any("on_log" in rank_events for rank_events in events_by_rank)
@@ -106,11 +117,12 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         model = trainer.model_wrapped
         if self._extra_batches is None:
             self._extra_batches = draw_extra_batches(trainer.callback_handler.train_dataloader)
-        count = args.gradient_accumulation_steps
-        batches, num_items = trainer.get_batch_samples(self._extra_batches, count, args.device)
-        trainer.current_gradient_accumulation_steps = count
+        num_batches = args.gradient_accumulation_steps
+        batches, num_items = trainer.get_batch_samples(self._extra_batches, num_batches, args.device)
+        trainer.current_gradient_accumulation_steps = num_batches
         for index, batch in enumerate(batches):
-            trainer.accelerator.sync_gradients = index == count - 1
+            is_last_batch = index == num_batches - 1
+            trainer.accelerator.sync_gradients = is_last_batch
             trainer.training_step(model, batch, num_items)
         if args.max_grad_norm > 0:
             trainer._clip_grad_norm(model)
@@ -122,10 +134,11 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
     ) -> None:
+        """Ends the step of the run, and sets the actions that all ranks have agreed to take after it."""
         self._end_step()
         reason = self._run.poll_interruption()
         if reason is not None:
-            for action in reason.split():
+            for action in reason.split():  # as `agree_on_actions` has joined them
                 setattr(control, action, True)
         if self._run.done:
             _stop_training(args, control)
@@ -137,7 +150,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         new_actions = _list_actions(control) - self._agreed_actions
         if self._is_steered and new_actions:
             reason = " ".join(sorted(new_actions))
-            if not self._run.averaging.all_come("a callback", reason):
+            if not self._run.averaging.all_ranks_arrive("a callback", reason):
                 self._run.interrupt(reason)
                 for action in new_actions:
                     setattr(control, action, False)
@@ -146,6 +159,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
     ) -> None:
+        """Notes the trainer's own actions, which all ranks take, and averages if training stops."""
         self._agreed_actions = _list_actions(control)
         if control.should_training_stop:  # before the best model is loaded
             self.sync("the end of training")
@@ -153,17 +167,21 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
     ) -> None:
+        """Averages the models before the program's callbacks see them."""
         self.sync("the end of training")
         self.is_training = False
         self._extra_batches = None
 
     def end_run(self) -> None:
-        """Runs after ``on_train_end`` of all callbacks, which may have put in each rank's own average."""
+        """Averages again and ends the run, after ``on_train_end`` of all callbacks.
+
+        Those may have put a moving average into the model, which differs between ranks.
+        """
         self._run.averaging.sync_unless_emergency("the end of training")
         self._run.end()
 
     def sync(self, call: str) -> None:
-        """Averages the models for a ``call`` of all ranks."""
+        """Averages the models at all ranks; ``call`` names the occasion in notices."""
         self._switch_optimizer_to_eval()
         self._run.averaging.sync_learned(call)
 
@@ -175,10 +193,12 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
             switch()
 
     def _after_optimizer_eval(self) -> None:
+        """Averages the weights that a schedule-free optimizer has put in for an evaluation."""
         if self._run.members is None:
             self._run.averaging.sync_unless_emergency("optimizer.eval()")
 
     def _unwrap_optimizer(self) -> torch.optim.Optimizer:
+        """Returns the trainer's optimizer without the wrappers of Accelerate."""
         optimizer: torch.optim.Optimizer = self._trainer.optimizer
         while isinstance(optimizer, AcceleratedOptimizer):  # each train() wraps it once more
             optimizer = optimizer.optimizer
@@ -186,28 +206,31 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
 
 
 class MembersCallback(DanceCallback):
-    """Keeps the trainer of a node at the step of the run, which differs from its own after a regrouping."""
+    """Keeps a node's trainer at the step of the run, which may jump when nodes leave or join."""
 
-    def __init__(self, trainer: Trainer, run: Run) -> None:
+    def __init__(self, trainer: Trainer, run: Run, members: Members) -> None:
         super().__init__(trainer, run)
+        self._members = members
         self._round = 0
         self._has_ended = False
         args = trainer.args
-        node = run.members.node
+        node = members.node
         if node != 0:  # nodes may share a disk
             args.output_dir = os.path.join(args.output_dir, f"node-{node:04}")
         common_seed = args.seed if args.data_seed is None else args.data_seed
-        args.data_seed = common_seed + node
+        args.data_seed = common_seed + node  # each node shuffles its data differently
         trainer.accelerator.dataloader_config.data_seed = args.data_seed
 
         @around(trainer, "set_initial_training_values")
         def add_epoch(original: Callable[..., tuple[int, ...]], *args: object, **kwargs: object) -> object:
+            """Plans one epoch more, so that the data cannot run out before ``max_steps``."""
             num_epochs, *other_values = original(*args, **kwargs)
             return num_epochs + 1, *other_values  # a regrouping may cost a step; max_steps ends the run
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
     ) -> None:
+        """Joins the run, and moves the trainer to the step that the other nodes have reached."""
         if self._has_ended:
             raise ValueError("attach: this node has left its members; make new ones, and a new trainer")
         super().on_train_begin(args, state, control)
@@ -224,7 +247,7 @@ class MembersCallback(DanceCallback):
         missed_steps = local.round * local.every - state.global_step
         state.global_step += missed_steps
         trainer._globalstep_last_logged += missed_steps  # the logged loss is a mean over the steps taken here
-        needs_metric = hasattr(trainer.lr_scheduler, "patience")
+        needs_metric = hasattr(trainer.lr_scheduler, "patience")  # as ReduceLROnPlateau does
         if not needs_metric:
             for _ in range(missed_steps):
                 trainer.lr_scheduler.step()
@@ -232,6 +255,7 @@ class MembersCallback(DanceCallback):
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
     ) -> None:
+        """Ends the step, and stops with a last average when the run as a whole has reached its end."""
         self._end_step()
         if state.global_step >= state.max_steps:  # the run may be at an earlier step than the trainer
             control.should_training_stop = False
@@ -245,9 +269,10 @@ class MembersCallback(DanceCallback):
         """Does nothing: a node saves and evaluates its own model, without waiting for the others."""
 
     def end_run(self) -> None:
+        """Prints the summary, and leaves the other nodes."""
         self._has_ended = True
         self._run.end()
-        self._run.members.close()
+        self._members.close()
 
 
 def _stop_training(args: TrainingArguments, control: TrainerControl) -> None:
@@ -258,10 +283,12 @@ def _stop_training(args: TrainingArguments, control: TrainerControl) -> None:
 
 
 def _list_actions(control: TrainerControl) -> set[str]:
+    """Returns the names of the actions that are set in ``control``."""
     return {action for action in _ACTIONS if getattr(control, action)}
 
 
 def _is_program_code(method: object) -> bool:
+    """Returns whether ``method`` is defined outside of transformers, TRL and this module."""
     module = getattr(method, "__module__", "")
     return not module.startswith(("transformers.", "trl.", __name__))
 
@@ -287,9 +314,9 @@ def is_sharded_by_program(trainer: Trainer) -> bool:
     return not trainer.is_fsdp_enabled and sharded.is_sharded(trainer.model)
 
 
-def collect_parts(trainer: Trainer) -> checkpoints.Parts:
+def collect_parts(trainer: Trainer) -> checkpoints.TrainerParts:
     """Returns the objects of ``trainer`` whose state each rank saves."""
-    return checkpoints.Parts(
+    return checkpoints.TrainerParts(
         optimizers=[trainer.optimizer],
         scaler=trainer.accelerator.scaler,
         others=[trainer.lr_scheduler],

@@ -1,4 +1,9 @@
-"""Each rank's own file in a checkpoint: the state that differs between ranks, which the trainer's lacks."""
+"""Each rank's own file in a checkpoint: the state that differs between ranks, which the trainer's lacks.
+
+The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
+compressed gradients. Weights are *swapped* if the program has replaced the trained ones, for example by a
+moving average. ``run.states`` holds the `LocalSGD` or the gradient compression of each model.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +30,15 @@ _MAX_COUNTER_NUMEL = 1 << 16  # larger integer buffers are quantized weights, wh
 
 
 class Stateful(Protocol):
+    """An object whose state can be saved, such as a scheduler."""
+
     def state_dict(self) -> dict[str, Any]: ...
 
     def load_state_dict(self, state: dict[str, Any], /) -> object: ...
 
 
 @dataclass(kw_only=True)
-class Parts:
+class TrainerParts:
     """The objects of a trainer whose state may differ between ranks.
 
     Attributes:
@@ -57,7 +64,7 @@ class RankState(TypedDict, total=False):
     tensors: dict[str, torch.Tensor]  # those of the models that differ between ranks
 
 
-def collect_rank_state(run: Run, parts: Parts, *, timeout_s: float | None = None) -> RankState:
+def collect_rank_state(run: Run, parts: TrainerParts, *, timeout_s: float | None = None) -> RankState:
     """Returns the content of this rank's file; ``timeout_s`` replaces the usual wait for a message."""
     rank_state = RankState(kind=_describe_kind(run), steps=run.steps)
     if run.is_local or not parts.trainer_saves_optimizers:
@@ -66,7 +73,8 @@ def collect_rank_state(run: Run, parts: Parts, *, timeout_s: float | None = None
         rank_state["states"] = [restored(state.state_dict()) for state in run.states]
         return rank_state
 
-    timeout_s = timeout_s or run.averaging.message_timeout_s()
+    if timeout_s is None:
+        timeout_s = run.averaging.message_timeout_s()
     rank_state["states"] = [restored(local.state_dict(timeout_s=timeout_s)) for local in run.states]
     rank_state["scaler"] = None if parts.scaler is None else parts.scaler.state_dict()
     rank_state["others"] = [_save_to_bytes(stateful) for stateful in parts.others]
@@ -80,8 +88,12 @@ def collect_rank_state(run: Run, parts: Parts, *, timeout_s: float | None = None
     return rank_state
 
 
-def resume(run: Run, rank_state: RankState | None, path: str | Path, parts: Parts) -> None:
-    """Loads the ``rank_state`` from ``path`` if every rank has its own; None if this one has not."""
+def resume(run: Run, rank_state: RankState | None, path: str | Path, parts: TrainerParts) -> None:
+    """Loads ``rank_state`` if all ranks have one of the same step, and else warns; all ranks call it.
+
+    It was read from ``path``, and is None if that is missing. Raises ValueError instead of the warning if
+    only these files hold the state of the optimizer.
+    """
     positions = run.gather(_find_position(run, rank_state))
     lacking_ranks = []
     for rank, position in enumerate(positions):
@@ -117,7 +129,8 @@ def _find_position(run: Run, rank_state: RankState | None) -> list[object] | Non
     return [rank_state.get("steps", 0), rounds]
 
 
-def _load(run: Run, rank_state: RankState, parts: Parts) -> None:
+def _load(run: Run, rank_state: RankState, parts: TrainerParts) -> None:
+    """Loads ``rank_state`` into the models, their compression and the trainer's ``parts``."""
     saved_tensors = rank_state.get("tensors", {})
     for index in range(len(run.models)):  # first: the states compare the weights
         for key, tensor in _list_tensors(run, index, parts, with_weights=True).items():
@@ -144,6 +157,7 @@ def _save_to_bytes(stateful: Stateful) -> torch.Tensor:
 
 
 def _load_from_bytes(stateful: Stateful, data: torch.Tensor) -> None:
+    """Loads a result of `_save_to_bytes`; warns and skips it if it holds unsafe types."""
     file = io.BytesIO(np.from_dlpack(data).tobytes())
     try:
         stateful.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))
@@ -154,8 +168,14 @@ def _load_from_bytes(stateful: Stateful, data: torch.Tensor) -> None:
         )
 
 
-def _list_tensors(run: Run, index: int, parts: Parts, *, with_weights: bool) -> dict[str, torch.Tensor]:
-    """Returns the integer buffers of model ``index``, and ``with_weights`` all that local SGD averages."""
+def _list_tensors(
+    run: Run, index: int, parts: TrainerParts, *, with_weights: bool
+) -> dict[str, torch.Tensor]:
+    """Returns the tensors of model ``index`` that may differ between ranks, by their keys in the file.
+
+    These are its small integer buffers, such as counters, which are never averaged. ``with_weights`` adds the
+    trained parameters and the floating-point buffers.
+    """
     model = run.models[index]
     saved_names = model.state_dict().keys()
     tensors = {}
@@ -165,21 +185,28 @@ def _list_tensors(run: Run, index: int, parts: Parts, *, with_weights: bool) -> 
         if is_persistent and may_differ:
             tensors[name] = buffer
     if with_weights:
-        optimized = {param for optimizer in parts.optimizers for param in sharded.list_parameters(optimizer)}
-        params = model.named_parameters()
-        tensors |= {name: param for name, param in params if param.requires_grad or param in optimized}
-    return {
-        f"{index}.{name}".replace("_orig_mod.", ""): values_of(tensor) for name, tensor in tensors.items()
-    }
+        optimized_params = set()
+        for optimizer in parts.optimizers:
+            optimized_params.update(sharded.list_parameters(optimizer))
+        for name, param in model.named_parameters():
+            is_trained = param.requires_grad or param in optimized_params
+            if is_trained:
+                tensors[name] = param
+    tensors_by_key = {}
+    for name, tensor in tensors.items():
+        key = f"{index}.{name}".replace("_orig_mod.", "")  # the same with and without torch.compile
+        tensors_by_key[key] = values_of(tensor)
+    return tensors_by_key
 
 
 def _describe_kind(run: Run) -> str:
+    """Returns the method and the number of ranks in words; a file fits only a run of the same kind."""
     method = "local SGD" if run.is_local else "gradients"
     _, world = rank_and_world()
     return f"{method}, {world} ranks"
 
 
-def save_in(folder: str, run: Run, parts: Parts) -> None:
+def save_in(folder: str, run: Run, parts: TrainerParts) -> None:
     """Writes this rank's file into the ``folder`` of a checkpoint."""
     if not run.states:
         return
@@ -191,7 +218,7 @@ def save_in(folder: str, run: Run, parts: Parts) -> None:
     write_atomic(path, file.getbuffer())  # type: ignore[arg-type]
 
 
-def resume_from(folder: str, run: Run, parts: Parts) -> None:
+def resume_from(folder: str, run: Run, parts: TrainerParts) -> None:
     """Loads this rank's file from the ``folder`` of a checkpoint; all ranks call it."""
     if not run.states:
         return
@@ -201,33 +228,34 @@ def resume_from(folder: str, run: Run, parts: Parts) -> None:
     resume(run, rank_state, path, parts)
 
 
-def remove_old(latest: Path, limit: int | None, best: int | None = None) -> None:
-    """Keeps this rank's files in ``limit`` checkpoints, among them ``latest`` and the one numbered ``best``.
+def remove_old(latest_folder: Path, limit: int | None, best_number: int | None = None) -> None:
+    """Keeps this rank's files in only ``limit`` checkpoints, among them the latest and the best.
 
     Trainers remove checkpoints only at rank 0. So this removes the files in folders that rank 0 cannot see.
     """
     rank, _ = rank_and_world()
     if limit is None or limit <= 0 or rank == 0:
         return
-    prefix = latest.name.rstrip("0123456789")
+    prefix = latest_folder.name.rstrip("0123456789")
     folders_by_number = {}
-    for folder in latest.parent.glob(f"{prefix}*"):
+    for folder in latest_folder.parent.glob(f"{prefix}*"):
         suffix = folder.name.removeprefix(prefix)
         if suffix.isdecimal():
             folders_by_number[int(suffix)] = folder
-    kept = {latest}
-    if best in folders_by_number:
-        kept.add(folders_by_number[best])
+    kept_folders = {latest_folder}
+    if best_number in folders_by_number:
+        kept_folders.add(folders_by_number[best_number])
     for _, folder in sorted(folders_by_number.items(), reverse=True):
-        if folder in kept or not _rank_file(folder, rank).exists():
+        if folder in kept_folders or not _rank_file(folder, rank).exists():
             continue
-        if len(kept) < limit:
-            kept.add(folder)
+        if len(kept_folders) < limit:
+            kept_folders.add(folder)
         elif not _rank_file(folder, 0).exists():
             _remove_files(folder, rank)
 
 
 def _remove_files(folder: Path, rank: int) -> None:
+    """Removes the files of ``rank`` from a checkpoint, and its ``folder`` if that is then empty."""
     _rank_file(folder, rank).unlink(missing_ok=True)
     (folder / f"rng_state_{rank}.pth").unlink(missing_ok=True)  # of transformers
     (folder / f"random_states_{rank}.pkl").unlink(missing_ok=True)  # of Accelerate
@@ -236,4 +264,5 @@ def _remove_files(folder: Path, rank: int) -> None:
 
 
 def _rank_file(folder: str | Path, rank: int) -> Path:
+    """Returns the path of the file of ``rank`` in the checkpoint ``folder``."""
     return Path(folder) / f"dance_rank{rank}.pt"

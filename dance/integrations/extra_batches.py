@@ -1,4 +1,7 @@
-"""The batches of extra steps. They come from a second pass, so that epochs stay equal at all ranks."""
+"""The batches of extra steps. They come from a second pass, so that epochs stay equal at all ranks.
+
+*Extra steps* are uncounted optimizer steps that a rank takes while an average of local SGD is late.
+"""
 
 from __future__ import annotations
 
@@ -29,20 +32,23 @@ def draw_extra_batches(loader: Iterable[Any]) -> Iterator[Any]:
 
 
 def _copy_loader(loader: DataLoader[Any]) -> DataLoader[Any]:
-    copied = copy.copy(loader)
-    attributes = vars(copied)  # a DataLoader refuses setattr
+    """Returns a copy of ``loader`` with its own workers, sampler and random generator."""
+    loader_copy = copy.copy(loader)
+    attributes = vars(loader_copy)  # a DataLoader refuses setattr
     attributes["_iterator"] = None  # that of persistent workers
-    attributes["generator"] = torch.Generator().manual_seed(random.Random().getrandbits(63))
+    seed = random.Random().getrandbits(63)  # leaves the program's generators alone
+    attributes["generator"] = torch.Generator().manual_seed(seed)
     if isinstance(loader.dataset, IterableDataset):
         attributes["dataset"] = copy.copy(loader.dataset)
     else:
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        sampler = copy.deepcopy(attributes[name], {id(loader.dataset): loader.dataset})
-        attributes[name] = _Shuffled(sampler)
-    return copied
+        memo = {id(loader.dataset): loader.dataset}  # so that the dataset is not copied with the sampler
+        sampler = copy.deepcopy(attributes[name], memo)
+        attributes[name] = _ShuffledSampler(sampler)
+    return loader_copy
 
 
-class _Shuffled:
+class _ShuffledSampler:
     """The batches of a sampler in random order, so that they do not follow those of the running pass."""
 
     def __init__(self, sampler: Any) -> None:

@@ -1,4 +1,9 @@
-"""The collectives of an Accelerator under local SGD: all are real but those of a library's bookkeeping."""
+"""The collectives of an Accelerator under local SGD, where each would wait for the slow link.
+
+A gather with which a library only counts tokens or logs a metric is *bookkeeping*, and is answered without
+the other sites. All other collectives are *real*: they run over all ranks, with a warning. A *site* is the
+ranks over which one model is sharded, or else a single rank.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ class Gathers:
             around(accelerator, name)(partial(self._call, name))
 
     def _call(self, name: str, original: Callable[..., object], *args: object, **kwargs: object) -> object:
+        """Replaces the Accelerator's collective ``name``, whose method is ``original``."""
         if not self._is_training():
             return original(*args, **kwargs)
         frame, _ = find_caller("accelerate")
@@ -49,13 +55,15 @@ class Gathers:
         if not averaging.in_sync:
             call = f"accelerator.{name} ({frame.f_code.co_filename}:{frame.f_lineno})"
             averaging.check_not_late(call)
-            if not any(averaging.find_swaps()):  # or else they are being evaluated
+            if not any(averaging.find_swaps()):  # weights that were swapped in mean an evaluation
                 self._run.warn_of_collective(call)
         return original(*args, **kwargs)
 
     def _gather_within_site(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns the result of a gather if all other sites had the values of this one."""
-        row = tensor.detach().reshape(tensor.shape or 1).contiguous()
+        row = tensor.detach().contiguous()
+        if row.dim() == 0:
+            row = row.reshape(1)
         site = self._run.site
         if site is None:
             return torch.cat([row] * self._world)

@@ -1,4 +1,12 @@
-"""The adapter for Lightning's `Trainer`, of the package `lightning` or `pytorch_lightning`."""
+"""The adapter for Lightning's `Trainer`, of the package `lightning` or `pytorch_lightning`.
+
+The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
+compressed gradients. Ranks have *own data* if their datasets differ; each then reads all of its dataset
+instead of a part. *Extra steps* are uncounted optimizer steps that a rank takes while an average of local SGD
+is late. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its
+first argument. ``run.restart_watch()`` excuses the collectives so far from the warning about collectives in
+every step.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +30,7 @@ from dance.integrations.run import Run
 if TYPE_CHECKING:
     from lightning import LightningModule, Trainer
 
-_NEEDED = (
+_REQUIRED_ATTRIBUTES = (
     "strategy._ddp_kwargs",
     "strategy.configure_ddp",
     "_data_connector._resolve_sampler",
@@ -55,17 +63,18 @@ def install(trainer: Trainer, run: Run) -> None:
             f"pass strategy='ddp', or {ANY_PROGRAM}"
         )
     library, _, _ = package.partition(".")
-    check_library(library, trainer, _NEEDED)
+    check_library(library, trainer, _REQUIRED_ATTRIBUTES)
     trainer.callbacks.insert(0, _make_callback(package, run))
 
 
 def _make_callback(package: str, run: Run) -> _Hooks:
+    """Returns the callback that drives ``run`` from a trainer of ``package``."""
     return _make_callback_class(package, run.is_local)(package, run)
 
 
 @cache
 def _make_callback_class(package: str, is_local: bool) -> type[_Hooks]:
-    """Each of Lightning's two packages accepts only subclasses of its own `Callback`."""
+    """Returns the callback's class; each of Lightning's packages accepts only its own `Callback`."""
     hooks = _LocalHooks if is_local else _Hooks
     return type("DanceCallback", (hooks, import_module(package).Callback), {})
 
@@ -80,15 +89,18 @@ class _Hooks:
         self._global_step = 0
 
     def __reduce__(self) -> tuple[object, ...]:
+        """Lets ddp_spawn pickle the callback, although its class is made at run time."""
         return _make_callback, (self._package, self._run)
 
     def setup(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
+        """Changes the trainer once, if it has several ranks; otherwise the callback stays idle."""
         if not self._is_set_up and trainer.world_size > 1:
             self._is_set_up = True
             self._change_trainer(trainer)
 
     def _change_trainer(self, trainer: Trainer) -> None:
-        trainer.strategy._ddp_kwargs["init_sync"] = False
+        """Replaces the methods of ``trainer`` that save, divide the data and end the training."""
+        trainer.strategy._ddp_kwargs["init_sync"] = False  # the run sends only the weights that differ
         self._run.device = trainer.strategy.root_device
         self._checkpointing = Checkpointing(trainer, self._run)
         around(trainer._data_connector, "_resolve_sampler")(
@@ -104,7 +116,10 @@ class _Hooks:
         shuffle: bool,
         mode: str | None = None,
     ) -> object:
-        """Gives a rank all data of its own, and for training as many batches as the rank with the most."""
+        """Returns Lightning's sampler, changed so that only ranks with the same dataset divide it.
+
+        In training all ranks get as many examples as the one with the most.
+        """
         sampler = original(loader, shuffle=shuffle, mode=mode)
         if sampler is loader.sampler or not isinstance(sampler, DistributedSampler):
             return sampler
@@ -129,6 +144,7 @@ class _Hooks:
             self._begin_run(trainer)
 
     def _begin_run(self, trainer: Trainer) -> None:
+        """Adds the model and the optimizers to the run, and loads this rank's file if training resumes."""
         run = self._run
         batch_counts = run.gather(str(trainer.num_training_batches))
         if len(set(batch_counts)) > 1 and trainer.max_steps <= 0:
@@ -139,12 +155,14 @@ class _Hooks:
         run.clear()
         for optimizer in trainer.optimizers:
             run.add_optimizer(optimizer, run.averaging.sync_after_optimizer_eval)
-        knows_steps = trainer.max_steps > 0 and len(trainer.optimizers) == 1  # it counts those of each
+        # With several optimizers, max_steps adds up the steps of all of them.
+        knows_steps = trainer.max_steps > 0 and len(trainer.optimizers) == 1
         run.add_model(trainer.strategy.model, trainer.max_steps if knows_steps else None)
         self._global_step = trainer.global_step
         self._checkpointing.resume()
 
     def on_train_batch_end(self, trainer: Trainer, *_: object) -> None:
+        """Ends the step of the run if an optimizer has stepped, and logs its statistics when due."""
         if not self._is_set_up or trainer.global_step == self._global_step:  # gradients accumulate
             return
         self._global_step = trainer.global_step
@@ -155,10 +173,11 @@ class _Hooks:
                 logger.log_metrics(figures, step=trainer.fit_loop.epoch_loop._batches_that_stepped)
 
     def _end_step(self, trainer: Trainer) -> None:
+        """Tells the run of an optimizer step."""
         self._run.end_step(find_scaler(trainer))
 
     def _end_run(self) -> None:
-        """Runs after ``on_train_end`` of all callbacks and of the module."""
+        """Ends the run, after ``on_train_end`` of all callbacks and of the module."""
         self._run.end()
 
 
@@ -169,6 +188,7 @@ class _LocalHooks(_Hooks):
     _all_stop = False  # whether all ranks are known to have set ``should_stop``
 
     def _change_trainer(self, trainer: Trainer) -> None:
+        """Also removes DDP and the collectives of a step, and makes stops and signals reach all ranks."""
         super()._change_trainer(trainer)
         loop = trainer.fit_loop.epoch_loop
         self._metrics = StepMetrics(trainer, self._run)
@@ -190,6 +210,7 @@ class _LocalHooks(_Hooks):
             original(*args)
 
     def _begin_run(self, trainer: Trainer) -> None:
+        """Also starts to listen for the other ranks' requests to stop, and prepares extra steps."""
         super()._begin_run(trainer)
         self._all_stop = False
         self._checkpointing.stops_together = False
@@ -198,6 +219,7 @@ class _LocalHooks(_Hooks):
             self._extra_steps = ExtraSteps(trainer)
 
     def on_train_batch_start(self, trainer: Trainer, module: object, batch: object, batch_idx: int) -> None:
+        """Postpones the reductions of logged values; an epoch's first batch looks for replaced weights."""
         if not self._is_set_up:
             return
         self._metrics.begin_batch()
@@ -205,6 +227,7 @@ class _LocalHooks(_Hooks):
             self._run.averaging.find_swaps()
 
     def on_train_batch_end(self, trainer: Trainer, *args: object) -> None:
+        """Ends the step, and reduces the logged values if a checkpoint may depend on them."""
         if not self._is_set_up:
             return
         self._metrics.in_batch = False
@@ -237,35 +260,41 @@ class _LocalHooks(_Hooks):
         if not trainer.should_stop:
             self._all_stop = False
         elif not self._all_stop:
-            self._all_stop = self._run.averaging.all_come("should_stop", "stop")
+            self._all_stop = self._run.averaging.all_ranks_arrive("should_stop", "stop")
             if not self._all_stop:
                 trainer.should_stop = False
                 self._run.interrupt("stop")
 
     def on_train_epoch_end(self, *_: object) -> None:
+        """Reduces the logged values over all ranks, since callbacks may now decide by them."""
         if self._is_set_up:
             self._metrics.in_batch = False  # a batch that is skipped or fails has no end
             self._metrics.reduce()
             self._run.restart_watch()
 
     def on_exception(self, *_: object) -> None:
+        """Stops postponing reductions and signals, because no further step will follow."""
         if self._is_set_up:
             self._metrics.in_batch = False
             self._run.stop_listening()
 
     def on_validation_start(self, trainer: Trainer, *_: object) -> None:
+        """Averages the models and the logged values before a validation within ``fit``."""
         if self._is_set_up and trainer.state.fn == "fit" and not trainer.sanity_checking:
             self._run.averaging.sync_learned("validation")
             self._metrics.reduce()
 
     def on_validation_end(self, *_: object) -> None:
+        """Keeps the collectives of the validation from causing a warning."""
         self._run.restart_watch()
 
     def on_train_end(self, *_: object) -> None:
+        """Averages the models before the program's callbacks see them."""
         self._run.averaging.sync_learned("the end of training")
 
     def _end_run(self) -> None:
-        self._run.averaging.sync("the end of training")  # callbacks may have put in each rank's own average
+        """Averages again, since callbacks may have put in a moving average that differs between ranks."""
+        self._run.averaging.sync("the end of training")
         self._extra_steps = None
         super()._end_run()
 

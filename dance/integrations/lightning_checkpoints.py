@@ -1,4 +1,10 @@
-"""`Checkpointing`: writes, loads and removes each rank's own file beside a Lightning checkpoint."""
+"""`Checkpointing`: writes, loads and removes each rank's own file beside a Lightning checkpoint.
+
+The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
+compressed gradients. ``around(owner, name)`` replaces a method by a function that gets the ``original``
+method as its first argument. The *rank file* holds the state that differs between ranks, such as residuals. A
+save after an exception or in a signal handler is an *emergency*.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +25,7 @@ if TYPE_CHECKING:
 
 
 def find_scaler(trainer: Trainer) -> GradScaler | None:
+    """Returns the trainer's gradient scaler, which only float16 training has."""
     return getattr(trainer.precision_plugin, "scaler", None)
 
 
@@ -65,6 +72,7 @@ class Checkpointing:
         *args: object,
         **kwargs: object,
     ) -> None:
+        """Saves the checkpoint and the rank file: after an average or, in an emergency, alone."""
         run = self._run
         has_rank_file = bool(run.states) and not weights_only
         if run.is_local and self.is_emergency():
@@ -84,17 +92,25 @@ class Checkpointing:
         run.restart_watch()
 
     def _write_rank_file(self, checkpoint: str | Path, timeout_s: float | None = None) -> str:
+        """Writes the rank file of ``checkpoint``, and returns its path.
+
+        ``timeout_s`` limits the wait for an average that is under way.
+        """
         rank_state = checkpoints.collect_rank_state(self._run, self._collect_parts(), timeout_s=timeout_s)
         path = self._find_rank_file(checkpoint)
         self._trainer.strategy.checkpoint_io.save_checkpoint(rank_state, path)
         return path
 
     def _remove(self, original: Callable[..., None], filepath: str | Path) -> None:
-        path = self._rank_files.pop(os.fspath(filepath), None) or self._find_rank_file(filepath)
+        """Removes the checkpoint ``filepath`` together with its rank file."""
+        path = self._rank_files.pop(os.fspath(filepath), None)
+        if path is None:
+            path = self._find_rank_file(filepath)
         self._trainer.strategy.checkpoint_io.remove_checkpoint(path)
         original(filepath)
 
     def _barrier(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        """Skips Lightning's barrier within an emergency save, since the other ranks may never reach it."""
         if not self._saving_alone:
             original(*args, **kwargs)
 
@@ -104,10 +120,11 @@ class Checkpointing:
             return decision
         return original(decision, *args, **kwargs)
 
-    def _collect_parts(self) -> checkpoints.Parts:
+    def _collect_parts(self) -> checkpoints.TrainerParts:
+        """Returns the objects whose state goes into the rank file."""
         trainer = self._trainer
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        return checkpoints.Parts(
+        return checkpoints.TrainerParts(
             optimizers=trainer.optimizers, scaler=find_scaler(trainer), others=schedulers
         )
 

@@ -1,4 +1,8 @@
-"""`StepMetrics`: what a Lightning module logs with ``sync_dist=True`` in a training step, under local SGD."""
+"""`StepMetrics`: the values that a Lightning module logs with ``sync_dist=True`` under local SGD.
+
+``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its first
+argument.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ class _Metric:
     """This rank's ``value``, and the tensor that Lightning shows as its ``reduction`` over all ranks."""
 
     value: torch.Tensor
-    shown: torch.Tensor
+    logged_tensor: torch.Tensor
     reduction: str
 
 
@@ -48,6 +52,7 @@ class StepMetrics:
         around(loop, "_get_monitor_value")(self._average_for_scheduler)
 
     def begin_batch(self) -> None:
+        """Notes that a training step begins, whose reductions are postponed."""
         self.in_batch = True
         self._is_reduced = False
 
@@ -59,9 +64,11 @@ class StepMetrics:
         rows = self._run.gather({key: metric.value.item() for key, metric in self._metrics.items()})
         for key, metric in self._metrics.items():
             values = [row[key] for row in rows if key in row]
-            metric.shown.data.fill_(_REDUCTIONS[metric.reduction](values))
+            reduce_values = _REDUCTIONS[metric.reduction]
+            metric.logged_tensor.data.fill_(reduce_values(values))
 
     def _record(self, original: Callable[..., None], key: str, *args: object, **kwargs: object) -> None:
+        """Lets Lightning record a logged value, and meanwhile shows its key to `_postpone_reduction`."""
         self._logged_key = key
         try:
             original(key, *args, **kwargs)
@@ -76,13 +83,13 @@ class StepMetrics:
         reduce_op: object = "mean",
     ) -> torch.Tensor:
         """Reduces a logged value as if all ranks had the same. The program's own reductions are real."""
-        reduction = str(reduce_op or "sum")
+        reduction = str(reduce_op or "sum")  # Lightning's meaning of None
         can_wait = self.in_batch and group in (None, dist.group.WORLD) and reduction in _REDUCTIONS
         if self._logged_key is None or not can_wait:
             return original(tensor, group=group, reduce_op=reduce_op)
-        shown = tensor * self._world if reduction == "sum" else tensor.clone()
-        self._metrics[self._logged_key] = _Metric(tensor.detach(), shown.detach(), reduction)
-        return shown
+        logged_tensor = tensor * self._world if reduction == "sum" else tensor.clone()
+        self._metrics[self._logged_key] = _Metric(tensor.detach(), logged_tensor.detach(), reduction)
+        return logged_tensor
 
     def _average_for_scheduler(
         self, original: Callable[[str], torch.Tensor | None], key: str

@@ -1,4 +1,7 @@
-"""`ExtraSteps`: optimizer steps of a Lightning trainer that its counters and schedulers do not see."""
+"""`ExtraSteps`: optimizer steps of a Lightning trainer that its counters and schedulers do not see.
+
+*Extra steps* are uncounted optimizer steps that a rank takes while an average of local SGD is late.
+"""
 
 from __future__ import annotations
 
@@ -25,34 +28,38 @@ class ExtraSteps:
         self._batches: Iterator[Any] = iter(())
 
     def take_step(self) -> None:
+        """Trains on as many extra batches as one optimizer step accumulates."""
         trainer = self._trainer
         loop = trainer.fit_loop.epoch_loop
+        # The extra batches repeat the indices of the latest step's batches.
         first_index = loop.batch_idx - loop.batch_idx % trainer.accumulate_grad_batches
-        with self._uncounted():
+        with self._hide_steps():
             loop.batch_progress.is_last_batch = False
-            for count in range(trainer.accumulate_grad_batches):
-                loop.batch_progress.current.ready = count + 1  # it decides when the optimizer steps
-                arguments = loop._build_kwargs(OrderedDict(), self._next_batch(), first_index + count)
+            for offset in range(trainer.accumulate_grad_batches):
+                loop.batch_progress.current.ready = offset + 1  # it decides when the optimizer steps
+                arguments = loop._build_kwargs(OrderedDict(), self._next_batch(), first_index + offset)
                 if trainer.lightning_module.automatic_optimization:
-                    loop.automatic_optimization.run(trainer.optimizers[0], first_index + count, arguments)
+                    loop.automatic_optimization.run(trainer.optimizers[0], first_index + offset, arguments)
                 else:
                     loop.manual_optimization.run(arguments)
 
     def _next_batch(self) -> Any:
+        """Returns the next extra batch, converted and moved as Lightning does with its own."""
         trainer = self._trainer
         loaders = trainer.fit_loop._combined_loader
         if loaders is not self._loaders:  # they may be reloaded for each epoch
             self._loaders = loaders
-            endless = type(loaders)(loaders.iterables)
-            endless.flattened = [draw_extra_batches(loader) for loader in loaders.flattened]
-            self._batches = iter(endless)
+            endless_loader = type(loaders)(loaders.iterables)
+            endless_loader.flattened = [draw_extra_batches(loader) for loader in loaders.flattened]
+            self._batches = iter(endless_loader)
         batch, _, _ = next(self._batches)
         batch = trainer.precision_plugin.convert_input(batch)
         batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
         return trainer.strategy.batch_to_device(batch, dataloader_idx=0)
 
     @contextmanager
-    def _uncounted(self) -> Iterator[None]:
+    def _hide_steps(self) -> Iterator[None]:
+        """Turns the schedulers off within the block, and restores the trainer's counters after it."""
         loop = self._trainer.fit_loop.epoch_loop
         counters = (
             loop.batch_progress,

@@ -1,4 +1,12 @@
-"""The data loaders of Accelerate: every rank reads its batches itself, and uses all data of its own."""
+"""The data loaders of Accelerate: every rank reads its batches itself, and uses all data of its own.
+
+Ranks have *own data* if their datasets differ; each then reads all of its dataset instead of a part. *Extra
+steps* are uncounted optimizer steps that a rank takes while an average of local SGD is late. The `Run` holds
+the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of compressed
+gradients. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its
+first argument. A *stream* is an `IterableDataset`, and a *pass* is one iteration over a loader. `Shares`
+tells which ranks divide the same data.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +29,7 @@ from dance.integrations.own_data import RANDOM, Shares, compare_datasets, compar
 from dance.integrations.patching import around
 from dance.integrations.run import Run
 
-_MOST_UNUSED = 1024  # batches in a row without a step; a loop may accumulate gradients by itself
+_MAX_UNUSED_BATCHES = 1024  # batches in a row without a step; a loop may accumulate gradients by itself
 
 
 @dataclass(frozen=True)
@@ -65,24 +73,24 @@ class Loaders:
         *args: object,
         **kwargs: object,
     ) -> DataLoaderShard:
+        """Prepares ``loader`` for this rank to read, unless the program has set ``dispatch_batches``."""
         prepare = partial(original, loader, *args, **kwargs)
         if self._accelerator.dispatch_batches or getattr(loader, "_is_accelerate_prepared", False):
             return prepare()
         if isinstance(loader.dataset, IterableDataset):
             return self._prepare_stream(prepare, loader.dataset)
         with self._without_dispatch():
-            prepared = prepare()
-        self._divide_examples(prepared)
-        return self._follow_passes(prepared)
+            prepared_loader = prepare()
+        self._divide_examples(prepared_loader)
+        return self._follow_passes(prepared_loader)
 
     def _prepare_stream(
         self, prepare: Callable[[], DataLoaderShard], stream: IterableDataset[object]
     ) -> DataLoaderShard:
         """Prepares the loader of a stream, which by default rank 0 reads and *dispatches* to the others."""
         # A Trainer needs max_steps for a stream without a length.
-        has_fixed_steps = self.purpose == "evaluation" or (
-            self.purpose == "training" and not isinstance(stream, Sized)
-        )
+        trains_by_steps = self.purpose == "training" and not isinstance(stream, Sized)
+        has_fixed_steps = trains_by_steps or self.purpose == "evaluation"
         shares = compare_streams(self._run, stream, has_fixed_steps=has_fixed_steps)
         would_dispatch = self._accelerator.dispatch_batches is None
         if self.purpose == "evaluation":
@@ -94,14 +102,15 @@ class Loaders:
         dispatcher = None
         if self.purpose is None and would_dispatch:
             dispatcher = _Dispatcher(prepare(), shares)
-            self._accelerator._dataloaders.pop()
+            self._accelerator._dataloaders.pop()  # checkpoints must list only one loader of the stream
         with self._without_dispatch():
-            prepared = prepare()
-        self._divide_stream(prepared, stream, shares)
-        return self._follow_passes(prepared, dispatcher)
+            prepared_loader = prepare()
+        self._divide_stream(prepared_loader, stream, shares)
+        return self._follow_passes(prepared_loader, dispatcher)
 
     @contextmanager
     def _without_dispatch(self) -> Iterator[None]:
+        """Within the block Accelerate prepares loaders that every rank reads itself."""
         config = self._accelerator.dataloader_config
         setting = config.dispatch_batches
         config.dispatch_batches = False
@@ -111,15 +120,15 @@ class Loaders:
             config.dispatch_batches = setting
 
     def _follow_passes(
-        self, prepared: DataLoaderShard, dispatcher: _Dispatcher | None = None
+        self, prepared_loader: DataLoaderShard, dispatcher: _Dispatcher | None = None
     ) -> DataLoaderShard:
         """Replaces the loader that was prepared last by one that tells when a pass over it begins."""
-        if type(prepared) is not DataLoaderShard:
-            return prepared
-        loader = _Loader.convert(prepared, partial(self._begin_pass, self.purpose, dispatcher))
+        if type(prepared_loader) is not DataLoaderShard:
+            return prepared_loader
+        loader = _Loader.convert(prepared_loader, partial(self._begin_pass, self.purpose, dispatcher))
         self._accelerator._dataloaders[-1] = loader
         if self.purpose is None and self._run.has_extra_steps:  # the program's own loop takes them
-            loader.extension = _Extension(loader, self._run)
+            loader.extra_batches = _ExtraBatches(loader, self._run)
         return loader
 
     def _begin_pass(self, purpose: str | None, dispatcher: _Dispatcher | None) -> _Pass:
@@ -145,18 +154,21 @@ class Loaders:
                 continue
             shares = compare_datasets(self._run, base_loader.dataset, _count_units(shard.batch_sampler))
             if shares.has_own_data:
-                vars(base_loader)[name] = _OwnBatches(shard, shares)  # a DataLoader refuses setattr
+                vars(base_loader)[name] = _OwnDataSampler(shard, shares)  # a DataLoader refuses setattr
                 loader._drop_last = True  # so that Accelerate does not cut the last gather
 
     def _divide_stream(
         self, loader: DataLoaderShard, stream: IterableDataset[object], shares: Shares
     ) -> None:
-        """Gives the ranks with one stream its batches in turn; whole files would differ in length."""
+        """Lets the ranks that have the same stream take its batches in turn.
+
+        Accelerate may give each rank whole files instead, which would differ in length.
+        """
         base_loader = loader.base_dataloader
         rank = dist.get_rank()
         index, num_readers = shares.locate(rank)
         if num_readers > 1:
-            batch_size = base_loader.batch_size or 1
+            batch_size = 1 if base_loader.batch_size is None else base_loader.batch_size
             stream = IterableDatasetShard(stream, batch_size, base_loader.drop_last, num_readers, index)
         vars(base_loader)["dataset"] = stream
         if shares.has_own_data:
@@ -171,6 +183,7 @@ class Loaders:
             )
 
     def _warn_of_evaluation(self, shares: Shares) -> None:
+        """Warns once if an evaluation will ignore the streams of all ranks but the first."""
         if shares.has_own_data and self._accelerator.dispatch_batches is None:
             self._run.notices.warn_once(
                 "the ranks have different streams to evaluate on, but only that of rank 0 is used, and sent "
@@ -179,22 +192,24 @@ class Loaders:
 
     def _gather_for_metrics(self, original: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Leaves out the examples that ranks with less data repeat."""
-        gathered = original(*args, **kwargs)
+        results = original(*args, **kwargs)
         loader = self._accelerator.gradient_state.active_dataloader
         if type(loader) is not _Loader or not loader.evaluates:
-            return gathered
+            return results
         sampler = loader.batch_sampler or loader.sampler
-        if not isinstance(sampler, _OwnBatches) or not sampler.divides_examples:
-            return gathered
+        if not isinstance(sampler, _OwnDataSampler) or not sampler.divides_examples:
+            return results
         new_rows = sampler.shares.find_new_rows(loader.position, sampler.units_per_step)
         num_rows = sampler.units_per_step * sampler.num_processes
-        if isinstance(gathered, list) and len(gathered) == num_rows and not torch.is_tensor(gathered[0]):
-            return [gathered[row] for row in new_rows]
+        # Python objects are gathered as one list with an entry per example.
+        if isinstance(results, list) and len(results) == num_rows and not torch.is_tensor(results[0]):
+            return [results[row] for row in new_rows]
 
         def select_rows(tensor: torch.Tensor) -> torch.Tensor:
+            """Drops the repeated examples from a tensor that has one row per example."""
             return tensor[new_rows] if len(tensor) == num_rows else tensor
 
-        return recursively_apply(select_rows, gathered)
+        return recursively_apply(select_rows, results)
 
 
 def _skip_first_batches(
@@ -202,9 +217,9 @@ def _skip_first_batches(
 ) -> DataLoaderShard:
     """Keeps the batches of extra steps in the loader that resumes an epoch."""
     remainder = original(dataloader, num_batches)
-    if type(dataloader) is _Loader and dataloader.extension is not None:
+    if type(dataloader) is _Loader and dataloader.extra_batches is not None:
         remainder = _Loader.convert(remainder, dataloader.begin_pass)
-        remainder.extension = dataloader.extension
+        remainder.extra_batches = dataloader.extra_batches
     return remainder
 
 
@@ -217,7 +232,7 @@ def check_has_extra_batches(loader: object) -> None:
         )
 
 
-class _Extension:
+class _ExtraBatches:
     """The batches that a loader inserts for extra steps."""
 
     def __init__(self, loader: DataLoaderShard, run: Run) -> None:
@@ -228,12 +243,15 @@ class _Extension:
 
     def draw_while_late(self) -> Iterator[object]:
         """Yields batches while the message is late, unless the loop takes no steps with them."""
-        unused = 0
-        while self._run.is_late and unused < max(_MOST_UNUSED, self._gradient_state.num_steps):
+        num_unused = 0
+        while self._run.is_late and num_unused < max(_MAX_UNUSED_BATCHES, self._gradient_state.num_steps):
             steps_before = self._run.extra_steps
             batch = next(self._batches)
             yield batch if self._device is None else send_to_device(batch, self._device)
-            unused = unused + 1 if self._run.extra_steps == steps_before else 0
+            if self._run.extra_steps == steps_before:
+                num_unused += 1
+            else:
+                num_unused = 0
 
 
 class _Loader(DataLoaderShard):  # type: ignore[misc]
@@ -242,36 +260,41 @@ class _Loader(DataLoaderShard):  # type: ignore[misc]
     begin_pass: Callable[[], _Pass]
     end_of_dataloader: bool
     rng_types: list[str] | None
-    extension: _Extension | None = None
+    extra_batches: _ExtraBatches | None = None
     evaluates = False
     position = 0
 
     @classmethod
-    def convert(cls, prepared: DataLoaderShard, begin_pass: Callable[[], _Pass]) -> _Loader:
+    def convert(cls, prepared_loader: DataLoaderShard, begin_pass: Callable[[], _Pass]) -> _Loader:
+        """Returns a loader of this class with all attributes of ``prepared_loader``."""
         loader: _Loader = cls.__new__(cls)
-        loader.__dict__.update(vars(prepared), begin_pass=begin_pass)
+        loader.__dict__.update(vars(prepared_loader), begin_pass=begin_pass)
         return loader
 
     def __getstate__(self) -> dict[str, object]:
-        return {name: value for name, value in vars(self).items() if name not in ("begin_pass", "extension")}
+        """Leaves out the attributes that refer to the run."""
+        return {
+            name: value for name, value in vars(self).items() if name not in ("begin_pass", "extra_batches")
+        }
 
     def __iter__(self) -> Iterator[object]:
+        """Yields the batches of one pass; in training each is followed by those of any extra steps."""
         this_pass = self.begin_pass()
         self.evaluates = this_pass.evaluates
         batches = super().__iter__() if this_pass.batches is None else this_pass.batches
         for position, batch in enumerate(batches):
             self.position = position
             yield batch
-            if self.extension is not None and not self.evaluates:
+            if self.extra_batches is not None and not self.evaluates:
                 is_last = self.end_of_dataloader
                 self.end_of_dataloader = False  # or gradients would not accumulate
-                yield from self.extension.draw_while_late()
+                yield from self.extra_batches.draw_while_late()
                 self.end_of_dataloader = is_last
-        if self.extension is not None and self.rng_types == ["generator"]:
+        if self.extra_batches is not None and self.rng_types == ["generator"]:
             self.rng_types = None  # the generators stay equal, and a broadcast would wait for the slowest
 
 
-class _OwnBatches(BatchSamplerShard):  # type: ignore[misc]
+class _OwnDataSampler(BatchSamplerShard):  # type: ignore[misc]
     """The batches of a rank with data of its own: full, and as many as at the rank with the most data.
 
     Attributes:
@@ -295,13 +318,14 @@ class _OwnBatches(BatchSamplerShard):  # type: ignore[misc]
         return self.shares.count_steps(self.units_per_step)
 
     def __iter__(self) -> Iterator[object]:
+        """Yields the indices of this rank's batches, and starts over if its data ends early."""
         units = list(self.batch_sampler)
         if self.divides_examples:
             units = list(chain.from_iterable(units))
         index, num_readers = self.shares.locate(self.process_index)
         for step in range(len(self)):
-            first = (step * num_readers + index) * self.units_per_step
-            step_units = [units[(first + offset) % len(units)] for offset in range(self.units_per_step)]
+            first_unit = (step * num_readers + index) * self.units_per_step
+            step_units = [units[(first_unit + offset) % len(units)] for offset in range(self.units_per_step)]
             yield step_units if self.divides_examples else step_units[0]
 
 

@@ -1,4 +1,7 @@
-"""Trainers with ``members``: each node's trainer is a single process, and only local SGD connects them."""
+"""Trainers with ``members``: each node's trainer is a single process, and only local SGD connects them.
+
+With ``members``, independently started processes (*nodes*) train together, and may leave or join.
+"""
 
 from __future__ import annotations
 

@@ -43,8 +43,11 @@ class CollectiveWatch:
         self._step_began_s = time.monotonic()
 
     def end_step(self, num_models: int) -> bool:
-        """Returns whether the latest steps all had collectives; with several models, those of any one."""
-        if self._count_before_step in (None, collectives_so_far()):
+        """Judges the step that has ended, and returns whether the latest steps all had collectives.
+
+        With several models, each of which ends its own steps, it is enough that those of one model had them.
+        """
+        if self._count_before_step is None or self._count_before_step == collectives_so_far():
             self._steps_without += 1
         else:
             self._steps_without = 0
@@ -66,7 +69,7 @@ class SocketCounter:
         connections = [conn for conn in tcp_connections() if {conn.local, conn.peer} & listeners]
         remote_connections = [conn for conn in connections if conn.is_remote()]
         self._totals = dict.fromkeys(remote_connections or connections, 0)
-        self._initial_nbytes = 0
+        self._initial_nbytes = 0  # `read` subtracts it
         self._initial_nbytes = self.read()
 
     def read(self) -> int:

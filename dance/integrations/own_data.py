@@ -1,4 +1,8 @@
-"""Finds out which ranks have the same dataset, so that only those divide it among themselves."""
+"""Finds out which ranks have the same dataset, so that only those divide it among themselves.
+
+Ranks have *own data* if their datasets differ; each then reads all of its dataset instead of a part. A
+*stream* is an `IterableDataset`. A *fingerprint* is a hash of a few examples.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,9 @@ class Shares:
     def locate(self, rank: int) -> tuple[int, int]:
         """Returns the index of ``rank`` among the ranks that divide its data, and their number."""
         label = self.labels[rank]
-        return self.labels[:rank].count(label), self.labels.count(label)
+        index = self.labels[:rank].count(label)
+        num_readers = self.labels.count(label)
+        return index, num_readers
 
     def count_steps(self, batch_size: int) -> int:
         """Returns the batches of the rank that needs most of them to read its share once."""
@@ -80,7 +86,8 @@ def compare_datasets(run: Run, dataset: Dataset[object], size: int) -> Shares:
     if run.own_data is None:
         labels = [str(rank_size) for rank_size in sizes]
         fingerprints = _gather_fingerprints(run, dataset)
-        if len(set(zip(labels, fingerprints, strict=True))) > len(set(labels)):
+        distinct_datasets = set(zip(labels, fingerprints, strict=True))
+        if len(distinct_datasets) > len(set(labels)):  # some have equal sizes, but other examples
             _warn_of_division(run, "datasets of equal length")
     else:
         labels = _label_by_option(run.own_data)
@@ -109,10 +116,12 @@ def compare_streams(run: Run, stream: Dataset[object], *, has_fixed_steps: bool)
 
 
 def _label_by_option(own_data: bool) -> list[str]:
+    """Returns the labels of `Shares`: a different one per rank with ``own_data``, and else one for all."""
     return [f"rank {rank}" if own_data else "common" for rank in range(dist.get_world_size())]
 
 
 def _warn_of_division(run: Run, kind: str) -> None:
+    """Warns once that data of this ``kind`` is divided among the ranks, although it seems to differ."""
     run.notices.warn_once(
         f"the ranks have {kind} whose examples differ, or are in another order. They are divided as if they "
         "were one, so each rank reads only a part per epoch; pass own_data=True if each has data of its own, "
@@ -121,6 +130,7 @@ def _warn_of_division(run: Run, kind: str) -> None:
 
 
 def _announce(run: Run, shares: Shares) -> None:
+    """Tells the user once if the ranks have own data."""
     if not shares.has_own_data or not run.notices.is_first("own data"):
         return
     finding = "the ranks have different datasets"
@@ -132,9 +142,9 @@ def _announce(run: Run, shares: Shares) -> None:
 def _gather_fingerprints(run: Run, dataset: Dataset[object]) -> list[str]:
     """Returns the fingerprint of each rank's data; all are equal if any cannot be compared."""
     fingerprints: list[str] = run.gather(_take_fingerprint(dataset))
-    for incomparable in (RANDOM, _UNREADABLE):
-        if incomparable in fingerprints:
-            return [incomparable] * len(fingerprints)
+    for marker in (RANDOM, _UNREADABLE):
+        if marker in fingerprints:
+            return [marker] * len(fingerprints)
     return fingerprints
 
 
@@ -154,7 +164,8 @@ def _take_fingerprint(dataset: Dataset[object]) -> str:
 
 
 def _digest_examples(dataset: Dataset[object], *, seed: int) -> str:
-    with _seeded(seed):
+    """Returns a hash of a stream's first examples, or of evenly spread ones, read under ``seed``."""
+    with _seed_generators(seed):
         if isinstance(dataset, IterableDataset):
             examples = list(islice(copy.copy(dataset), _COMPARED_EXAMPLES))
         else:
@@ -184,7 +195,7 @@ def _serialize(value: object) -> Iterator[bytes]:
 
 
 @contextmanager
-def _seeded(seed: int) -> Iterator[None]:
+def _seed_generators(seed: int) -> Iterator[None]:
     """Seeds the global random generators within the block, and then restores them."""
     python_state = random.getstate()
     numpy_state = np.random.get_state()  # noqa: NPY002 - datasets use it

@@ -39,18 +39,19 @@ class Flag:
         return self._depth > 0
 
 
-def check_library(library: str, owner: object = None, needed: Iterable[str] = ()) -> None:
-    """Raises ValueError unless ``owner`` has all ``needed`` attributes, and warns of an untested version."""
+def check_library(library: str, owner: object = None, attributes: Iterable[str] = ()) -> None:
+    """Raises ValueError unless ``owner`` has all ``attributes``, and warns of an untested version."""
     version = str(sys.modules[library].__version__)
     tested_version = TESTED[library]
     remedy = f"install '{library}=={tested_version}.*'"
-    for dotted_name in needed:
+    for dotted_name in attributes:
         if not _has_attribute(owner, dotted_name):
             raise ValueError(
                 f"attach: the {type(owner).__name__} of {library} {version} lacks {dotted_name}, which the "
                 f"adapter needs; {remedy}, or {ANY_PROGRAM}"
             )
-    if version.split(".")[:2] != tested_version.split("."):
+    major_and_minor = version.split(".")[:2]
+    if major_and_minor != tested_version.split("."):
         warn(
             f"{library} {version} is not tested, and the adapter relies on its private methods; compare a "
             f"short run and its resume with DDP, or {remedy}"
@@ -58,6 +59,7 @@ def check_library(library: str, owner: object = None, needed: Iterable[str] = ()
 
 
 def _has_attribute(owner: object, dotted_name: str) -> bool:
+    """Returns whether ``owner`` has a nested attribute such as "strategy.barrier"."""
     try:
         attrgetter(dotted_name)(owner)
     except AttributeError:
@@ -86,7 +88,10 @@ def find_caller(*libraries: str) -> tuple[FrameType, int]:
     skipped_prefixes = tuple(f"{package}." for package in (__package__, *libraries))
     frame = sys._getframe(1)
     stacklevel = 1
-    while frame.f_back and f"{frame.f_globals.get('__name__')}.".startswith(skipped_prefixes):
+    while frame.f_back is not None:
+        module_name = frame.f_globals.get("__name__")
+        if not f"{module_name}.".startswith(skipped_prefixes):
+            break
         frame = frame.f_back
         stacklevel += 1
     return frame, stacklevel
@@ -101,6 +106,8 @@ def around(owner: object, name: str) -> Callable[[Callable[..., object]], None]:
     original = getattr(owner, name)
 
     def replace(replacement: Callable[..., object]) -> None:
+        """Gives ``owner`` a method with the original's signature that calls ``replacement``."""
+
         @wraps(getattr(original, "__func__", original))
         def method(_: object, *args: object, **kwargs: object) -> object:
             return replacement(original, *args, **kwargs)

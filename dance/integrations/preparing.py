@@ -1,4 +1,10 @@
-"""How an `accelerate.Accelerator` prepares models under `attach`, for its own adapter and the Trainer's."""
+"""How an `accelerate.Accelerator` prepares models under `attach`, for its own adapter and the Trainer's.
+
+The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
+compressed gradients. With ``members``, independently started processes (*nodes*) train together, and may
+leave or join. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as
+its first argument. A *site* is the ranks over which one copy of the model is sharded.
+"""
 
 from __future__ import annotations
 
@@ -15,29 +21,39 @@ from dance.integrations.members import leave_default_group
 from dance.integrations.patching import ANY_PROGRAM, after, around, check_library, warn_if_launched
 from dance.integrations.run import Run
 
-_NEEDED = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects", "ddp_handler")
+_REQUIRED_ATTRIBUTES = (
+    "_models",
+    "_optimizers",
+    "_schedulers",
+    "_dataloaders",
+    "_custom_objects",
+    "ddp_handler",
+)
 
 
 def set_up_accelerator(accelerator: Accelerator, run: Run) -> bool:
-    """Returns whether there are other ranks. Raises ValueError for a setup that is not supported."""
+    """Checks and adapts the parallelism of ``accelerator``; returns False if there is no other rank.
+
+    Raises ValueError for a setup that is not supported.
+    """
     if accelerator.num_processes == 1 and run.members is None:
         warn_if_launched("without a GPU, pass use_cpu=True to TrainingArguments, or cpu=True to Accelerator")
         return False
-    check_library("accelerate", accelerator, (*_NEEDED, "dataloader_config.dispatch_batches"))
+    check_library("accelerate", accelerator, (*_REQUIRED_ATTRIBUTES, "dataloader_config.dispatch_batches"))
     run.device = accelerator.device
     if run.members is not None:
         leave_default_group(accelerator)
         run.device = torch.device("cpu")
         return True
     kind = accelerator.distributed_type.value
-    parallel = getattr(accelerator, "parallelism_config", None)
+    parallelism = getattr(accelerator, "parallelism_config", None)
     if kind == "FSDP" and not accelerator.is_fsdp2:
         raise ValueError(f"attach: expected FSDP2, got FSDP1; set fsdp_version to 2, or {ANY_PROGRAM}")
     if not kind.startswith(("MULTI_", "FSDP")):
         raise ValueError(f"attach: expected DDP or FSDP2, got {kind}; {ANY_PROGRAM}")
-    if parallel and parallel.dp_replicate_size * parallel.dp_shard_size != parallel.total_size:
-        raise ValueError(f"attach: expected only data parallelism, got {parallel}; {ANY_PROGRAM}")
-    has_replicas = parallel is not None and parallel.dp_replicate_size > 1
+    if parallelism and parallelism.dp_replicate_size * parallelism.dp_shard_size != parallelism.total_size:
+        raise ValueError(f"attach: expected only data parallelism, got {parallelism}; {ANY_PROGRAM}")
+    has_replicas = parallelism is not None and parallelism.dp_replicate_size > 1
     if kind == "FSDP" and run.is_local and not has_replicas:
         _shard_within_machines(accelerator)
     return True
@@ -81,6 +97,10 @@ class Preparation:
         device_placement: bool | None = None,
         evaluation_mode: bool = False,
     ) -> torch.nn.Module:
+        """Prepares a trained model without a broadcast, and in DDP only if DDP reduces its gradients.
+
+        Other models are left to Accelerate.
+        """
         accelerator = self._accelerator
         needs_ddp = not self._is_local and not sharded.is_sharded(model)
         is_known = model in self.trained_models
@@ -103,6 +123,7 @@ class Preparation:
         return model
 
     def _after_prepare(self) -> None:
+        """Adds the models that FSDP2 has sharded, and under local SGD unmarks all trained ones."""
         if self._accelerator.is_fsdp2:  # it shards models without prepare_model
             for model in self._accelerator._models:
                 if model not in self.trained_models and _is_trained(model):
@@ -112,7 +133,8 @@ class Preparation:
                 _unmark(model)  # or a later trainer without local SGD would not wrap it in DDP
 
     def _add(self, model: torch.nn.Module) -> None:
-        sharded.adopt(model, is_local=self._is_local)
+        """Records a newly prepared ``model`` as trained, and passes it to ``on_prepared``."""
+        sharded.prepare_if_sharded(model, is_local=self._is_local)
         self.trained_models.add(model)
         self._on_prepared(model)
 
@@ -134,9 +156,11 @@ class _WithoutBroadcast:
         self._handler = handler
 
     def to_kwargs(self) -> dict[str, object]:
+        """Returns the program's arguments of DDP, with the broadcast turned off."""
         kwargs = self._handler.to_kwargs() if self._handler else {}
         return {**kwargs, "init_sync": False}
 
     def register_comm_hook(self, model: torch.nn.Module) -> None:
+        """Registers the communication hook that the program's settings name, if any."""
         if self._handler:
             self._handler.register_comm_hook(model)

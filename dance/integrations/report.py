@@ -1,4 +1,4 @@
-"""What the user sees of a run: figures for the trainer's log, and a line at its start and at its end."""
+"""The output of a run: statistics (*figures*) for the trainer's log, and a line at its start and end."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ State = LocalSGD | CompressionState | Compression
 _LOG = logging.getLogger("dance.integrations")
 _NEGLIGIBLE_SHARE = 0.05
 TEXT_TRACKERS = ("tensorboard", "wandb")  # trackers that log strings without a warning
-_LOGGED = (
+_LOGGED_FIGURES = (
     "bytes_sent",
     "ddp_bytes",
     "wait_s",
@@ -58,11 +58,13 @@ class Notices:
         self._topics: set[str] = set()
 
     def say(self, text: str) -> None:
+        """Shows a line, if this rank is one that shows them."""
         rank, _ = rank_and_world()
         if self._at_every_rank or os.environ.get("LOCAL_RANK", str(rank)) == "0":
             say(text)
 
-    def has_told(self, topic: str) -> bool:
+    def has_reported(self, topic: str) -> bool:
+        """Returns whether ``topic`` has come up, without noting it."""
         return topic in self._topics
 
     def is_first(self, topic: str) -> bool:
@@ -73,7 +75,7 @@ class Notices:
 
     def warn_once(self, text: str, *, topic: str | None = None) -> None:
         """Warns, unless there was a warning on this ``topic``, which by default is the text."""
-        if self.is_first(topic or text):
+        if self.is_first(text if topic is None else topic):
             warn(text)
 
 
@@ -94,17 +96,20 @@ def figures_of(state: State) -> dict[str, Any]:
     return {name: value for name, value in figures.items() if value is not None}
 
 
-def logged(figures: Mapping[str, Any], *, texts: bool) -> dict[str, Any]:
+def logged(figures: Mapping[str, object], *, texts: bool) -> dict[str, object]:
     """Returns the entries for a trainer's log; only the numbers unless it takes ``texts``."""
     entries = {}
-    for name in _LOGGED:
+    for name in _LOGGED_FIGURES:
         value = figures.get(name)
-        if value is not None and (texts or not isinstance(value, str)):
-            entries[f"dance/{name}"] = int(value) if isinstance(value, bool) else value
+        if value is None or (isinstance(value, str) and not texts):
+            continue
+        entries[f"dance/{name}"] = int(value) if isinstance(value, bool) else value
     return entries
 
 
-def first_line(model: torch.nn.Module, state: State, options: Mapping[str, object], num_ranks: int) -> str:
+def format_first_line(
+    model: torch.nn.Module, state: State, options: Mapping[str, object], num_ranks: int
+) -> str:
     """Returns the line that says what will be sent, and how often."""
     numel = sum(param.numel() for param in model.parameters() if param.requires_grad)
     codec = options.get("codec")
@@ -130,10 +135,10 @@ def first_line(model: torch.nn.Module, state: State, options: Mapping[str, objec
     return line
 
 
-def last_line(figures: Mapping[str, float], other_nbytes: int, *, sharded: bool) -> str:
+def format_last_line(figures: Mapping[str, float], other_nbytes: int, *, sharded: bool) -> str:
     """Returns the line that compares the bytes with those of uncompressed gradients.
 
-    ``other_nbytes`` is what the kernel has counted beyond ``figures``. If it is much, both sides include it.
+    ``other_nbytes`` is what the sockets have sent beyond ``figures``. If it is much, both sides include it.
     """
     sent_nbytes = figures["bytes_sent"]
     rival_nbytes = figures["ddp_bytes"]
@@ -154,8 +159,9 @@ def last_line(figures: Mapping[str, float], other_nbytes: int, *, sharded: bool)
 
 
 def _format_size(nbytes: float) -> str:
+    """Returns a number of bytes with three digits and a decimal unit, such as "1.25 MB"."""
     for unit in ("B", "kB", "MB", "GB"):
-        if nbytes < 999.5:
+        if nbytes < 999.5:  # more would be rounded to four digits
             return f"{nbytes:.3g} {unit}"
         nbytes /= 1000.0
     return f"{nbytes:,.2f} TB"

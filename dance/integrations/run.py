@@ -1,10 +1,17 @@
-"""`Run`: the logic that all adapters share, from adding a model to the line at the end of training."""
+"""`Run`: the logic that all adapters share, from adding a model to the line at the end of training.
+
+With ``members``, independently started processes (*nodes*) train together, and may leave or join. *Extra
+steps* are uncounted optimizer steps that a rank takes while an average of local SGD is late. An *adapter*
+connects one kind of trainer to a run. ``is_local`` says that the run uses local SGD instead of compressed
+gradients, and ``states`` holds the object that does either for each model. The *watch* looks for collectives
+that the program calls in every step, which would undo local SGD.
+"""
 
 from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -14,6 +21,7 @@ import dance.ddp
 import dance.fsdp
 from dance.base.snapshot import rank_and_world
 from dance.ddp.parameters import ddp_in
+from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors
 from dance.distributed.settings_check import gather_over, gather_settings
 from dance.distributed.timeouts import LostPeerError, lost
@@ -29,6 +37,7 @@ from dance.local_sgd import LocalSGD
 from dance.local_sgd.overheads import describe_sharding
 
 _STEPS_PER_SOCKET_READ = 8  # a connection cannot be read once its peer has ended
+_Json = TypeVar("_Json")
 
 
 class Run(Attachment):
@@ -50,7 +59,7 @@ class Run(Attachment):
         super().__init__(codec, every, options)
         self.models: list[torch.nn.Module] = []
         self.device = torch.device("cpu")
-        self.members: Any = options.get("members")
+        self.members: Members | None = options.get("members")
         self.own_data: bool | None = options.get("own_data")
         self.site: dist.ProcessGroup | None = None
         self.steps = 0
@@ -67,10 +76,11 @@ class Run(Attachment):
         self._resumed_nbytes = 0  # the part of `bytes_sent` that earlier processes have sent
         self._has_ended = False
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
+        """Leaves out the listener for interruptions, whose thread cannot be pickled."""
         return vars(self) | {"_interruptions": None}
 
-    def gather(self, value: Any) -> list[Any]:
+    def gather(self, value: _Json) -> list[_Json]:
         """Returns the JSON ``value`` of each rank of the trainer; all of them call it."""
         _, world = rank_and_world()
         if world == 1:
@@ -100,10 +110,11 @@ class Run(Attachment):
         self.states.append(state)
         self.models.append(model)
         self._has_ended = False
-        self.notices.say(report.first_line(model, state, self._options, num_ranks))
+        self.notices.say(report.format_first_line(model, state, self._options, num_ranks))
         self.restart_watch()
 
     def _start_local_sgd(self, model: torch.nn.Module, total_steps: int | None) -> LocalSGD:
+        """Returns the `LocalSGD` of ``model``; ``total_steps`` is the length of the run, if known."""
         if any(isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules()):
             raise ValueError(
                 "attach: SyncBatchNorm makes all ranks communicate in every step; use BatchNorm, whose "
@@ -114,9 +125,9 @@ class Run(Attachment):
                 "attach: extra_steps works with one trained model, got a second; prepare them together as a "
                 "torch.nn.ModuleDict, or leave extra_steps out"
             )
-        self.site = sharded.site_of(model)
+        self.site = sharded.find_site_group(model)
         if self.members is None:
-            run_id = self.gather(secrets.token_hex(8))[0]
+            run_id = self.gather(secrets.token_hex(8))[0]  # all take that of rank 0
             self._store_prefix = f"dance/attach/{run_id}"
             self.averaging.meetings = Meetings(self._open_store("meetings"), dist.get_world_size())
         options = dict(self._options)
@@ -130,6 +141,10 @@ class Run(Attachment):
         return local
 
     def _compress_gradients(self, model: torch.nn.Module) -> report.State:
+        """Attaches compression to a model under FSDP2 or DDP, and returns its state.
+
+        The adapters turn DDP's initial broadcast off, so the tensors that differ are copied from rank 0 here.
+        """
         is_sharded = sharded.is_sharded(model)
         check_gradient_options(self._options, sharded=is_sharded)
         if is_sharded:
@@ -150,6 +165,7 @@ class Run(Attachment):
         return dance.ddp.attach(ddp, **self._options)
 
     def _open_store(self, purpose: str) -> Store:
+        """Returns a part of the default group's store that only this run uses, for this ``purpose``."""
         return PrefixStore(f"{self._store_prefix}/{purpose}", store_of())
 
     def check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
@@ -179,6 +195,7 @@ class Run(Attachment):
 
         @around(optimizer, "eval")
         def evaluate(original: Callable[..., object], *args: object, **kwargs: object) -> object:
+            """Runs ``optimizer.eval()``, and ``after_eval`` if this is the first call since a step."""
             nonlocal evaluated_step
             result = original(*args, **kwargs)
             if evaluated_step != self.steps:
@@ -218,6 +235,7 @@ class Run(Attachment):
             self._sockets.read()
 
     def _step_local_sgd(self, local_sgds: Iterable[LocalSGD]) -> None:
+        """Counts a step in each of ``local_sgds``; the watch does not count their own collectives."""
         if self._watch is not None and self._watch.end_step(len(self.states)):
             self.warn_of_collective("a collective of torch.distributed, such as a barrier, in every step")
         for local in local_sgds:
@@ -248,6 +266,7 @@ class Run(Attachment):
         self.restart_watch()
 
     def sync(self) -> None:
+        """Under local SGD, leaves all ranks with the same weights; all ranks call it."""
         self.averaging.sync("sync()")
 
     def listen(self) -> None:
@@ -257,13 +276,17 @@ class Run(Attachment):
         self._interruptions = Interruptions(self._open_store("interruptions"), rank, world)
 
     def stop_listening(self) -> None:
+        """Ends the thread that `listen` has started, if there is one."""
         interruptions = self._interruptions
         self._interruptions = None
         if interruptions is not None:
             interruptions.close()
 
     def interrupt(self, reason: str) -> bool:
-        """Makes `poll_interruption` return ``reason`` at all ranks after one step; False without `listen`."""
+        """Makes `poll_interruption` return ``reason`` at all ranks after the same step.
+
+        Returns False, and does nothing, unless `listen` was called.
+        """
         if self._interruptions is None:
             return False
         self._interruptions.request(reason)
@@ -280,7 +303,7 @@ class Run(Attachment):
     def restart_watch(self) -> None:
         """Begins anew to look for the program's collectives, after some that were expected."""
         self._watch = None
-        if self._local_sgds and self.members is None and not self.notices.has_told("collective"):
+        if self._local_sgds and self.members is None and not self.notices.has_reported("collective"):
             self._watch = CollectiveWatch()
             self._watch.begin_step(self._local_sgds)
 
@@ -304,4 +327,4 @@ class Run(Attachment):
         if self._sockets is not None:
             other_nbytes = self._sockets.read() - (self.bytes_sent - self._resumed_nbytes)
         is_fsdp = isinstance(self.states[0], dance.fsdp.Compression)
-        self.notices.say(report.last_line(self.stats(), other_nbytes, sharded=is_fsdp))
+        self.notices.say(report.format_last_line(self.stats(), other_nbytes, sharded=is_fsdp))

@@ -1,4 +1,7 @@
-"""Models under FSDP2 in a trainer: their sites, and checkpoints of those that the trainer did not shard."""
+"""Models under FSDP2 in a trainer: their sites, and checkpoints of those that the trainer did not shard.
+
+Under local SGD a *site* is the ranks over which one copy of the model is sharded.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,7 @@ def is_dtensor(value: object) -> TypeGuard[DTensor]:
 
 
 def _find_meshes(model: torch.nn.Module) -> set[DeviceMesh]:
+    """Returns the device meshes of the sharded parameters of ``model``."""
     return {param.device_mesh for param in model.parameters() if is_dtensor(param)}
 
 
@@ -57,19 +61,19 @@ def is_sharded(model: torch.nn.Module) -> bool:
     return has_fsdp
 
 
-def adopt(model: torch.nn.Module, *, is_local: bool) -> None:
+def prepare_if_sharded(model: torch.nn.Module, *, is_local: bool) -> None:
     """Lets a sharded ``model`` load whole tensors. Under local SGD each replica of HSDP becomes a site."""
     if not is_sharded(model):
         return
     if is_local:
         separate_replicas(model)
-        site_of(model)
+        find_site_group(model)  # raises ValueError if there is only one site
     if not vars(model).get("_dance_loads_whole"):
         vars(model)["_dance_loads_whole"] = True
         model.register_load_state_dict_pre_hook(_shard_loaded)  # type: ignore[no-untyped-call]
 
 
-def site_of(model: torch.nn.Module) -> dist.ProcessGroup | None:
+def find_site_group(model: torch.nn.Module) -> dist.ProcessGroup | None:
     """Returns the group over which ``model`` is sharded, if it is. Raises ValueError if that is all ranks."""
     if not is_sharded(model):
         return None
@@ -93,13 +97,16 @@ def check_spans_all(model: torch.nn.Module) -> None:
         )
 
 
-def gather_state(model: torch.nn.Module, *, keeps: bool) -> dict[str, torch.Tensor]:
-    """Gathers the state of a sharded ``model``; all ranks call it, and those that ``keeps`` get it."""
+def gather_state(model: torch.nn.Module, *, keeps_state: bool) -> dict[str, torch.Tensor]:
+    """Gathers the state of a sharded ``model``; all ranks call it.
+
+    Returns it on the CPU if ``keeps_state`` is set, and else an empty dictionary.
+    """
     state = {}
     for name, tensor in model.state_dict().items():
         with bypass():
             full_tensor = tensor.full_tensor() if is_dtensor(tensor) else tensor
-        if keeps:
+        if keeps_state:
             state[name] = full_tensor.cpu()
     return state
 

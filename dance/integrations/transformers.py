@@ -1,4 +1,11 @@
-"""The adapter for `transformers.Trainer` and its subclasses."""
+"""The adapter for `transformers.Trainer` and its subclasses.
+
+The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
+compressed gradients. With ``members``, independently started processes (*nodes*) train together, and may
+leave or join. Ranks have *own data* if their datasets differ; each then reads all of its dataset instead of a
+part. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its first
+argument. The *site* of a rank is the ranks over which its model is sharded.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +30,7 @@ from dance.integrations.preparing import Preparation, set_up_accelerator
 from dance.integrations.run import Run
 
 _TOKEN_COUNTERS = ("_get_num_items_in_batch", "_track_num_input_tokens")
-_NEEDED = (
+_REQUIRED_ATTRIBUTES = (
     "_save",
     "_save_checkpoint",
     "_save_optimizer_and_scheduler",
@@ -44,7 +51,10 @@ def install(trainer: Trainer, run: Run) -> None:
         _check_trainer(trainer, run)
     if not set_up_accelerator(accelerator, run):
         return
-    callback = DanceCallback(trainer, run) if run.members is None else MembersCallback(trainer, run)
+    if run.members is None:
+        callback = DanceCallback(trainer, run)
+    else:
+        callback = MembersCallback(trainer, run, run.members)
     Preparation(accelerator, run, lambda model: None)  # the callback adds the model
     trainer.callback_handler.callbacks.insert(1, callback)  # after the one that decides when to save and stop
     after(trainer.callback_handler, "on_train_end", callback.end_run)
@@ -52,6 +62,7 @@ def install(trainer: Trainer, run: Run) -> None:
 
     @around(trainer, "train")
     def train(original: Callable[..., object], *args: object, **kwargs: object) -> object:
+        """Trains, and after Ctrl-C keeps a following save from waiting for the other ranks."""
         run.check_optimizer(trainer.optimizer)
         try:
             return original(*args, **kwargs)
@@ -61,6 +72,7 @@ def install(trainer: Trainer, run: Run) -> None:
 
     @around(trainer, "log")
     def log(original: Callable[..., None], logs: dict[str, object], *args: object, **kwargs: object) -> None:
+        """Adds the statistics of the run to the logs of training, but not to those of evaluations."""
         if "loss" in logs or "train_loss" in logs:
             takes_texts = all(tracker in report.TEXT_TRACKERS for tracker in trainer.args.report_to or ())
             logs = logs | report.logged(run.stats(), texts=takes_texts)
@@ -77,50 +89,62 @@ def install(trainer: Trainer, run: Run) -> None:
 
 
 def _check_trainer(trainer: Trainer, run: Run) -> None:
-    check_library("transformers", trainer, _NEEDED)
+    """Raises ValueError if the adapter cannot work with ``trainer``, and prepares a sharded model."""
+    check_library("transformers", trainer, _REQUIRED_ATTRIBUTES)
     if run.has_extra_steps:
         check_library("transformers", trainer, ("_clip_grad_norm", "get_batch_samples"))
     if any(cls.__module__.startswith("trl.") for cls in type(trainer).__mro__):
         check_library("trl")
     if run.members is not None and trainer.args.max_steps <= 0:
         raise ValueError("attach: with members all nodes must end at the same step; set max_steps")
-    sharded.adopt(trainer.model, is_local=run.is_local)
+    sharded.prepare_if_sharded(trainer.model, is_local=run.is_local)
 
 
 def _save_and_resume(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
     """Adds each rank's file to the checkpoints, and averages before a model is saved."""
-    before(trainer, "_load_from_checkpoint", lambda: sharded.adopt(trainer.model, is_local=run.is_local))
+    before(
+        trainer,
+        "_load_from_checkpoint",
+        lambda: sharded.prepare_if_sharded(trainer.model, is_local=run.is_local),
+    )
     before(trainer, "save_model", partial(run.averaging.sync_if_all, "save_model"))
 
     @around(trainer, "_save_checkpoint")
     def save_checkpoint(original: Callable[..., None], model: torch.nn.Module, trial: object) -> None:
+        """Averages and saves; a rank at which the trainer removes no old checkpoints does so here."""
         callback.sync("a checkpoint")
         original(model, trial)
         if not trainer.args.should_save:
             state = trainer.state
-            latest = Path(trainer._get_output_dir(trial), f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}")
-            checkpoints.remove_old(latest, trainer.args.save_total_limit, state.best_global_step)
+            latest_folder = Path(
+                trainer._get_output_dir(trial), f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}"
+            )
+            checkpoints.remove_old(latest_folder, trainer.args.save_total_limit, state.best_global_step)
 
     @around(trainer, "_save")
     def save_model(
         original: Callable[..., None], output_dir: str | None = None, state_dict: object = None
     ) -> None:
+        """Saves the model, after gathering it if the program has sharded it without the trainer."""
         if state_dict is None and not _is_sharded_by_transformers(trainer) and is_sharded_by_program(trainer):
-            state_dict = sharded.gather_state(trainer.model, keeps=trainer.args.should_save)
+            state_dict = sharded.gather_state(trainer.model, keeps_state=trainer.args.should_save)
         original(output_dir, state_dict=state_dict)
 
     @around(trainer, "_save_optimizer_and_scheduler")
     def save_optimizer(original: Callable[..., None], folder: str) -> None:
+        """Also writes this rank's own file into the checkpoint."""
         checkpoints.save_in(folder, run, collect_parts(trainer))
         original(folder)
 
     @around(trainer, "_load_optimizer_and_scheduler")
     def load_optimizer(original: Callable[..., None], folder: str | None) -> None:
+        """Notes the checkpoint, from which the callback loads this rank's file when training begins."""
         callback.checkpoint = folder
         original(folder)
 
 
 def _is_sharded_by_transformers(trainer: Trainer) -> bool:
+    """Returns whether transformers has sharded the model while loading it."""
     return getattr(trainer, "is_distributed_loading_by_transformers", False)
 
 
@@ -136,6 +160,7 @@ def _divide_data(trainer: Trainer, run: Run) -> None:
 
     @around(trainer, "get_train_dataloader")
     def get_train_dataloader(original: Callable[[], object]) -> object:
+        """Prepares the loader as one for training, and refuses epochs that may differ between ranks."""
         loaders.purpose = "training"
         try:
             loader = original()
@@ -161,15 +186,17 @@ def _keep_steps_local(trainer: Trainer, run: Run, callback: DanceCallback) -> No
     gathers = Gathers(accelerator, run, is_training=lambda: callback.is_training)
 
     def count_tokens(original: Callable[..., object], *args: object, **kwargs: object) -> object:
+        """Runs a method that counts tokens, with its gathers answered within the site."""
         with gathers.bookkeeping:
             return original(*args, **kwargs)
 
     for name in _TOKEN_COUNTERS:
-        if hasattr(trainer, name):  # or else its gathers are real, and warn
+        if hasattr(trainer, name):  # or else its gathers reach all ranks, and warn
             around(trainer, name)(count_tokens)
 
     @around(trainer, "store_flos")
     def store_flos(original: Callable[[], None]) -> None:
+        """Adds up the floating-point operations as if every rank had done as many as this one."""
         trainer.state.total_flos += accelerator.num_processes * trainer.current_flos
         trainer.current_flos = 0
 
@@ -180,7 +207,7 @@ def _keep_steps_local(trainer: Trainer, run: Run, callback: DanceCallback) -> No
 
 
 def _evaluate_together(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
-    """Averages the models before an evaluation or a prediction, in which all gathers are real."""
+    """Averages the models before an evaluation or a prediction, whose gathers reach all ranks."""
 
     def evaluate(original: Callable[..., object], *args: object, **kwargs: object) -> object:
         callback.sync("an evaluation")
@@ -190,7 +217,7 @@ def _evaluate_together(trainer: Trainer, run: Run, callback: DanceCallback) -> N
             return original(*args, **kwargs)
         finally:
             callback.is_training = was_training
-            run.restart_watch()
+            run.restart_watch()  # these collectives must not cause a warning
 
     around(trainer, "evaluate")(evaluate)
     around(trainer, "predict")(evaluate)
@@ -210,6 +237,7 @@ def _log_own_loss(trainer: Trainer, callback: DanceCallback) -> None:
 
     @around(trainer, "_maybe_log_save_evaluate")
     def log_save_evaluate(original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        """Lets the ranks agree on what follows this step, and hides the others while the loss is read."""
         nonlocal is_loss_due
         callback.agree_on_actions()
         is_loss_due = (
@@ -224,6 +252,7 @@ def _log_own_loss(trainer: Trainer, callback: DanceCallback) -> None:
 
     @around(trainer, "log")
     def log(original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        """Restores the class of the arguments, logs, and lets the ranks agree on callbacks' requests."""
         nonlocal is_loss_due
         trainer.args.__class__ = args_class
         original(*args, **kwargs)
@@ -234,10 +263,11 @@ def _log_own_loss(trainer: Trainer, callback: DanceCallback) -> None:
 
 def _average_within_site(model: torch.nn.Module, accelerator: Accelerator) -> None:
     """Keeps the parameters that were added after sharding, such as LoRA's, equal within the site."""
-    site = sharded.site_of(model)
+    site = sharded.find_site_group(model)
     assert site is not None
 
     def average_grad(param: torch.Tensor) -> None:
+        """Averages the gradient of ``param`` over the site, after the last batch of a step."""
         if accelerator.sync_gradients and param.grad is not None:
             param.grad.div_(site.size())
             with bypass():
@@ -257,6 +287,7 @@ def _stop_together(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
     """With ``enable_jit_checkpoint``, makes SIGTERM at any rank save and stop all ranks at one step."""
 
     def enable_checkpoint(original: Callable[[], None]) -> None:
+        """Asks all ranks to save and stop; outside of training it leaves the signal to transformers."""
         if not run.interrupt("should_save should_training_stop"):
             original()
 

@@ -19,6 +19,8 @@ from datetime import timedelta
 from operator import itemgetter
 from typing import Any, TypedDict, cast
 
+import torch
+
 from dance.base.snapshot import rank_and_world, restored
 from dance.distributed.group import group_and_state
 from dance.distributed.members import Members
@@ -57,7 +59,7 @@ class _DonorState(TypedDict):
     """The state that a node copies from its donor."""
 
     local: Mapping[str, object]  # a snapshot without residuals
-    others: Tensors  # the frozen parameters and the buffers that the node lacks
+    others: Mapping[str, torch.Tensor | None]  # frozen parameters and buffers; None if no node lacks one
 
 
 def enter(
@@ -306,7 +308,7 @@ class LocalReplica:
         except (KeyError, TypeError, ValueError) as error:
             raise PeerError(f"a peer has sent no state of this policy: {error}") from error
 
-    def _export_state(self, untrained_tensors: Tensors) -> _DonorState:
+    def _export_state(self, untrained_tensors: Mapping[str, torch.Tensor | None]) -> _DonorState:
         """Returns the state that another node needs to resume from the last outer step."""
         state = restored(snapshot.save(self._rounds))
         state.pop("learning", None)  # the tuner's state travels in the status

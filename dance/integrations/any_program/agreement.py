@@ -1,4 +1,9 @@
-"""Finds ranks that have other rules, or none, before their calls would wait for each other."""
+"""Finds ranks that have other rules, or none, before their calls would wait for each other.
+
+The *rules* are the arguments of `compress_all`: a codec for each of sums (reductions), pairs (send, receive
+and all-to-all) and copies (gathers and broadcast). A rank with rules announces that in the group's store; a
+*silent* peer has not done so.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +33,13 @@ _REMEDY = (
     "start every rank under `dance run`, with its PYTHONPATH and DANCE_RULES, or call compress_all at the "
     "same point in all ranks"
 )
-_MADE_UNDER_RULES: WeakSet[dist.ProcessGroup] = WeakSet()
+_GROUPS_WITH_RULES: WeakSet[dist.ProcessGroup] = WeakSet()
 
 
 def note_new_group(group: dist.ProcessGroup) -> None:
     """Announces that this rank had rules when it made ``group``; it expects the same of the others."""
     if group.size() > 1:
-        _MADE_UNDER_RULES.add(group)
+        _GROUPS_WITH_RULES.add(group)
         announce(group)
 
 
@@ -49,13 +54,13 @@ def check_presence(group: dist.ProcessGroup, peers: Iterable[int]) -> None:
 
     Of a group that is older than the rules nothing can be said: a silent peer may only be late.
     """
-    if group not in _MADE_UNDER_RULES or not _is_connected(group):
+    if group not in _GROUPS_WITH_RULES or not _is_connected(group):
         return
     deadline_s = time.monotonic() + _ANNOUNCE_S
-    silent_peers = _find_silent(group, list(peers))
+    silent_peers = _find_silent_peers(group, list(peers))
     while silent_peers and time.monotonic() < deadline_s:
         time.sleep(_POLL_S)
-        silent_peers = _find_silent(group, silent_peers)
+        silent_peers = _find_silent_peers(group, silent_peers)
     if silent_peers:
         message = f"compress_all: rank {dist.get_global_rank(group, silent_peers[0])} has no rules; {_REMEDY}"
         _abort(group, message)
@@ -63,6 +68,7 @@ def check_presence(group: dist.ProcessGroup, peers: Iterable[int]) -> None:
 
 
 def _presence_key(rank: int) -> str:
+    """Returns the key of the store under which ``rank`` announces that it has rules."""
     return f"dance/has_rules/{rank}"
 
 
@@ -73,7 +79,8 @@ def _is_connected(group: dist.ProcessGroup) -> bool:
     return group is dist.group.WORLD and collectives_so_far() > 0
 
 
-def _find_silent(group: dist.ProcessGroup, peers: list[int]) -> list[int]:
+def _find_silent_peers(group: dist.ProcessGroup, peers: list[int]) -> list[int]:
+    """Returns those ``peers`` that have not announced rules; none if the store is gone."""
     store = store_of(group)
     with suppress(RuntimeError):  # the store's host has ended
         if not store.check([_presence_key(peer) for peer in peers]):
@@ -82,7 +89,7 @@ def _find_silent(group: dist.ProcessGroup, peers: list[int]) -> list[int]:
 
 
 def _abort(group: dist.ProcessGroup, message: str) -> None:
-    """Makes the calls of ``group`` fail. The reason comes first, since a launcher then stops all ranks."""
+    """Logs ``message``, and then makes the calls of ``group`` fail, upon which a launcher stops all."""
     _LOG.error("dance: %s", message)
     if has_gloo(group):
         interrupt(group)
@@ -93,26 +100,27 @@ def compare_rules(group: dist.ProcessGroup, rules: Rules, *, has_started: bool) 
 
     ``has_started`` says that this rank's call has not waited for the verdict, and so must be made to fail.
     """
-    late = f"compress_all: not all ranks have come to their first large call; if one has no rules, {_REMEDY}"
-    warning = threading.Timer(_WARN_S, _LOG.warning, ("dance: %s", late))
-    warning.daemon = True
-    warning.start()
+    hint = f"compress_all: not all ranks have come to their first large call; if one has no rules, {_REMEDY}"
+    warning_timer = threading.Timer(_WARN_S, _LOG.warning, ("dance: %s", hint))
+    warning_timer.daemon = True
+    warning_timer.start()
     try:
-        rules_by_rank = gather_settings(rules.in_words(), partial(gather_by_messages, group))
+        rules_by_rank = gather_settings(rules.describe(), partial(gather_by_messages, group))
     except RuntimeError as error:
-        raise dist.DistBackendError(f"{late} ({error})") from None
+        raise dist.DistBackendError(f"{hint} ({error})") from None
     finally:
-        warning.cancel()
-    if rules_by_rank is None:
+        warning_timer.cancel()
+    if rules_by_rank is None:  # all are equal
         return
     differences = []
-    for name in rules.in_words():
+    for name in rules.describe():
         values = by_value(rules_by_rank, name, "rank")
         if values:
             differences.append(f"{name}: {values}")
     message = f"compress_all: ranks differ in {'; '.join(differences)}; pass the same at all ranks"
     with suppress(RuntimeError):  # a peer has aborted first
-        if gather_by_messages(group, torch.tensor([int(has_started)], device="cpu")).any():
+        started_flags = gather_by_messages(group, torch.tensor([int(has_started)], device="cpu"))
+        if started_flags.any():
             _abort(group, message)
     raise ValueError(message)
 
@@ -142,14 +150,15 @@ def compare_pair_rule(group: dist.ProcessGroup, peer: int, rule: str) -> None:
     rank = group.rank()
     store = store_of(group)
     key = f"dance/pairs/{min(rank, peer)}/{max(rank, peer)}"
-    first_rank, first_rule = store.compare_set(key, "", f"{rank} {rule}").decode().split(maxsplit=1)
+    first_entry = store.compare_set(key, "", f"{rank} {rule}").decode()
+    first_rank, first_rule = first_entry.split(maxsplit=1)
     if int(first_rank) == peer:
         store.delete_key(key)  # a later group may have the same name
     if first_rule != rule:
-        raise pair_mismatch(rule, rank, first_rule, peer)
+        raise make_mismatch_error(rule, rank, first_rule, peer)
 
 
-def pair_mismatch(rule: object, rank: int, peer_rule: object, peer: int) -> ValueError:
+def make_mismatch_error(rule: object, rank: int, peer_rule: object, peer: int) -> ValueError:
     """Returns the error for two ranks with different codecs for their messages."""
     return ValueError(
         f"compress_all: ranks differ in pairs: {rule} at rank {rank}, {peer_rule} at rank {peer}; pass the "

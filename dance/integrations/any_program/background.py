@@ -20,8 +20,8 @@ from dance.distributed.lifetime import interrupt
 from dance.distributed.work import copy_of
 
 _EXIT_GRACE_S = 1.0  # for the tasks that an exiting process need not complete
-_RUNNING: dict[Task, dist.ProcessGroup] = {}
-os.register_at_fork(after_in_child=_RUNNING.clear)
+_GROUPS_BY_TASK: dict[Task, dist.ProcessGroup] = {}
+os.register_at_fork(after_in_child=_GROUPS_BY_TASK.clear)
 
 
 class Task:
@@ -38,7 +38,7 @@ class Task:
         self.ended = threading.Event()
         self._error: BaseException | None = None
         _register_exit_handler()
-        _RUNNING[self] = group
+        _GROUPS_BY_TASK[self] = group
 
     def run(self, function: Callable[[], object]) -> None:
         """Calls ``function`` in this thread, and ends the task."""
@@ -49,7 +49,7 @@ class Task:
             self._error = copy_of(error)
             self._error.__cause__ = None
         finally:
-            del function
+            del function  # it may hold the group too
             self.end()
 
     def start(self, function: Callable[[], object]) -> threading.Thread:
@@ -59,10 +59,12 @@ class Task:
         return thread
 
     def end(self) -> None:
-        _RUNNING.pop(self, None)
+        """Releases the group, and wakes the threads that wait for this task."""
+        _GROUPS_BY_TASK.pop(self, None)
         self.ended.set()
 
     def raise_if_failed(self) -> None:
+        """Raises a copy of the task's error, so that the stored one never gets a traceback."""
         if self._error is not None:
             raise copy_of(self._error)
 
@@ -72,9 +74,9 @@ class Task:
         self.raise_if_failed()
 
 
-def running_collectives(group: dist.ProcessGroup) -> list[Task]:
+def list_running_collectives(group: dist.ProcessGroup) -> list[Task]:
     """Returns the collectives of ``group`` that have not ended."""
-    return [task for task, owner in _RUNNING.copy().items() if owner is group and task.is_collective]
+    return [task for task, owner in _GROUPS_BY_TASK.copy().items() if owner is group and task.is_collective]
 
 
 def wait_for_all(tasks: Sequence[Task], timeout_s: float | None = None) -> bool:
@@ -87,18 +89,22 @@ def wait_for_all(tasks: Sequence[Task], timeout_s: float | None = None) -> bool:
 
 @cache
 def _register_exit_handler() -> None:
-    """Handlers run in reverse order, so one that is registered late finds the executor still open."""
+    """Registers `_end_tasks` once, with the first task.
+
+    Exit handlers run in reverse order, so it runs before the one that stops the threads of the collectives.
+    """
     atexit.register(_end_tasks)
 
 
 def _end_tasks() -> None:
+    """At exit, completes the tasks that peers need, and ends the others by closing their connections."""
     has_crashed = hasattr(sys, "last_value")  # an uncaught exception
     if not has_crashed:
-        wait_for_all([task for task in _RUNNING.copy() if task.is_needed])
-    if not wait_for_all(list(_RUNNING), _EXIT_GRACE_S):
-        for group in set(_RUNNING.copy().values()):
+        wait_for_all([task for task in _GROUPS_BY_TASK.copy() if task.is_needed])
+    if not wait_for_all(list(_GROUPS_BY_TASK), _EXIT_GRACE_S):
+        for group in set(_GROUPS_BY_TASK.copy().values()):
             interrupt(group)
-        wait_for_all(list(_RUNNING), _EXIT_GRACE_S)
+        wait_for_all(list(_GROUPS_BY_TASK), _EXIT_GRACE_S)
     for thread in threading.enumerate():
         if thread.name == "dance-task":  # it may still be freeing its tensors
             thread.join(_EXIT_GRACE_S)

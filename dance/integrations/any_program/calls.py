@@ -1,12 +1,16 @@
 """`Call`: the arguments of one of torch's collectives, in the executor's terms.
 
 The readers return None for invalid arguments. Such a call is left to torch, which raises its usual error.
+
+The *executor* runs dance's compressed collectives. In an all-gather or a reduce-scatter, a *shard* is one
+rank's tensor, and a *whole* holds the shards of all ranks, as one tensor or as a list.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import torch
@@ -46,6 +50,7 @@ class Call:
 
     @property
     def kind(self) -> str:
+        """The argument of `compress_all` that applies to this call: "sums", "pairs" or "copies"."""
         return _KINDS.get(self.collective, "copies")
 
     @property
@@ -53,18 +58,27 @@ class Call:
         return self.inputs[0].device
 
     @property
+    def destinations(self) -> Tensors:
+        """The tensors that the call writes."""
+        return self.outputs if self.outputs else self.inputs
+
+    @property
     def nbytes(self) -> int:
+        """The size of this rank's inputs."""
         return sum(tensor.nbytes for tensor in self.inputs)
 
     def is_uniform(self) -> bool:
         """Returns whether all tensors have one dtype and device."""
-        tensors = [*self.inputs, *(self.outputs or ())]
+        tensors = list(self.inputs)
+        if self.outputs is not None:
+            tensors.extend(self.outputs)
         return len({(tensor.dtype, tensor.device) for tensor in tensors}) == 1
 
     def raw_bytes(self, rank: int, world: int, *, over_gloo: bool) -> int:
         """Returns what ``rank`` sends in torch's own collective."""
         if self.source is not None:
-            return self.nbytes * broadcast_sends((rank - self.source) % world, world)
+            position_in_tree = (rank - self.source) % world
+            return self.nbytes * broadcast_sends(position_in_tree, world)
         if self.collective == "all_to_all":
             return self.nbytes - self.send_numels[rank] * self.inputs[0].itemsize
         if self.collective == "reduce_scatter" and over_gloo:  # gloo reduces all of it, and takes a shard
@@ -101,6 +115,7 @@ def read_call(operator: str, args: Sequence[Any], world: int) -> Call | None:
 
 
 def _read_all_gather(wholes: Sequence[torch.Tensor | Tensors], shards: Tensors, world: int) -> Call | None:
+    """Returns the call that gathers each of ``shards`` into its whole."""
     parts = _order_by_rank(wholes, shards, world)
     return None if parts is None else Call("all_gather", shards, parts)
 
@@ -108,11 +123,13 @@ def _read_all_gather(wholes: Sequence[torch.Tensor | Tensors], shards: Tensors, 
 def _read_reduce_scatter(
     shards: Tensors, wholes: Sequence[torch.Tensor | Tensors], world: int
 ) -> Call | None:
+    """Returns the call that reduces each of ``wholes``, and leaves this rank's part in its shard."""
     parts = _order_by_rank(wholes, shards, world)
     return None if parts is None else Call("reduce_scatter", parts, shards)
 
 
 def _read_all_to_all(outputs: Tensors, inputs: Tensors) -> Call:
+    """Returns the call that sends one tensor to each rank; other ranks may have other sizes."""
     send_numels = [tensor.numel() for tensor in inputs]
     recv_numels = [tensor.numel() for tensor in outputs]
     return Call(
@@ -127,6 +144,7 @@ def _read_all_to_all_single(
     input_split_sizes: Sequence[int],
     world: int,
 ) -> Call | None:
+    """Returns the call that divides the rows of ``tensor`` among the ranks."""
     send_numels = _count_split_elements(tensor, input_split_sizes, world)
     recv_numels = _count_split_elements(output, output_split_sizes, world)
     if send_numels is None or recv_numels is None:
@@ -138,9 +156,11 @@ def _read_all_to_all_single(
 
 
 def _count_split_elements(tensor: torch.Tensor, split_sizes: Sequence[int], world: int) -> list[int] | None:
+    """Returns the elements of ``tensor`` per rank, given its rows per rank; None if those do not fit."""
     if tensor.dim() == 0:
         return None
-    split_sizes = split_sizes or [len(tensor) // world] * world
+    if not split_sizes:  # torch then divides the rows evenly
+        split_sizes = [len(tensor) // world] * world
     if len(split_sizes) != world or sum(split_sizes) != len(tensor) or min(split_sizes) < 0:
         return None
     row_numel = tensor.shape[1:].numel()
@@ -165,8 +185,8 @@ def _order_by_rank(wholes: Sequence[torch.Tensor | Tensors], shards: Tensors, wo
         elif whole.numel() != world * numel:
             return None
         elif len(shards) == 1:
-            return [whole]
+            return [whole]  # it is in this order already
         else:
             for rank in range(world):
                 parts_by_rank[rank] += blocks(whole.data, rank * numel, (rank + 1) * numel)
-    return [part for parts in parts_by_rank for part in parts]
+    return list(chain.from_iterable(parts_by_rank))

@@ -1,4 +1,8 @@
-"""The handles of collectives over gloo, which end in another thread."""
+"""The handles of collectives over gloo, which end in another thread.
+
+A `Task` is a piece of work in another thread. `Pending` is a `Work` of torch whose ``wait`` calls `finish`,
+and whose ``get_future`` calls `make_future`.
+"""
 
 from __future__ import annotations
 
@@ -36,10 +40,11 @@ class CollectiveWork(Pending):
         self._collect = collect
         self._lock = threading.Lock()
         self._future: Future | None = None
-        self._callbacks: Task | None = None
+        self._callback_task: Task | None = None
         self._callback_thread: threading.Thread | None = None
 
     def finish(self, timeout: timedelta | None) -> None:
+        """Waits for the tasks and raises their errors. After a timeout the collective continues."""
         timeout_s = None if timeout is None else timeout.total_seconds()
         if not wait_for_all(self._awaited_tasks(), timeout_s):
             raise TimeoutError(f"Operation timed out after {timeout}; it continues, so wait again")
@@ -51,30 +56,35 @@ class CollectiveWork(Pending):
         return wait_for_all(self._awaited_tasks(), 0.0)
 
     def _awaited_tasks(self) -> list[Task]:
-        if self._callbacks is None or threading.current_thread() is self._callback_thread:
+        """Returns the tasks, with that of the future's callbacks unless the caller is such a callback."""
+        if self._callback_task is None or threading.current_thread() is self._callback_thread:
             return self._tasks
-        return [*self._tasks, self._callbacks]
+        return [*self._tasks, self._callback_task]
 
     def make_future(self) -> Future:
+        """Returns the future of the results; all calls get the same one."""
         with self._lock:
             if self._future is None:
                 self._future = self._start_future()
             return self._future
 
     def _start_future(self) -> Future:
+        """Returns a new future, which a thread completes when the tasks have ended."""
         gpu = next((tensor.device for tensor in self._results if tensor.is_cuda), None)
         trigger: Future = torch.futures.Future(devices=None if gpu is None else [gpu])
-        future = trigger.then(lambda _: self.result())  # only so does an error reach C++, such as DDP
+        # An error reaches C++ code, such as DDP's, only if a callback raises it.
+        future = trigger.then(lambda _: self.result())
         group = self._group()
         if group is None or self.is_completed():
             trigger.set_result([])
         else:
             # Callbacks may wait for further collectives, as in torch's PowerSGD: not in the group's thread.
-            self._callbacks = Task(group)
-            self._callbacks.start(partial(self._run_callbacks, trigger, gpu))
+            self._callback_task = Task(group)
+            self._callback_task.start(partial(self._run_callbacks, trigger, gpu))
         return future
 
     def _run_callbacks(self, trigger: Future, gpu: torch.device | None) -> None:
+        """Waits for the tasks, and completes ``trigger``, which runs the callbacks in this thread."""
         self._callback_thread = threading.current_thread()
         wait_for_all(self._tasks)
         with nullcontext() if gpu is None else torch.cuda.device(gpu):

@@ -1,4 +1,10 @@
-"""Submits a collective of the program to the executor, if its rule and its route say so."""
+"""Submits a collective of the program to the executor, if its rule and its route say so.
+
+The *rules* are the arguments of `compress_all`: a codec for each of sums (reductions), pairs (send, receive
+and all-to-all) and copies (gathers and broadcast). A `Route` holds the measurements of one process group, and
+chooses its codecs. A `Reason` says why a call is left to torch, uncompressed. The *executor* runs dance's
+compressed collectives. A call is *even* if all ranks are known to have the same sizes.
+"""
 
 from __future__ import annotations
 
@@ -30,18 +36,21 @@ from dance.policy import Auto
 def start_collective(
     call: Call, signature: Hashable, group: dist.ProcessGroup, route: Route, rules: Rules, counter: Counter
 ) -> Pending | None:
-    """Starts a collective of floating-point tensors; returns None if it is left to torch."""
+    """Starts a collective of floating-point tensors; returns None if it is left to torch.
+
+    The route remembers such a decision for later calls with the same ``signature``.
+    """
     if call.is_even and call.nbytes < MIN_BYTES:
         counter.add_reason(Reason.SMALL)
         return None
     over_gloo = route.is_over_gloo(call.device)
-    comparison = route.agree(group, rules, call)
+    comparison = route.agree(group, rules, call)  # of the ranks' rules, if it is still running
     codec = route.choose_for_collective(group, rules, call)
     if isinstance(codec, Reason):
         raw_bytes = call.raw_bytes(group.rank(), group.size(), over_gloo=over_gloo)
         counter.add_uncompressed(call.kind, raw_bytes, codec)
         if call.is_even and comparison is None:
-            route.remember_left_alone(signature, call.kind, raw_bytes, codec)
+            route.remember_uncompressed(signature, call.kind, raw_bytes, codec)
         return None
     # Asking for the sizes waits for all ranks, and `lossless` does a small call no harm.
     takes_any_size = over_gloo and codec == LOSSLESS
@@ -67,7 +76,7 @@ class _Collective:
         over_gloo = route.is_over_gloo(call.device)
         self._counter = counter
         self._is_lossy = _is_lossy(codec)
-        self._results = call.outputs or call.inputs
+        self._results = call.destinations
         if over_gloo and call.results is not None:
             self._results = call.results
         self._divisor = 1
@@ -76,45 +85,61 @@ class _Collective:
             call = replace(call, op=dist.ReduceOp.SUM)
             self._divisor = group.size()
         if self._is_lossy and call.collective == "all_to_all" and route.local_peers:
-            _submit(_restrict(call, route.local_peers), Uncompressed(), group).wait()
-            call = _restrict(call, set(range(group.size())) - route.local_peers)
+            # The parts for ranks on this machine stay exact.
+            local_call = _restrict(call, route.local_peers)
+            _submit(local_call, Uncompressed(), group).wait()
+            remote_peers = set(range(group.size())) - route.local_peers
+            call = _restrict(call, remote_peers)
         self._call = call
         self._raw_bytes = call.raw_bytes(group.rank(), group.size(), over_gloo=over_gloo)
         self._work = _submit(call, codec, group)
 
     def finish_in_stream(self) -> Pending:
-        """Programs rely on NCCL's order of calls, so the current stream waits for the decoding at once."""
+        """Returns the handle of a call over NCCL.
+
+        Programs rely on NCCL's order of calls, so the current stream waits for the decoding at once.
+        """
         self._work.wait()
         self._finish()
         event = record_event(self._call.device)
         return StreamWork(self._results, lambda: event)
 
     def finish_in_background(self, group: dist.ProcessGroup, comparison: Task | None) -> Pending:
-        """Results must become valid without a wait, since a program may call a barrier instead."""
+        """Returns the handle of a call over gloo, which also awaits a running ``comparison`` of rules.
+
+        A callback completes the results, since a program may call a barrier instead of waiting for the
+        handle.
+        """
         task = Task(group, is_collective=True)
 
         def finish(_: Future) -> list[torch.Tensor]:
             task.run(self._finish)
             return list(self._results)  # a future orders the streams of its value's GPU
 
-        finished = self._work.get_future().then(finish)
+        future = self._work.get_future().then(finish)
 
         def collect() -> None:
+            """Raises the call's error, and makes the caller's CUDA stream wait for the results."""
             self._work.wait()
-            finished.wait()
+            future.wait()
 
         tasks = [task] if comparison is None else [comparison, task]
         return CollectiveWork(group, self._results, tasks, collect)
 
     def _finish(self) -> None:
-        """Counts the call, and shows in lossy results what the codec has hidden from a GradScaler."""
+        """Counts the call and completes its results.
+
+        An exact mean that was sent as a sum is divided. A lossy result gets back the infinities and NaNs that
+        the codec has removed, because a GradScaler looks for them.
+        """
         call = self._call
         stats = self._work.stats()
-        if self._is_lossy or max(call.nbytes, sum(result.nbytes for result in self._results)) >= MIN_BYTES:
+        result_nbytes = sum(result.nbytes for result in self._results)
+        if self._is_lossy or max(call.nbytes, result_nbytes) >= MIN_BYTES:
             self._counter.add_call(call.kind, self._raw_bytes, stats)
         if self._divisor == 1 and not self._is_lossy:
             return
-        for result in call.outputs or call.inputs:
+        for result in call.destinations:
             with torch.inference_mode(result.is_inference()):
                 if not self._is_lossy:
                     divide_exactly(result.data, self._divisor)
@@ -125,16 +150,19 @@ class _Collective:
 
 
 def _is_lossy(codec: Codec | Auto) -> bool:
+    """Returns whether ``codec`` changes values; a route's policy chooses only exact codecs."""
     return isinstance(codec, Codec) and codec != LOSSLESS
 
 
 def _find_largest_nbytes(call: Call, group: dist.ProcessGroup) -> int:
+    """Returns the size of the largest input of any rank; all ranks call it."""
     nbytes = torch.full((1,), call.nbytes, dtype=torch.int64, device=call.device)
     dist.all_reduce(nbytes, dist.ReduceOp.MAX, group)
     return int(nbytes.item())
 
 
 def _submit(call: Call, codec: Codec | Auto, group: dist.ProcessGroup) -> Work:
+    """Starts ``call`` in the executor, without waiting for it."""
     # torch's collectives leave the version counter alone, which autograd checks; so does writing to `data`.
     inputs = [tensor.data for tensor in call.inputs]
     outputs = None if call.outputs is None else [tensor.data for tensor in call.outputs]
@@ -159,7 +187,9 @@ def _submit(call: Call, codec: Codec | Auto, group: dist.ProcessGroup) -> Work:
 
 
 def _spans_by_rank(numels: Sequence[int]) -> dict[int, Span]:
-    return dict(enumerate(pairwise(accumulate(numels, initial=0))))
+    """Returns the range (start, stop) of each rank's part in a vector with parts of these sizes."""
+    offsets = accumulate(numels, initial=0)
+    return dict(enumerate(pairwise(offsets)))
 
 
 def _restrict(call: Call, peers: Collection[int]) -> Call:
@@ -173,6 +203,7 @@ def _restrict(call: Call, peers: Collection[int]) -> Call:
 def _select_parts(
     tensors: Tensors, numels: Sequence[int], peers: Collection[int]
 ) -> tuple[Tensors, list[int]]:
+    """Returns views of the parts of ``tensors`` for ``peers``, and ``numels`` with 0 for other ranks."""
     vector = Pieces(tensor.data for tensor in tensors)
     spans = _spans_by_rank(numels)
     views = []
@@ -180,13 +211,15 @@ def _select_parts(
     for peer in sorted(peers):
         views += vector.views(spans[peer])
         selected_numels[peer] = numels[peer]
-    return views or [tensors[0].new_empty(0)], selected_numels
+    if not views:  # a call takes its dtype and device from its first tensor
+        views = [tensors[0].new_empty(0)]
+    return views, selected_numels
 
 
 def _restore_overflows(total: torch.Tensor) -> None:
     """Makes the largest numbers infinite: the kernels saturate where torch overflows."""
-    largest = torch.finfo(total.dtype).max
+    max_value = torch.finfo(total.dtype).max
     vector = Pieces([total])
     for span in vector.spans():
         for piece in vector.views(span):
-            piece.copy_(torch.where(piece.abs() == largest, piece * 2, piece))
+            piece.copy_(torch.where(piece.abs() == max_value, piece * 2, piece))

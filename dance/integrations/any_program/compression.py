@@ -12,8 +12,8 @@ from dance.integrations.any_program.routes import PROBED_MBPS
 from dance.integrations.any_program.rules import Rules, rules_of
 from dance.integrations.any_program.traffic import Counter, Traffic
 
-_ACTIVE: list[tuple[Rules, Counter]] = []  # the last one applies
-_INSTALLED = ExitStack()
+_RULES_STACK: list[tuple[Rules, Counter]] = []  # the last one applies
+_KERNELS = ExitStack()  # closing it removes the kernels that intercept torch's operators
 
 
 def compress_all(
@@ -58,18 +58,22 @@ class Compression:
     """The rules of one call of `compress_all`, which makes it, and what was sent under them."""
 
     def __init__(self, rules: Rules) -> None:
-        self._counter = Counter(_ACTIVE[-1][1] if _ACTIVE else None)
+        outer_counter = None
+        if _RULES_STACK:
+            _, outer_counter = _RULES_STACK[-1]
+        self._counter = Counter(outer_counter)
         self._entry = rules, self._counter
-        _ACTIVE.append(self._entry)
-        if len(_ACTIVE) == 1:
-            _INSTALLED.push(operators.install(lambda: _ACTIVE[-1]))
+        _RULES_STACK.append(self._entry)
+        if len(_RULES_STACK) == 1:
+            _KERNELS.push(operators.install(lambda: _RULES_STACK[-1]))
 
     def undo(self) -> None:
         """Removes these rules; calls that have started still complete. A second call does nothing."""
-        if [self._entry] == _ACTIVE:
-            _INSTALLED.close()
-        if self._entry in _ACTIVE:
-            _ACTIVE.remove(self._entry)
+        if self._entry not in _RULES_STACK:
+            return
+        if len(_RULES_STACK) == 1:
+            _KERNELS.close()  # comes first, because the kernels read the last entry
+        _RULES_STACK.remove(self._entry)
 
     def __enter__(self) -> Compression:
         return self
@@ -91,17 +95,18 @@ class Compression:
     def summary(self) -> str:
         """Returns one line with this rank's bytes, the measured link, and the calls that were left alone."""
         clauses = [self._describe_bytes(), self._describe_link()]
-        left_alone = []
+        reason_phrases = []
         for reason, num_calls in self._counter.calls_by_reason().items():
             noun = "call" if num_calls == 1 else "calls"
-            left_alone.append(f"{num_calls:,} {noun} {reason.value}")
-        if left_alone:
-            clauses.append("left alone: " + "; ".join(left_alone))
+            reason_phrases.append(f"{num_calls:,} {noun} {reason.value}")
+        if reason_phrases:
+            clauses.append("left alone: " + "; ".join(reason_phrases))
         elif not any(traffic.calls for traffic in self.stats().values()):
             clauses.append("the program called no collective of torch, and sent no floating-point tensor")
         return "; ".join(filter(None, clauses))
 
     def _describe_bytes(self) -> str:
+        """Returns the clause of the summary that compares the bytes sent with those of torch."""
         traffics = self.stats().values()
         sent_mb = sum(traffic.bytes_sent for traffic in traffics) / 1e6
         raw_mb = sum(traffic.raw_bytes for traffic in traffics) / 1e6
@@ -112,6 +117,7 @@ class Compression:
         return f"sent {sent_mb:,.1f} MB instead of {raw_mb:,.1f} MB ({sent_mb / raw_mb:.0%} of it)"
 
     def _describe_link(self) -> str:
+        """Returns the clause of the summary about the link; empty if nothing was measured."""
         path = path_of(None)
         if path is not None and path.is_distant and path.rate_mbps:  # a probe is too short for such a link
             return (

@@ -17,7 +17,7 @@ from dance.integrations.any_program.compression import Compression, compress_all
 def install(*, sums: str, pairs: str, copies: str, always: bool, notice: str | None) -> None:
     """Calls `compress_all`, and prints its summary at exit if this process becomes a rank.
 
-    ``notice`` is the file with the last line of a run without ranks; a rank deletes it.
+    ``notice`` is a file whose text `dance run` prints at its end if no process became a rank and deleted it.
     """
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the command has warned once, and the summary says the rest
@@ -25,6 +25,7 @@ def install(*, sums: str, pairs: str, copies: str, always: bool, notice: str | N
     rank_pids = set()  # forked children inherit all of this
 
     def become_rank(group: dist.ProcessGroup) -> None:
+        """Arranges for the summary when this process makes its default group, which is its first."""
         if os.getpid() in rank_pids or dist.is_initialized():
             return
         rank_pids.add(os.getpid())
@@ -40,6 +41,7 @@ def install(*, sums: str, pairs: str, copies: str, always: bool, notice: str | N
 
 
 def _print_summary(compression: Compression, rank: int) -> None:
+    """Prints the summary to stderr, after all that the program has printed."""
     with suppress(OSError, ValueError):  # the program may have closed it
         sys.stdout.flush()
     sys.stderr.write(f"dance: rank {rank} {compression.summary()}\n")

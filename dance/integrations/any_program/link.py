@@ -29,6 +29,8 @@ _PATIENCE_S = 0.15  # no third or later try begins after so long, ...
 _SLOW_S = 1.0  # ... and no second one after this
 _NCCL_PROBE_NBYTES = 4 << 20
 _NCCL_TRIES = 3
+_MEGABITS_PER_BYTE = 8e-6
+_MIN_TRANSFER_SHARE = 1 / 8  # of a full message's round trip, in case the empty ones were slow by chance
 
 
 class Probe:
@@ -46,23 +48,24 @@ class Probe:
         self._time_round_trip(1, NO_TIMEOUT)
 
     def measure(self) -> float:
-        """Returns the rate to the peer in Mbit/s."""
+        """Returns the rate to the peer in Mbit/s, from the round trips of full and empty messages."""
         self._time_round_trip(1, self._timeout)  # the peer may be late
         empty_s = []
         full_s = []
         for _ in range(_MAX_TRIES):
             empty_s.append(self._time_round_trip(1, self._timeout))
             full_s.append(self._time_round_trip(_PROBE_NBYTES, self._timeout))
-            transfer_s = max(min(full_s) - min(empty_s), min(full_s) / 8)
-            rate_mbps = 8e-6 * _PROBE_NBYTES / transfer_s
+            transfer_s = max(min(full_s) - min(empty_s), _MIN_TRANSFER_SHARE * min(full_s))
+            rate_mbps = _MEGABITS_PER_BYTE * _PROBE_NBYTES / transfer_s
             is_sure = len(full_s) > 1 and (rate_mbps >= FAST_MBPS or sum(full_s) > _PATIENCE_S)
             if is_sure or full_s[0] > _SLOW_S:
                 break
-        self._message = torch.zeros_like(self._message[:1])
+        self._message = torch.zeros_like(self._message[:1])  # tells the peer to stop answering
         self._time_round_trip(1, self._timeout)
         return rate_mbps
 
     def _time_round_trip(self, nbytes: int, timeout: timedelta) -> float:
+        """Sends ``nbytes``, and returns the seconds until the peer has acknowledged them."""
         answer = torch.empty_like(self._message[:1])
         start_s = time.monotonic()
         self._group.send([self._message[:nbytes]], self._peer, self._tag).wait(timeout)
@@ -77,6 +80,7 @@ class Probe:
         return task
 
     def _answer(self) -> None:
+        """Answers each message with one byte; a message that begins with 0 is the last."""
         while self._message[0]:
             self._group.recv([self._message], self._peer, self._tag).wait(self._timeout)
             self._group.send([self._message[:1]], self._peer, self._tag + 1).wait(self._timeout)
@@ -86,9 +90,9 @@ def measure_ring(group: dist.ProcessGroup) -> float:
     """Returns the Mbit/s of the slowest link in the ring of a gloo group; all ranks call it."""
     previous_rank = (group.rank() - 1) % group.size()
     next_rank = (group.rank() + 1) % group.size()
-    answering = Probe(group, previous_rank, tags.RING_PROBE).start_answering()
+    answer_task = Probe(group, previous_rank, tags.RING_PROBE).start_answering()
     rate_mbps = Probe(group, next_rank, tags.RING_PROBE).measure()
-    answering.wait()
+    answer_task.wait()
     rates = gather_by_messages(group, torch.tensor([rate_mbps], dtype=torch.float64, device="cpu"))
     return float(rates.min())
 
@@ -96,12 +100,12 @@ def measure_ring(group: dist.ProcessGroup) -> float:
 def measure_nccl(group: dist.ProcessGroup, device: torch.device) -> float:
     """Returns the Mbit/s at which the slowest rank receives an all-gather; all ranks call it."""
     shard = torch.zeros(_NCCL_PROBE_NBYTES // (group.size() - 1), dtype=torch.uint8, device=device)
-    gathered = shard.new_empty(group.size() * len(shard))
+    output = shard.new_empty(group.size() * len(shard))
     watch = Stopwatch(device)
     for _ in range(_NCCL_TRIES):  # the first also connects, and waits for late ranks
-        torch_all_gather(gathered, shard, group=group)
+        torch_all_gather(output, shard, group=group)
         watch.lap()
     record_event(device).synchronize()
     seconds = torch.tensor([min(watch.seconds())], dtype=torch.float64, device="cpu")
     slowest_s = float(GroupGather(group, device)(seconds).max())
-    return 8e-6 * _NCCL_PROBE_NBYTES / max(slowest_s, 1e-9)
+    return _MEGABITS_PER_BYTE * _NCCL_PROBE_NBYTES / max(slowest_s, 1e-9)

@@ -1,4 +1,4 @@
-"""Which ranks share this rank's machine, by the launcher's variables and without a message."""
+"""Finds the ranks that share this rank's machine, from the launcher's variables and without a message."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import torch.distributed as dist
 from dance.distributed.lifetime import may_end
 
 
-def local_peers(group: dist.ProcessGroup) -> frozenset[int]:
+def find_local_peers(group: dist.ProcessGroup) -> frozenset[int]:
     """Returns the group ranks on this machine, with this rank; none unless the job spans machines."""
     local_world = _local_world_size()
-    if local_world >= dist.get_world_size() or may_end(group):  # regrouping renumbers the ranks
+    if local_world >= dist.get_world_size() or may_end(group):  # an elastic group renumbers its ranks
         return frozenset()
     rank = dist.get_rank()
     first_rank = rank - int(os.environ.get("LOCAL_RANK", rank % local_world))
@@ -22,5 +22,9 @@ def local_peers(group: dist.ProcessGroup) -> frozenset[int]:
 
 
 def _local_world_size() -> int:
-    size = os.environ.get("LOCAL_WORLD_SIZE") or os.environ.get("LOCAL_SIZE")  # torchrun's, DeepSpeed's
-    return int(size) if size else dist.get_world_size()
+    """Returns the number of ranks on this machine; all ranks if the launcher does not tell."""
+    for variable in ("LOCAL_WORLD_SIZE", "LOCAL_SIZE"):  # of torchrun, and of DeepSpeed
+        size = os.environ.get(variable)
+        if size:
+            return int(size)
+    return dist.get_world_size()

@@ -6,6 +6,10 @@ Floating-point messages have other tags than in torch, so a rank without rules n
 
 A long tensor is a *stream* of packets, which bounds the memory. A thread at each end moves those after the
 first, on a tag of their own.
+
+A `Route` holds the measurements of one process group, and chooses its codecs. A `Reason` says why a call is
+left to torch, uncompressed. A *boxed* handle is a `Work` in the form that torch's operators return. A *probe*
+measures the rate of the link to a peer, which has to answer it.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ from dance.distributed.lifetime import interrupt
 from dance.distributed.torch_internals import timeout_of
 from dance.errors import FrameError, NonFiniteError
 from dance.integrations.any_program import tags
-from dance.integrations.any_program.agreement import pair_mismatch
+from dance.integrations.any_program.agreement import make_mismatch_error
 from dance.integrations.any_program.background import Task
 from dance.integrations.any_program.link import NO_TIMEOUT, Probe
 from dance.integrations.any_program.routes import Route
@@ -83,11 +87,10 @@ def send(message: Message, codec: Codec, route: Route, rules: Rules) -> Pending 
         message.counter.add("pairs", values.nbytes, packet.nbytes)
         return message.post(_serialize(packet, flags))
     stream = next(_STREAM_NUMBERS) % tags.NUM_STREAMS
-    flags |= _CONTINUES | stream << _STREAM_SHIFT
+    flags |= _CONTINUES | (stream << _STREAM_SHIFT)
     first_send = dist.Work.unbox(message.post(_serialize(packet, flags)))
-    return _MessageWork(
-        message, partial(_send_stream, message, codec, pieces[1:], stream, first_send, packet.nbytes)
-    )
+    send_rest = partial(_send_stream, message, codec, pieces[1:], stream, first_send, packet.nbytes)
+    return _MessageWork(message, send_rest)
 
 
 def _send_stream(
@@ -99,7 +102,11 @@ def _send_stream(
     bytes_sent: int,
     wait: Callable[[dist.Work], None],
 ) -> int:
-    """Sends ``pieces`` after the first packet, of which ``work`` and ``bytes_sent`` tell."""
+    """Sends the remaining ``pieces`` of a stream, and returns this rank as the sender.
+
+    ``work`` is the handle of the first packet, and ``bytes_sent`` its size. Each piece is encoded while the
+    previous one travels.
+    """
     assert message.peer is not None
     for piece in pieces:
         flags = stream << _STREAM_SHIFT
@@ -116,6 +123,7 @@ def _send_stream(
 
 
 def _encode(values: torch.Tensor, codec: Codec) -> Packet:
+    """Encodes ``values`` with ``codec``, or losslessly if some are not finite."""
     try:
         return encode(values, codec)
     except NonFiniteError:  # a mask, or an overflow that the receiver must see
@@ -123,6 +131,7 @@ def _encode(values: torch.Tensor, codec: Codec) -> Packet:
 
 
 def _serialize(packet: Packet, flags: int) -> torch.Tensor:
+    """Returns the header and the payload of ``packet`` as bytes, with ``flags`` in its field ``round``."""
     packet.round = flags
     header = torch.frombuffer(bytearray(packet.header()), dtype=torch.uint8)
     return torch.cat([header, packet.payload])
@@ -137,33 +146,35 @@ def receive(message: Message, codec: Codec) -> Pending:
 def _receive_packets(
     message: Message, codec: Codec, work: dist.Work, wait: Callable[[dist.Work], None]
 ) -> int:
-    """Waits for the first message, and decodes it and its stream if it is a packet."""
+    """Waits for the first message, and decodes it and its stream if it is a packet; returns the sender."""
     group = message.group
     wait(work)
     peer = work._source_rank()
-    unfilled = message.tensor.view(-1).view(torch.uint8)
+    free_memory = message.tensor.view(-1).view(torch.uint8)
     try:
-        header = parse_header(unfilled[:HEADER_NBYTES].numpy().tobytes())
-    except FrameError:
+        header = parse_header(free_memory[:HEADER_NBYTES].numpy().tobytes())
+    except FrameError:  # the tensor has arrived as it is
         message.counter.add_uncompressed("pairs", 0, Reason.SENDER)
         return peer
-    packet = _deserialize(unfilled[: HEADER_NBYTES + header.payload_nbytes].clone())
+    packet = _deserialize(free_memory[: HEADER_NBYTES + header.payload_nbytes].clone())
     if packet.round & _ANSWER_PROBE:
         Probe(group, peer, tags.PAIR_PROBE).start_answering()
     if packet.codec not in (codec, LOSSLESS):
-        raise pair_mismatch(codec, group.rank(), packet.codec, peer)
+        raise make_mismatch_error(codec, group.rank(), packet.codec, peer)
     while packet.round & _CONTINUES:
-        data = unfilled.new_empty(_LONG_NBYTES)
-        work = group.recv([data], peer, tags.FIRST_STREAM + (packet.round >> _STREAM_SHIFT))
-        unfilled = _decode_into(unfilled, packet)
+        data = free_memory.new_empty(_LONG_NBYTES)
+        stream = packet.round >> _STREAM_SHIFT
+        work = group.recv([data], peer, tags.FIRST_STREAM + stream)
+        free_memory = _decode_into(free_memory, packet)
         wait(work)
         packet = _deserialize(data)
-    _decode_into(unfilled, packet)
+    _decode_into(free_memory, packet)
     message.counter.add("pairs", 0, 0)
     return peer
 
 
 def _deserialize(data: torch.Tensor) -> Packet:
+    """Returns the packet at the beginning of the bytes ``data``, without copying its payload."""
     header = parse_header(data[:HEADER_NBYTES].numpy().tobytes())
     return Packet.from_parts(header, data[HEADER_NBYTES : HEADER_NBYTES + header.payload_nbytes])
 
@@ -196,12 +207,14 @@ class _MessageWork(Pending):
         self._lock = threading.Lock()
         self._task: Task | None = None
         self._sender = -1
-        self._progress_s = 0.0
+        self._progress_s = 0.0  # when the latest packet was complete
         if message.tensor.nbytes > _LONG_NBYTES:
             self._task = Task(message.group)
             self._task.start(partial(self._run_transfer, NO_TIMEOUT))
 
     def _run_transfer(self, timeout: timedelta) -> None:
+        """Runs the transfer in this thread, with ``timeout`` for each packet; 0 is the group's timeout."""
+
         def wait(work: dist.Work) -> None:
             work.wait(timeout)
             self._progress_s = time.monotonic()
@@ -211,6 +224,7 @@ class _MessageWork(Pending):
             self._sender = transfer(wait)
 
     def finish(self, timeout: timedelta | None) -> None:
+        """Runs the transfer unless it has begun, waits for its end, and raises its error."""
         with self._lock:
             if self._task is None:
                 group = self._group()
@@ -221,7 +235,10 @@ class _MessageWork(Pending):
         self._task.raise_if_failed()
 
     def _wait_while_progressing(self, task: Task, timeout: timedelta) -> None:
-        """As in gloo, the timeout counts from the program's wait, and closes the group's connections."""
+        """Waits for ``task`` until no packet has moved for ``timeout``.
+
+        As in gloo, the timeout counts from the program's wait, and closes the group's connections.
+        """
         timeout_s = timeout.total_seconds()
         remaining_s = timeout_s
         while not task.ended.wait(remaining_s):
@@ -235,4 +252,5 @@ class _MessageWork(Pending):
         return self._task is not None and self._task.ended.is_set()
 
     def _source_rank(self) -> int:
+        """Returns the sender's rank, which torch asks for after a receive from any rank; -1 until then."""
         return self._sender

@@ -1,6 +1,9 @@
 """Send and receive over NCCL, where both ranks must know the size of a message.
 
 It consists of a payload, and one byte that says whether the tensor was finite.
+
+A *boxed* handle is a `Work` in the form that torch's operators return. ``message.post(data)`` calls torch's
+own send or receive with ``data`` in place of the program's tensor.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet
 from dance.distributed.streams import record_event
 from dance.integrations.any_program.messages import Message
-from dance.integrations.any_program.work import Pending, StreamWork, hold
+from dance.integrations.any_program.work import Pending, StreamWork, make_holder
 
 
 @dataclass
@@ -41,6 +44,7 @@ OPEN_BATCHES: dict[dist.ProcessGroup, _Batch] = {}
 
 
 def send(message: Message, codec: Codec) -> torch.ScriptObject:
+    """Encodes the tensor and starts to send it; returns torch's boxed handle."""
     tensor = message.tensor
     payload = encode(tensor, codec, nonfinite="zero").payload
     is_finite = torch.stack(tensor.aminmax()).isfinite().all()  # without a mask of the tensor's size
@@ -55,31 +59,35 @@ def receive(message: Message, codec: Codec) -> Pending | torch.ScriptObject:
     """Returns a handle that decodes; within a batch torch's own, since the batch's handle decodes."""
     tensor = message.tensor
     packet = encode(tensor, codec, nonfinite="zero")  # only for its layout and its memory
-    incoming = _Receive(packet.payload.new_empty(len(packet.payload) + 1), packet, tensor)
-    boxed_work = message.post(incoming.data)
+    reception = _Receive(packet.payload.new_empty(len(packet.payload) + 1), packet, tensor)
+    boxed_work = message.post(reception.data)
     message.counter.add("pairs", 0, 0)
     batch = OPEN_BATCHES.get(message.group)
     if batch is None:
-        return StreamWork([tensor], partial(_decode, [incoming], tensor.device), dist.Work.unbox(boxed_work))
+        return StreamWork([tensor], partial(_decode, [reception], tensor.device), dist.Work.unbox(boxed_work))
     batch.tensors.append(tensor)
-    batch.receives.append(incoming)
+    batch.receives.append(reception)
     return boxed_work
 
 
 def _decode(receives: Sequence[_Receive], device: torch.device) -> torch.cuda.Event:
+    """Decodes into the program's tensors in the current stream, and returns the event after that.
+
+    A tensor that was not finite at the sender is filled with NaN.
+    """
     stream = torch.cuda.current_stream(device)
-    for incoming in receives:
-        incoming.data.record_stream(stream)
-        incoming.packet.payload.record_stream(stream)
-        incoming.packet.payload.copy_(incoming.data[:-1])
-        with torch.inference_mode(incoming.tensor.is_inference()):
-            decode(incoming.packet, out=incoming.tensor)
-            incoming.tensor.masked_fill_(incoming.data[-1:] == 0, torch.nan)
+    for reception in receives:
+        reception.data.record_stream(stream)
+        reception.packet.payload.record_stream(stream)
+        reception.packet.payload.copy_(reception.data[:-1])
+        with torch.inference_mode(reception.tensor.is_inference()):
+            decode(reception.packet, out=reception.tensor)
+            reception.tensor.masked_fill_(reception.data[-1:] == 0, torch.nan)
     return record_event(device)
 
 
 def start_batch(original: Callable[..., None], group: dist.ProcessGroup, device: torch.device) -> None:
-    """Notes that NCCL launches nothing until `end_batch`."""
+    """Calls torch's ``original`` start of a batch, and notes that NCCL launches nothing until its end."""
     original(group, device)
     OPEN_BATCHES[group] = _Batch()
 
@@ -95,4 +103,6 @@ def end_batch(
     if work is None:  # a synchronous batch, in the current stream
         _decode(batch.receives, device)
         return None
-    return hold(StreamWork(batch.tensors, partial(_decode, batch.receives, device), work), has_future=False)
+    return make_holder(
+        StreamWork(batch.tensors, partial(_decode, batch.receives, device), work), has_future=False
+    )

@@ -2,12 +2,19 @@
 
 They are registered below autograd and tensor subclasses and above the backends, so they see the calls of
 DDP's C++ reducer, of functional collectives and of any group.
+
+The *rules* are the arguments of `compress_all`: a codec for each of sums (reductions), pairs (send, receive
+and all-to-all) and copies (gathers and broadcast). A `Route` holds the measurements of one process group, and
+chooses its codecs. A `Reason` says why a call is left to torch, uncompressed. A *boxed* handle is a `Work` in
+the form that torch's operators return. `Pending` is the handle of a compressed call. Within `bypass`, calls
+go straight to torch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from itertools import chain
 from typing import Any
 
 import torch
@@ -19,14 +26,14 @@ from dance.distributed.connections import watch_connections
 from dance.distributed.request import FLOATS, MIN_BYTES
 from dance.integrations.any_program import messages, nccl_messages, tags
 from dance.integrations.any_program.agreement import note_new_group
-from dance.integrations.any_program.background import running_collectives, wait_for_all
-from dance.integrations.any_program.calls import read_call
+from dance.integrations.any_program.background import list_running_collectives, wait_for_all
+from dance.integrations.any_program.calls import Call, read_call
 from dance.integrations.any_program.collective_work import extend_barrier
 from dance.integrations.any_program.collectives import start_collective
 from dance.integrations.any_program.routes import Route, find_route
 from dance.integrations.any_program.rules import Rules
 from dance.integrations.any_program.traffic import Counter, Reason
-from dance.integrations.any_program.work import Pending, hold, release_last_holder
+from dance.integrations.any_program.work import Pending, make_holder, release_last_holder
 
 CurrentRules = Callable[[], tuple[Rules, Counter]]
 _Args = Sequence[Any]  # of an operator, as its schema lists them
@@ -54,7 +61,9 @@ def install(current_rules: CurrentRules) -> ExitStack:
     for restore in torch_internals.intercept_batches(nccl_messages.start_batch, nccl_messages.end_batch):
         undo.callback(restore)
     undo.callback(torch_internals.after_new_group(note_new_group))
-    undo.callback(torch_internals.before_shutdown(lambda group: wait_for_all(running_collectives(group))))
+    undo.callback(
+        torch_internals.before_shutdown(lambda group: wait_for_all(list_running_collectives(group)))
+    )
     return undo
 
 
@@ -70,15 +79,16 @@ class _Kernel:
         schema = self._operator._schema
         self._positions = {argument.name: position for position, argument in enumerate(schema.arguments)}
         self._group_position = self._positions["process_group"]
-        self._returns_tensors = len(schema.returns) == 2
+        self._returns_tensors = len(schema.returns) == 2  # its first argument, beside the handle
         self._hides_operation = "reduce_op" in self._positions and not reads_operations()
 
     @torch_internals.hide_from_compiler
     def dispatch(self, keys: _KeySet, *args: Any) -> object:
+        """Handles one call of the operator: compresses it, or passes it on to torch's backend."""
         keys = keys.remove(_KEY)
         if is_bypassed():
             return self._operator.redispatch(keys, *args)
-        release_last_holder()
+        release_last_holder()  # the previous call's handle has reached the program by now
         group = dist.ProcessGroup.unbox(args[self._group_position])
         with bypass():
             outcome = self.start(keys, args, group)
@@ -88,7 +98,8 @@ class _Kernel:
         if outcome is None or isinstance(outcome, Reason):
             return self._operator.redispatch(keys, *args)
         if isinstance(outcome, Pending):
-            outcome = hold(outcome, has_future=not isinstance(self, _MessageKernel)).boxed()
+            has_future = not isinstance(self, _MessageKernel)
+            outcome = make_holder(outcome, has_future=has_future).boxed()
         return (args[0], outcome) if self._returns_tensors else outcome
 
     def start(
@@ -103,11 +114,14 @@ class _Kernel:
         return args[position] if position < len(args) else default
 
     def _is_async(self, args: _Args) -> bool:
+        """Returns whether the program has passed ``async_op``; True if the operator does not tell."""
         name = "async_op" if "async_op" in self._positions else "asyncOp"  # before torch 2.8
         return bool(self._read(args, name, True))
 
 
 class _CollectiveKernel(_Kernel):
+    """Compresses reductions, gathers, broadcast and all-to-all."""
+
     operator_names = (
         "allreduce_",
         "allreduce_coalesced_",
@@ -124,8 +138,9 @@ class _CollectiveKernel(_Kernel):
     )
 
     def start(self, keys: _KeySet, args: _Args, group: dist.ProcessGroup) -> Pending | Reason | None:
-        watch_connections(group)  # what is not compressed needs BBR, too
-        inputs = _flatten(args[self._group_position - 1])
+        """Starts the collective compressed, unless a check leaves it to torch; cheap checks come first."""
+        watch_connections(group)  # tunes the group's TCP sockets, also for uncompressed calls
+        inputs = _flatten(args[self._group_position - 1])  # in all schemas they precede the group
         if not _are_dense_floats(inputs):
             return Reason.DTYPE
         nbytes = sum([tensor.nbytes for tensor in inputs])
@@ -140,7 +155,7 @@ class _CollectiveKernel(_Kernel):
         has_split_sizes = bool(
             self._read(args, "input_split_sizes") or self._read(args, "output_split_sizes")
         )
-        signature = (
+        signature = (  # calls that agree in these get the same decision
             rules,
             self._name,
             nbytes,
@@ -148,13 +163,20 @@ class _CollectiveKernel(_Kernel):
             self._read(args, "root_rank"),
             has_split_sizes,
         )
-        earlier_decision = route.left_alone.get(signature)
-        if earlier_decision is not None:
-            counter.add_uncompressed(*earlier_decision)
+        decision = route.uncompressed_calls.get(signature)
+        if decision is not None:
+            counter.add_uncompressed(decision.kind, decision.raw_bytes, decision.reason)
             return None
         if group in nccl_messages.OPEN_BATCHES:  # the payloads would be decoded before they are sent
             return Reason.NCCL_BATCH
-        call = read_call(self._name, args, group.size())
+        call = self._parse_call(args, group.size())
+        if isinstance(call, Reason):
+            return call
+        return start_collective(call, signature, group, route, rules, counter)
+
+    def _parse_call(self, args: _Args, world: int) -> Call | Reason:
+        """Returns the tensors and the options in ``args``, or why such a call cannot be compressed."""
+        call = read_call(self._name, args, world)
         if call is None or not call.is_uniform():
             return Reason.ARGUMENTS
         if call.kind == "sums":
@@ -165,21 +187,31 @@ class _CollectiveKernel(_Kernel):
         timeout_ms = self._read(args, "timeout", -1)
         if timeout_ms > 0:
             call.timeout_s = timeout_ms / 1e3
-        return start_collective(call, signature, group, route, rules, counter)
+        return call
 
 
 class _MessageKernel(_Kernel):
+    """Compresses send and receive."""
+
     operator_names = ("send", "recv_", "recv_any_source_")
 
     def start(
         self, keys: _KeySet, args: _Args, group: dist.ProcessGroup
     ) -> Pending | torch.ScriptObject | Reason | None:
-        tensors, *destination, tag = args
+        """Starts a send or a receive of floats, compressed if the rules and its size allow that.
+
+        With a rule for pairs even an uncompressed one gets another tag, so that a peer without rules never
+        takes a packet for data.
+        """
+        tensors, *group_and_peer, tag = args
         if not _are_dense_floats(tensors):  # not counted, since dance's own packets travel as bytes
             return None
         tensor = tensors[0]
-        peer = None if self._name == "recv_any_source_" else destination[1]
-        if len(tensors) > 1 or not tensor.is_contiguous() or not 0 <= (peer or 0) < group.size():
+        peer = None
+        if self._name != "recv_any_source_":
+            _, peer = group_and_peer
+        is_valid_peer = peer is None or 0 <= peer < group.size()
+        if len(tensors) > 1 or not tensor.is_contiguous() or not is_valid_peer:
             return Reason.ARGUMENTS
         route = find_route(group, tensor.device)
         if isinstance(route, Reason):
@@ -192,7 +224,8 @@ class _MessageKernel(_Kernel):
             tag ^= tags.PROGRAM_BITS
 
         def post(data: torch.Tensor) -> torch.ScriptObject:
-            boxed_work: torch.ScriptObject = self._operator.redispatch(keys, [data], *destination, tag)
+            """Calls torch's own operator with ``data`` in place of the program's tensor."""
+            boxed_work: torch.ScriptObject = self._operator.redispatch(keys, [data], *group_and_peer, tag)
             return boxed_work
 
         if tensor.nbytes < MIN_BYTES:
@@ -207,6 +240,7 @@ class _MessageKernel(_Kernel):
     def _compress(
         self, message: messages.Message, route: Route, rules: Rules
     ) -> Pending | torch.ScriptObject | Reason:
+        """Starts ``message`` with the route's codec, over NCCL or gloo; or returns why there is none."""
         codec = route.choose_for_message(message.group, rules, message.peer, message.tensor.device)
         if isinstance(codec, Reason):
             return codec
@@ -220,7 +254,7 @@ class _MessageKernel(_Kernel):
 
 
 class _RootedKernel(_Kernel):
-    """Only counts the collectives that the executor does not have."""
+    """Only counts reduce, gather and scatter, which dance does not compress."""
 
     operator_names = ("reduce_", "gather_", "scatter_")
 
@@ -234,7 +268,8 @@ class _BarrierKernel(_Kernel):
     operator_names = ("barrier",)
 
     def start(self, keys: _KeySet, args: _Args, group: dist.ProcessGroup) -> Pending | None:
-        collectives = running_collectives(group)
+        """Waits for running compressed calls, or adds them to the handle of an asynchronous barrier."""
+        collectives = list_running_collectives(group)
         if collectives and self._is_async(args):
             barrier = dist.Work.unbox(self._operator.redispatch(keys, *args))
             return extend_barrier(group, barrier, collectives)
@@ -247,11 +282,12 @@ def _flatten(argument: torch.Tensor | list[Any]) -> list[torch.Tensor]:
     if not isinstance(argument, list):
         return [argument]
     if argument and isinstance(argument[0], list):
-        return [tensor for tensors in argument for tensor in tensors]
+        return list(chain.from_iterable(argument))
     return argument
 
 
 def _are_dense_floats(tensors: Sequence[torch.Tensor]) -> bool:
+    """Returns whether there are tensors, and all are dense and of a dtype that the codecs accept."""
     for tensor in tensors:
         if tensor.dtype not in FLOATS or tensor.layout is not torch.strided:
             return False

@@ -7,6 +7,7 @@ variable of DeepSpeed's function, and each assumption about that function is che
 
 from __future__ import annotations
 
+import math
 import sys
 import warnings
 from types import FrameType
@@ -32,7 +33,7 @@ def clear_padding(buffer: torch.Tensor, world: int) -> bool:
     if frame is None:
         return True
     grad_numels = [grad.numel() for grad in frame.f_locals.get("tensors", ())]
-    chunk_numels = [-(-numel // world) for numel in grad_numels]
+    chunk_numels = [math.ceil(numel / world) for numel in grad_numels]
     if buffer.numel() != world * sum(chunk_numels):
         _warn(f"the variable `tensors` of {_FUNCTION} does not describe its buffer")
         return False
@@ -47,6 +48,7 @@ def clear_padding(buffer: torch.Tensor, world: int) -> bool:
 
 
 def _find_frame() -> FrameType | None:
+    """Returns the frame of DeepSpeed's function, if that is among the callers."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         if frame.f_code.co_name == _FUNCTION and frame.f_globals.get("__name__") == _MODULE:
@@ -56,6 +58,7 @@ def _find_frame() -> FrameType | None:
 
 
 def _warn(cause: str) -> None:
+    """Warns that reduce-scatter stays lossless, for this ``cause``."""
     warnings.warn(
         f"dance: reduce-scatter stays lossless, because this DeepSpeed's padding cannot be found: {cause}; "
         "lossy sums work with DeepSpeed 0.20",

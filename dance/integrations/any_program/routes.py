@@ -1,12 +1,18 @@
 """`Route`: what the ranks of a group have agreed on and measured, and the codec that follows from it.
 
 The codec of a collective may depend only on what is equal at all ranks. Over gloo that excludes the device.
+
+The *rules* are the arguments of `compress_all`: a codec for each of sums (reductions), pairs (send, receive
+and all-to-all) and copies (gathers and broadcast). A `Reason` says why a call is left to torch, uncompressed.
+A `Task` is a piece of work in another thread. A *probe* measures the rate of a link; `lossless` pays only on
+a slow one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from functools import cache, partial
+from typing import NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
@@ -21,15 +27,15 @@ from dance.integrations.any_program import agreement, tags
 from dance.integrations.any_program.background import Task
 from dance.integrations.any_program.calls import Call
 from dance.integrations.any_program.link import FAST_MBPS, Probe, measure_nccl, measure_ring
-from dance.integrations.any_program.machines import local_peers
+from dance.integrations.any_program.machines import find_local_peers
 from dance.integrations.any_program.rules import LOSSLESS, Rules
 from dance.integrations.any_program.traffic import Reason
 from dance.policy import Auto
 
 # Up to here `lossless` pays over gloo. From here to FAST_MBPS a policy times the calls.
-_PAYS_MBPS = 1500.0
+_MAX_LOSSLESS_MBPS = 1500.0
 # Over NCCL the host waits for the sizes of packets. Both limits are estimates, not timings.
-_NCCL_PAYS_MBPS = 5000.0
+_NCCL_MAX_LOSSLESS_MBPS = 5000.0
 _NCCL_MIN_BYTES = 4 << 20
 _MAX_BROADCAST_RANKS = 3  # the source sends to each, so beyond them torch's tree is faster
 _MAX_SIGNATURES = 4096
@@ -37,21 +43,29 @@ PROBED_MBPS: list[float] = []  # of all links; they are reported after their gro
 _ROUTES: WeakKeyDictionary[dist.ProcessGroup, Route] = WeakKeyDictionary()
 
 
+class UncompressedCall(NamedTuple):
+    """The statistics of a collective that is left to torch."""
+
+    kind: str
+    raw_bytes: int
+    reason: Reason
+
+
 class Route:
     """The state of one group, which it does not keep alive.
 
     Attributes:
         local_peers: The group ranks on this machine, in a job that spans machines.
-        left_alone: For the signature of a collective that goes to torch, its kind, bytes and reason.
+        uncompressed_calls: For the signature of a collective that goes to torch, its kind, bytes and reason.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         _, self._state = group_and_state(group)
         self._has_gloo = has_gloo(group)
         self._has_nccl = has_nccl(group)
-        self.local_peers = local_peers(group)
-        self.left_alone: dict[Hashable, tuple[str, int, Reason]] = {}
-        self._agreed: WeakSet[Rules] = WeakSet()
+        self.local_peers = find_local_peers(group)
+        self.uncompressed_calls: dict[Hashable, UncompressedCall] = {}
+        self._agreed_rules: WeakSet[Rules] = WeakSet()
         self._comparisons: WeakKeyDictionary[Rules, Task] = WeakKeyDictionary()
         self._policy = Auto(max_error=0.0)
         self._ring_probe: Task | None = None
@@ -66,29 +80,31 @@ class Route:
         agreement.announce(group)
 
     def supports(self, device: torch.device) -> bool:
+        """Returns whether the group can send compressed tensors of ``device``."""
         return device.type == "cuda" or (device.type == "cpu" and self._has_gloo)
 
     def is_over_gloo(self, device: torch.device) -> bool:
+        """Returns whether tensors of ``device`` travel over gloo, and not over NCCL."""
         return device.type == "cpu" or not self._has_nccl
 
-    def remember_left_alone(self, signature: Hashable, kind: str, raw_bytes: int, reason: Reason) -> None:
+    def remember_uncompressed(self, signature: Hashable, kind: str, raw_bytes: int, reason: Reason) -> None:
         """Spares later collectives with this ``signature`` the decision."""
-        if len(self.left_alone) >= _MAX_SIGNATURES:
-            self.left_alone.clear()
-        self.left_alone[signature] = kind, raw_bytes, reason
+        if len(self.uncompressed_calls) >= _MAX_SIGNATURES:
+            self.uncompressed_calls.clear()
+        self.uncompressed_calls[signature] = UncompressedCall(kind, raw_bytes, reason)
 
     def agree(self, group: dist.ProcessGroup, rules: Rules, call: Call) -> Task | None:
         """Raises ValueError at all ranks if their rules differ; it communicates once for each ``rules``.
 
         An asynchronous call over gloo does not wait for its peers. It gets the running comparison instead.
         """
-        if rules in self._agreed:
+        if rules in self._agreed_rules:
             return None
         if rules not in self._comparisons:
             agreement.check_presence(group, range(group.size()))
             if not self.is_over_gloo(call.device):
-                check_same("compress_all", rules.in_words(), group, call.device)
-                self._agreed.add(rules)
+                check_same("compress_all", rules.describe(), group, call.device)
+                self._agreed_rules.add(rules)
                 return None
             compare = partial(agreement.compare_rules, group, rules, has_started=call.is_async)
             self._comparisons[rules] = self._queue(group, compare)
@@ -96,7 +112,7 @@ class Route:
         if call.is_async and not comparison.ended.is_set():
             return comparison
         comparison.wait()
-        self._agreed.add(rules)
+        self._agreed_rules.add(rules)
         return None
 
     def _queue(self, group: dist.ProcessGroup, function: Callable[[], None]) -> Task:
@@ -118,8 +134,10 @@ class Route:
         if call.source is not None and group.size() > _MAX_BROADCAST_RANKS and not is_forced:
             return Reason.WIDE_BROADCAST
         over_gloo = self.is_over_gloo(call.device)
-        if not over_gloo and self._state.route(call.device)[0] != call.device:
-            return Reason.NO_KERNELS
+        if not over_gloo:
+            coding_device, _ = self._state.route(call.device)
+            if coding_device != call.device:
+                return Reason.NO_KERNELS
         if codec != LOSSLESS or is_forced:
             return codec
         if over_gloo:
@@ -127,9 +145,10 @@ class Route:
         return self._choose_by_nccl_rate(group, call)
 
     def _choose_by_gloo_rate(self, group: dist.ProcessGroup, call: Call) -> Codec | Auto | Reason:
+        """Returns `lossless` for a slow or unmeasured link, and for a medium one a policy that times it."""
         if not self._agreed_mbps:
             self._vote_on_rate(group, may_wait=not call.is_async)
-        if self._agreed_mbps < _PAYS_MBPS:
+        if self._agreed_mbps < _MAX_LOSSLESS_MBPS:
             return LOSSLESS
         if call.is_even and self._agreed_mbps < FAST_MBPS:
             return self._policy
@@ -152,10 +171,12 @@ class Route:
             self._policy.believe(rate_mbps=self._agreed_mbps)
 
     def _measure_ring(self, group: dist.ProcessGroup) -> None:
+        """Probes the links between neighbouring ranks, and records the slowest; all ranks call it."""
         self._measured_mbps = measure_ring(group)
         PROBED_MBPS.append(self._measured_mbps)
 
     def _choose_by_nccl_rate(self, group: dist.ProcessGroup, call: Call) -> Codec | Reason:
+        """Returns `lossless` for a large call on a slow link; the first large call probes the link."""
         whole_nbytes = call.nbytes
         if call.collective == "all_gather":
             whole_nbytes *= group.size()
@@ -164,7 +185,7 @@ class Route:
         if not self._nccl_mbps:
             self._nccl_mbps = measure_nccl(group, call.device)
             PROBED_MBPS.append(self._nccl_mbps)
-        return LOSSLESS if self._nccl_mbps < _NCCL_PAYS_MBPS else Reason.FAST_LINK
+        return LOSSLESS if self._nccl_mbps < _NCCL_MAX_LOSSLESS_MBPS else Reason.FAST_LINK
 
     def check_peer(self, group: dist.ProcessGroup, peer: int | None) -> None:
         """Raises ValueError if ``peer``, or with None any rank, is known to have no rules."""
@@ -180,13 +201,14 @@ class Route:
         choice = self._choose_by_pair_rule(rules, peer, device)
         if peer is not None and peer not in self._compared_peers:
             self._compared_peers.add(peer)
-            rule = rules.in_words()["pairs"]
+            rule = rules.describe()["pairs"]
             if choice is Reason.NO_KERNELS:
                 rule += " without CUDA kernels"
             agreement.compare_pair_rule(group, peer, rule)
         return choice
 
     def _choose_by_pair_rule(self, rules: Rules, peer: int | None, device: torch.device) -> Codec | Reason:
+        """Returns the codec of the rule for pairs, or why it does not apply to this peer and device."""
         codec = rules.codecs["pairs"]
         if codec is None:
             return Reason.RULE
@@ -208,6 +230,7 @@ class Route:
         task = Task(group)
 
         def measure() -> None:
+            """Records the rate. Once the peer answers, this process completes the probe before it exits."""
             probe.wait_for_peer()
             task.is_needed = True
             self._peer_mbps[peer] = probe.measure()
@@ -218,11 +241,12 @@ class Route:
 
     def is_fast(self, peer: int) -> bool:
         """Returns whether the link to ``peer`` is known to be too fast for `lossless`."""
-        return self._peer_mbps.get(peer, 0.0) >= _PAYS_MBPS
+        return self._peer_mbps.get(peer, 0.0) >= _MAX_LOSSLESS_MBPS
 
 
 @cache
 def _has_kernels() -> bool:
+    """Returns whether dance's CUDA kernels can run in this process."""
     return bool(dance.info()["cuda_available"])
 
 

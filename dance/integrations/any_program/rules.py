@@ -1,4 +1,8 @@
-"""`Rules`: the codec for each kind of traffic."""
+"""`Rules`: the codec for each kind of traffic.
+
+The kinds are *sums* (reductions), *pairs* (send, receive and all-to-all) and *copies* (gathers and
+broadcast).
+"""
 
 from __future__ import annotations
 
@@ -20,9 +24,14 @@ class Rules:
     codecs: dict[str, Codec | None]
     always: bool
 
-    def in_words(self) -> dict[str, str]:
-        """Returns what all ranks must have in common."""
-        return {kind: str(self.codecs[kind] or "none") for kind in KINDS} | {"always": str(self.always)}
+    def describe(self) -> dict[str, str]:
+        """Returns the rules as strings, which must be equal at all ranks."""
+        texts = {}
+        for kind in KINDS:
+            codec = self.codecs[kind]
+            texts[kind] = "none" if codec is None else str(codec)
+        texts["always"] = str(self.always)
+        return texts
 
 
 def rules_of(*, sums: Like, pairs: Like, copies: Like, always: bool) -> Rules:
@@ -49,6 +58,7 @@ def rules_of(*, sums: Like, pairs: Like, copies: Like, always: bool) -> Rules:
 
 
 def _parse_rule(kind: str, rule: Like) -> Codec | None:
+    """Returns the codec of ``rule``, or None for "none"; raises ValueError unless it is a dense codec."""
     if rule == "auto" or not isinstance(rule, (str, Codec)):
         raise ValueError(
             f"{kind}: expected a codec such as 'lossless', 'none' or 'int8', got {rule!r}; the default, "

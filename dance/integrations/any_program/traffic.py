@@ -1,4 +1,8 @@
-"""`Traffic`: the statistics of one kind of traffic; `Counter`, which keeps them; why calls are left alone."""
+"""`Traffic`: the statistics of one kind of traffic; `Counter`, which keeps them; why calls are left alone.
+
+The kinds are "sums", "pairs" and "copies", as in `compress_all`. *Raw bytes* are those that torch would have
+sent.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,8 @@ from enum import Enum
 
 from dance.distributed import CallStats
 from dance.integrations.any_program.rules import KINDS
+
+_MEGABITS_PER_BYTE = 8e-6
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,10 +69,12 @@ class Counter:
         self._wire_s = 0.0
 
     def traffic(self) -> dict[str, Traffic]:
+        """Returns a copy of the totals, by kind."""
         with self._lock:
             return {kind: Traffic(**counts) for kind, counts in self._counts.items()}
 
     def calls_by_reason(self) -> dict[Reason, int]:
+        """Returns how many calls were left to torch, for each reason."""
         with self._lock:
             return dict(self._calls_by_reason)
 
@@ -74,7 +82,7 @@ class Counter:
         """Returns the rate at which compressed collectives have arrived, if any were timed."""
         if not self._wire_s:
             return None
-        return 8e-6 * self._received_nbytes / self._wire_s
+        return _MEGABITS_PER_BYTE * self._received_nbytes / self._wire_s
 
     def add_reason(self, reason: Reason) -> None:
         """Counts a call that is left alone, but not its bytes."""
@@ -84,22 +92,25 @@ class Counter:
             self._outer.add_reason(reason)
 
     def add_uncompressed(self, kind: str, raw_bytes: int, reason: Reason) -> None:
+        """Counts a large call that is left to torch, with its bytes and its ``reason``."""
         self.add(kind, raw_bytes, raw_bytes, compressed=False)
         self.add_reason(reason)
 
     def add(self, kind: str, raw_bytes: int, bytes_sent: int, *, compressed: bool = True) -> None:
+        """Counts one call of this ``kind`` and its bytes."""
         with self._lock:
             counts = self._counts[kind]
             counts["calls"] += 1
-            counts["compressed"] += compressed
+            if compressed:
+                counts["compressed"] += 1
             counts["bytes_sent"] += bytes_sent
             counts["raw_bytes"] += raw_bytes
         if self._outer is not None:
             self._outer.add(kind, raw_bytes, bytes_sent, compressed=compressed)
 
     def add_call(self, kind: str, raw_bytes: int, stats: CallStats) -> None:
-        """Counts a call of the executor."""
-        if stats.algorithm == "direct":  # the policy's choice
+        """Counts a collective that dance has run, from its ``stats``, and records the rate of arrival."""
+        if stats.algorithm == "direct":  # the policy has chosen torch's own collective
             self.add_uncompressed(kind, raw_bytes, Reason.FAST_LINK)
         else:
             self.add(kind, raw_bytes, stats.bytes_sent)

@@ -20,7 +20,7 @@ from dance.distributed.torch_internals import hide_from_compiler, work_of_future
 from dance.errors import DanceError
 
 Future = torch.futures.Future[list[torch.Tensor]]
-_FORWARDED = (
+_FORWARDED_METHODS = (
     "is_completed",
     "is_success",
     "exception",
@@ -49,6 +49,7 @@ class Pending(dist.Work):
         raise NotImplementedError
 
     def make_future(self) -> Future:
+        """Returns the future of the results. As in torch, send and receive over gloo have none."""
         raise RuntimeError("Work::getFuture not implemented for send and receive over gloo; call wait()")
 
     @hide_from_compiler
@@ -68,6 +69,7 @@ class Pending(dist.Work):
         return self.make_future()
 
     def exception(self) -> Exception | None:
+        """Returns the error of a completed call; None if it has succeeded or is still running."""
         try:
             if self.is_completed():
                 self.wait()
@@ -86,6 +88,7 @@ class Pending(dist.Work):
         return self._source_rank()
 
     def synchronize(self) -> None:
+        """Makes the current CUDA stream wait for the results; does nothing for CPU tensors."""
         if any(tensor.is_cuda for tensor in self._results):
             self.wait()
 
@@ -93,18 +96,23 @@ class Pending(dist.Work):
         self.wait()
 
     def _release_holder(self) -> None:
+        """Stops keeping the latest holder alive, if this thread has made the call and so has it by now."""
         if threading.get_ident() == self._thread_id:
             release_last_holder()
 
 
-def hold(pending: Pending, *, has_future: bool) -> dist.Work:
-    """Returns the handle that torch gets for ``pending``."""
+def make_holder(pending: Pending, *, has_future: bool) -> dist.Work:
+    """Returns the holder of ``pending``, and keeps it alive until `release_last_holder`.
+
+    ``has_future`` says whether ``pending`` supports ``get_future``.
+    """
     _forward_members()
-    holder = dist.ProcessGroup.barrier(_Carrier(pending))
+    holder = dist.ProcessGroup.barrier(_Carrier(pending))  # sends nothing, but passes through C++
     if holder is pending and has_future:  # torch 2.6 makes no holders; only Python waits for messages
         holder = work_of_future(pending.get_future())
     if holder is not pending:
-        _PENDING_BY_HOLDER[weakref.ref(holder, _PENDING_BY_HOLDER.pop)] = pending
+        holder_ref = weakref.ref(holder, _PENDING_BY_HOLDER.pop)  # the entry ends with the holder
+        _PENDING_BY_HOLDER[holder_ref] = pending
     _LAST_HOLDER[threading.get_ident()] = holder
     return holder
 
@@ -115,7 +123,7 @@ def release_last_holder() -> None:
 
 
 class _Carrier(dist.ProcessGroup):
-    """torch makes a holder of whatever a process group in Python returns."""
+    """A dummy group whose barrier returns ``work``; torch wraps what a Python group returns in a holder."""
 
     def __init__(self, work: dist.Work) -> None:
         super().__init__(0, 1)  # type: ignore[call-arg]
@@ -127,13 +135,17 @@ class _Carrier(dist.ProcessGroup):
 
 @cache
 def _forward_members() -> None:
-    """It is never undone, because handles outlive their rules."""
-    for name in _FORWARDED:
+    """Makes the methods of `Work` forward from a holder to its `Pending`.
+
+    This is never undone, because handles may outlive `compress_all`.
+    """
+    for name in _FORWARDED_METHODS:
         if hasattr(dist.Work, name):
             setattr(dist.Work, name, _make_forwarder(name))
 
 
 def _make_forwarder(name: str) -> Callable[[dist.Work], object]:
+    """Returns a replacement of the method ``name`` of `Work`, which acts as before except on holders."""
     original = getattr(dist.Work, name)
 
     @hide_from_compiler
@@ -161,16 +173,18 @@ class StreamWork(Pending):
         transfer: dist.Work | None = None,
     ) -> None:
         super().__init__(results)
-        self._enqueue = cache(enqueue)
+        self._enqueue = cache(enqueue)  # runs once; later calls return the same event
         self._transfer = transfer
         self._device = results[0].device
 
     def finish(self, timeout: timedelta | None) -> None:
+        """Makes the current stream wait for the transfer and for the rest of the call."""
         if self._transfer is not None:
             self._transfer.wait(timeout or timedelta(0))
         self._enqueue().wait(torch.cuda.current_stream(self._device))
 
     def is_completed(self) -> bool:
+        """Returns whether the GPU has finished the call; enqueues its rest once the transfer has ended."""
         if self._transfer is not None:
             if not self._transfer.is_completed():
                 return False
@@ -178,6 +192,7 @@ class StreamWork(Pending):
         return bool(self._enqueue().query())  # type: ignore[no-untyped-call]
 
     def make_future(self) -> Future:
+        """Returns a completed future, whose users' streams wait for the results."""
         future: Future = torch.futures.Future(devices=[self._device])
         future.set_result(self.result())
         return future
