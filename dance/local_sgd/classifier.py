@@ -63,7 +63,7 @@ def fit_classifier(
         if layer.bias is not None:  # the weight of a constant input
             weight = torch.cat([weight, layer.bias[:, None].float()], 1)
             inputs = torch.cat([inputs, inputs.new_ones(len(inputs), 1)], 1)
-        weight = fitted(weight, [(inputs, labels)], average_over_ranks, steps, codec)
+        weight = fitted(weight, [(inputs, labels.long())], average_over_ranks, steps, codec)
         weight = weight.to(working_device(weight.device)).contiguous()
         # Eigenvectors are rounded differently on different machines.
         with bypass():

@@ -87,6 +87,18 @@ def test_the_loss_is_as_low_as_proved() -> None:
         assert loss(weight * size) <= best.fun, (codec, bias)
 
 
+def fit_with_narrow_labels(rank: int) -> bool:
+    features, labels = examples(rank)
+    layers = {dtype: layer(bias=True) for dtype in (torch.int64, torch.int32, torch.uint8)}
+    for dtype, last_layer in layers.items():
+        fit_classifier(last_layer, features, labels.to(dtype), steps=2)
+    return all(torch.equal(last_layer.weight, layers[torch.int64].weight) for last_layer in layers.values())
+
+
+def test_labels_may_have_any_integer_dtype() -> None:
+    assert all(run_ranks(fit_with_narrow_labels, 2))
+
+
 @pytest.mark.parametrize(
     ("features", "labels", "says"),
     [
