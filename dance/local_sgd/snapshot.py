@@ -28,6 +28,8 @@ from dance.local_sgd.swaps import SwapState
 from dance.local_sgd.vectors import clone_tensors, copy_tensors
 
 VERSION = 2  # snapshots of version 1 do not say so
+_NESTED_RECORDS = ("message", "sent", "weights", "swap", "feedback")  # dictionaries with fixed keys
+_ENTRIES_WITHOUT_NAMES = ("outer_optimizer", "learning", "codec")
 
 
 class _WeightsSummary(TypedDict, total=False):
@@ -278,11 +280,27 @@ def _match_parameters(state: _Snapshot, model: TrackedModel) -> tuple[_Snapshot,
             "names and shapes that it was saved with"
         )
     if any(saved_name != name for saved_name, name in current_names.items()):
-        state = _rename(state, current_names)
+        state = cast(_Snapshot, _rename_in_record(state, current_names))
     return state, {name: params[name] for name in sorted(current_names.values())}
 
 
-def _rename(entry: Any, new_names: Mapping[str, str]) -> Any:
+def _rename_in_record(record: Mapping[str, object], new_names: Mapping[str, str]) -> dict[str, object]:
+    """Returns a snapshot, or one of its nested records, with ``new_names`` for the parameters.
+
+    The record's own keys stay, even if a parameter has the same name, such as "means".
+    """
+    new_record: dict[str, object] = {}
+    for key, entry in record.items():
+        if key in _ENTRIES_WITHOUT_NAMES:
+            new_record[key] = entry
+        elif key in _NESTED_RECORDS and isinstance(entry, dict):
+            new_record[key] = _rename_in_record(entry, new_names)
+        else:
+            new_record[key] = _rename(entry, new_names)
+    return new_record
+
+
+def _rename(entry: object, new_names: Mapping[str, str]) -> object:
     """Returns an entry of a snapshot with ``new_names`` in its keys and lists."""
     if isinstance(entry, dict):
         return {new_names.get(key, key): _rename(child, new_names) for key, child in entry.items()}

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from processes import run_once
+from processes import run_once, run_ranks
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
@@ -79,6 +79,30 @@ def _lost_in_copies() -> list[str]:
 
 def test_a_copy_has_every_counter_and_switch_of_the_parts() -> None:
     assert [found["copies"] for found in run_once(_differences, 2)] == [[], []]
+
+
+def _resume_in_wrapper(rank: int) -> bool:
+    """Returns whether a run ends alike if it is resumed with the names that torch.compile gives."""
+    torch.manual_seed(rank)
+    names = ("means", "weights", "start", "steps", "residuals", "state")
+    model = nn.ParameterDict({name: torch.randn(64) for name in names})
+    local = LocalSGD(model, every=1, delay=1, codec="sign")
+    wrapper = nn.ModuleDict({"_orig_mod": copy.deepcopy(model)})
+    resumed_local = LocalSGD(wrapper, every=1, delay=1, codec="sign")
+    for param in model.parameters():
+        param.data += 0.01 * torch.randn_like(param)
+    local.step()
+    wrapper["_orig_mod"].load_state_dict(model.state_dict())
+    resumed_local.load_state_dict(local.state_dict())
+    for local_sgd in (local, resumed_local):
+        for _ in range(2):
+            local_sgd.step()
+        local_sgd.state_dict()  # waits for the last message
+    return all(map(torch.equal, model.parameters(), wrapper.parameters()))
+
+
+def test_parameters_may_be_named_like_entries_of_a_snapshot() -> None:
+    assert all(run_ranks(_resume_in_wrapper, 2))
 
 
 def _uneven_steps(rank: int) -> list[str]:
