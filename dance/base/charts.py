@@ -5,15 +5,31 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from dance.base.write_text import in_html
 
-_WIDTH, _HEIGHT = 520, 340
-_LEFT, _RIGHT, _TOP, _BOTTOM = 58, 504, 14, 284  # the area of a chart inside its axes
-# Above this ratio of maximum to minimum, an axis is logarithmic.
-_LOG_RATIO = 8.0
-_LEAST_SHARE = 2e-3
-_LETTER = 7.0  # maximum width in pixels of a letter in an axis label
+# All lengths are in pixels, and y grows downwards.
+_WIDTH = 520
+_HEIGHT = 340
+# The area of a chart inside its axes.
+_LEFT = 58
+_RIGHT = 504
+_TOP = 14
+_BOTTOM = 284
+_TICK_LETTER_WIDTH = 7.0  # at most
+_SPAN_LETTER_WIDTH = 8.5
+
+_LOG_RATIO = 8.0  # above this ratio of maximum to minimum, an axis is logarithmic
+_MIN_X_SHARE = 2e-3  # of a curve's last x
+_LINEAR_TICKS = 5
+_MIN_LOG_TICKS = 4
+_MAX_LABELLED_BARS = 20
+
+
+class _Point(NamedTuple):
+    x: float
+    y: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,162 +45,230 @@ class Curve:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Scale:
+class _Axis:
     """The range of an axis, and the pixels at its ends."""
 
     low: float
     high: float
     pixels: tuple[float, float]
-    log: bool
+    is_log: bool
 
-    def at(self, value: float) -> float:
-        if self.log:
+    def to_pixel(self, value: float) -> float:
+        if self.is_log:
             share = math.log(max(value, self.low) / self.low) / math.log(self.high / self.low)
         else:
             share = (value - self.low) / (self.high - self.low)
-        return self.pixels[0] + share * (self.pixels[1] - self.pixels[0])
+        low_pixel, high_pixel = self.pixels
+        return low_pixel + share * (high_pixel - low_pixel)
 
-    def ticks(self) -> list[float]:
-        """Returns about five round values, or one to seven in each power of ten."""
-        if not self.log:
-            step = 10.0 ** math.floor(math.log10((self.high - self.low) / 5))
-            step *= next(f for f in (1, 2, 5, 10) if 5 * f * step >= 0.999 * (self.high - self.low))
-            first, last = math.ceil(self.low / step - 1e-9), math.floor(self.high / step + 1e-9)
-            return [k * step for k in range(first, last + 1)]
-        decades = range(math.floor(math.log10(self.low)), math.ceil(math.log10(self.high)) + 1)
+    def choose_ticks(self) -> list[float]:
+        """Returns round values within the range. Its ends have a small tolerance, for rounding errors."""
+        return self._choose_log_ticks() if self.is_log else self._choose_linear_ticks()
+
+    def _choose_linear_ticks(self) -> list[float]:
+        """Returns about five multiples of 1, 2 or 5 times a power of ten."""
+        span = self.high - self.low
+        power = 10.0 ** math.floor(math.log10(span / _LINEAR_TICKS))
+        factor = min(factor for factor in (1, 2, 5, 10) if _LINEAR_TICKS * factor * power >= 0.999 * span)
+        step = power * factor
+        first_index = math.ceil(self.low / step - 1e-9)
+        last_index = math.floor(self.high / step + 1e-9)
+        return [index * step for index in range(first_index, last_index + 1)]
+
+    def _choose_log_ticks(self) -> list[float]:
+        """Returns one to seven values per power of ten: as few as give enough ticks."""
+        exponents = range(math.floor(math.log10(self.low)), math.ceil(math.log10(self.high)) + 1)
         for factors in ((1,), (1, 3), (1, 2, 5), (1, 1.5, 2, 3, 4, 5, 7)):
-            found = [f * 10.0**d for d in decades for f in factors]
-            found = [value for value in found if self.low * 0.999 <= value <= self.high * 1.001]
-            if len(found) >= 4:
+            candidates = []
+            for exponent in exponents:
+                candidates += [factor * 10.0**exponent for factor in factors]
+            ticks = [value for value in candidates if self.low * 0.999 <= value <= self.high * 1.001]
+            if len(ticks) >= _MIN_LOG_TICKS:
                 break
-        return found
+        return ticks
 
 
-def scale_of(values: Sequence[float], pixels: tuple[float, float]) -> Scale:
-    """Returns a scale for all of `values`: a logarithmic one where they are positive and far apart."""
-    low, high = min(values), max(values)
+def _fit_axis(values: Sequence[float], pixels: tuple[float, float]) -> _Axis:
+    """Returns an axis for ``values`` with a margin: a logarithmic one if they are positive and far apart."""
+    low = min(values)
+    high = max(values)
     if low > 0 and high / low > _LOG_RATIO:
         margin = (high / low) ** 0.03
-        return Scale(low=low / margin, high=high * margin, pixels=pixels, log=True)
-    margin = 0.04 * (high - low) if high > low else 0.1 * low if low > 0 else 1.0
-    # The axis of non-negative values does not extend below 0.
-    least = max(0.0, low - margin) if low >= 0 else low - margin
-    return Scale(low=least, high=high + margin, pixels=pixels, log=False)
+        return _Axis(low=low / margin, high=high * margin, pixels=pixels, is_log=True)
+    if high > low:
+        margin = 0.04 * (high - low)
+    elif low > 0:
+        margin = 0.1 * low
+    else:
+        margin = 1.0
+    axis_low = low - margin
+    if low >= 0:  # the axis of non-negative values does not extend below 0
+        axis_low = max(0.0, axis_low)
+    return _Axis(low=axis_low, high=high + margin, pixels=pixels, is_log=False)
 
 
 def chart(curves: Sequence[Curve], colours: Mapping[str, str], *, x_title: str, y_title: str) -> str:
     """Returns lines with bands; `colours` gives each label its class. Both axes choose their scale."""
-    drawn = [curve for curve in map(_positive, curves) if curve.x]
-    if not drawn:
+    curves = [_drop_early_points(curve) for curve in curves]
+    curves = [curve for curve in curves if curve.x]
+    if not curves:
         return '<p class="empty">not measured</p>'
-    x = scale_of([v for c in drawn for v in c.x], (_LEFT, _RIGHT))
-    y = scale_of([v for c in drawn for v in (*c.low, *c.high)], (_BOTTOM, _TOP))
-    parts = [_text("axis", (_LEFT + _RIGHT) / 2, _HEIGHT - 8, x_title)]
-    for value in y.ticks():
-        parts.append(_line("grid", (_LEFT, _RIGHT), (y.at(value), y.at(value))))
-        parts.append(_text("tick", _LEFT - 6, y.at(value) + 5, _number(value), "end"))
-    for value in x.ticks():
-        parts.append(_line("grid", (x.at(value), x.at(value)), (_TOP, _BOTTOM)))
-        parts.append(_text("tick", x.at(value), _BOTTOM + 20, _number(value)))
-    order = {label: k for k, label in enumerate(colours)}
-    for curve in drawn:
+    x_values: list[float] = []
+    y_values: list[float] = []
+    for curve in curves:
+        x_values += curve.x
+        y_values += curve.low + curve.high
+    x_axis = _fit_axis(x_values, (_LEFT, _RIGHT))
+    y_axis = _fit_axis(y_values, (_BOTTOM, _TOP))
+
+    elements = [_draw_text("axis", (_LEFT + _RIGHT) / 2, _HEIGHT - 8, x_title)]
+    elements += _draw_grid(x_axis, y_axis)
+    for curve in curves:
         colour = colours[curve.label]
-        places = [(x.at(a), y.at(b)) for a, b in zip(curve.x, curve.mean, strict=True)]
-        line = f'<polyline class="{colour} line" points="{_points(places)}"/>'
-        dots = [
-            f'<circle class="{colour} fill" cx="{left:.1f}" cy="{top:.1f}" r="2.6">'
-            f"<title>{in_html(f'{curve.label}: {y_title} {b:.4g} at {a:.4g} {x_title}')}</title></circle>"
-            for (left, top), a, b in zip(places, curve.x, curve.mean, strict=True)
-        ]
-        band = _band(curve, x, y, colour) if curve.seeds > 1 else ""
-        parts.append(f'<g data-m="{order[curve.label]}">{band}{line}{"".join(dots)}</g>')
-    return _frame(_WIDTH, _HEIGHT, f"{y_title} against {x_title}", parts)
+        label_number = list(colours).index(curve.label)  # lets a page select a label's curves
+        elements.append(f'<g data-m="{label_number}">')
+        if curve.seeds > 1:
+            elements.append(_draw_band(curve, x_axis, y_axis, colour))
+        points = _to_points(curve.x, curve.mean, x_axis, y_axis)
+        elements.append(f'<polyline class="{colour} line" points="{_format_points(points)}"/>')
+        for point, x, y in zip(points, curve.x, curve.mean, strict=True):
+            elements.append(
+                _draw_dot(colour, point, f"{curve.label}: {y_title} {y:.4g} at {x:.4g} {x_title}")
+            )
+        elements.append("</g>")
+    return _wrap_in_svg(_WIDTH, _HEIGHT, f"{y_title} against {x_title}", elements)
 
 
 def bars(values: Sequence[float], colour: str, level: float, names: Sequence[str] = ()) -> str:
-    """Returns a bar for each class, its name or number below it, and a line where all would be equal."""
-    width, height, foot = 260, 110, 16
-    top = max(*values, level) * 1.08
-    step = (width - 8) / len(values)
-    parts = []
-    for k, value in enumerate(values):
-        left, tall = 4 + k * step, (height - foot) * value / top
-        place = (left + 1, height - foot - tall, max(1.0, step - 2), tall)
-        name = names[k] if k < len(names) else str(k)
-        parts.append(_box(colour, place, f"class {name}: {value:.1%}"))
-        if len(values) <= 20:
-            parts.append(_text("tick", left + step / 2, height - 3, name[: max(2, int(step / _LETTER))]))
-    at = (height - foot) * (1 - level / top)
-    parts.append(_line("level", (2, width - 2), (at, at)))
-    return _frame(width, height, "share of each class", parts)
+    """Returns a bar for each class's share, its name or number below it, and a line at ``level``."""
+    width = 260
+    height = 110
+    margin = 4
+    baseline = height - 16  # the names are below it
+    top_value = max(*values, level) * 1.08
+    slot_width = (width - 2 * margin) / len(values)
+    bar_width = max(1.0, slot_width - 2)
+    max_letters = max(2, int(slot_width / _TICK_LETTER_WIDTH))
+
+    elements = []
+    for index, value in enumerate(values):
+        name = names[index] if index < len(names) else str(index)
+        left = margin + index * slot_width
+        bar_height = baseline * value / top_value
+        corner = _Point(left + 1, baseline - bar_height)
+        elements.append(_draw_box(colour, corner, bar_width, bar_height, f"class {name}: {value:.1%}"))
+        if len(values) <= _MAX_LABELLED_BARS:
+            elements.append(_draw_text("tick", left + slot_width / 2, height - 3, name[:max_letters]))
+    level_y = baseline * (1 - level / top_value)
+    elements.append(_draw_line("level", _Point(2, level_y), _Point(width - 2, level_y)))
+    return _wrap_in_svg(width, height, "share of each class", elements)
 
 
 def strips(spans: Mapping[str, Sequence[tuple[float, float, str]]], palette: Mapping[str, str]) -> str:
     """Returns a timeline for each name, of (start, end, label) spans; `palette` gives each label's colour."""
-    row, left, right = 30, 96, _WIDTH - 4
-    last = max((end for pieces in spans.values() for _, end, _ in pieces), default=1.0)
-    rounds = Scale(low=0.0, high=last, pixels=(left, right), log=False)
-    parts = []
-    for k, (name, pieces) in enumerate(spans.items()):
-        parts.append(_text("tick", left - 8, k * row + 20, name, "end"))
-        for begin, end, what in pieces:
-            at, wide = rounds.at(begin), rounds.at(end) - rounds.at(begin)
-            place = (at, k * row + 4, max(1.0, wide), row - 8)
-            parts.append(_box(palette[what], place, f"{what}: rounds {begin:.0f} to {end:.0f}"))
-            if wide > 8.5 * len(what) + 8:
-                parts.append(_text("on", at + wide / 2, k * row + 20, what))
-    foot = len(spans) * row + 18
-    parts.append(_text("axis", (left + _WIDTH) / 2, foot + 22, "rounds"))
-    for value, anchor in ((0.0, "middle"), (last / 2, "middle"), (last, "end")):
-        parts += [_text("tick", rounds.at(value), foot, f"{value:.0f}", anchor)]
-    return _frame(_WIDTH, foot + 28, "codecs", parts)
+    row_height = 30
+    margin = 4
+    left = 96  # the names are left of it
+    ends = []
+    for row_spans in spans.values():
+        ends += [end for _, end, _ in row_spans]
+    last_round = max(ends, default=1.0)
+    axis = _Axis(low=0.0, high=last_round, pixels=(left, _WIDTH - margin), is_log=False)
+
+    elements = []
+    for row, (name, row_spans) in enumerate(spans.items()):
+        top = row * row_height
+        text_y = top + 20
+        elements.append(_draw_text("tick", left - 2 * margin, text_y, name, "end"))
+        for start, end, label in row_spans:
+            corner = _Point(axis.to_pixel(start), top + margin)
+            width = axis.to_pixel(end) - corner.x
+            tooltip = f"{label}: rounds {start:.0f} to {end:.0f}"
+            elements.append(
+                _draw_box(palette[label], corner, max(1.0, width), row_height - 2 * margin, tooltip)
+            )
+            if width > _SPAN_LETTER_WIDTH * len(label) + 2 * margin:
+                elements.append(_draw_text("on", corner.x + width / 2, text_y, label))
+
+    ticks_y = len(spans) * row_height + 18
+    elements.append(_draw_text("axis", (left + _WIDTH) / 2, ticks_y + 22, "rounds"))
+    for value, anchor in ((0.0, "middle"), (last_round / 2, "middle"), (last_round, "end")):
+        elements.append(_draw_text("tick", axis.to_pixel(value), ticks_y, f"{value:.0f}", anchor))
+    return _wrap_in_svg(_WIDTH, ticks_y + 28, "codecs", elements)
 
 
-def _positive(curve: Curve) -> Curve:
+def _drop_early_points(curve: Curve) -> Curve:
     """Returns the curve without points whose x is near 0: they would stretch a logarithmic axis."""
-    kept = [k for k, x in enumerate(curve.x) if x > _LEAST_SHARE * curve.x[-1]]
-    x, mean, low, high = (
-        tuple(values[k] for k in kept) for values in (curve.x, curve.mean, curve.low, curve.high)
+    indices = [index for index, x in enumerate(curve.x) if x > _MIN_X_SHARE * curve.x[-1]]
+
+    def select(values: Sequence[float]) -> tuple[float, ...]:
+        return tuple(values[index] for index in indices)
+
+    return replace(
+        curve, x=select(curve.x), mean=select(curve.mean), low=select(curve.low), high=select(curve.high)
     )
-    return replace(curve, x=x, mean=mean, low=low, high=high)
 
 
-def _band(curve: Curve, x: Scale, y: Scale, colour: str) -> str:
+def _to_points(xs: Sequence[float], ys: Sequence[float], x_axis: _Axis, y_axis: _Axis) -> list[_Point]:
+    return [_Point(x_axis.to_pixel(x), y_axis.to_pixel(y)) for x, y in zip(xs, ys, strict=True)]
+
+
+def _draw_grid(x_axis: _Axis, y_axis: _Axis) -> list[str]:
+    """Returns a line and a number for each tick of both axes."""
+    elements = []
+    for value in y_axis.choose_ticks():
+        y = y_axis.to_pixel(value)
+        elements.append(_draw_line("grid", _Point(_LEFT, y), _Point(_RIGHT, y)))
+        elements.append(_draw_text("tick", _LEFT - 6, y + 5, _format_tick(value), "end"))
+    for value in x_axis.choose_ticks():
+        x = x_axis.to_pixel(value)
+        elements.append(_draw_line("grid", _Point(x, _TOP), _Point(x, _BOTTOM)))
+        elements.append(_draw_text("tick", x, _BOTTOM + 20, _format_tick(value)))
+    return elements
+
+
+def _draw_band(curve: Curve, x_axis: _Axis, y_axis: _Axis, colour: str) -> str:
     """Returns the area between the minimum and maximum over seeds; a line where there is one point."""
-    high = [(x.at(a), y.at(b)) for a, b in zip(curve.x, curve.high, strict=True)]
-    low = [(x.at(a), y.at(b)) for a, b in zip(curve.x, curve.low, strict=True)]
-    if len(high) == 1:
-        return _line(f"{colour} range", (low[0][0], high[0][0]), (low[0][1], high[0][1]))
-    return f'<polygon class="{colour} band" points="{_points([*high, *low[::-1]])}"/>'
+    upper_edge = _to_points(curve.x, curve.high, x_axis, y_axis)
+    lower_edge = _to_points(curve.x, curve.low, x_axis, y_axis)
+    if len(curve.x) == 1:
+        return _draw_line(f"{colour} range", lower_edge[0], upper_edge[0])
+    outline = [*upper_edge, *reversed(lower_edge)]
+    return f'<polygon class="{colour} band" points="{_format_points(outline)}"/>'
 
 
-def _points(places: Sequence[tuple[float, float]]) -> str:
-    return " ".join(f"{x:.1f},{y:.1f}" for x, y in places)
+def _format_points(points: Sequence[_Point]) -> str:
+    return " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
 
 
-def _text(kind: str, x: float, y: float, words: str, anchor: str = "middle") -> str:
-    return f'<text class="{kind}" x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}">{in_html(words)}</text>'
+def _draw_text(css_class: str, x: float, y: float, text: str, anchor: str = "middle") -> str:
+    return f'<text class="{css_class}" x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}">{in_html(text)}</text>'
 
 
-def _line(kind: str, x: tuple[float, float], y: tuple[float, float]) -> str:
-    return f'<line class="{kind}" x1="{x[0]:.1f}" x2="{x[1]:.1f}" y1="{y[0]:.1f}" y2="{y[1]:.1f}"/>'
+def _draw_line(css_class: str, start: _Point, end: _Point) -> str:
+    coordinates = f'x1="{start.x:.1f}" x2="{end.x:.1f}" y1="{start.y:.1f}" y2="{end.y:.1f}"'
+    return f'<line class="{css_class}" {coordinates}/>'
 
 
-def _box(colour: str, place: tuple[float, float, float, float], title: str) -> str:
-    left, top, width, height = place
-    return (
-        f'<rect class="{colour} fill" x="{left:.1f}" y="{top:.1f}" width="{width:.1f}" height="{height:.1f}">'
-        f"<title>{in_html(title)}</title></rect>"
-    )
+def _draw_dot(colour: str, centre: _Point, tooltip: str) -> str:
+    geometry = f'cx="{centre.x:.1f}" cy="{centre.y:.1f}" r="2.6"'
+    return f'<circle class="{colour} fill" {geometry}><title>{in_html(tooltip)}</title></circle>'
 
 
-def _frame(width: float, height: float, label: str, parts: Sequence[str]) -> str:
-    head = f'<svg viewBox="0 0 {width} {height}" role="img" aria-label="{in_html(label)}">'
-    return f"{head}{''.join(parts)}</svg>"
+def _draw_box(colour: str, top_left: _Point, width: float, height: float, tooltip: str) -> str:
+    geometry = f'x="{top_left.x:.1f}" y="{top_left.y:.1f}" width="{width:.1f}" height="{height:.1f}"'
+    return f'<rect class="{colour} fill" {geometry}><title>{in_html(tooltip)}</title></rect>'
 
 
-def _number(value: float) -> str:
-    for size, suffix in ((1e6, "M"), (1e3, "k")):
-        if abs(value) >= size * 10 or (abs(value) >= size and value % (size / 10) == 0):
-            return f"{value / size:g}{suffix}"
-    return f"{value:.12f}".rstrip("0").rstrip(".") or "0"
+def _wrap_in_svg(width: float, height: float, label: str, elements: Sequence[str]) -> str:
+    start_tag = f'<svg viewBox="0 0 {width} {height}" role="img" aria-label="{in_html(label)}">'
+    return f"{start_tag}{''.join(elements)}</svg>"
+
+
+def _format_tick(value: float) -> str:
+    """Returns a short form of a number, such as "0.02", "1250", "1.5k" or "20M"."""
+    for unit, suffix in ((1e6, "M"), (1e3, "k")):
+        needs_one_decimal_at_most = value % (unit / 10) == 0
+        if abs(value) >= 10 * unit or (abs(value) >= unit and needs_one_decimal_at_most):
+            return f"{value / unit:g}{suffix}"
+    return f"{value:.12f}".rstrip("0").rstrip(".")

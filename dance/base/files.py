@@ -13,11 +13,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 from dance.errors import DanceError
 
-_LOCK = ".running"
+_LOCK_FILE = ".running"
+_MAX_LOCK_NBYTES = 4096
 _REMEDIES = {
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "the disk is full; free some space"),
     **dict.fromkeys((errno.EACCES, errno.EPERM, errno.EROFS), "get permission to write there"),
@@ -25,24 +26,33 @@ _REMEDIES = {
 }
 
 
+class _LockOwner(TypedDict, total=False):
+    """The contents of a lock file."""
+
+    run: str
+    process: str
+    machine: str
+    since: str
+
+
 def write_atomic(path: Path, data: bytes) -> None:
     """Replaces the file `path` with `data`: temporary file, fsync, rename, fsync of the folder."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
+    temp_path = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     try:
         with writing(path):
-            with open(temporary, "wb") as file:
+            with open(temp_path, "wb") as file:
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())
-            os.replace(temporary, path)
-            handle = os.open(path.parent, os.O_RDONLY)
+            os.replace(temp_path, path)
+            folder_fd = os.open(path.parent, os.O_RDONLY)
             try:
-                os.fsync(handle)
+                os.fsync(folder_fd)
             finally:
-                os.close(handle)
+                os.close(folder_fd)
     except BaseException:
         with suppress(OSError):
-            temporary.unlink()
+            temp_path.unlink()
         raise
 
 
@@ -52,7 +62,7 @@ def make_folder(folder: Path) -> None:
 
 
 def clear_leftovers(folder: Path) -> None:
-    """Removes temporary files that killed processes left in `folder`, if no other process writes there."""
+    """Removes temporary files that killed processes left in `folder`. No other process may write there."""
     for path in folder.glob(".*.tmp"):
         if re.fullmatch(r"\..+\.\d+\.tmp", path.name):
             path.unlink(missing_ok=True)
@@ -77,55 +87,59 @@ def claimed(folder: Path, run: str, say: Callable[[str], None] = lambda _: None)
     Raises DanceError naming the other run if one has locked it. A file system without locks is reported by
     `say`, and is not an error.
     """
-    made = [path for path in (folder, *folder.parents) if not path.exists()]
+    new_folders = [path for path in (folder, *folder.parents) if not path.exists()]
     make_folder(folder)
-    holder: dict[str, str] = {"run": run}
-    while True:
-        with writing(folder):
-            handle = os.open(folder / _LOCK, os.O_RDWR | os.O_CREAT, 0o666)
-        try:
-            holder = _lock(handle, run)
-        except OSError as error:
-            say(f"{folder}: no locks there ({error.strerror}); make sure that no other run writes to it")
-        if os.fstat(handle).st_nlink:
-            break
-        os.close(handle)  # the former run has just deleted the file
+    fd, owner = _open_lock_file(folder, run, say)
     try:
-        if holder.get("run") != run:
-            who = f"process {holder.get('process', '?')} on {holder.get('machine', '?')}"
+        if owner.get("run") != run:
+            process = f"process {owner.get('process', '?')} on {owner.get('machine', '?')}"
             raise DanceError(
-                f"{folder} is in use by {who}, since {holder.get('since', '?')}; choose another --out, or "
+                f"{folder} is in use by {process}, since {owner.get('since', '?')}; choose another --out, or "
                 "stop that run first"
             )
         yield
     finally:
-        with suppress(OSError):  # the last process deletes the file
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            (folder / _LOCK).unlink()
-            for path in made:
+        with suppress(OSError):  # only the last process gets the exclusive lock, and cleans up
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            (folder / _LOCK_FILE).unlink()
+            for path in new_folders:
                 path.rmdir()  # raises, and so ends the loop, at the first folder with files
-        os.close(handle)
+        os.close(fd)
 
 
-def _lock(handle: int, run: str) -> dict[str, str]:
+def _open_lock_file(folder: Path, run: str, warn: Callable[[str], None]) -> tuple[int, _LockOwner]:
+    """Returns the descriptor of the folder's lock file, with a shared lock, and the run that came first."""
+    owner = _LockOwner(run=run)
+    while True:
+        with writing(folder):
+            fd = os.open(folder / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o666)
+        try:
+            owner = _lock(fd, run)
+        except OSError as error:
+            warn(f"{folder}: no locks there ({error.strerror}); make sure that no other run writes to it")
+        if os.fstat(fd).st_nlink > 0:
+            return fd, owner
+        os.close(fd)  # the former run has just deleted the file
+
+
+def _lock(fd: int, run: str) -> _LockOwner:
     """Takes a shared lock; the first process writes a description of the run, which is returned."""
+    with suppress(BlockingIOError):  # another process came first
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        owner = _LockOwner(
+            run=run,
+            process=str(os.getpid()),
+            machine=socket.gethostname(),
+            since=time.strftime("%Y-%m-%d %H:%M:%S"),
+        )
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, json.dumps(owner).encode(), 0)
+    fcntl.flock(fd, fcntl.LOCK_SH)
     try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        about = {
-            "run": run,
-            "process": str(os.getpid()),
-            "machine": socket.gethostname(),
-            "since": time.strftime("%Y-%m-%d %H:%M:%S"),
-        }
-        os.ftruncate(handle, 0)
-        os.pwrite(handle, json.dumps(about).encode(), 0)
-    except BlockingIOError:
-        pass
-    fcntl.flock(handle, fcntl.LOCK_SH)
-    with suppress(ValueError):
-        holder: dict[str, str] = json.loads(os.pread(handle, 4096, 0))
-        return holder
-    return {}
+        first_owner: _LockOwner = json.loads(os.pread(fd, _MAX_LOCK_NBYTES, 0))
+    except ValueError:
+        return _LockOwner()
+    return first_owner
 
 
 def plain(value: Any) -> Any:

@@ -17,29 +17,34 @@ from typing import Any
 
 from dance.errors import DanceError, NonFiniteError
 
-# Exit codes of a process that Ctrl-C stopped, whose training ended in NaN, or that only lost its peers.
-INTERRUPTED, DIVERGED, LOST = 130, 3, 4
+# Exit codes. As in `subprocess`, a negative one is the signal that has killed the process.
+INTERRUPTED = 130  # Ctrl-C has stopped it
+DIVERGED = 3  # training has ended in NaN
+LOST = 4  # it has only lost its peers
+
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _ORPHAN_S = 6.0  # time for a process to save its state after its parent has died
-_REPORT_S, _END_S = 5.0, 10.0  # time after the first failure: to report it, and then to exit
+_REPORT_S = 5.0  # time for the other processes to report, after the first has failed
+_END_S = 10.0  # time between SIGTERM and SIGKILL
+_PARENT_POLL_S = 0.25
 _POLL_S = 0.05
 # torch's store does a reverse DNS lookup for each client, and serves no other meanwhile. Without a DNS server
 # it would stall for 10 s; glibc reads its timeouts from this variable.
 SHORT_LOOKUPS = {"RES_OPTIONS": os.environ.get("RES_OPTIONS", "timeout:1 attempts:2")}
-_parent: int | None = None
+_parent_pid: int | None = None
 # Imports this package, not an unbuilt one in the current folder, such as the source tree.
-_BEGIN = """import sys
+_BOOTSTRAP = """import sys
 sys.path.insert(0, sys.argv[1])
 import dance
 del sys.path[0]
-from dance.base.launch import begin
-begin(*sys.argv[2:])"""
+from dance.base.launch import run_child
+run_child(*sys.argv[2:])"""
 
 
 def command(module: str, arguments: Sequence[str]) -> list[str]:
     """Returns the command line of `python -m module arguments` for a process that ends when this one does."""
-    home = str(Path(__file__).resolve().parents[2])
-    return [sys.executable, "-c", _BEGIN, home, str(os.getpid()), module, *arguments]
+    import_root = str(Path(__file__).resolve().parents[2])
+    return [sys.executable, "-c", _BOOTSTRAP, import_root, str(os.getpid()), module, *arguments]
 
 
 def launch(
@@ -64,58 +69,73 @@ def launch(
     from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but not in the stubs
 
     with socket.create_server(("127.0.0.1", 0)) as server:  # IPv4: its loopback address needs no DNS
-        port = server.getsockname()[1]
+        _, port = server.getsockname()
         store = TCPStore(
             "127.0.0.1", port, is_master=True, wait_for_workers=False, master_listen_fd=server.detach()
         )
-    common = {**os.environ, **variables(store.port, num_processes, num_processes, threads)}
+    shared_environment = {**os.environ, **variables(store.port, num_processes, num_processes, threads)}
 
     def start(rank: int) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
             command(module, arguments),
-            env={**common, "RANK": str(rank), "LOCAL_RANK": str(rank), **(environment or {})},
+            env={**shared_environment, "RANK": str(rank), "LOCAL_RANK": str(rank), **(environment or {})},
             pass_fds=files,
             start_new_session=True,  # so that Ctrl-C arrives only once, forwarded by this process
         )
 
-    kills = kills_for_memory()
-    codes, came = supervise(start, num_processes, poll, restarts)
+    oom_kills_at_start = kills_for_memory()
+    exit_codes, received_signals = supervise(start, num_processes, poll, restarts)
+    return _check_exit_codes(exit_codes, received_signals, oom_kills_at_start)
+
+
+def _check_exit_codes(
+    exit_codes: Mapping[int, int], received_signals: Sequence[int], oom_kills_at_start: list[str]
+) -> bool:
+    """Raises for the rank that has made the run fail, if any. Returns whether the run was interrupted."""
     # Processes that were stopped, or only lost a peer, did not cause the failure.
-    innocent = (0, INTERRUPTED, -signal.SIGTERM, LOST)
-    failed = {rank: code for rank, code in codes.items() if code not in innocent}
-    if came and all(-code in STOPPING for code in failed.values()):
+    blameless_codes = (0, INTERRUPTED, -signal.SIGTERM, LOST)
+    failures = {rank: code for rank, code in exit_codes.items() if code not in blameless_codes}
+    if received_signals and all(-code in STOPPING for code in failures.values()):
         return True
-    if DIVERGED in codes.values():
+    if DIVERGED in exit_codes.values():
         raise NonFiniteError("training has diverged; the message above says when, and what to do")
-    if not failed and INTERRUPTED in codes.values():
-        return True
-    failed = failed or {rank: code for rank, code in codes.items() if code}
-    if not failed:
+    if not failures:
+        if INTERRUPTED in exit_codes.values():
+            return True
+        failures = {rank: code for rank, code in exit_codes.items() if code != 0}
+    if not failures:
         return False
-    rank, code = next(iter(failed.items()))
+    rank = min(failures)
+    code = failures[rank]
     text = f"failed with exit code {code}; its message is above"
     if code < 0:
-        text = ended_by(-code, kills, "; use fewer --d-nodes, a smaller network or --simulate")
-    raise DanceError(f"node {rank} of {num_processes} {text}")
+        text = ended_by(-code, oom_kills_at_start, "; use fewer --d-nodes, a smaller network or --simulate")
+    raise DanceError(f"node {rank} of {len(exit_codes)} {text}")
 
 
 def kills_for_memory() -> list[str]:
-    """Returns Linux's count of the processes that it has killed for lack of memory."""
+    """Returns the line of /proc/vmstat that counts out-of-memory kills; no line on other systems."""
     with suppress(OSError):
         lines = Path("/proc/vmstat").read_text().splitlines()
         return [line for line in lines if line.startswith("oom_kill ")]
     return []
 
 
-def ended_by(number: int, kills: list[str], to_save_memory: str = "") -> str:
-    """Says what is known of a process that a signal ended; `kills` is `kills_for_memory()` at its start."""
+def ended_by(number: int, oom_kills_at_start: list[str], memory_advice: str = "") -> str:
+    """Describes the end of a process that a signal has killed.
+
+    Args:
+        number: The signal.
+        oom_kills_at_start: The result of `kills_for_memory` from before the process started.
+        memory_advice: Is appended if the kernel has run out of memory since then.
+    """
     text = f"was ended by signal {number} ({signal.strsignal(number)})"
     if number != signal.SIGKILL:
         return f"{text}; PYTHONFAULTHANDLER=1 shows where"
-    if kills_for_memory() == kills:
+    if kills_for_memory() == oom_kills_at_start:
         return text
     text += "; the kernel has run out of memory during this run, and `dmesg` says what it killed"
-    return text + to_save_memory
+    return text + memory_advice
 
 
 def variables(port: int, world: int, local_world: int, threads: int = 1) -> dict[str, str]:
@@ -146,31 +166,36 @@ def supervise(
 ) -> tuple[dict[int, int], list[int]]:
     """Starts `count` processes as `launch` describes; returns their exit codes and the signals received."""
     processes: list[subprocess.Popen[bytes]] = []
-    left = dict.fromkeys(range(count), restarts)
+    restarts_left = [restarts] * count
 
-    def watch() -> None:
+    def poll_and_restart() -> None:
         poll()
         for rank, process in enumerate(processes):
-            code = process.poll() or 0
-            if code < 0 and -code not in STOPPING and left[rank] and not came:
-                left[rank] -= 1
+            code = process.poll()
+            has_crashed = code is not None and code < 0 and -code not in STOPPING
+            if has_crashed and restarts_left[rank] and not received_signals:
+                restarts_left[rank] -= 1
                 processes[rank] = start(rank)
 
-    with noted_signals() as came:
+    with noted_signals() as received_signals:
         try:
-            processes.extend(map(start, range(count)))
-            _follow(processes, came, watch)
-            return {rank: process.poll() or 0 for rank, process in enumerate(processes)}, came
+            processes.extend(start(rank) for rank in range(count))  # if one fails, those before it are ended
+            _wait_and_forward_signals(processes, received_signals, poll_and_restart)
+            exit_codes = {}
+            for rank, process in enumerate(processes):
+                code = process.poll()
+                exit_codes[rank] = 0 if code is None else code  # one that still runs has not failed
+            return exit_codes, received_signals
         finally:
-            _end(processes)
+            _terminate_all(processes)
 
 
 @contextmanager
 def noted_signals() -> Iterator[list[int]]:
     """Yields a list that collects the `STOPPING` signals received within the block; main thread only."""
-    came: list[int] = []
-    with _handled(lambda number, _: came.append(number)):
-        yield came
+    received_signals: list[int] = []
+    with _handle_stop_signals(lambda number, _: received_signals.append(number)):
+        yield received_signals
 
 
 @contextmanager
@@ -183,7 +208,7 @@ def interruptible() -> Iterator[None]:
     def interrupt(_: int, __: object) -> None:
         raise KeyboardInterrupt
 
-    with _handled(interrupt):
+    with _handle_stop_signals(interrupt):
         yield
 
 
@@ -194,33 +219,39 @@ def handle(handlers: Mapping[int, Any]) -> dict[int, Any]:
     """
     if threading.current_thread() is not threading.main_thread():
         return {}
-    ignored = signal.SIGHUP if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else None
-    return {number: signal.signal(number, each) for number, each in handlers.items() if number != ignored}
+    previous_handlers = {}
+    for number, handler in handlers.items():
+        if number == signal.SIGHUP and signal.getsignal(number) is signal.SIG_IGN:
+            continue
+        previous_handlers[number] = signal.signal(number, handler)
+    return previous_handlers
 
 
 @contextmanager
-def _handled(handler: Callable[[int, object], None]) -> Iterator[None]:
-    kept = handle(dict.fromkeys(STOPPING, handler))
+def _handle_stop_signals(handler: Callable[[int, object], None]) -> Iterator[None]:
+    """Lets ``handler`` take the `STOPPING` signals within the block."""
+    previous_handlers = handle(dict.fromkeys(STOPPING, handler))
     try:
         yield
     finally:
-        for number, before in kept.items():
-            signal.signal(number, before)
+        for number, previous_handler in previous_handlers.items():
+            signal.signal(number, previous_handler)
 
 
-def _follow(
-    processes: Sequence[subprocess.Popen[bytes]], came: Sequence[int], poll: Callable[[], None]
+def _wait_and_forward_signals(
+    processes: Sequence[subprocess.Popen[bytes]], received_signals: Sequence[int], poll: Callable[[], None]
 ) -> None:
     """Waits for all processes, or until some time after one has failed; passes signals on."""
-    passed_on, deadline_s = 0, float("inf")
+    num_forwarded = 0
+    deadline_s = float("inf")
     while time.monotonic() < deadline_s:
         poll()
         # `poll` has read the exit codes; do not poll again, or a process due for a restart would be missed.
-        if None not in [process.returncode for process in processes]:
+        if all(process.returncode is not None for process in processes):
             break
         time.sleep(_POLL_S)
-        for number in came[passed_on:]:
-            passed_on += 1
+        for number in received_signals[num_forwarded:]:
+            num_forwarded += 1
             for process in processes:
                 process.send_signal(number)
         if deadline_s == float("inf") and any(process.returncode for process in processes):
@@ -228,26 +259,26 @@ def _follow(
     poll()
 
 
-def _end(processes: Sequence[subprocess.Popen[bytes]]) -> None:
+def _terminate_all(processes: Sequence[subprocess.Popen[bytes]]) -> None:
     """Ends all processes that still run."""
     for process in processes:
         process.terminate()  # does nothing to one that has ended
     deadline_s = time.monotonic() + _END_S
-    while None in [process.poll() for process in processes] and time.monotonic() < deadline_s:
+    while any(process.poll() is None for process in processes) and time.monotonic() < deadline_s:
         time.sleep(_POLL_S)
     for process in processes:
         process.kill()
         process.wait()
 
 
-def end_with(parent: int) -> None:
-    """Makes this process stop when the process `parent` exits."""
-    global _parent
-    _parent = parent
+def end_with(parent_pid: int) -> None:
+    """Makes this process stop when the process `parent_pid` exits."""
+    global _parent_pid
+    _parent_pid = parent_pid
 
     def watch() -> None:
         while not orphaned():
-            time.sleep(0.25)
+            time.sleep(_PARENT_POLL_S)
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(_ORPHAN_S)
         os._exit(1)
@@ -257,18 +288,20 @@ def end_with(parent: int) -> None:
 
 def orphaned() -> bool:
     """Returns whether the parent given to `end_with` has exited."""
-    return _parent is not None and os.getppid() != _parent
+    return _parent_pid is not None and os.getppid() != _parent_pid
 
 
-def begin(parent: str, module: str, *arguments: str) -> None:
+def run_child(parent_pid: str, module: str, *arguments: str) -> None:
     """Runs the module of `command` in this process."""
     # Until the module sets its own handlers there is nothing to save, and a traceback would not help.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    end_with(int(parent))
+    end_with(int(parent_pid))
     sys.argv = [module, *arguments]
     try:
         runpy.run_module(module, run_name="__main__", alter_sys=True)
-    except SystemExit as ended:
-        if isinstance(ended.code, int) and orphaned():  # Python's own exit takes seconds on a busy machine
-            os._exit(ended.code)
+    except SystemExit as exit_request:
+        if (
+            isinstance(exit_request.code, int) and orphaned()
+        ):  # Python's own exit takes seconds on a busy machine
+            os._exit(exit_request.code)
         raise

@@ -84,19 +84,21 @@ MOVED = {
 }
 
 
-class _Moved(MetaPathFinder, Loader):
+class _MovedModuleFinder(MetaPathFinder, Loader):
     """Finder and loader that return the new module for an old path."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        """Returns a spec whose ``origin`` is the module's present name, or None if it has not moved."""
         if name.startswith("dance."):
-            for old, new in MOVED.items():
-                if name == old or name.startswith(f"{old}."):
-                    return ModuleSpec(name, self, origin=new + name[len(old) :])
+            for old_path, new_path in MOVED.items():
+                if name == old_path or name.startswith(f"{old_path}."):
+                    return ModuleSpec(name, self, origin=new_path + name.removeprefix(old_path))
         return None
 
     def exec_module(self, module: ModuleType) -> None:
+        """Replaces the empty module that Python has created for the old name with the real one."""
         assert module.__spec__ is not None
         assert module.__spec__.origin is not None
         sys.modules[module.__name__] = importlib.import_module(module.__spec__.origin)
@@ -104,4 +106,4 @@ class _Moved(MetaPathFinder, Loader):
 
 def install() -> None:
     """Registers the old paths ahead of other finders, which could find empty folders left by an upgrade."""
-    sys.meta_path.insert(0, _Moved())
+    sys.meta_path.insert(0, _MovedModuleFinder())

@@ -1,5 +1,9 @@
 """Serializes nested states as a safetensors file whose metadata describes their structure.
 
+The file has the length of its JSON header, the header, and the bytes of the tensors "0", "1", ... The
+structure is a JSON tree. Every object in it is a *node* whose keys say which type it stands for, such as
+{"tuple": [...]} or {"tensor": 0}.
+
 Reading runs no code, whoever wrote the bytes. torch.load and torch.distributed.checkpoint unpickle.
 """
 
@@ -11,11 +15,15 @@ import struct
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypedDict
 
 import numpy as np
 import torch
 
+_LENGTH = struct.Struct("<Q")
+_HEADER_ALIGNMENT = 8
+_NUMERIC_KINDS = "biufc"  # NumPy's booleans, integers, floats and complex numbers
+_TORCH_TYPE_CHARS = "?bBhHiIlLqQefdFD"  # those among them that torch has, too
 _DTYPES = {
     "F64": torch.float64,
     "F32": torch.float32,
@@ -35,18 +43,29 @@ _DTYPES = {
     "F8_E4M3": torch.float8_e4m3fn,
     "F8_E5M2": torch.float8_e5m2,
 }
-_NAMES = {dtype: name for name, dtype in _DTYPES.items()}
+_DTYPE_NAMES = {dtype: name for name, dtype in _DTYPES.items()}
 # The only types that reading creates by their names.
 _MAPPINGS: Mapping[str, Any] = {kind.__name__: kind for kind in (OrderedDict, Counter, defaultdict)}
 _FACTORIES: Mapping[str, Any] = {kind.__name__: kind for kind in (int, float, list, dict, set)}
 _SETS: Mapping[str, Any] = {"set": set, "frozenset": frozenset}
-_PLAIN: Mapping[str, Callable[[Any], Any]] = {
+_TORCH_DTYPES = {
+    str(value).removeprefix("torch."): value for value in vars(torch).values() if type(value) is torch.dtype
+}
+_LEAF_PARSERS: Mapping[str, Callable[[Any], Any]] = {
     "bytes": bytes.fromhex,
     "complex": lambda parts: complex(*parts),
     "size": torch.Size,
     "device": torch.device,
-    "dtype": {str(each)[6:]: each for each in vars(torch).values() if type(each) is torch.dtype}.__getitem__,
+    "dtype": lambda name: _TORCH_DTYPES[name],
 }
+
+
+class _TensorEntry(TypedDict):
+    """A tensor in the header. Its start and end count from the end of the header."""
+
+    dtype: str
+    shape: list[int]
+    data_offsets: list[int]
 
 
 @dataclass(frozen=True)
@@ -67,21 +86,23 @@ def pack(state: Any, name: str = "state") -> bytes:
     """
     tensors: list[torch.Tensor] = []
     tree = _to_json(state, tensors, name)
-    entries: dict[str, Any] = {"__metadata__": {"state": json.dumps(tree)}}
-    parts: list[bytes] = []
-    end = 0
+    entries: dict[str, object] = {"__metadata__": {"state": json.dumps(tree)}}
+    contents: list[bytes] = []
+    offset = 0
     # The largest elements first, so that each tensor is aligned.
-    for number in sorted(range(len(tensors)), key=lambda k: -tensors[k].element_size()):
-        tensor = tensors[number].detach().cpu().resolve_conj().resolve_neg().contiguous()
-        flat = tensor.as_strided((tensor.numel(),), (1,))  # reshape would keep the stride of a single element
-        data = flat.view(torch.uint8).numpy().tobytes() if tensor.numel() else b""
-        offsets = [end, end := end + len(data)]
-        entry = {"dtype": _NAMES[tensor.dtype], "shape": list(tensor.shape), "data_offsets": offsets}
-        entries[str(number)] = entry
-        parts.append(data)
-    head = json.dumps(entries).encode()
-    head += b" " * (-len(head) % 8)
-    return b"".join([struct.pack("<Q", len(head)), head, *parts])
+    for number in sorted(range(len(tensors)), key=lambda number: -tensors[number].element_size()):
+        tensor = tensors[number]
+        data = _tensor_to_bytes(tensor)
+        entries[str(number)] = _TensorEntry(
+            dtype=_DTYPE_NAMES[tensor.dtype],
+            shape=list(tensor.shape),
+            data_offsets=[offset, offset + len(data)],
+        )
+        contents.append(data)
+        offset += len(data)
+    header = json.dumps(entries).encode()
+    header += b" " * (-len(header) % _HEADER_ALIGNMENT)
+    return b"".join([_LENGTH.pack(len(header)), header, *contents])
 
 
 def unpack(data: bytearray) -> Any:
@@ -90,10 +111,12 @@ def unpack(data: bytearray) -> Any:
     Raises ValueError if the bytes are not a packed state.
     """
     try:
-        (size,) = struct.unpack_from("<Q", data)
-        entries = json.loads(data[8 : 8 + size])
-        tree = json.loads(entries.pop("__metadata__")["state"])
-        tensors = {name: _tensor(data, 8 + size, entry) for name, entry in entries.items()}
+        (header_nbytes,) = _LENGTH.unpack_from(data)
+        header_end = _LENGTH.size + header_nbytes
+        entries = json.loads(data[_LENGTH.size : header_end])
+        metadata = entries.pop("__metadata__")
+        tree = json.loads(metadata["state"])
+        tensors = {name: _view_tensor(data, header_end, entry) for name, entry in entries.items()}
         return _from_json(tree, tensors)
     except (
         struct.error,
@@ -107,104 +130,137 @@ def unpack(data: bytearray) -> Any:
         raise ValueError(f"not a packed state: {type(error).__name__} {error}") from error
 
 
-def _tensor(data: bytearray, base: int, entry: Mapping[str, Any]) -> torch.Tensor:
-    dtype, shape, (start, end) = _DTYPES[entry["dtype"]], entry["shape"], entry["data_offsets"]
-    count = math.prod(shape)
-    if min(shape, default=0) < 0 or not 0 <= start <= end <= len(data) - base:
+def _tensor_to_bytes(tensor: torch.Tensor) -> bytes:
+    if tensor.numel() == 0:
+        return b""
+    tensor = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous()
+    vector = tensor.as_strided((tensor.numel(),), (1,))  # reshape would keep the stride of a single element
+    return vector.view(torch.uint8).numpy().tobytes()
+
+
+def _view_tensor(data: bytearray, header_end: int, entry: _TensorEntry) -> torch.Tensor:
+    """Returns the tensor of an untrusted entry, as a view of ``data``."""
+    dtype = _DTYPES[entry["dtype"]]
+    shape = entry["shape"]
+    start, end = entry["data_offsets"]
+    numel = math.prod(shape)
+    if any(size < 0 for size in shape) or not 0 <= start <= end <= len(data) - header_end:
         raise ValueError(f"a tensor of shape {shape} lies outside of the file")
-    if count * dtype.itemsize != end - start:
+    if numel * dtype.itemsize != end - start:
         raise ValueError(f"a tensor of shape {shape} and {dtype} has {end - start} bytes")
-    if not count:
+    if numel == 0:
         return torch.empty(shape, dtype=dtype, device="cpu")
-    return torch.frombuffer(data, dtype=dtype, count=count, offset=base + start).reshape(shape)
+    return torch.frombuffer(data, dtype=dtype, count=numel, offset=header_end + start).reshape(shape)
 
 
-def _to_json(value: Any, tensors: list[torch.Tensor], at: str) -> Any:
+def _to_json(value: Any, tensors: list[torch.Tensor], path: str) -> object:
+    """Returns the JSON tree of ``value``, and appends its tensors to ``tensors``. Errors name ``path``."""
     if value is None or type(value) in (bool, int, float, str):
         return value
     if isinstance(value, np.generic):
-        return (
-            {"scalar": _to_json(np.asarray(value), tensors, at)}
-            if value.dtype.kind in "biufc"
-            else value.item()
-        )
+        if value.dtype.kind not in _NUMERIC_KINDS:
+            return value.item()
+        return {"scalar": _to_json(np.asarray(value), tensors, path)}
     if type(value) is bytes:
         return {"bytes": value.hex()}
     if type(value) is complex:
         return {"complex": [value.real, value.imag]}
-    if isinstance(value, (torch.dtype, torch.device)):
-        return {type(value).__name__: str(value).removeprefix("torch.")}
-    if type(value) in (set, frozenset):
-        items = [_to_json(each, tensors, at) for each in value]
-        return {"items": sorted(items, key=json.dumps), "kind": type(value).__name__}
-    if type(value) is deque:
-        return {"deque": _to_json(list(value), tensors, at), "maxlen": value.maxlen}
+    if isinstance(value, torch.dtype):
+        return {"dtype": str(value).removeprefix("torch.")}
+    if isinstance(value, torch.device):
+        return {"device": str(value)}
     if isinstance(value, torch.Size):
         return {"size": list(value)}
+
+    if type(value) in (set, frozenset):
+        items = [_to_json(item, tensors, path) for item in value]
+        return {"items": sorted(items, key=json.dumps), "kind": type(value).__name__}
+    if type(value) is deque:
+        return {"deque": _to_json(list(value), tensors, path), "maxlen": value.maxlen}
     if isinstance(value, list):
-        return [_to_json(each, tensors, f"{at}[{k}]") for k, each in enumerate(value)]
+        return [_to_json(item, tensors, f"{path}[{index}]") for index, item in enumerate(value)]
     if isinstance(value, tuple):
-        return {"tuple": [_to_json(each, tensors, f"{at}[{k}]") for k, each in enumerate(value)]}
+        return {"tuple": _to_json(list(value), tensors, path)}
     if isinstance(value, Mapping):
-        pairs = [(_to_json(k, tensors, at), _to_json(v, tensors, f"{at}[{k!r}]")) for k, v in value.items()]
-        return {"dict": pairs, **_kind_of(value, tensors, at)}
+        return _mapping_to_json(value, tensors, path)
+
     if isinstance(value, Piece):
-        return {"piece": _to_json(value.local, tensors, at), "start": value.start, "shape": value.shape}
+        return {"piece": _to_json(value.local, tensors, path), "start": value.start, "shape": value.shape}
     if isinstance(value, np.ndarray):
-        if value.dtype.char not in "?bBhHiIlLqQefdFD":
-            raise ValueError(f"{at} has dtype {value.dtype}, which cannot be saved; cast it or leave it out")
-        # torch needs the native byte order, and plain strides also in dimensions of one element.
-        plain = np.require(value, f"{value.dtype.kind}{value.itemsize}", ["C", "W"])
-        array = np.ndarray(plain.shape, plain.dtype.str, plain)
-        return {"array": _to_json(torch.from_numpy(array), tensors, at)}
+        return {"array": _to_json(_array_to_tensor(value, path), tensors, path)}
     if type(value).__module__.startswith("cupy"):
-        return _to_json(value.get(), tensors, at)
-    if isinstance(value, torch.Tensor) and value.dtype in _NAMES and value.layout == torch.strided:
+        return _to_json(value.get(), tensors, path)
+    if isinstance(value, torch.Tensor) and value.dtype in _DTYPE_NAMES and value.layout == torch.strided:
         tensors.append(value)
         return {"tensor": len(tensors) - 1}
     kind = f"{value.dtype} {value.layout}" if isinstance(value, torch.Tensor) else type(value).__name__
-    raise ValueError(f"{at} is a {kind}, which cannot be saved; leave it out of the state")
+    raise ValueError(f"{path} is a {kind}, which cannot be saved; leave it out of the state")
 
 
-def _kind_of(mapping: Any, tensors: list[torch.Tensor], at: str) -> dict[str, Any]:
-    """Returns a mapping's type and attributes, such as the version metadata of a module's state dict."""
+def _array_to_tensor(array: np.ndarray[Any, Any], path: str) -> torch.Tensor:
+    if array.dtype.char not in _TORCH_TYPE_CHARS:
+        raise ValueError(f"{path} has dtype {array.dtype}, which cannot be saved; cast it or leave it out")
+    # torch needs the native byte order, and plain strides also in dimensions of one element.
+    native_dtype = f"{array.dtype.kind}{array.itemsize}"
+    array = np.require(array, native_dtype, ["C_CONTIGUOUS", "WRITEABLE"])
+    return torch.from_numpy(np.ndarray(array.shape, array.dtype.str, buffer=array))
+
+
+def _mapping_to_json(mapping: Mapping[object, object], tensors: list[torch.Tensor], path: str) -> object:
+    """Returns the node of a mapping: its pairs and, for the types of `collections`, type and attributes."""
+    pairs = []
+    for key, value in mapping.items():
+        key_tree = _to_json(key, tensors, path)
+        value_tree = _to_json(value, tensors, f"{path}[{key!r}]")
+        pairs.append((key_tree, value_tree))
+    node: dict[str, object] = {"dict": pairs}
     if type(mapping) not in _MAPPINGS.values():
-        return {}
-    about: dict[str, Any] = {"kind": type(mapping).__name__}
-    if getattr(mapping, "default_factory", None) in _FACTORIES.values():
-        about["factory"] = mapping.default_factory.__name__
-    if hasattr(mapping, "_metadata"):
-        about["metadata"] = _to_json(mapping._metadata, tensors, f"{at}._metadata")
-    return about
+        return node
+    node["kind"] = type(mapping).__name__
+    factory = getattr(mapping, "default_factory", None)
+    if factory is not None and factory in _FACTORIES.values():
+        node["factory"] = factory.__name__
+    if hasattr(mapping, "_metadata"):  # the versions in a module's state dict
+        node["metadata"] = _to_json(mapping._metadata, tensors, f"{path}._metadata")
+    return node
 
 
-def _from_json(value: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
-    if isinstance(value, list):
-        return [_from_json(each, tensors) for each in value]
-    if not isinstance(value, dict):
-        return value
-    if "dict" in value:
-        mapping: Any = _MAPPINGS[value["kind"]]() if "kind" in value else {}
-        for key, each in value["dict"]:
-            mapping[_from_json(key, tensors)] = _from_json(each, tensors)
-        if "factory" in value:
-            mapping.default_factory = _FACTORIES[value["factory"]]
-        if "metadata" in value:
-            mapping._metadata = _from_json(value["metadata"], tensors)
-        return mapping
-    if "items" in value:
-        return _SETS[value["kind"]](_from_json(value["items"], tensors))
-    if "deque" in value:
-        return deque(_from_json(value["deque"], tensors), value["maxlen"])
-    if "scalar" in value:
-        return _from_json(value["scalar"], tensors)[()]
-    if len(value) == 1 and (name := next(iter(value))) in _PLAIN:
-        return _PLAIN[name](value[name])
-    if "tuple" in value:
-        return tuple(_from_json(each, tensors) for each in value["tuple"])
-    if "piece" in value:
-        local = _from_json(value["piece"], tensors)
-        return Piece(local, tuple(value["start"]), tuple(value["shape"]))
-    if "array" in value:
-        return _from_json(value["array"], tensors).numpy()
-    return tensors[str(value["tensor"])]
+def _from_json(tree: object, tensors: Mapping[str, torch.Tensor]) -> Any:
+    """Returns the value that `_to_json` has turned into ``tree``."""
+    if isinstance(tree, list):
+        return [_from_json(item, tensors) for item in tree]
+    if not isinstance(tree, dict):
+        return tree
+    if "dict" in tree:
+        return _mapping_from_json(tree, tensors)
+    if "items" in tree:
+        set_type = _SETS[tree["kind"]]
+        return set_type(_from_json(tree["items"], tensors))
+    if "deque" in tree:
+        return deque(_from_json(tree["deque"], tensors), tree["maxlen"])
+    if "scalar" in tree:
+        array = _from_json(tree["scalar"], tensors)
+        return array[()]  # the element of an array without dimensions
+    if len(tree) == 1:
+        [key] = tree
+        if key in _LEAF_PARSERS:
+            return _LEAF_PARSERS[key](tree[key])
+    if "tuple" in tree:
+        return tuple(_from_json(item, tensors) for item in tree["tuple"])
+    if "piece" in tree:
+        shard = _from_json(tree["piece"], tensors)
+        return Piece(shard, tuple(tree["start"]), tuple(tree["shape"]))
+    if "array" in tree:
+        return _from_json(tree["array"], tensors).numpy()
+    return tensors[str(tree["tensor"])]
+
+
+def _mapping_from_json(node: Mapping[str, Any], tensors: Mapping[str, torch.Tensor]) -> object:
+    mapping: Any = _MAPPINGS[node["kind"]]() if "kind" in node else {}
+    for key, value in node["dict"]:
+        mapping[_from_json(key, tensors)] = _from_json(value, tensors)
+    if "factory" in node:
+        mapping.default_factory = _FACTORIES[node["factory"]]
+    if "metadata" in node:
+        mapping._metadata = _from_json(node["metadata"], tensors)
+    return mapping

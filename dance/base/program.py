@@ -34,7 +34,7 @@ def resolve_command(program: Sequence[str], example: str) -> list[str]:
     # The commands of this environment are found even if it is not activated.
     executable = shutil.which(name) or shutil.which(name, path=os.path.dirname(sys.executable))
     if name == "-m" or _is_python_script(Path(name), is_command=executable is not None):
-        return [sys.executable, *_interpreter_flags(), name, *program[1:]]
+        return [sys.executable, *_get_interpreter_flags(), name, *program[1:]]
     if executable is None:
         raise ValueError(
             f"{name}: no such script or command; give a Python file, -m MODULE, or a command such as "
@@ -44,6 +44,7 @@ def resolve_command(program: Sequence[str], example: str) -> list[str]:
 
 
 def _is_python_script(path: Path, *, is_command: bool) -> bool:
+    """Returns whether Python should run ``path``; ``is_command`` says if it is also an executable."""
     if path.is_dir():
         return not is_command and (path / "__main__.py").exists()
     if not path.exists() or path.suffix == ".sh":
@@ -51,7 +52,7 @@ def _is_python_script(path: Path, *, is_command: bool) -> bool:
     return path.suffix == ".py" or not is_command or zipfile.is_zipfile(path)
 
 
-def _interpreter_flags() -> list[str]:
+def _get_interpreter_flags() -> list[str]:
     """Returns the flags of this interpreter that are meant for the script, such as torchrun's -u."""
     flags = ["-O"] * sys.flags.optimize
     if getattr(sys.__stdout__, "write_through", False):
@@ -86,7 +87,8 @@ def leave_notice(environment: MutableMapping[str, str], text: str) -> str | None
     A command within another keeps the outer notice. Returns None if no file can be written.
     """
     if sitecustomize.NOTICE in environment:
-        return environment[sitecustomize.NOTICE].partition(" ")[2]
+        _pid, _, path = environment[sitecustomize.NOTICE].partition(" ")
+        return path
     try:
         with tempfile.NamedTemporaryFile("w", prefix="dance-notice-", delete=False) as file:
             file.write(text + "\n")
@@ -98,22 +100,25 @@ def leave_notice(environment: MutableMapping[str, str], text: str) -> str | None
 
 
 def _start_notice_watcher(path: str) -> None:
-    """Python prints the notice itself. For other commands a detached process waits, while the file exists."""
+    """Starts a detached process that prints the file ``path`` if it still exists when this one ends.
+
+    A Python program prints and deletes the file itself, so this serves other commands.
+    """
     try:
-        command = os.pidfd_open(os.getpid())
+        command_pidfd = os.pidfd_open(os.getpid())
     except (AttributeError, OSError):  # it needs Linux 5.3
         return
-    child = os.fork()
-    if child:
-        os.waitpid(child, 0)
-        os.close(command)
+    child_pid = os.fork()
+    if child_pid:
+        os.waitpid(child_pid, 0)
+        os.close(command_pidfd)
         return
     try:
         if os.fork() == 0:  # a grandchild, so that the command has no child that it has not started
             os.setsid()
-            os.closerange(0, 2)
+            os.closerange(0, 2)  # standard input and output
             while os.path.exists(path):
-                has_ended, _, _ = select.select([command], [], [], _POLL_S)
+                has_ended, _, _ = select.select([command_pidfd], [], [], _POLL_S)
                 if has_ended:
                     sitecustomize.print_notice(path)
                     break

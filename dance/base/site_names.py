@@ -1,4 +1,8 @@
-"""Site names and addresses of a run, for processes started with an invitation (`dance.sites`)."""
+"""Site names and addresses of a run, for processes started with an invitation (`dance.sites`).
+
+A *site* is a named participant with one or more ranks, which messages also call nodes. Its *invitation* lets
+it open an SSH *tunnel* to the *hub*, the site of rank 0. The *plan* is a file with the site of each rank.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +14,23 @@ from contextlib import suppress
 from contextvars import ContextVar
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 FOLDER = "DANCE_SITES"  # environment variable: a private folder with the run's plan and the tunnel's socket
 INVITATION = "DANCE_INVITATION"  # environment variable: the invitation file of this site
-PLAN, SOCKET = "plan.json", "tunnel"
+PLAN = "plan.json"
+SOCKET = "tunnel"
 PATH = "path.json"  # what the tunnel has measured of its connections
 FORMING: ContextVar[Sequence[int]] = ContextVar("forming")  # the ranks of the groups that this thread makes
+_LOOPBACK_START = IPv4Address("127.0.0.0")
+_LOOPBACK_SIZE = 1 << 24
+# Matches "node 2", "nodes 1, 2", "nodes [1, 2]", and "node-2" outside of paths.
 _NODES = re.compile(r"\b(?:[Nn]odes \[?\d+(?:, \d+)*\]?|[Nn]ode \d+\b)|(?<![/\w])node-\d+\b(?!/)")
+
+
+class _Plan(TypedDict):
+    ranks: list[str]  # the site of each rank
+    withdrawn: list[str]  # the sites whose invitations were withdrawn
 
 
 def is_invited() -> bool:
@@ -30,36 +43,44 @@ def address_of(network: int, rank: int) -> str:
 
     Addresses descend because gloo connects from the higher to the lower one: the hub connects to all others.
     """
-    return str(IPv4Address(127 << 24 | ((network << 8) + 254 - rank) % (1 << 24)))
+    hub_offset = (network << 8) + 254  # 127.x.y.254, where x.y is `network`
+    return str(_LOOPBACK_START + (hub_offset - rank) % _LOOPBACK_SIZE)
 
 
 def named(text: str) -> str:
     """Returns ``text`` with the site after each node, as in "node 2 (clinic-b)"; unchanged without sites."""
+    sites = _read_plan().get("ranks")
+    if not sites:
+        return text
 
-    def with_names(match: re.Match[str]) -> str:
-        nodes = [int(number) for number in re.findall(r"\d+", match[0])]
-        if max(nodes) >= len(ranks):
-            return match[0]
-        names = ", ".join(dict.fromkeys(ranks[node] for node in nodes))
-        return names if "-" in match[0] else f"{match[0]} ({names})"
+    def add_sites(match: re.Match[str]) -> str:
+        mention = match[0]
+        nodes = [int(number) for number in re.findall(r"\d+", mention)]
+        if max(nodes) >= len(sites):
+            return mention
+        names = ", ".join(dict.fromkeys(sites[node] for node in nodes))
+        if mention.startswith("node-"):  # a default name, which the site's replaces
+            return names
+        return f"{mention} ({names})"
 
-    ranks = _plan().get("ranks")
-    return _NODES.sub(with_names, text) if ranks else text
+    return _NODES.sub(add_sites, text)
 
 
 def sites_of(ranks: Sequence[int]) -> list[str]:
-    """Returns the site of each rank that the run has."""
-    known = dict(enumerate(_plan().get("ranks", ())))
-    return [known[rank] for rank in ranks if rank in known]
+    """Returns the site of each rank, and skips ranks that the run does not have."""
+    sites = _read_plan().get("ranks", [])
+    return [sites[rank] for rank in ranks if rank in range(len(sites))]
 
 
 def withdrawn() -> frozenset[int]:
     """Returns the ranks whose invitations were withdrawn; nobody waits for them."""
-    plan = _plan()
-    return frozenset(rank for rank, name in enumerate(plan.get("ranks", ())) if name in plan["withdrawn"])
+    plan = _read_plan()
+    return frozenset(rank for rank, site in enumerate(plan.get("ranks", [])) if site in plan["withdrawn"])
 
 
-def _plan() -> Any:
+def _read_plan() -> _Plan:
+    """Returns the plan of the run; an empty one without an invitation."""
     with suppress(KeyError, OSError):
-        return json.loads(Path(os.environ[FOLDER], PLAN).read_bytes())
-    return {}
+        plan: _Plan = json.loads(Path(os.environ[FOLDER], PLAN).read_bytes())
+        return plan
+    return _Plan(ranks=[], withdrawn=[])

@@ -1,7 +1,10 @@
 """Snapshots, copies and pickles of objects that have per-rank state.
 
-Snapshots stay complete in checkpoint formats that flatten dictionaries, in a file that only rank 0 writes,
-and when the world size changes.
+A *snapshot* is the result of ``state_dict()`` at one rank. Ranks differ mostly in their *residuals*, the
+compression errors that they have yet to send. Snapshots stay complete in checkpoint formats that flatten
+dictionaries, in a file that only rank 0 writes, and when the world size changes.
+
+This module must import without torch, so functions import it when they need it.
 """
 
 from __future__ import annotations
@@ -9,11 +12,11 @@ from __future__ import annotations
 import hashlib
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 from dance.errors import PeerError
 
-_PART = "part of rank "  # and the rank's number
+_COPY_PREFIX = "part of rank "  # with the rank's number, this is the key of the copy that `with_whole` adds
 _CHUNK_NBYTES = 1 << 26  # per broadcast, because NCCL groups stage data on the GPU
 
 REMEDY = (
@@ -30,18 +33,32 @@ def with_whole(state: dict[str, Any]) -> dict[str, Any]:
     flattened, and every rank saves its own. Both copies hold the same tensors; torch.save writes them once.
     """
     rank, world = rank_and_world()
-    return {**state, f"{_PART}{rank}": (state, world)}
+    return {**state, f"{_COPY_PREFIX}{rank}": (state, world)}
 
 
 def restored(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the argument of `with_whole`, including the caller's later changes."""
-    parts = {name: value for name, value in state.items() if not str(name).startswith(_PART)}
-    for kept in state.keys() - parts.keys():
-        whole, _ = state[kept]
-        # A format that flattens dictionaries returns new objects; then only the tuple is complete.
-        if not any(value is whole.get(name) for name, value in parts.items() if _is_part(value)):
-            return dict(whole)
-    return parts
+    """Undoes `with_whole`, and returns the plain snapshot.
+
+    The outer entries are preferred, since the user may have changed them. But a format that flattens
+    dictionaries rebuilds them as new objects, perhaps incomplete; then the copy is returned.
+    """
+    entries = {key: value for key, value in state.items() if not _is_copy_key(key)}
+    container_keys = [key for key, value in entries.items() if _is_container(value)]
+    for copy_key in state.keys() - entries.keys():
+        copy, _world = state[copy_key]
+        shares_objects = any(entries[key] is copy.get(key) for key in container_keys)
+        if not shares_objects:
+            return dict(copy)
+    return entries
+
+
+def _is_copy_key(key: object) -> bool:
+    return str(key).startswith(_COPY_PREFIX)
+
+
+def _is_container(value: object) -> bool:
+    """Returns whether ``value`` is a dict, list or tensor. Unlike a number, it has a meaningful identity."""
+    return isinstance(value, (dict, list)) or hasattr(value, "shape")
 
 
 def check_rank(state: Mapping[str, Any], caller: str) -> None:
@@ -49,47 +66,65 @@ def check_rank(state: Mapping[str, Any], caller: str) -> None:
 
     A process without a process group may load any state.
     """
-    for name, value in state.items():
-        if _distributed() is not None and str(name).startswith(_PART) and value[1] > 1:
-            check_place((int(name.removeprefix(_PART)), value[1]), rank_and_world(), caller)
+    if _get_distributed() is None:
+        return
+    for key, value in state.items():
+        if _is_copy_key(key):
+            saved_rank = int(key.removeprefix(_COPY_PREFIX))
+            _copy, saved_world = value
+            if saved_world > 1:
+                check_place((saved_rank, saved_world), rank_and_world(), caller)
 
 
-def check_place(saved: tuple[int, int], here: tuple[int, int], caller: str, reshard: str = "") -> None:
-    """Raises ValueError if the (rank, world size) of a snapshot differ from ``here``.
+def check_place(
+    saved_place: tuple[int, int], current_place: tuple[int, int], caller: str, reshard: str = ""
+) -> None:
+    """Raises ValueError if the (rank, world size) of a snapshot differ from those of this process.
 
     ``reshard`` names the resharding function that the message suggests.
     """
-    if saved != here:
-        change = f"; if their number has changed, load {reshard}(the snapshots of all ranks, rank, world)"
-        raise ValueError(
-            f"{caller}: the snapshot is of rank {saved[0]} of {saved[1]}, this is rank {here[0]} of "
-            f"{here[1]}; {REMEDY}{change if reshard else ''}"
-        )
+    if saved_place == current_place:
+        return
+    saved_rank, saved_world = saved_place
+    rank, world = current_place
+    message = (
+        f"{caller}: the snapshot is of rank {saved_rank} of {saved_world}, this is rank {rank} of {world}; "
+        f"{REMEDY}"
+    )
+    if reshard:
+        message += f"; if their number has changed, load {reshard}(the snapshots of all ranks, rank, world)"
+    raise ValueError(message)
 
 
 def resharded(
     states: Sequence[Mapping[str, Any]],
     rank: int,
     world: int,
-    residuals: str,
+    residuals_key: str,
     reshard: Callable[[Sequence[Any], int, int], Any],
 ) -> dict[str, Any]:
     """Returns the snapshot for ``rank`` of ``world`` from the snapshots of all former ranks, in their order.
 
     With an unchanged world every rank gets its own. Otherwise ``reshard`` redistributes the values of
-    the key ``residuals``, if no rank's is None; everything else is equal on all ranks.
+    ``residuals_key``, if no rank's is None; everything else is equal on all ranks.
     """
-    parts = [restored(state) for state in states]
-    found = [(part["rank"], part["world"]) for part in parts]
-    # Before the first step no snapshot knows its rank.
-    if any(of for _, of in found) and found != [(each, len(parts)) for each in range(len(parts))]:
-        texts = ", ".join(f"{each} of {of}" for each, of in found)
-        raise ValueError(f"reshard: expected the snapshots of all ranks in their order, got those of {texts}")
+    snapshots = [restored(state) for state in states]
+    _check_rank_order(snapshots)
     if len(states) == world:
         return dict(states[rank])
-    kept = [part[residuals] for part in parts]
-    divided = None if None in kept else reshard(kept, rank, world)
-    return {**parts[0], "rank": rank, "world": world, residuals: divided}
+    residuals_by_rank = [snapshot[residuals_key] for snapshot in snapshots]
+    residuals = None if None in residuals_by_rank else reshard(residuals_by_rank, rank, world)
+    return {**snapshots[0], "rank": rank, "world": world, residuals_key: residuals}
+
+
+def _check_rank_order(snapshots: Sequence[Mapping[str, Any]]) -> None:
+    """Raises ValueError unless these are the snapshots of all ranks, in order of rank."""
+    places = [(snapshot["rank"], snapshot["world"]) for snapshot in snapshots]
+    if not any(world for _, world in places):  # before the first step no snapshot knows its rank
+        return
+    if places != [(rank, len(snapshots)) for rank in range(len(snapshots))]:
+        text = ", ".join(f"{rank} of {world}" for rank, world in places)
+        raise ValueError(f"reshard: expected the snapshots of all ranks in their order, got those of {text}")
 
 
 class HasRankState:
@@ -111,7 +146,7 @@ class HasRankState:
         `load_state_dict` accepts it on every rank, also with another world size. It is as large as all parts
         together: with ``dst`` only that rank gets it, the others an empty dictionary.
         """
-        states = _gathered(self.state_dict(), self._state_group(), dst)
+        states = _gather_states(self.state_dict(), self._state_group(), dst)
         return {"ranks": states} if states else {}
 
     @property
@@ -141,17 +176,26 @@ class AllRanks:
 
 def rank_and_world(group: Any = None) -> tuple[int, int]:
     """Returns this process's rank in ``group`` and the world size; (0, 1) without process groups."""
-    dist = _distributed()
-    return (0, 1) if dist is None else (dist.get_rank(group), dist.get_world_size(group))
+    dist = _get_distributed()
+    if dist is None:
+        return 0, 1
+    return dist.get_rank(group), dist.get_world_size(group)
 
 
-def _distributed() -> Any:
+def _get_distributed() -> Any:
     """Returns torch.distributed if it is initialised. Imports nothing."""
     dist: Any = sys.modules.get("torch.distributed")
     return dist if dist is not None and dist.is_available() and dist.is_initialized() else None
 
 
-def _gathered(state: dict[str, Any], group: Any, dst: int | None) -> tuple[dict[str, Any], ...]:
+class _Header(NamedTuple):
+    """Announces a rank's serialized state. A size of 0 says that the rank could not serialize it."""
+
+    nbytes: int
+    checksum: int
+
+
+def _gather_states(state: dict[str, Any], group: Any, dst: int | None) -> tuple[dict[str, Any], ...]:
     """Returns ``state`` of all ranks in rank order, on the CPU; empty on ranks other than ``dst``."""
     rank, world = rank_and_world(group)
     if dst is not None and dst not in range(world):
@@ -159,22 +203,26 @@ def _gathered(state: dict[str, Any], group: Any, dst: int | None) -> tuple[dict[
     from dance.base.packing import pack, unpack
 
     try:
-        own = bytearray(pack(restored(state)))
+        local_data = bytearray(pack(restored(state)))
     except ValueError:
         if world > 1:  # so that no rank waits for this one
-            _heads(bytearray(), group)
+            _gather_headers(bytearray(), group)
         raise
     if world == 1:
-        return (unpack(own),)
-    heads = _heads(own, group)
-    if failed := [source for source, (size, _) in enumerate(heads) if not size]:
-        raise ValueError(f"full_state_dict: rank {failed[0]} has a state that cannot be saved; see its error")
+        return (unpack(local_data),)
+
+    headers = _gather_headers(local_data, group)
+    for source, header in enumerate(headers):
+        if header.nbytes == 0:
+            raise ValueError(
+                f"full_state_dict: rank {source} has a state that cannot be saved; see its error"
+            )
     states = []
-    for source, (size, digest) in enumerate(heads):
-        data = own if source == rank else bytearray(size)
+    for source, header in enumerate(headers):
+        data = local_data if source == rank else bytearray(header.nbytes)
         broadcast_bytes(data, source, group)
-        if dst in (None, rank):
-            if _digest(data) != digest:
+        if dst is None or dst == rank:
+            if _compute_checksum(data) != header.checksum:
                 raise PeerError(f"full_state_dict: rank {source} sent a state with a wrong checksum")
             states.append(unpack(data))
     return tuple(states)
@@ -185,31 +233,32 @@ def broadcast_bytes(data: bytearray, source: int, group: Any = None) -> None:
     import torch
 
     for chunk in torch.split(torch.frombuffer(data, dtype=torch.uint8), _CHUNK_NBYTES):
-        moved = chunk.to(_device(group))
-        _distributed().broadcast(moved, group=group, group_src=source)
-        chunk.copy_(moved)
+        device_chunk = chunk.to(_choose_device(group))
+        _get_distributed().broadcast(device_chunk, group=group, group_src=source)
+        chunk.copy_(device_chunk)
 
 
-def _heads(data: bytearray, group: Any) -> list[list[int]]:
-    """Returns the length and the digest of each rank's data."""
+def _gather_headers(data: bytearray, group: Any) -> list[_Header]:
+    """Returns the length and the checksum of each rank's data."""
     import torch
 
-    own = torch.tensor([len(data), _digest(data)], dtype=torch.int64, device=_device(group))
-    heads = [torch.empty_like(own) for _ in range(rank_and_world(group)[1])]
-    _distributed().all_gather(heads, own, group=group)
-    return [head.tolist() for head in heads]
+    _, world = rank_and_world(group)
+    local_header = torch.tensor(
+        [len(data), _compute_checksum(data)], dtype=torch.int64, device=_choose_device(group)
+    )
+    headers = [torch.empty_like(local_header) for _ in range(world)]
+    _get_distributed().all_gather(headers, local_header, group=group)
+    return [_Header(*header.tolist()) for header in headers]
 
 
-def _digest(data: bytearray) -> int:
+def _compute_checksum(data: bytearray) -> int:
+    """Returns a hash that fits into an int64 tensor."""
     return int.from_bytes(hashlib.sha256(data).digest()[:8], "little", signed=True)
 
 
-def _device(group: Any) -> str:
-    return "cpu" if "cpu:" in _distributed().get_backend_config(group) else "cuda"
-
-
-def _is_part(value: Any) -> bool:
-    return isinstance(value, (dict, list)) or hasattr(value, "shape")
+def _choose_device(group: Any) -> str:
+    """Returns a device whose tensors ``group`` can send."""
+    return "cpu" if "cpu:" in _get_distributed().get_backend_config(group) else "cuda"
 
 
 def check_group(group: Any, caller: str) -> None:
@@ -234,5 +283,5 @@ class Copyable:
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         vars(self).update(state)
-        for name, make in self._recreated.items():
-            setattr(self, name, make())
+        for name, factory in self._recreated.items():
+            setattr(self, name, factory())

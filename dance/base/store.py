@@ -13,42 +13,52 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from dance.base.files import make_folder, write_atomic
 
 Part = dict[str, Any]  # describes a rank's part of a checkpoint: "step", "run", "rank" and other JSON values
+_PartT = TypeVar("_PartT", bound=Mapping[str, Any])
 
 
 @dataclass(frozen=True)
 class CheckpointStore:
-    """One layout: folders `STEP-00000120` with manifests `RANK-002.json`, whose numbers have `digits`."""
+    """Names, lists, writes and removes checkpoints.
 
-    step: str
-    rank: str
-    digits: int
+    With the fields ("step", "rank", 3), rank 2 has the manifest `step-00000120/rank-002.json` at step 120.
+    """
+
+    folder_prefix: str
+    manifest_prefix: str
+    rank_digits: int
 
     def folder(self, root: Path, step: int) -> Path:
-        return root / f"{self.step}-{step:08d}"
+        """Returns the folder of the checkpoint at ``step``."""
+        return root / f"{self.folder_prefix}-{step:08d}"
 
     def manifest(self, folder: Path, rank: int) -> Path:
-        return folder / f"{self.rank}-{rank:0{self.digits}d}.json"
+        """Returns the path of a rank's manifest in the folder of a checkpoint."""
+        return folder / f"{self.manifest_prefix}-{rank:0{self.rank_digits}d}.json"
 
     def step_of(self, folder: Path) -> int | None:
         """Returns the step in a folder's name; None if it is not that of a checkpoint."""
-        match = re.fullmatch(rf"{self.step}-(\d{{8,}})", folder.name)
+        match = re.fullmatch(rf"{self.folder_prefix}-(\d{{8,}})", folder.name)
         return int(match[1]) if match else None
 
     def folders(self, root: Path) -> dict[int, Path]:
         """Returns the checkpoints below `root` by step, complete or not, oldest first."""
-        found = ((self.step_of(root / name), root / name) for name in _names(root))
-        return dict(sorted((step, path) for step, path in found if step is not None and path.is_dir()))
+        checkpoints = []
+        for name in _list_names(root):
+            folder = root / name
+            step = self.step_of(folder)
+            if step is not None and folder.is_dir():
+                checkpoints.append((step, folder))
+        return dict(sorted(checkpoints))
 
     def ranks(self, folder: Path) -> set[int]:
         """Returns the ranks that have finished writing their part of a checkpoint."""
-        matches = (
-            re.fullmatch(rf"{self.rank}-(\d{{{self.digits},}})\.json", name) for name in _names(folder)
-        )
+        pattern = rf"{self.manifest_prefix}-(\d{{{self.rank_digits},}})\.json"
+        matches = [re.fullmatch(pattern, name) for name in _list_names(folder)]
         return {int(match[1]) for match in matches if match}
 
     def write(self, folder: Path, rank: int, files: Mapping[str, bytes], manifest: str) -> None:
@@ -60,12 +70,16 @@ class CheckpointStore:
 
     def remove(self, folder: Path, rank: int | None = None, *, only_temporary: bool = False) -> None:
         """Removes the files of one rank, or of all; never other files. Several ranks may call it at once."""
-        stem = rf"{self.rank}-\d+|.+-[0-9a-f]{{16}}" if rank is None else self.manifest(folder, rank).stem
-        pattern = rf"\.?({stem})\.(json|safetensors)(\.\d+\.tmp){'' if only_temporary else '?'}"
+        stem = rf"{self.manifest_prefix}-\d+|.+-[0-9a-f]{{16}}"  # named after a rank, or after a digest
+        if rank is not None:
+            stem = self.manifest(folder, rank).stem
+        # While it is written, a file has the name .NAME.PID.tmp.
+        pattern = rf"\.?({stem})\.(json|safetensors)(?P<temporary>\.\d+\.tmp)?"
         with suppress(OSError):
             # Manifests first, so that a half-removed part does not count.
-            for name in sorted(_names(folder), key=lambda name: not name.endswith(".json")):
-                if re.fullmatch(pattern, name):
+            for name in sorted(_list_names(folder), key=lambda name: not name.endswith(".json")):
+                match = re.fullmatch(pattern, name)
+                if match and (match["temporary"] or not only_temporary):
                     (folder / name).unlink(missing_ok=True)
             if not only_temporary:
                 folder.rmdir()  # fails while other files are left
@@ -82,20 +96,25 @@ def read_verified(file: Path, digest: str) -> bytes | None:
 
 
 def all_parts(
-    own: Sequence[Part], exchange: Callable[[dict[str, Any]], Sequence[Mapping[str, Any]]]
-) -> dict[tuple[int, str], dict[int, Part]]:
+    local_parts: Sequence[_PartT], all_gather: Callable[[dict[str, Any]], Sequence[Mapping[str, Any]]]
+) -> dict[tuple[int, str], dict[int, _PartT]]:
     """Returns the parts that any rank can read, by (step, run) and rank, newest first and equal at all ranks.
 
-    own: the parts that this rank can read. exchange: returns the JSON values of all ranks.
+    Args:
+        local_parts: The descriptions (see `Part`) of the parts that this rank can read.
+        all_gather: Returns the JSON messages of all ranks.
     """
-    found: dict[tuple[int, str], dict[int, Part]] = {}
-    parts = [part for each in exchange({"parts": own}) for part in each["parts"]]
+    parts = []
+    for message in all_gather({"parts": local_parts}):
+        parts += message["parts"]
+    checkpoints: dict[tuple[int, str], dict[int, _PartT]] = {}
     for part in sorted(parts, key=lambda part: part["rank"]):
-        found.setdefault((part["step"], part["run"]), {})[part["rank"]] = part
-    return dict(sorted(found.items(), reverse=True))
+        parts_by_rank = checkpoints.setdefault((part["step"], part["run"]), {})
+        parts_by_rank[part["rank"]] = part
+    return dict(sorted(checkpoints.items(), reverse=True))
 
 
-def _names(folder: Path) -> list[str]:
+def _list_names(folder: Path) -> list[str]:
     with suppress(OSError):
         return os.listdir(folder)
     return []

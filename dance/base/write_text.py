@@ -16,17 +16,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # only the functions that use rich import it, so that commands start fast
     from rich.table import Table
     from rich.text import Text
 
 # Control characters, line separators, marks of writing direction, and undecodable bytes of file names.
-_UNSEEN = re.compile(
+_INVISIBLE_CHARACTER = re.compile(
     "[\\x00-\\x1f\\x7f-\\x9f\\xad\\u200b\\u2060\\u2028-\\u202e\\u2066-\\u2069\\ud800-\\udfff\\ufeff]"
 )
 # Characters with a meaning anywhere, underscores beside a word, and list markers.
 _MARKDOWN = re.compile(r"[\\`*\[\]<>#|~$&]|(?<!\w)_|_(?!\w)|^[-+](?=\s)|(?<=\d)[.)](?=\s)")
-_LONGEST_NAME = 100  # bytes
+_MAX_NAME_NBYTES = 100
 # Names that Windows reserves for devices.
 _DEVICES = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)", re.IGNORECASE)
 
@@ -40,11 +40,13 @@ def print_anything() -> None:
 def visible(text: object, *, lines: bool = False) -> str:
     """Returns the text with invisible characters escaped as in Python; ``lines`` keeps line breaks."""
 
-    def escaped(match: re.Match[str]) -> str:
-        found = match[0]
-        return found if lines and found in "\n\t" else repr(found)[1:-1]
+    def escape(match: re.Match[str]) -> str:
+        character = match[0]
+        if lines and character in "\n\t":
+            return character
+        return repr(character).strip("'")
 
-    return _UNSEEN.sub(escaped, str(text))
+    return _INVISIBLE_CHARACTER.sub(escape, str(text))
 
 
 def in_terminal(text: object, style: str = "", *, lines: bool = False) -> Text:
@@ -67,10 +69,11 @@ def print_rows(columns: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> 
     from rich.table import Table
 
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
-    for k, column in enumerate(columns):
-        table.add_column(column, justify="right" if k else "left", no_wrap=True)
+    for position, column in enumerate(columns):
+        table.add_column(column, justify="left" if position == 0 else "right", no_wrap=True)
     for row in rows:
-        table.add_row(*(in_terminal(cell) if isinstance(cell, str) else cell for cell in row))
+        cells = [in_terminal(cell) if isinstance(cell, str) else cell for cell in row]
+        table.add_row(*cells)
     print_whole(table)
 
 
@@ -92,9 +95,10 @@ def in_markdown(text: object) -> str:
 
 def markdown_code(text: object) -> str:
     """Returns a code block, fenced by more backticks than the text has in a row."""
-    plain = visible(text, lines=True)
-    fence = "`" * max(3, 1 + max(map(len, re.findall("`+", plain)), default=0))
-    return f"{fence}\n{plain}\n{fence}"
+    code = visible(text, lines=True)
+    longest_run = max((len(run) for run in re.findall("`+", code)), default=0)
+    fence = "`" * max(3, longest_run + 1)
+    return f"{fence}\n{code}\n{fence}"
 
 
 def address(path: str) -> str:
@@ -107,11 +111,12 @@ def file_name(text: str, *, fallback: str) -> str:
 
     Different texts may give the same name; add `digest` to distinguish them.
     """
-    kept = "".join(c if c.isalnum() else "-" for c in text.lower())
-    name = "-".join(word for word in kept.split("-") if word) or fallback
-    if len(name.encode()) > _LONGEST_NAME or _DEVICES.fullmatch(name):
-        cut = name.encode()[: _LONGEST_NAME - 9].decode(errors="ignore")
-        return f"{cut}-{digest(text)}"
+    words = re.findall(r"[^\W_]+", text.lower())  # runs of letters and digits
+    name = "-".join(words) if words else fallback
+    if len(name.encode()) > _MAX_NAME_NBYTES or _DEVICES.fullmatch(name):
+        suffix = f"-{digest(text)}"
+        stem = name.encode()[: _MAX_NAME_NBYTES - len(suffix)].decode(errors="ignore")
+        return stem + suffix
     return name
 
 

@@ -15,9 +15,11 @@ Address = tuple[str, int]
 
 _LIBC = ctypes.PyDLL(None)  # keeps the GIL, so that all connections are read at nearly the same time
 _SO_COOKIE = 57  # a number that no other socket ever has
+_COOKIE_NBYTES = 8
+_ALGORITHM_NAME_NBYTES = 16
 _INFO_NBYTES = 224  # of struct tcp_info in Linux 4.19
 _ESTABLISHED = 1
-_QUEUED = 1.25  # a round trip of this multiple of the least one shows a queue
+_QUEUE_FACTOR = 1.25  # a round trip of this multiple of the least one shows a queue
 _CA_OPEN = 0
 _NO_THRESHOLD = 0x7FFFFFFF
 _UNMEASURED = 0xFFFFFFFF
@@ -53,7 +55,7 @@ class Counters:
 
     @property
     def has_queue(self) -> bool:
-        return self.round_trip_s > _QUEUED * self.min_round_trip_s
+        return self.round_trip_s > _QUEUE_FACTOR * self.min_round_trip_s
 
 
 @dataclass(frozen=True)
@@ -68,18 +70,26 @@ class Connection:
     @classmethod
     def of(cls, fd: int, sock: socket.socket) -> Connection:
         """Returns the connection of ``sock``, which its owner has as ``fd``. OSError if it has none."""
-        cookie = sock.getsockopt(socket.SOL_SOCKET, _SO_COOKIE, 8)
-        return cls(fd, cookie, plain_address(*sock.getsockname()[:2]), plain_address(*sock.getpeername()[:2]))
+        cookie = sock.getsockopt(socket.SOL_SOCKET, _SO_COOKIE, _COOKIE_NBYTES)
+        local_host, local_port, *_ = sock.getsockname()
+        peer_host, peer_port, *_ = sock.getpeername()
+        return cls(fd, cookie, plain_address(local_host, local_port), plain_address(peer_host, peer_port))
 
     def is_remote(self) -> bool:
         """Returns whether the peer is another machine."""
-        return self.peer[0] != self.local[0] and not is_loopback(self.peer[0])
+        local_host, _ = self.local
+        peer_host, _ = self.peer
+        return peer_host != local_host and not is_loopback(peer_host)
 
     def read(self) -> Counters | None:
         """Returns the counters; None if the connection has ended, or the kernel does not have them."""
-        info = self._option(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_NBYTES)
-        algorithm = self._option(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
-        if not self._is_open() or len(info) < _INFO_NBYTES or info[0] != _ESTABLISHED:
+        info = self._get_option(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_NBYTES)
+        algorithm = self._get_option(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _ALGORITHM_NAME_NBYTES)
+        if not self._is_open() or len(info) < _INFO_NBYTES:
+            return None
+        # The names and the offsets are those of struct tcp_info in linux/tcp.h.
+        state, ca_state = struct.unpack_from("2B", info, 0)
+        if state != _ESTABLISHED:
             return None
         mss, _, _, sacked = struct.unpack_from("4I", info, 16)
         rtt_us, _, ssthresh, cwnd = struct.unpack_from("4I", info, 68)
@@ -97,7 +107,7 @@ class Connection:
             lost_bytes=bytes_retrans * max(0.0, 1.0 - dsack_dups / max(1, total_retrans)),
             busy_s=1e-6 * busy_us,
             uses_bbr=algorithm.startswith(b"bbr"),
-            is_starting=ssthresh == _NO_THRESHOLD and info[1] == _CA_OPEN,
+            is_starting=ssthresh == _NO_THRESHOLD and ca_state == _CA_OPEN,
             pacing_s=cwnd * mss / max(1, pacing_rate),
         )
 
@@ -110,9 +120,10 @@ class Connection:
         )
 
     def _is_open(self) -> bool:
-        return self._option(socket.SOL_SOCKET, _SO_COOKIE, 8) == self.cookie
+        return self._get_option(socket.SOL_SOCKET, _SO_COOKIE, _COOKIE_NBYTES) == self.cookie
 
-    def _option(self, level: int, name: int, nbytes: int) -> bytes:
+    def _get_option(self, level: int, name: int, nbytes: int) -> bytes:
+        """Returns at most ``nbytes`` of a socket option; no bytes if the call fails."""
         value = ctypes.create_string_buffer(nbytes)
         length = ctypes.c_uint32(nbytes)
         if _LIBC.getsockopt(self.fd, level, name, value, ctypes.byref(length)):
@@ -128,7 +139,7 @@ def remote_connections() -> list[Connection]:
 def tcp_connections() -> list[Connection]:
     """Returns all connections of this process."""
     connections = []
-    for fd, sock in _numbered_sockets():
+    for fd, sock in _duplicate_tcp_sockets():
         with suppress(OSError):  # a listener, or closed meanwhile
             connections.append(Connection.of(fd, sock))
     return connections
@@ -139,11 +150,12 @@ def tcp_sockets() -> Iterator[socket.socket]:
 
     It yields none where the system does not list them, as on macOS.
     """
-    for _, sock in _numbered_sockets():
+    for _, sock in _duplicate_tcp_sockets():
         yield sock
 
 
-def _numbered_sockets() -> Iterator[tuple[int, socket.socket]]:
+def _duplicate_tcp_sockets() -> Iterator[tuple[int, socket.socket]]:
+    """Yields the descriptor of each TCP socket, and a duplicate that is open until the next is taken."""
     try:
         names = os.listdir("/proc/self/fd")
     except OSError:

@@ -18,14 +18,16 @@ from dance.base.tcp.connection import Counters
 DISTANT_S = 0.005
 """The round trip from which a peer counts as distant."""
 
-_LEAST_WINDOW_S = 0.04  # the kernel counts busy time in ticks of up to 10 ms
+_MIN_WINDOW_S = 0.04  # the kernel counts busy time in ticks of up to 10 ms
 _WINDOWS = 64  # that the rate is taken from
 _FULL_WINDOWS = 4
-_STEADY = 1.25  # rates within this factor count as equal
+_MIN_STALLED_WINDOWS = 4 * _FULL_WINDOWS
+_MIN_STALLED_SHARE = 0.75
+_STEADY_FACTOR = 1.25  # rates within this factor count as equal
 _PACKET_NBYTES = 1448
 _LOSS_PACKETS = 20_000  # the weight of a packet falls to 1/e after so many others
-_LEAST_LOSSES = 5  # fewer say little about their rate
-_BBR_TOLERATES = 0.1  # share of lost packets
+_MIN_LOSSES = 5  # fewer say little about their rate
+_BBR_MAX_LOSS = 0.1  # share of lost packets
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,10 +88,12 @@ class PathMeter:
         """Adds the ``counters`` of each open connection at ``time_s``."""
         if not counters:
             return
-        self._round_trip_s = max(now.min_round_trip_s for now in counters.values())
-        distant = [now for now in counters.values() if now.min_round_trip_s >= DISTANT_S]
-        self._uses_bbr = all(now.uses_bbr for now in distant or counters.values())
-        changes = [(self._counters[key], now) for key, now in counters.items() if key in self._counters]
+        samples = list(counters.values())
+        self._round_trip_s = max(sample.min_round_trip_s for sample in samples)
+        if self._round_trip_s >= DISTANT_S:  # then only the distant connections need BBR
+            samples = [sample for sample in samples if sample.min_round_trip_s >= DISTANT_S]
+        self._uses_bbr = all(sample.uses_bbr for sample in samples)
+        changes = [(self._counters[key], new) for key, new in counters.items() if key in self._counters]
         self._count_packets(changes)
         self._extend_window(time_s - self._time_s, changes)
         self._counters = counters
@@ -99,7 +103,7 @@ class PathMeter:
         """Returns the present estimate, or None if no round trip was measured."""
         if not self._round_trip_s:
             return None
-        rate_mbps, is_lower_bound = self._rate()
+        rate_mbps, is_lower_bound = self._estimate_rate()
         loss = min(1.0, max(0.0, self._lost_packets) / max(1.0, self._sent_packets))
         return PathEstimate(
             round_trip_s=self._round_trip_s,
@@ -112,57 +116,74 @@ class PathMeter:
         )
 
     def _count_packets(self, changes: list[tuple[Counters, Counters]]) -> None:
-        """Counts in full packets, because TCP often retransmits one packet as two."""
-        sent = sum(now.sent_bytes - before.sent_bytes for before, now in changes) / _PACKET_NBYTES
-        lost = sum(now.lost_bytes - before.lost_bytes for before, now in changes) / _PACKET_NBYTES
-        decay = math.exp(-sent / _LOSS_PACKETS)
-        self._sent_packets = decay * self._sent_packets + sent
-        self._lost_packets = decay * self._lost_packets + lost
+        """Updates the decaying totals of sent and lost packets from each connection's (old, new) counters.
+
+        It counts in full packets, because TCP often retransmits one packet as two.
+        """
+        sent_packets = sum(new.sent_bytes - old.sent_bytes for old, new in changes) / _PACKET_NBYTES
+        lost_packets = sum(new.lost_bytes - old.lost_bytes for old, new in changes) / _PACKET_NBYTES
+        decay = math.exp(-sent_packets / _LOSS_PACKETS)
+        self._sent_packets = decay * self._sent_packets + sent_packets
+        self._lost_packets = decay * self._lost_packets + lost_packets
 
     def _extend_window(self, elapsed_s: float, changes: list[tuple[Counters, Counters]]) -> None:
+        """Adds each connection's (old, new) counters to the open window, and closes it after a round trip."""
         window = self._window
-        busy_s = sum(now.busy_s - before.busy_s for before, now in changes)
-        backlogged = [now for before, now in changes if before.unsent_bytes and now.unsent_bytes]
+        busy_s = sum(new.busy_s - old.busy_s for old, new in changes)
+        backlog_samples = [new for old, new in changes if old.unsent_bytes and new.unsent_bytes]
         window.seconds += min(elapsed_s, busy_s)
         if busy_s:
-            window.delivered_bytes += sum(now.delivered_bytes - old.delivered_bytes for old, now in changes)
-        window.has_backlog &= bool(backlogged)
-        window.has_queue &= any(now.has_queue for now in backlogged)
-        if window.seconds >= max(_LEAST_WINDOW_S, self._round_trip_s):
+            window.delivered_bytes += sum(new.delivered_bytes - old.delivered_bytes for old, new in changes)
+        window.has_backlog &= bool(backlog_samples)
+        window.has_queue &= any(new.has_queue for new in backlog_samples)
+        if window.seconds >= max(_MIN_WINDOW_S, self._round_trip_s):
             if window.delivered_bytes > 0:
                 self._windows.append(window)
             self._window = _Window()
 
-    def _rate(self) -> tuple[float | None, bool]:
+    def _estimate_rate(self) -> tuple[float | None, bool]:
         """Returns the rate, and whether it is only a lower bound."""
         windows = list(self._windows)
         if not windows:
             return None, True
-        rates = [window.rate_mbps for window in windows]
-        for end in range(len(windows), _FULL_WINDOWS - 1, -1):
-            start = end - _FULL_WINDOWS
-            is_steady = max(rates[start:end]) < _STEADY * min(rates[start:end])
-            if is_steady and all(window.has_queue for window in windows[start:end]):
-                full_mbps = mean(rates[start:end])
-                reached_mbps = _reached_mbps(windows[start:])
-                if reached_mbps < _STEADY * full_mbps and max(rates[start:]) < _STEADY**2 * full_mbps:
-                    # If it was faster a moment ago, other traffic may be passing.
-                    return full_mbps, _reached_mbps(windows) > _STEADY * full_mbps
-                return reached_mbps, True
-        return _reached_mbps(windows), True
+        start = _find_last_full_stretch(windows)
+        if start is None:
+            return _compute_reached_mbps(windows), True
+        recent_rates = [window.rate_mbps for window in windows[start:]]
+        full_mbps = mean(recent_rates[:_FULL_WINDOWS])
+        recent_mbps = _compute_reached_mbps(windows[start:])
+        has_sped_up = (
+            recent_mbps >= _STEADY_FACTOR * full_mbps or max(recent_rates) >= _STEADY_FACTOR**2 * full_mbps
+        )
+        if has_sped_up:
+            return recent_mbps, True
+        # If it was faster a moment ago, other traffic may be passing.
+        was_faster = _compute_reached_mbps(windows) > _STEADY_FACTOR * full_mbps
+        return full_mbps, was_faster
 
     def _is_loss_limited(self, loss: float) -> bool:
-        if self._lost_packets < _LEAST_LOSSES or self._round_trip_s < DISTANT_S:
+        if self._lost_packets < _MIN_LOSSES or self._round_trip_s < DISTANT_S:
             return False
         if self._uses_bbr:
-            return loss > _BBR_TOLERATES
+            return loss > _BBR_MAX_LOSS
         # Other algorithms take every loss for congestion: data then waits although no queue has formed.
-        backlogged = [window for window in self._windows if window.has_backlog]
-        held_back = sum(not window.has_queue for window in backlogged)
-        return held_back >= max(4 * _FULL_WINDOWS, 0.75 * len(backlogged))
+        backlog_windows = [window for window in self._windows if window.has_backlog]
+        stalled_windows = [window for window in backlog_windows if not window.has_queue]
+        return len(stalled_windows) >= max(_MIN_STALLED_WINDOWS, _MIN_STALLED_SHARE * len(backlog_windows))
 
 
-def _reached_mbps(windows: list[_Window]) -> float:
+def _find_last_full_stretch(windows: list[_Window]) -> int | None:
+    """Returns where the last `_FULL_WINDOWS` windows in a row with a queue and a steady rate begin."""
+    rates = [window.rate_mbps for window in windows]
+    for start in reversed(range(len(windows) - _FULL_WINDOWS + 1)):
+        end = start + _FULL_WINDOWS
+        is_steady = max(rates[start:end]) < _STEADY_FACTOR * min(rates[start:end])
+        if is_steady and all(window.has_queue for window in windows[start:end]):
+            return start
+    return None
+
+
+def _compute_reached_mbps(windows: list[_Window]) -> float:
     """Returns the rate that a third of the bytes reached. Bunched acknowledgements inflate the highest."""
     remaining_bytes = sum(window.delivered_bytes for window in windows) / 3
     for window in sorted(windows, key=lambda window: -window.rate_mbps):

@@ -1,4 +1,8 @@
-"""`Monitor`: gives distant connections BBR, measures them, and warns if packet loss slows them down."""
+"""`Monitor`: gives distant connections BBR, measures them, and warns if packet loss slows them down.
+
+BBR is a congestion control of Linux that does not slow down at each lost packet. A connection is *distant*
+if its round trip takes at least `DISTANT_S`. Its *cookie* is the kernel's unique id of its socket.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,7 @@ _CPU_SHARE = 0.005  # of one core; many connections are read less often
 _CHECK_S = 2.0
 _SEARCH_S = 10.0
 _RESTARTS = 8  # of BBR, per connection
+_MAX_PACING_SHARE = 0.6  # of a round trip
 _WARNED = threading.Event()  # once per process
 
 
@@ -32,7 +37,7 @@ class Monitor:
         self._search = search
         self._wants_bbr = wants_bbr()
         self._connections: dict[bytes, Connection] = {}  # by cookie
-        self._undecided: set[bytes] = set()  # those that get BBR if they turn out to be distant
+        self._bbr_candidates: set[bytes] = set()  # those that get BBR if they turn out to be distant
         self._restarts_left: dict[bytes, int] = {}
         self._meter = PathMeter()
         self._estimate: PathEstimate | None = None  # None: out of date
@@ -42,11 +47,13 @@ class Monitor:
     def add(self, connections: Iterable[Connection], *, read_only: bool = False) -> None:
         """Measures ``connections`` from now on. Distant ones get BBR, unless they are ``read_only``."""
         with self._lock:
-            new = {conn.cookie: conn for conn in connections if conn.cookie not in self._connections}
-            self._connections.update(new)
+            new_connections = {
+                conn.cookie: conn for conn in connections if conn.cookie not in self._connections
+            }
+            self._connections.update(new_connections)
             if self._wants_bbr and not read_only:
-                self._undecided.update(new)
-        if new:
+                self._bbr_candidates.update(new_connections)
+        if new_connections:
             self._sample()
 
     def start(self) -> None:
@@ -62,13 +69,14 @@ class Monitor:
             return self._estimate
 
     def _sample(self) -> None:
+        """Passes the counters of all connections to the meter, and forgets connections that have ended."""
         with self._lock:
             samples: dict[Hashable, Counters] = {}
             for cookie, connection in list(self._connections.items()):
                 counters = connection.read()
                 if counters is None:
                     del self._connections[cookie]
-                    self._undecided.discard(cookie)
+                    self._bbr_candidates.discard(cookie)
                     self._restarts_left.pop(cookie, None)
                     continue
                 samples[cookie] = counters
@@ -77,9 +85,10 @@ class Monitor:
             self._estimate = None
 
     def _tune(self, connection: Connection, counters: Counters) -> None:
+        """Selects BBR once a connection turns out to be distant, and restarts it if it delays messages."""
         cookie = connection.cookie
-        if cookie in self._undecided and counters.min_round_trip_s:
-            self._undecided.remove(cookie)
+        if cookie in self._bbr_candidates and counters.min_round_trip_s:
+            self._bbr_candidates.remove(cookie)
             if counters.min_round_trip_s >= DISTANT_S and connection.select(b"bbr"):
                 self._restarts_left[cookie] = _RESTARTS
         elif self._restarts_left.get(cookie) and _paces_needlessly(counters):
@@ -88,7 +97,8 @@ class Monitor:
             connection.select(b"bbr")
 
     def _watch(self) -> None:
-        checked_s = searched_s = time.monotonic()
+        """Samples until `close`, and less often checks for loss and searches for new connections."""
+        last_check_s = last_search_s = time.monotonic()
         pause_s = _TICK_S
         while not self._closed.wait(pause_s):
             start_cpu_s = time.thread_time()
@@ -96,11 +106,11 @@ class Monitor:
             pause_s = max(_TICK_S, (time.thread_time() - start_cpu_s) / _CPU_SHARE)
             pause_s = min(pause_s, _CHECK_S) if self._connections else _CHECK_S
             now_s = time.monotonic()
-            if now_s > checked_s + _CHECK_S:
-                checked_s = now_s
+            if now_s > last_check_s + _CHECK_S:
+                last_check_s = now_s
                 self._check_loss()
-            if self._search is not None and now_s > searched_s + _SEARCH_S:
-                searched_s = now_s
+            if self._search is not None and now_s > last_search_s + _SEARCH_S:
+                last_search_s = now_s
                 self._search(self)
 
     def _check_loss(self) -> None:
@@ -120,7 +130,7 @@ def _paces_needlessly(counters: Counters) -> bool:
     """
     if not counters.is_starting or counters.unsent_bytes or counters.has_queue:
         return False
-    return counters.pacing_s > 0.6 * counters.round_trip_s
+    return counters.pacing_s > _MAX_PACING_SHARE * counters.round_trip_s
 
 
 def wants_bbr() -> bool:
