@@ -1,10 +1,15 @@
-"""Compression of a sharded model: `attach`, its state, and the collectives that FSDP then calls."""
+"""Compression of a sharded model: `attach`, its state, and the collectives that FSDP then calls.
+
+A *codec* says how to compress, and a *policy* chooses a codec for each call. A *message* is the flat tensor
+of gradients that FSDP reduce-scatters at once. With *error feedback*, the compression error of a message is
+kept as its *residual*, and added to the next one. A *site* is a set of ranks with fast links between them.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 from weakref import WeakValueDictionary
 
 import torch
@@ -23,10 +28,10 @@ from dance.distributed.request import MIN_BYTES
 from dance.distributed.settings_check import check_same, codec_in_words, common_seed
 from dance.errors import UnavailableError
 from dance.fsdp.message import GradientMessage, messages_of
-from dance.fsdp.replicas import Replicas, replica_group
+from dance.fsdp.replicas import ReplicaGroup, get_replica_group
 
 # Results of attach, by id of the FSDP module. Each keeps its modules alive, so that no id is reused.
-_ATTACHED: WeakValueDictionary[int, Compression] = WeakValueDictionary()
+_COMPRESSIONS: WeakValueDictionary[int, Compression] = WeakValueDictionary()
 _SAME_MODEL = "load it into the model that it was saved with"
 
 
@@ -67,7 +72,7 @@ def attach(
     Example:
         >>> compression = dance.fsdp.attach(fully_shard(model), "int8", gather_codec="int8")
     """
-    from torch.distributed import fsdp
+    from torch.distributed import fsdp  # slow to import, and most programs do without it
 
     if not hasattr(getattr(fsdp, "FSDPModule", None), "set_custom_reduce_scatter"):
         raise UnavailableError(
@@ -89,25 +94,31 @@ def attach(
         "min_bytes": min_bytes,
         "hierarchical": hierarchical,
     }
-    first, device = compression.messages[0], _device_of(module)
-    for group in (first.group, replica_group(first)):
+    first_message = compression.messages[0]
+    device = _get_mesh_device(module)
+    for group in (first_message.group, get_replica_group(first_message)):
         if group is not None:
             check_same("fsdp", settings, group, device)
             compression.seed = common_seed(compression.seed, group, device)
     for message in compression.messages:
         if message.key in compression.replicas:
             compression.replicas[message.key].install()
-        for each in message.modules:
-            each.set_custom_reduce_scatter(_ReduceScatter(compression, message))
+        for fsdp_module in message.modules:
+            fsdp_module.set_custom_reduce_scatter(_ReduceScatter(compression, message))
             if gather_codec is not None:
-                each.set_custom_all_gather(_AllGather(compression, gather_codec))
+                fsdp_module.set_custom_all_gather(_AllGather(compression, gather_codec))
     return compression
 
 
-def _device_of(module: torch.nn.Module) -> torch.device:
+def _get_mesh_device(module: torch.nn.Module) -> torch.device:
     """Returns the device that FSDP communicates on; parameters may be offloaded, or not made yet."""
-    meshes = [each.device_mesh for each in module.parameters() if hasattr(each, "device_mesh")]
+    meshes = [param.device_mesh for param in module.parameters() if hasattr(param, "device_mesh")]
     return torch.device(meshes[0].device_type)
+
+
+def _is_compressed(module_id: int) -> bool:
+    compression = _COMPRESSIONS.get(module_id)
+    return compression is not None and compression.attached
 
 
 class Compression(HasRankState):
@@ -132,30 +143,34 @@ class Compression(HasRankState):
         self.codec = to_codec(codec) if isinstance(codec, str) and codec != "auto" else codec
         self.messages = messages_of(module)
         self.attached = True
-        modules = [id(each) for message in self.messages for each in message.modules]
-        if any(other is not None and other.attached for other in map(_ATTACHED.get, modules)):
+        module_ids = []
+        for message in self.messages:
+            module_ids += [id(fsdp_module) for fsdp_module in message.modules]
+        if any(_is_compressed(module_id) for module_id in module_ids):
             raise ValueError(
                 "fsdp: the model is compressed already; set the codec of what attach returned "
                 f"(compression.codec = {str(codec)!r}), or call its detach() before attach"
             )
         # Residuals fit any codec that a policy may choose.
-        store = self.codec if isinstance(self.codec, Codec) else "int8"
-        self.feedback = ErrorFeedback(store, undo=undo) if feedback else None
+        feedback_codec = self.codec if isinstance(self.codec, Codec) else "int8"
+        self.feedback = ErrorFeedback(feedback_codec, undo=undo) if feedback else None
         self.min_bytes = min_bytes
         self.seed = seed
         self.hierarchical = hierarchical
-        self.replicas = {
-            message.key: Replicas(message, group, partial(self._between_replicas, message))
-            for message in self.messages
-            if hierarchical and (group := replica_group(message)) is not None
-        }
-        self._called: set[str] = set()  # keys of the messages of this backward pass, or the last
-        self._nonfinite = NonFiniteCalls()  # in one of them, at any rank
+        self.replicas: dict[str, ReplicaGroup] = {}  # by the key of each message on a replicated mesh
+        for message in self.messages:
+            group = get_replica_group(message)
+            if hierarchical and group is not None:
+                self.replicas[message.key] = ReplicaGroup(
+                    message, group, partial(self._sum_between_replicas, message)
+                )
+        self._reduced_keys: set[str] = set()  # of the messages of this backward pass, or the last
+        self._nonfinite_calls = NonFiniteCalls()  # true if one of them had NaN or infinity, at any rank
         self.bytes_sent = {"gradients": 0, "parameters": 0}
         self.raw_bytes = {"gradients": 0, "parameters": 0}
-        _ATTACHED.update(dict.fromkeys(modules, self))
+        _COMPRESSIONS.update(dict.fromkeys(module_ids, self))
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> NoReturn:
         raise TypeError(
             "fsdp: like the sharded model it serves, this cannot be copied or pickled; save state_dict() or "
             "full_state_dict()"
@@ -167,8 +182,9 @@ class Compression(HasRankState):
         Residuals and counts stay here. To continue with the residuals call
         ``new.load_state_dict(old.state_dict())``.
         """
-        for each in self.replicas.values() if self.attached else ():
-            each.remove()
+        if self.attached:
+            for group in self.replicas.values():
+                group.remove()
         self.attached = False
 
     def options(self) -> dict[str, Any]:
@@ -185,32 +201,34 @@ class Compression(HasRankState):
         work = call(
             codec=self.codec, feedback=self.feedback, key=message.key, nonfinite="zero", **self.options()
         )
-        return _Pending(self, "gradients", work, result)
+        return _CompressedWork(self, "gradients", work, result)
 
-    def _between_replicas(
+    def _sum_between_replicas(
         self, message: GradientMessage, shard: torch.Tensor, group: dist.ProcessGroup
     ) -> None:
+        """All-reduces this rank's shard of a message in place, compressed."""
         self.check(message, shard.numel() * message.world)
-        self.reduce(message, partial(dd.all_reduce, shard, group=group), shard).wait()
+        work = self.reduce(message, partial(dd.all_reduce, shard, group=group), shard)
+        work.wait()
 
     def count(self, kind: str, work: dd.Work) -> None:
-        """Adds the statistics of a completed collective."""
+        """Adds the statistics of a completed collective; ``kind`` is "gradients" or "parameters"."""
         stats = work.stats()
         self.bytes_sent[kind] += stats.bytes_sent
         self.raw_bytes[kind] += stats.raw_bytes
         if kind == "gradients" and self.feedback is not None:
-            self._nonfinite.add(stats)
+            self._nonfinite_calls.add(stats)
 
     def forget_step(self, applied: float = 0.0) -> None:
         """Restores the residuals from before the last step (`dance.ddp.CompressionState.forget_step`)."""
-        if self.feedback is not None and self._called:
+        if self.feedback is not None and self._reduced_keys:
             self.feedback.forget_step(applied)
-        self._nonfinite.clear()
+        self._nonfinite_calls.clear()
 
     def rescale(self, factor: float) -> None:
         """Multiplies all residuals by ``factor``, for a loss scale that has changed (torch.amp)."""
         if self.feedback is not None:
-            if self._nonfinite:
+            if self._nonfinite_calls:
                 self.forget_step()
             snapshot = self.feedback.state_dict()
             for residual in snapshot["residuals"].values():
@@ -218,7 +236,10 @@ class Compression(HasRankState):
             self.feedback.load_state_dict(snapshot)
 
     def check(self, message: GradientMessage, numel: int) -> None:
-        """Prepares the residuals of ``message`` for ``numel`` elements; ValueError if its size differs."""
+        """Prepares the residual of ``message`` before it is reduced.
+
+        Raises ValueError unless FSDP's tensor of ``numel`` elements has the gradients of all its parameters.
+        """
         if self.feedback is None:
             return
         if numel != message.numel:
@@ -227,18 +248,23 @@ class Compression(HasRankState):
                 "set_reduce_scatter_unused_params(True) on the model, pass feedback=False, or call detach() "
                 "and attach again after freezing some"
             )
-        if not self._called or message.key in self._called:  # another backward pass
-            if self._nonfinite:
-                self.forget_step()
-            # Any message counts: an optimizer may have some of the parameters only, and clear only these.
-            if not self._called or any(each.cleared for each in self.messages if each.key in self._called):
-                self.feedback.begin_step()
-            self._called.clear()
-        self._called.add(message.key)
+        if not self._reduced_keys or message.key in self._reduced_keys:
+            self._begin_backward_pass(self.feedback)
+        self._reduced_keys.add(message.key)
         residual = self.feedback.residual(message.key)
         if residual is not None:
-            only = message.group.rank() if message.key in self.replicas else None
-            message.clear_padding(residual, only)  # the sign codec does not decode 0 to 0
+            only_rank = message.group.rank() if message.key in self.replicas else None
+            message.clear_padding(residual, only_rank)  # the sign codec does not decode 0 to 0
+
+    def _begin_backward_pass(self, feedback: ErrorFeedback) -> None:
+        """Undoes the last step if it was not finite, and begins a new one unless gradients accumulate."""
+        if self._nonfinite_calls:
+            self.forget_step()
+        last_messages = [message for message in self.messages if message.key in self._reduced_keys]
+        # Any message counts: an optimizer may have some of the parameters only, and clear only these.
+        if not last_messages or any(message.are_grads_cleared() for message in last_messages):
+            feedback.begin_step()
+        self._reduced_keys.clear()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot of this rank: residuals by parameter, unsharded; empty without feedback.
@@ -248,16 +274,21 @@ class Compression(HasRankState):
         """
         if self.feedback is None:
             return {}
-        if self._nonfinite:
+        if self._nonfinite_calls:
             self.forget_step()
         state = restored(self.feedback.state_dict())
         residuals: dict[str, torch.Tensor] = {}
         steps: dict[str, int] = {}
         for message in self.messages:
-            steps |= {each.name: state["steps"].get(message.key, 0) for each in message.parameters}
-            if (flat := state["residuals"].get(message.key)) is not None:
-                replicas = self.replicas.get(message.key)
-                residuals |= message.split(flat if replicas is None else replicas.unsharded(flat))
+            for param in message.parameters:
+                steps[param.name] = state["steps"].get(message.key, 0)
+            residual = state["residuals"].get(message.key)
+            if residual is None:
+                continue
+            if message.key in self.replicas:
+                residual = self.replicas[message.key].unshard_residual(residual)
+            residuals.update(message.split(residual))
+        # "owed" lists the residuals, so that loading notices if a checkpoint format has dropped any.
         return with_whole({**state, "residuals": residuals, "steps": steps, "owed": tuple(residuals)})
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -265,9 +296,12 @@ class Compression(HasRankState):
 
         Raises ValueError, with nothing changed, for other parameters, another rank and lost residuals.
         """
-        if "ranks" in state:
-            ranks = [each for each in state["ranks"] if each]  # without feedback they are empty
-            state = error_feedback.reshard(ranks, *rank_and_world()) if ranks else {}
+        if "ranks" in state:  # a result of `full_state_dict`
+            rank_states = [rank_state for rank_state in state["ranks"] if rank_state]
+            if not rank_states:  # saved without feedback
+                return
+            rank, world = rank_and_world()
+            state = error_feedback.reshard(rank_states, rank, world)
         check_rank(state, "fsdp")
         state = restored(state)
         if not state:
@@ -275,45 +309,55 @@ class Compression(HasRankState):
         if self.feedback is None:
             raise ValueError("fsdp: the state holds residuals; attach with feedback=True to use them")
         check_residuals(state, "fsdp")
-        residuals: dict[str, torch.Tensor] = {}
-        steps: dict[str, int] = {}
-        left = dict(state["residuals"])
+
+        steps = {}
         for message in self.messages:
-            names = [each.name for each in message.parameters]
-            steps[message.key] = max((state["steps"].get(name, 0) for name in names), default=0)
-            found = {name: left.pop(name) for name in names if name in left}
-            if not found:
+            param_steps = [state["steps"].get(param.name, 0) for param in message.parameters]
+            steps[message.key] = max(param_steps, default=0)
+        residuals = self._join_residuals(state["residuals"])
+        local_residuals = dict(residuals)
+        for key, group in self.replicas.items():
+            if key in residuals:
+                local_residuals[key] = group.get_local_row(residuals[key])
+        self.feedback.load_state_dict({**state, "residuals": local_residuals, "steps": steps, "owed": ()})
+        for key, group in self.replicas.items():
+            group.keep_foreign_rows(residuals.get(key))
+
+    def _join_residuals(self, param_residuals: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Turns residuals by parameter into residuals by message. Raises ValueError if they do not fit."""
+        residuals = {}
+        unused_names = set(param_residuals)
+        for message in self.messages:
+            names = {param.name for param in message.parameters}
+            if names.isdisjoint(unused_names):
                 continue
-            for each in message.parameters:
-                if each.name not in found or tuple(found[each.name].shape) != each.shape:
+            for param in message.parameters:
+                if param.name not in unused_names or tuple(param_residuals[param.name].shape) != param.shape:
                     raise ValueError(
-                        f"fsdp: the state has no residual of {each.name!r} with shape {each.shape}; "
+                        f"fsdp: the state has no residual of {param.name!r} with shape {param.shape}; "
                         f"{_SAME_MODEL}"
                     )
-            residuals[message.key] = message.join(found)
-        if left:
-            raise ValueError(f"fsdp: the state has a residual of {min(left)!r}, unknown here; {_SAME_MODEL}")
-        own = {key: each.shard_of(residuals[key]) for key, each in self.replicas.items() if key in residuals}
-        self.feedback.load_state_dict({**state, "residuals": residuals | own, "steps": steps, "owed": ()})
-        for key, held in self.replicas.items():
-            held.keep_rest(residuals.get(key))
+            residuals[message.key] = message.join(param_residuals)
+            unused_names -= names
+        if unused_names:
+            raise ValueError(
+                f"fsdp: the state has a residual of {min(unused_names)!r}, unknown here; {_SAME_MODEL}"
+            )
+        return residuals
 
 
 class _Collective:
     """Base class of the collectives for `set_custom_reduce_scatter` and `set_custom_all_gather`."""
 
-    def __init__(self, compression: Compression, of: Any) -> None:
-        self._compression = compression
-        self._of = of
-
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
 
 
-def _returned(pending: dist.Work, async_op: bool) -> dist.Work | None:
-    if not async_op:
-        pending.wait()
-    return pending if async_op else None
+def _wait_unless_async(work: dist.Work, async_op: bool) -> dist.Work | None:
+    if async_op:
+        return work
+    work.wait()
+    return None
 
 
 class _ReduceScatter(_Collective):
@@ -323,6 +367,10 @@ class _ReduceScatter(_Collective):
     everywhere.
     """
 
+    def __init__(self, compression: Compression, message: GradientMessage) -> None:
+        self._compression = compression
+        self._message = message
+
     def __call__(
         self,
         output_tensor: torch.Tensor,
@@ -331,26 +379,33 @@ class _ReduceScatter(_Collective):
         op: Any,
         async_op: bool = False,
     ) -> dist.Work | None:
-        compression, message = self._compression, self._of
+        compression = self._compression
+        message = self._message
         if not compression.attached:
-            plain = torch_reduce_scatter
-            return plain(output_tensor, input_tensor, op, group=group, async_op=async_op)  # type: ignore[no-any-return]
+            torch_work: dist.Work | None = torch_reduce_scatter(
+                output_tensor, input_tensor, op, group=group, async_op=async_op
+            )
+            return torch_work
         if op not in (dist.ReduceOp.SUM, dist.ReduceOp.AVG):
             raise ValueError(
                 f"fsdp: gradients can be reduced by SUM and AVG, got {op}; call "
                 "set_force_sum_reduction_for_comms(True) on modules with a divide factor"
             )
         if message.key in compression.replicas:
-            return compression.replicas[message.key].add_within(
+            return compression.replicas[message.key].reduce_within_replica(
                 output_tensor, input_tensor, group, op, async_op
             )
         compression.check(message, input_tensor.numel())
         call = partial(dd.reduce_scatter_tensor, output_tensor, input_tensor, op, group)
-        return _returned(compression.reduce(message, call, output_tensor), async_op)
+        return _wait_unless_async(compression.reduce(message, call, output_tensor), async_op)
 
 
 class _AllGather(_Collective):
-    """Gathers the weights of one message; integer weights uncompressed."""
+    """Gathers the weights of one message; integer weights stay uncompressed."""
+
+    def __init__(self, compression: Compression, codec: str | Codec | Any) -> None:
+        self._compression = compression
+        self._codec = codec
 
     def __call__(
         self,
@@ -360,21 +415,25 @@ class _AllGather(_Collective):
         async_op: bool = False,
     ) -> dist.Work | None:
         if not self._compression.attached:
-            plain = torch_all_gather
-            return plain(output_tensor, input_tensor, group=group, async_op=async_op)  # type: ignore[no-any-return]
+            torch_work: dist.Work | None = torch_all_gather(
+                output_tensor, input_tensor, group=group, async_op=async_op
+            )
+            return torch_work
         work = dd.all_gather_into_tensor(
             output_tensor,
             input_tensor,
-            codec=self._of if input_tensor.is_floating_point() else "none",
+            codec=self._codec if input_tensor.is_floating_point() else "none",
             group=group,
             nonfinite="zero" if input_tensor.is_cuda else "raise",  # to raise, the host would wait
             **self._compression.options(),
         )
         assert work is not None
-        return _returned(_Pending(self._compression, "parameters", work, output_tensor), async_op)
+        return _wait_unless_async(
+            _CompressedWork(self._compression, "parameters", work, output_tensor), async_op
+        )
 
 
-class _Pending(dist.Work):
+class _CompressedWork(dist.Work):
     """A running collective, as a subclass of torch's Work, because FSDP waits for no other type.
 
     ``output`` is filled with NaN if any input was not finite.
@@ -382,14 +441,16 @@ class _Pending(dist.Work):
 
     def __init__(self, compression: Compression, kind: str, work: dd.Work, output: torch.Tensor) -> None:
         super().__init__()
-        self._compression, self._kind, self._work = compression, kind, work
+        self._compression = compression
+        self._kind = kind
+        self._work = work
         self._output = output
-        self._counted = False
+        self._is_counted = False
 
-    def wait(self, timeout: Any = None) -> bool:
+    def wait(self, timeout: object = None) -> bool:
         self._work.wait()
-        if not self._counted:
-            self._counted = True
+        if not self._is_counted:
+            self._is_counted = True
             self._compression.count(self._kind, self._work)
             self._work.stats().fill_nan_if_nonfinite(self._output)
         return True

@@ -1,10 +1,15 @@
-"""The layout of the gradients that FSDP reduce-scatters in one message."""
+"""The layout of the gradients that FSDP reduce-scatters in one *message*.
+
+FSDP splits each gradient of a module into one shard per rank, and pads the shards to equal sizes. The message
+is a flat tensor with a row per rank, which holds that rank's shard of every gradient. FSDP's own records are
+private classes, so they have the type Any here.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
@@ -13,85 +18,96 @@ import torch
 
 @dataclass(frozen=True, kw_only=True)
 class Parameter:
-    """One parameter. FSDP splits a gradient along ``dim`` into one part per rank and pads the last ones."""
+    """A parameter with its unsharded ``shape``. FSDP shards it along ``dim``."""
 
     name: str
     shape: tuple[int, ...]
     dim: int
 
-    def stacked(self, world: int) -> tuple[int, ...]:
-        """Returns the shape of all parts, concatenated along dimension 0."""
+    def get_stacked_shape(self, world: int) -> tuple[int, ...]:
+        """Returns the shape of the padded shards of ``world`` ranks, concatenated along dimension 0."""
         shape = list(self.shape)
-        part = -(-shape[self.dim] // world)
-        shape[self.dim] = part
+        shape[self.dim] = math.ceil(shape[self.dim] / world)
         shape[0] *= world
         return tuple(shape)
 
 
 @dataclass(frozen=True)
 class GradientMessage:
-    """The gradients of the trained ``parameters`` for ``world`` ranks: all parts of rank 0, then of rank 1.
+    """Describes one message.
 
-    ``key`` is the path of the first FSDP module that shares the message, ``sharded`` are FSDP's own records
-    of the parameters, ``group`` are the ranks that share the shards, ``param_group`` is FSDP's record of all.
+    Attributes:
+        key: The path of the first of ``modules``. It names the message's residual.
+        modules: The FSDP modules that share the message.
+        parameters: Those that are trained, in the order of the message.
+        world: The number of shards.
+        fsdp_params: FSDP's record of each of ``parameters``.
+        group: The process group of the ranks that hold the shards.
+        param_group: FSDP's record of all parameters of ``modules``.
     """
 
     key: str
     modules: tuple[Any, ...]
     parameters: tuple[Parameter, ...]
     world: int
-    sharded: tuple[Any, ...] = field(default=(), compare=False, repr=False)
+    fsdp_params: tuple[Any, ...] = field(default=(), compare=False, repr=False)
     group: Any = field(default=None, compare=False, repr=False)
     param_group: Any = field(default=None, compare=False, repr=False)
 
-    @property
-    def cleared(self) -> bool:
-        """Whether gradients were cleared, so that the next backward pass does not add to them."""
-        gradients = [each.sharded_param.grad for each in self.sharded]
-        if any(each is None for each in gradients):
+    def are_grads_cleared(self) -> bool:
+        """Returns whether gradients were cleared, so that the next backward pass does not add to them."""
+        grads = [fsdp_param.sharded_param.grad for fsdp_param in self.fsdp_params]
+        if any(grad is None for grad in grads):
             return True
-        return not any(bool(each.to_local().any()) for each in gradients)  # zero_grad(set_to_none=False)
+        return not any(bool(grad.to_local().any()) for grad in grads)  # zero_grad(set_to_none=False)
 
     @cached_property
-    def _sizes(self) -> list[int]:
-        return [math.prod(each.stacked(self.world)) // self.world for each in self.parameters]
+    def _shard_numels(self) -> list[int]:
+        """The elements of each parameter in one row, padding included."""
+        return [math.prod(param.get_stacked_shape(self.world)) // self.world for param in self.parameters]
 
     @property
     def numel(self) -> int:
-        return self.world * sum(self._sizes)
+        return self.world * sum(self._shard_numels)
 
-    def split(self, flat: torch.Tensor) -> dict[str, torch.Tensor]:
+    def split(self, flat_grads: torch.Tensor) -> dict[str, torch.Tensor]:
         """Returns a copy of each parameter's gradient, in its own shape."""
-        parts = torch.split(flat.view(self.world, -1), self._sizes, dim=1)
-        whole = {}
-        for each, part in zip(self.parameters, parts, strict=True):
-            stack = part.reshape(each.stacked(self.world))
-            if each.dim:
-                stack = torch.cat(stack.chunk(self.world), dim=each.dim)
-            whole[each.name] = stack.narrow(0, 0, each.shape[0]).clone()
-        return whole
+        rows = flat_grads.view(self.world, -1)
+        shards_by_param = torch.split(rows, self._shard_numels, dim=1)
+        grads = {}
+        for param, shards in zip(self.parameters, shards_by_param, strict=True):
+            padded_grad = shards.reshape(param.get_stacked_shape(self.world))
+            if param.dim != 0:
+                padded_grad = torch.cat(padded_grad.chunk(self.world), dim=param.dim)
+            grads[param.name] = padded_grad.narrow(0, 0, param.shape[0]).clone()
+        return grads
 
-    def join(self, whole: Mapping[str, torch.Tensor]) -> torch.Tensor:
-        """Returns the message of the gradients ``whole``, with zeros as padding: the inverse of `split`."""
-        parts = []
-        for each in self.parameters:
-            value = whole[each.name]
-            if each.dim:
-                value = torch.cat(value.chunk(self.world, dim=each.dim))
-            stack = value.new_zeros(each.stacked(self.world))
-            stack[: value.shape[0]] = value
-            parts.append(stack.reshape(self.world, -1))
-        return torch.cat(parts, dim=1).flatten()
+    def join(self, grads: Mapping[str, torch.Tensor]) -> torch.Tensor:
+        """Returns the message of unsharded gradients, with zeros as padding: the inverse of `split`."""
+        shards_by_param = []
+        for param in self.parameters:
+            grad = grads[param.name]
+            if param.dim != 0:
+                grad = torch.cat(grad.chunk(self.world, dim=param.dim))
+            padded_grad = grad.new_zeros(param.get_stacked_shape(self.world))
+            padded_grad[: grad.shape[0]] = grad
+            shards_by_param.append(padded_grad.reshape(self.world, -1))
+        return torch.cat(shards_by_param, dim=1).flatten()
 
-    def clear_padding(self, flat: torch.Tensor, only: int | None = None) -> None:
-        """Sets the padding between parameters to zero, in place; with ``only``, in that rank's part."""
-        ranks = range(self.world) if only is None else range(only, only + 1)
-        rows, first = flat.view(len(ranks), -1), 0
-        for each, size in zip(self.parameters, self._sizes, strict=True):
-            used = math.prod(each.shape)
-            for rank in range(max(ranks.start, used // size if size else self.world), ranks.stop):
-                rows[rank - ranks.start, first + max(0, used - rank * size) : first + size] = 0.0
-            first += size
+    def clear_padding(self, flat_grads: torch.Tensor, only_rank: int | None = None) -> None:
+        """Sets the padding to zero, in place. With ``only_rank``, ``flat_grads`` is just that rank's row."""
+        ranks = range(self.world) if only_rank is None else range(only_rank, only_rank + 1)
+        rows = flat_grads.view(len(ranks), -1)
+        offset = 0
+        for param, shard_numel in zip(self.parameters, self._shard_numels, strict=True):
+            if shard_numel == 0:
+                continue
+            numel = math.prod(param.shape)
+            first_padded_rank = numel // shard_numel
+            for rank in range(max(ranks.start, first_padded_rank), ranks.stop):
+                used_numel = max(0, numel - rank * shard_numel)
+                rows[rank - ranks.start, offset + used_numel : offset + shard_numel] = 0.0
+            offset += shard_numel
 
 
 Message = GradientMessage  # name of version 0.1
@@ -103,55 +119,63 @@ def messages_of(module: torch.nn.Module) -> tuple[GradientMessage, ...]:
     FSDP has no public interface for which parameters share a message, and in which order. This reads
     `_get_fsdp_state`, `fsdp_params`, `_orig_size`, `fsdp_placement` and `mesh_info` (torch 2.9 to 2.13).
     """
-    from torch.distributed.fsdp import FSDPModule
+    from torch.distributed.fsdp import FSDPModule  # slow to import, and most programs do without it
 
-    names = {id(each): name for name, each in module.named_parameters()}
-    found: dict[int, tuple[str, list[Any], Any]] = {}
-    for path, each in module.named_modules():
-        if not isinstance(each, FSDPModule):
+    param_names = {id(param): name for name, param in module.named_parameters()}
+    messages: dict[int, GradientMessage] = {}  # by the id of FSDP's parameter group
+    for path, submodule in module.named_modules():
+        if not isinstance(submodule, FSDPModule):
             continue
-        state = each._get_fsdp_state()
-        several = getattr(state, "_fsdp_param_groups", None)
-        groups = [state._fsdp_param_group] if several is None else several
-        if len(groups) > 1:
-            raise ValueError(
-                f"fsdp: {path!r} is sharded over several meshes; torch takes custom collectives for one only"
-            )
-        for group in groups:
-            if group is not None:
-                if not hasattr(group.mesh_info, "shard_mesh_size"):
-                    raise ValueError(
-                        f"fsdp: {path or type(each).__name__!r} is replicated, not sharded; call fully_shard "
-                        "with a mesh of shape (ranks, 1) instead, or use DDP and dance.ddp.attach"
-                    )
-                found.setdefault(id(group), (path, [], group))[1].append(each)
-    if not found:
+        param_group = _get_param_group(path, submodule)
+        if param_group is None:
+            continue
+        message = messages.get(id(param_group))
+        if message is None:
+            message = _make_message(path, param_group, param_names)
+        messages[id(param_group)] = replace(message, modules=(*message.modules, submodule))
+    if not messages:
         raise ValueError("fsdp: no module is sharded; call torch.distributed.fsdp.fully_shard first")
-    messages = []
-    for path, modules, group in found.values():
-        for each in group.fsdp_params:
-            if (
-                id(each.sharded_param) not in names
-            ):  # replaced by a load, which FSDP notices in its first step
-                each.reset_sharded_param()
-        trained = tuple(each for each in group.fsdp_params if each.sharded_param.requires_grad)
-        parameters = tuple(
-            Parameter(
-                name=names[id(each.sharded_param)],
-                shape=tuple(each._orig_size),
-                dim=each.fsdp_placement.dim,
-            )
-            for each in trained
+    return tuple(messages.values())
+
+
+def _get_param_group(path: str, fsdp_module: Any) -> Any:
+    """Returns FSDP's record of the parameters that a module manages; None if it manages none."""
+    state = fsdp_module._get_fsdp_state()
+    param_groups = getattr(state, "_fsdp_param_groups", None)
+    if param_groups is None:  # older versions of torch have just one
+        param_groups = [state._fsdp_param_group]
+    if len(param_groups) > 1:
+        raise ValueError(
+            f"fsdp: {path!r} is sharded over several meshes; torch takes custom collectives for one only"
         )
-        messages.append(
-            GradientMessage(
-                key=path,
-                modules=tuple(modules),
-                parameters=parameters,
-                world=group.mesh_info.shard_mesh_size,
-                sharded=trained,
-                group=group.mesh_info.shard_process_group,
-                param_group=group,
-            )
+    param_group = param_groups[0] if param_groups else None
+    if param_group is not None and not hasattr(param_group.mesh_info, "shard_mesh_size"):
+        name = path if path else type(fsdp_module).__name__
+        raise ValueError(
+            f"fsdp: {name!r} is replicated, not sharded; call fully_shard with a mesh of shape (ranks, 1) "
+            "instead, or use DDP and dance.ddp.attach"
         )
-    return tuple(messages)
+    return param_group
+
+
+def _make_message(key: str, param_group: Any, param_names: Mapping[int, str]) -> GradientMessage:
+    """Returns the message of a parameter group, still without modules. ``param_names`` is indexed by id."""
+    fsdp_params = []
+    parameters = []
+    for fsdp_param in param_group.fsdp_params:
+        if id(fsdp_param.sharded_param) not in param_names:
+            fsdp_param.reset_sharded_param()  # a load has replaced it, which FSDP notices in its first step
+        if fsdp_param.sharded_param.requires_grad:
+            name = param_names[id(fsdp_param.sharded_param)]
+            shape = tuple(fsdp_param._orig_size)
+            fsdp_params.append(fsdp_param)
+            parameters.append(Parameter(name=name, shape=shape, dim=fsdp_param.fsdp_placement.dim))
+    return GradientMessage(
+        key=key,
+        modules=(),
+        parameters=tuple(parameters),
+        world=param_group.mesh_info.shard_mesh_size,
+        fsdp_params=tuple(fsdp_params),
+        group=param_group.mesh_info.shard_process_group,
+        param_group=param_group,
+    )

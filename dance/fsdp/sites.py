@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
+from torch.distributed.device_mesh import DeviceMesh
 
 from dance.fsdp.message import messages_of
 
@@ -15,27 +16,38 @@ def separate_replicas(module: torch.nn.Module) -> None:
     FSDP then reduces gradients only within that row. Call it before the optimizer has any state. FSDP has no
     public way to change a mesh, so this sets what `fully_shard` derives from it (torch 2.9 to 2.13).
     """
-    from torch.distributed.device_mesh import DeviceMesh
-    from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
-    from torch.distributed.tensor._dtensor_spec import DTensorSpec
+    from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo  # private, and slow to import
 
-    rows: dict[Any, Any] = {}
-    for message in messages_of(module):
-        group = message.param_group
-        whole, mesh = group.mesh_info, group.mesh_info.mesh
+    row_infos: dict[DeviceMesh, FSDPMeshInfo] = {}
+    for message in messages_of(module):  # one for each of FSDP's parameter groups
+        mesh = message.param_group.mesh_info.mesh
         if mesh.ndim == 1:
             continue
-        if mesh not in rows:
-            names = mesh.mesh_dim_names
-            row = mesh[names[1]] if names else DeviceMesh.from_group(mesh.get_group(1), mesh.device_type)
-            rows[mesh] = FSDPMeshInfo(row, shard_mesh_dim=0)
-        within = rows[mesh]
-        for each in (group, *group.fsdp_params):
-            if each.post_forward_mesh_info == whole:
-                each.post_forward_mesh_info = within
-            each.mesh_info = within
-        for each in group.fsdp_params:
-            spec = each._sharding_spec
-            each._spmd_mesh, each._spmd_placements = within.mesh, spec.placements[1:]
-            each._sharding_spec = DTensorSpec(within.mesh, spec.placements[1:], tensor_meta=spec.tensor_meta)
-            each.sharded_param._spec = each._sharding_spec
+        if mesh not in row_infos:
+            row_infos[mesh] = FSDPMeshInfo(_get_row(mesh), shard_mesh_dim=0)
+        _move_to_row(message.param_group, row_infos[mesh])
+
+
+def _get_row(mesh: DeviceMesh) -> DeviceMesh:
+    """Returns the 1-D mesh of this rank's replica, given a mesh of shape (replicas, shards)."""
+    if mesh.mesh_dim_names:
+        return mesh[mesh.mesh_dim_names[1]]
+    return DeviceMesh.from_group(mesh.get_group(1), mesh.device_type)
+
+
+def _move_to_row(param_group: Any, row_info: Any) -> None:
+    """Gives an FSDPParamGroup and its parameters the FSDPMeshInfo ``row_info``."""
+    from torch.distributed.tensor._dtensor_spec import DTensorSpec  # private, and slow to import
+
+    old_info = param_group.mesh_info
+    for record in (param_group, *param_group.fsdp_params):
+        if record.post_forward_mesh_info == old_info:
+            record.post_forward_mesh_info = row_info
+        record.mesh_info = row_info
+    for fsdp_param in param_group.fsdp_params:
+        old_spec = fsdp_param._sharding_spec
+        placements = old_spec.placements[1:]  # without the dimension of the replicas
+        fsdp_param._spmd_mesh = row_info.mesh
+        fsdp_param._spmd_placements = placements
+        fsdp_param._sharding_spec = DTensorSpec(row_info.mesh, placements, tensor_meta=old_spec.tensor_meta)
+        fsdp_param.sharded_param._spec = fsdp_param._sharding_spec
