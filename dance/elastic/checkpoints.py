@@ -1,36 +1,46 @@
 """`Checkpoints`: saves the state of a training run, and resumes it with any world size.
 
-    FOLDER/step-00000120/model-0123456789abcdef.safetensors   a state, named after its SHA-256
-    FOLDER/step-00000120/rank-0002.json                       which of these files are the state of rank 2
-
-Ranks with equal states share a file. The manifest's "run" changes with each resume.
+A *part* is an object whose state is saved, such as the model. For each checkpoint, every rank writes a
+*manifest* that names the file of each part's state by its digest. A part of the class `HasRankState` has a
+different state at each rank, such as the *residuals* (pending compression errors) of error feedback. An
+*elastic* part has ``members``: nodes that may leave and join, and therefore save without collectives.
 """
 
 from __future__ import annotations
 
-import json
 import os
-import re
 import socket
 import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict, TypeVar, cast
 
 import torch
 
 from dance.base.files import make_folder, writing
 from dance.base.packing import pack, unpack
-from dance.base.snapshot import AllRanks, HasRankState, broadcast_bytes, rank_and_world, restored
-from dance.base.store import CheckpointStore, Part, all_parts, digest_of, read_verified
+from dance.base.snapshot import AllRanks, HasRankState, rank_and_world, restored
+from dance.base.store import all_parts, digest_of
 from dance.distributed.group import group_and_state
 from dance.distributed.settings_check import gather_over, gather_settings
-from dance.elastic.shards import cut, has_pieces, join, like_those_of, retyped
+from dance.elastic.files import STORE, Manifest, StateFile, fetch_states, read_manifests, write_states
+from dance.elastic.shards import extract_shards, has_pieces, reshard_states, restore_container_types
 from dance.errors import DanceError
 
-_RANDOM = "random"
-_STORE = CheckpointStore("step", "rank", 4)
+_RANDOM = "random"  # the name of the part with torch's global random state
+
+_Message = TypeVar("_Message", bound=Mapping[str, object])
+
+
+class _SaveNotice(TypedDict):
+    """What the ranks tell each other before they write."""
+
+    step: int
+    last: int | None  # the step that the rank saved last without an error
+    files: dict[str, str]  # the digest of each part's state
+    at: str  # the id of the rank's folder
+    run: str  # the id of the run; rank 0's counts
 
 
 class Checkpoints:
@@ -65,27 +75,20 @@ class Checkpoints:
     def __init__(self, path: str | os.PathLike[str], *, keep: int = 2, **parts: Any) -> None:
         if isinstance(keep, bool) or not isinstance(keep, int) or keep < 1:
             raise ValueError(f"Checkpoints: expected to keep at least 1, got {keep!r}")
-        for name, part in parts.items():
-            is_part = hasattr(part, "state_dict") and hasattr(part, "load_state_dict")
-            if name == _RANDOM or not (is_part or isinstance(part, torch.Generator)):
-                raise ValueError(
-                    f"Checkpoints: expected {name} to be an object with state_dict and load_state_dict or a "
-                    f"torch.Generator, under another name than {_RANDOM!r}, got {type(part).__name__}"
-                )
-        if not parts:
-            raise ValueError("Checkpoints: expected objects to save, as in model=model, optimizer=optimizer")
-        self._parts = {**parts, _RANDOM: _Random()}
-        # The part with elastic membership, if there is one.
-        self._elastic: Any = next((part for part in parts.values() if getattr(part, "members", None)), None)
+        _check_parts(parts)
+        self._parts = {**parts, _RANDOM: _GlobalGenerators()}
+        elastic_parts = [part for part in parts.values() if getattr(part, "members", None)]
+        self._elastic_part: Any = elastic_parts[0] if elastic_parts else None
         self._path = Path(path).expanduser()
-        own = "" if self._elastic is None else f"node-{self._elastic.members.node:04d}"
-        self._folder = self._path / own
-        self._own: set[int] | None = None  # steps resumed from or saved here; None before the first save
-        self._continued: set[int] = set()
+        self._folder = self._path
+        if self._elastic_part is not None:
+            self._folder = self._path / f"node-{self._elastic_part.members.node:04d}"
         self._keep = keep
-        self._run = ""
-        self._complete: list[int] = []  # steps that all ranks have saved
-        self._last: int | None = None  # the step that this rank saved last, without an error
+        self._run_id = ""
+        self._has_claimed_folder = False
+        self._managed_steps: set[int] = set()  # those that this run continues or has saved, and may delete
+        self._complete_steps: list[int] = []  # those that all ranks have saved
+        self._last_saved_step: int | None = None  # by this rank, without an error
 
     def save(self, step: int) -> None:
         """Saves all parts. All ranks call it, between two steps.
@@ -99,71 +102,84 @@ class Checkpoints:
             ValueError: Ranks save different steps or parts, or a state holds a value that cannot be stored.
             DanceError: Checkpoints of another run cannot be moved aside.
         """
-        rank, world = self._rank_and_world()
-        states = {name: _state_of(part) for name, part in self._parts.items()}
-        sharded = any(map(has_pieces, states.values()))
-        packed = {name: pack(state, f"Checkpoints: {name}") for name, state in states.items()}
-        files = {name: digest_of(data) for name, data in packed.items()}
-        own = {"step": step, "last": self._last, "files": files, "at": self._place(), "run": self._run}
-        given = self._exchange({**own, "run": self._run or os.urandom(8).hex()})
-        if any(each["step"] != step or each["files"].keys() != files.keys() for each in given):
-            told = "; ".join(f"rank {k}: step {each['step']}" for k, each in enumerate(given))
-            raise ValueError(
-                f"Checkpoints: ranks save different steps or parts ({told}); save the same at all"
-            )
-        self._run = given[0]["run"]
-        # Every rank has returned from its last call of `save`.
-        if self._last is not None and all(each["last"] == self._last for each in given):
-            self._complete = [*(each for each in self._complete if each != self._last), self._last]
-        self._complete = self._complete[-self._keep :]
-        if self._own is None:
-            self._own = self._claimed()
-        outdated = self._own - {*self._complete, step}
-        for each in outdated:
-            _STORE.remove(_STORE.folder(self._folder, each))
-        self._own = (self._own - outdated) | {step}
-        before = [each["files"] for each in given[:rank] if each["at"] == own["at"]]
-        mine = [name for name in files if all(each[name] != files[name] for each in before)]
-        part = {"run": self._run, "step": step, "rank": rank, "world": world}
-        text = json.dumps({**part, "files": files, "sharded": sharded}, sort_keys=True)
-        try:
-            _STORE.write(
-                _STORE.folder(self._folder, step),
-                rank,
-                {_file_name(name, files[name]): packed[name] for name in mine},
-                json.dumps({"check": digest_of(text.encode()), "part": text}),
-            )
-            self._last = step
-        except DanceError as error:
-            kept = (
-                f"the checkpoint after step {self._complete[-1]} stays" if self._complete else "none is kept"
-            )
-            warnings.warn(f"Checkpoints: training continues, but {error}; {kept}", stacklevel=2)
+        rank, world = self._get_rank_and_world()
+        states = {name: _extract_state(part) for name, part in self._parts.items()}
+        contents = {name: pack(state, f"Checkpoints: {name}") for name, state in states.items()}
+        digests = {name: digest_of(data) for name, data in contents.items()}
+        notices = self._announce_save(step, digests)
+        self._run_id = notices[0]["run"]
+        self._update_complete_steps(notices)
+        if not self._has_claimed_folder:
+            self._claim_folder()
+        self._remove_outdated_steps(step)
 
-    def _claimed(self) -> set[int]:
-        """Moves checkpoints that this run does not continue aside; returns the steps of the others."""
-        others = {k: path for k, path in _STORE.folders(self._folder).items() if k not in self._continued}
-        self._exchange({})  # all ranks have listed it before one changes the folder
+        is_sharded = any(has_pieces(state) for state in states.values())
+        manifest = Manifest(
+            run=self._run_id, step=step, rank=rank, world=world, files=digests, sharded=is_sharded
+        )
+        unique_contents = {name: contents[name] for name in _select_parts_to_write(notices, rank)}
+        try:
+            write_states(self._folder, manifest, unique_contents)
+            self._last_saved_step = step
+        except DanceError as error:
+            consequence = "none is kept"
+            if self._complete_steps:
+                consequence = f"the checkpoint after step {self._complete_steps[-1]} stays"
+            warnings.warn(f"Checkpoints: training continues, but {error}; {consequence}", stacklevel=2)
+
+    def _announce_save(self, step: int, digests: dict[str, str]) -> list[_SaveNotice]:
+        """Returns the notices of all ranks. Raises ValueError unless they save the same step and parts."""
+        run_id = self._run_id if self._run_id else _make_run_id()
+        folder_id = _identify_folder(self._folder)
+        notices = self._all_gather(
+            _SaveNotice(step=step, last=self._last_saved_step, files=digests, at=folder_id, run=run_id)
+        )
+        if any(notice["step"] != step or notice["files"].keys() != digests.keys() for notice in notices):
+            steps = "; ".join(f"rank {rank}: step {notice['step']}" for rank, notice in enumerate(notices))
+            raise ValueError(
+                f"Checkpoints: ranks save different steps or parts ({steps}); save the same at all"
+            )
+        return notices
+
+    def _update_complete_steps(self, notices: Sequence[_SaveNotice]) -> None:
+        """Counts the previous checkpoint as complete if all ranks now report that they have written it."""
+        step = self._last_saved_step
+        if step is not None and all(notice["last"] == step for notice in notices):
+            if step in self._complete_steps:
+                self._complete_steps.remove(step)
+            self._complete_steps.append(step)
+        self._complete_steps = self._complete_steps[-self._keep :]
+
+    def _remove_outdated_steps(self, new_step: int) -> None:
+        """Deletes this run's checkpoints, except the last complete ones and that of ``new_step``."""
+        self._managed_steps.add(new_step)
+        outdated_steps = self._managed_steps - {*self._complete_steps, new_step}
+        for step in outdated_steps:
+            STORE.remove(STORE.folder(self._folder, step))
+        self._managed_steps -= outdated_steps
+
+    def _claim_folder(self) -> None:
+        """Moves the checkpoints that this run does not continue into a sub-folder. All ranks call it."""
+        folders = STORE.folders(self._folder)
+        foreign_steps = [step for step in folders if step not in self._managed_steps]
+        self._all_gather({})  # all ranks have listed it before one changes the folder
         failure = None
-        if others:
-            aside = self._folder / f"previous-{self._run}"
+        if foreign_steps:
+            archive = self._folder / f"previous-{self._run_id}"
+            steps = ", ".join(str(step) for step in foreign_steps)
             try:
-                with writing(aside):
-                    aside.mkdir(exist_ok=True)
-                    for path in others.values():
-                        with suppress(FileNotFoundError):  # another rank has moved it
-                            path.rename(aside / path.name)
+                _move_folders([folders[step] for step in foreign_steps], archive)
                 warnings.warn(
-                    f"Checkpoints: this run does not continue those of step {', '.join(map(str, others))}; "
-                    f"they are now in {aside}",
+                    f"Checkpoints: this run does not continue those of step {steps}; "
+                    f"they are now in {archive}",
                     stacklevel=3,
                 )
             except DanceError as error:
                 failure = f"Checkpoints: the folder holds checkpoints of another run, and {error}"
-        for each in self._exchange({"failure": failure}):
-            if each["failure"]:
-                raise DanceError(each["failure"])
-        return set(self._continued)
+        for outcome in self._all_gather({"failure": failure}):
+            if outcome["failure"]:
+                raise DanceError(outcome["failure"])
+        self._has_claimed_folder = True
 
     def resume(self) -> int:
         """Loads the newest intact checkpoint. All ranks call it.
@@ -178,198 +194,261 @@ class Checkpoints:
             DanceError: The folder cannot be created.
         """
         make_folder(self._folder)
-        self._own, self._continued = None, set()
-        folder, own = self._folder, _parts_in(self._folder)
-        if self._elastic is not None and not own:  # nodes that began together have saved as ranks
-            folder, node = self._path, self._elastic.members.node
-            own = [{**part, "rank": 0, "world": 1} for part in _parts_in(folder) if part["rank"] == node]
-        found = all_parts(own, self._exchange)
-        run = self._exchange({"run": os.urandom(8).hex()})[0]["run"]
-        whole = [key for key, parts in found.items() if len(parts) == next(iter(parts.values()))["world"]]
-        rest = sorted(found.keys() - whole, key=lambda key: (len(found[key]), key))
-        for key in (*whole, *reversed(rest)):
-            if self._load(folder, [*found[key].values()]):
-                self._run, self._last = run, None
-                self._complete = sorted({step for step, _ in whole if step <= key[0]})[-self._keep :]
-                # A checkpoint with parts that were not loaded holds more than the next ones will.
-                if all(part["files"].keys() <= self._parts.keys() for part in found[key].values()):
-                    steps = _STORE.folders(self._folder).items()
-                    self._continued = {k for k, path in steps if k <= key[0] or not _STORE.ranks(path)}
-                else:
-                    self._complete = []
-                return key[0]
-        self._run, self._last, self._complete = run, None, []
-        return 0
+        self._has_claimed_folder = False
+        self._managed_steps = set()
+        root, local_manifests = self._read_local_manifests()
+        checkpoints = self._gather_checkpoints(local_manifests)
+        proposals = self._all_gather({"run": _make_run_id()})
 
-    def _load(self, folder: Path, parts: Sequence[Part]) -> bool:
-        """Loads the checkpoint of ``parts``, in order of rank; False if a file is missing at all ranks."""
-        rank, world = self._rank_and_world()
-        step, former = parts[0]["step"], parts[0]["world"]
-        ranks = [part["rank"] for part in parts]
-        own = rank % len(parts)
-        wanted: dict[str, list[tuple[str, str]]] = {}  # by part: the files of one rank or of all, own first
-        lacking = self._lacking(parts[own])
-        same = len(parts) == former == world
-        for name, part in self._parts.items():
-            if name in lacking:
-                continue
-            all_of_them = not same and (isinstance(part, HasRankState) or parts[own].get("sharded"))
-            order = [own, *(k for k in range(len(parts)) if k != own)] if all_of_them else [own]
-            wanted[name] = [(name, parts[k]["files"][name]) for k in order]
-        needed = dict.fromkeys(file for files in wanted.values() for file in files)
-        data = self._fetch(folder, step, list(needed))
-        if data is None:
+        loaded_manifests = None
+        for manifests in checkpoints:
+            if self._try_to_load(root, manifests):
+                loaded_manifests = manifests
+                break
+        self._run_id = proposals[0]["run"]
+        self._last_saved_step = None
+        self._complete_steps = []
+        if loaded_manifests is None:
+            return 0
+        step = loaded_manifests[0]["step"]
+        # A checkpoint with parts that were not loaded holds more than the next ones will, so it must stay.
+        if all(manifest["files"].keys() <= self._parts.keys() for manifest in loaded_manifests):
+            self._adopt_checkpoints(checkpoints, step)
+        return step
+
+    def _read_local_manifests(self) -> tuple[Path, list[Manifest]]:
+        """Returns the folder that this rank resumes from, and the manifests in it."""
+        manifests = read_manifests(self._folder)
+        if manifests or self._elastic_part is None:
+            return self._folder, manifests
+        # Nodes that began together have saved as ranks. Each takes its own state, as a world of one.
+        for manifest in read_manifests(self._path):
+            if manifest["rank"] == self._elastic_part.members.node:
+                manifest["rank"] = 0
+                manifest["world"] = 1
+                manifests.append(manifest)
+        return self._path, manifests
+
+    def _gather_checkpoints(self, local_manifests: list[Manifest]) -> list[list[Manifest]]:
+        """Returns the manifests of each checkpoint that any rank sees, in the order in which to try them.
+
+        Complete checkpoints come first, newest first. Of the others, those with more ranks come first.
+        """
+        complete_checkpoints = []
+        partial_checkpoints = []
+        for manifests_by_rank in all_parts(local_manifests, self._all_gather).values():  # newest first
+            manifests = list(manifests_by_rank.values())
+            if _is_complete(manifests):
+                complete_checkpoints.append(manifests)
+            else:
+                partial_checkpoints.append(manifests)
+        return complete_checkpoints + sorted(partial_checkpoints, key=len, reverse=True)
+
+    def _adopt_checkpoints(self, checkpoints: list[list[Manifest]], last_step: int) -> None:
+        """Makes the checkpoints up to ``last_step``, and folders without any manifest, those of this run."""
+        complete_steps = {manifests[0]["step"] for manifests in checkpoints if _is_complete(manifests)}
+        earlier_steps = sorted(step for step in complete_steps if step <= last_step)
+        self._complete_steps = earlier_steps[-self._keep :]
+        for step, folder in STORE.folders(self._folder).items():
+            if step <= last_step or not STORE.ranks(folder):
+                self._managed_steps.add(step)
+
+    def _try_to_load(self, root: Path, manifests: Sequence[Manifest]) -> bool:
+        """Loads the checkpoint of ``manifests``. Returns False if a file is missing at all ranks."""
+        rank, _ = self._get_rank_and_world()
+        manifest = manifests[rank % len(manifests)]  # ranks take the states of former ranks in turn
+        missing_names = self._find_missing_parts(manifest)
+        names = [name for name in self._parts if name not in missing_names]
+        files: set[StateFile] = set()
+        for name in names:
+            sources = manifests if self._needs_all_states(name, manifest, manifests) else [manifest]
+            files.update(StateFile(name, source["files"][name]) for source in sources)
+
+        step = manifest["step"]
+        contents = fetch_states(STORE.folder(root, step), files, rank, self._all_gather)
+        if contents is None:
             if rank == 0:
                 warnings.warn(f"Checkpoints: step {step} is damaged; trying another", stacklevel=3)
             return False
-        if len(parts) < former and rank == 0:
-            lost = ", ".join(str(each) for each in range(former) if each not in ranks)
-            warnings.warn(
-                f"Checkpoints: the state of rank {lost} after step {step} is on no machine here; resuming "
-                "without its residuals. A shared folder would keep them",
-                stacklevel=3,
-            )
-        if lacking and rank == 0:
-            warnings.warn(
-                f"Checkpoints: step {step} has no {', '.join(lacking)}, which is not restored", stacklevel=3
-            )
+        if rank == 0:
+            _warn_of_gaps(manifests, missing_names)
         # The elastic part comes last: it may replace the model with that of another node.
-        for name, files in sorted(wanted.items(), key=lambda item: self._parts[item[0]] is self._elastic):
-            states = [unpack(data[file]) for file in files]
-            target = self._parts[name]
-            if isinstance(target, (_Random, torch.Generator)):
-                # A new rank must not repeat another's random numbers, unless all ranks share one state.
-                if rank < former or len({part["files"][name] for part in parts}) == 1:
-                    _load_random(target, states[0])
-            elif target is self._elastic:
-                target.rejoin(states[0])
-            elif isinstance(target, HasRankState) and not same:
-                in_order = [*states[1 : own + 1], states[0], *states[own + 1 :]]
-                target.load_state_dict(
-                    {"ranks": [_numbered(s, k, len(states)) for k, s in enumerate(in_order)]}
-                )
-            else:
-                if has_pieces(states[0]):
-                    states = [join(states, like_those_of(target))]
-                elif not isinstance(target, (HasRankState, AllRanks, torch.nn.Module, torch.optim.Optimizer)):
-                    with suppress(Exception):  # some objects have no state before they are loaded
-                        states = [retyped(states[0], target.state_dict())]
-                target.load_state_dict(states[0])
+        names.sort(key=lambda name: self._parts[name] is self._elastic_part)
+        for name in names:
+            self._load_part(name, manifest, manifests, contents)
         return True
 
-    def _lacking(self, saved: Part) -> list[str]:
+    def _needs_all_states(self, name: str, manifest: Manifest, manifests: Sequence[Manifest]) -> bool:
+        """Returns whether a part may need resharding, and so the states of all former ranks."""
+        _, world = self._get_rank_and_world()
+        if _is_complete(manifests) and len(manifests) == world:
+            return False
+        return isinstance(self._parts[name], HasRankState) or manifest.get("sharded", False)
+
+    def _load_part(
+        self,
+        name: str,
+        manifest: Manifest,
+        manifests: Sequence[Manifest],
+        contents: Mapping[StateFile, bytearray],
+    ) -> None:
+        """Loads one part. Of the checkpoint's ``manifests``, this rank continues ``manifest``."""
+
+        def read_state(source: Manifest) -> Any:
+            return unpack(contents[StateFile(name, source["files"][name])])
+
+        part = self._parts[name]
+        state = read_state(manifest)
+        needs_all_states = self._needs_all_states(name, manifest, manifests)
+        if isinstance(part, (_GlobalGenerators, torch.Generator)):
+            # A new rank must not repeat another's random numbers, unless all ranks share one state.
+            rank, _ = self._get_rank_and_world()
+            digests = {source["files"][name] for source in manifests}
+            if rank < manifest["world"] or len(digests) == 1:
+                part.set_state(state)
+        elif part is self._elastic_part:
+            part.rejoin(state)
+        elif isinstance(part, HasRankState) and needs_all_states:
+            states = [read_state(source) for source in manifests]
+            _renumber_ranks(states)
+            part.load_state_dict({"ranks": states})
+        elif has_pieces(state):  # shards of DTensors
+            states = [state]
+            if needs_all_states:
+                states += [read_state(source) for source in manifests if source is not manifest]
+            part.load_state_dict(reshard_states(states, part))
+        else:
+            _load_plain_state(part, state)
+
+    def _find_missing_parts(self, manifest: Manifest) -> list[str]:
         """Returns the parts that a checkpoint lacks. Raises ValueError if it has others in their place."""
-        lacking = [name for name in self._parts if name not in saved["files"]]
-        if lacking and (others := [name for name in saved["files"] if name not in self._parts]):
+        missing_names = [name for name in self._parts if name not in manifest["files"]]
+        extra_names = [name for name in manifest["files"] if name not in self._parts]
+        if missing_names and extra_names:
             raise ValueError(
-                f"Checkpoints: step {saved['step']} has no {', '.join(lacking)}, but "
-                f"{', '.join(others)}; pass the parts under the names that they were saved with"
+                f"Checkpoints: step {manifest['step']} has no {', '.join(missing_names)}, but "
+                f"{', '.join(extra_names)}; pass the parts under the names that they were saved with"
             )
-        return lacking
+        return missing_names
 
-    def _rank_and_world(self) -> tuple[int, int]:
-        return rank_and_world() if self._elastic is None else (0, 1)
+    def _get_rank_and_world(self) -> tuple[int, int]:
+        """Returns the rank and the world size. An elastic node saves alone, as rank 0 of 1."""
+        return rank_and_world() if self._elastic_part is None else (0, 1)
 
-    def _exchange(self, own: Mapping[str, Any]) -> list[dict[str, Any]]:
-        """Returns the JSON values of all ranks, in order of rank."""
-        _, world = self._rank_and_world()
+    def _all_gather(self, message: _Message) -> list[_Message]:
+        """Returns the messages of all ranks, in order of rank. They travel as JSON."""
+        _, world = self._get_rank_and_world()
         if world == 1:
-            return [dict(own)]
-        return gather_settings(own, gather_over(None, group_and_state(None)[1].device)) or [dict(own)] * world
-
-    def _fetch(
-        self, folder: Path, step: int, files: Sequence[tuple[str, str]]
-    ) -> dict[tuple[str, str], bytearray] | None:
-        """Returns ``files``, some from other ranks; None, at all ranks, if one is missing everywhere."""
-        data = {file: _read(folder, step, *file) for file in files}
-        lacking = self._exchange({"files": [file for file, found in data.items() if found is None]})
-        asked = sorted({(name, digest) for each in lacking for name, digest in each["files"]})
-        if not asked:
-            return {file: found for file, found in data.items() if found is not None}
-        here = {file: data.get(file) or _read(folder, step, *file) for file in asked}
-        sizes = self._exchange({"sizes": [len(here[file] or b"") for file in asked]})
-        sources = [
-            next((k for k, each in enumerate(sizes) if each["sizes"][i]), None) for i in range(len(asked))
-        ]
-        if None in sources:
-            return None
-        for number, (file, source) in enumerate(zip(asked, sources, strict=True)):
-            assert source is not None
-            held = here[file] if source == self._rank_and_world()[0] else None
-            received = held or bytearray(sizes[source]["sizes"][number])
-            broadcast_bytes(received, source)
-            if file in data:
-                if digest_of(received) != file[1]:
-                    raise DanceError(
-                        f"Checkpoints: rank {source} sent other bytes than it saved; start again"
-                    )
-                data[file] = received
-        return {file: found for file, found in data.items() if found is not None}
-
-    def _place(self) -> str:
-        """Returns an id that is equal for ranks that write to the same folder on one machine."""
-        try:
-            about = self._folder.stat()
-        except OSError:
-            return f"{socket.gethostname()} {os.getpid()}"
-        return f"{socket.gethostname()} {about.st_dev} {about.st_ino}"
+            return [message]
+        _, group_state = group_and_state(None)
+        messages = gather_settings(message, gather_over(None, group_state.device))
+        if messages is None:  # all are equal
+            return [message] * world
+        return cast("list[_Message]", messages)
 
 
-def _parts_in(root: Path) -> list[Part]:
-    """Returns the manifests below ``root`` that pass their checks."""
-    found = []
-    for folder in _STORE.folders(root).values():
-        for rank in sorted(_STORE.ranks(folder)):
-            with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
-                head = json.loads(_STORE.manifest(folder, rank).read_bytes())
-                if digest_of(head["part"].encode()) == head["check"]:
-                    found.append(json.loads(head["part"]))
-    return found
+class _GlobalGenerators:
+    """torch's own generators, of the CPU and of this process's GPU, with the methods of a torch.Generator."""
 
-
-def _file_name(name: str, digest: str) -> str:
-    if not re.fullmatch("[0-9a-f]{64}", digest):  # it may come from a peer, and becomes a path
-        raise ValueError(f"Checkpoints: expected a SHA-256 digest, got {digest!r}")
-    return f"{name}-{digest[:16]}.safetensors"
-
-
-def _read(root: Path, step: int, name: str, digest: str) -> bytearray | None:
-    """Returns a state as it was written; None if it is missing or damaged."""
-    with suppress(OSError, ValueError):
-        if data := read_verified(_STORE.folder(root, step) / _file_name(name, digest), digest):
-            return bytearray(data)
-    return None
-
-
-class _Random:
-    """torch's own generators, of the CPU and of this process's GPU."""
-
-    def state_dict(self) -> dict[str, torch.Tensor]:
+    def get_state(self) -> dict[str, torch.Tensor]:
         state = {"cpu": torch.get_rng_state()}
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             state["cuda"] = torch.cuda.get_rng_state()
         return state
 
-    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+    def set_state(self, state: Mapping[str, torch.Tensor]) -> None:
         torch.set_rng_state(state["cpu"])
         if "cuda" in state and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             torch.cuda.set_rng_state(state["cuda"])
 
 
-def _load_random(target: Any, state: Any) -> None:
-    if isinstance(target, torch.Generator):
-        target.set_state(state)
-    else:
-        target.load_state_dict(state)
+def _check_parts(parts: Mapping[str, object]) -> None:
+    if not parts:
+        raise ValueError("Checkpoints: expected objects to save, as in model=model, optimizer=optimizer")
+    for name, part in parts.items():
+        is_stateful = hasattr(part, "state_dict") and hasattr(part, "load_state_dict")
+        if name == _RANDOM or not (is_stateful or isinstance(part, torch.Generator)):
+            raise ValueError(
+                f"Checkpoints: expected {name} to be an object with state_dict and load_state_dict or a "
+                f"torch.Generator, under another name than {_RANDOM!r}, got {type(part).__name__}"
+            )
 
 
-def _state_of(part: Any) -> Any:
-    if isinstance(part, torch.Generator):
+def _make_run_id() -> str:
+    return os.urandom(8).hex()
+
+
+def _identify_folder(folder: Path) -> str:
+    """Returns an id that is equal for ranks that write to the same folder on one machine."""
+    try:
+        stat = folder.stat()
+    except OSError:
+        return f"{socket.gethostname()} {os.getpid()}"
+    return f"{socket.gethostname()} {stat.st_dev} {stat.st_ino}"
+
+
+def _select_parts_to_write(notices: Sequence[_SaveNotice], rank: int) -> list[str]:
+    """Returns the parts of ``rank`` for which no lower rank writes the same state to the same folder."""
+    folder_id = notices[rank]["at"]
+    peer_digests = [notice["files"] for notice in notices[:rank] if notice["at"] == folder_id]
+    names = []
+    for name, digest in notices[rank]["files"].items():
+        if all(digests[name] != digest for digests in peer_digests):
+            names.append(name)
+    return names
+
+
+def _move_folders(folders: Sequence[Path], destination: Path) -> None:
+    """Moves folders into ``destination``. Raises DanceError if that fails."""
+    with writing(destination):
+        destination.mkdir(exist_ok=True)
+        for folder in folders:
+            with suppress(FileNotFoundError):  # another rank has moved it
+                folder.rename(destination / folder.name)
+
+
+def _is_complete(manifests: Sequence[Manifest]) -> bool:
+    """Returns whether a checkpoint has the manifests of all ranks that the run had."""
+    return len(manifests) == manifests[0]["world"]
+
+
+def _warn_of_gaps(manifests: Sequence[Manifest], missing_names: Sequence[str]) -> None:
+    """Warns the caller of `resume` of the ranks and the parts that a checkpoint lacks."""
+    step = manifests[0]["step"]
+    saved_ranks = {manifest["rank"] for manifest in manifests}
+    lost_ranks = [str(rank) for rank in range(manifests[0]["world"]) if rank not in saved_ranks]
+    if lost_ranks:
+        warnings.warn(
+            f"Checkpoints: the state of rank {', '.join(lost_ranks)} after step {step} is on no machine "
+            "here; resuming without its residuals. A shared folder would keep them",
+            stacklevel=4,
+        )
+    if missing_names:
+        warnings.warn(
+            f"Checkpoints: step {step} has no {', '.join(missing_names)}, which is not restored", stacklevel=4
+        )
+
+
+def _extract_state(part: Any) -> object:
+    """Returns the state of a part in a form that can be serialized."""
+    if isinstance(part, (_GlobalGenerators, torch.Generator)):
         return part.get_state()
-    state = part.state_dict()
-    return restored(state) if isinstance(part, HasRankState) else cut(state)
+    if isinstance(part, HasRankState):
+        return restored(part.state_dict())  # without the second copy that other checkpoint formats need
+    return extract_shards(part.state_dict())
 
 
-def _numbered(state: dict[str, Any], rank: int, world: int) -> dict[str, Any]:
-    """Renumbers a snapshot as ``rank`` of the ``world`` surviving ones, because `reshard` checks both."""
-    return {**state, "rank": rank, "world": world} if state.get("world") else state
+def _load_plain_state(part: Any, state: object) -> None:
+    """Loads a state without shards. An object of the user's gets its own classes of containers back."""
+    if not isinstance(part, (HasRankState, AllRanks, torch.nn.Module, torch.optim.Optimizer)):
+        with suppress(Exception):  # some objects have no state before they are loaded
+            state = restore_container_types(state, part.state_dict())
+    part.load_state_dict(state)
+
+
+def _renumber_ranks(states: Sequence[dict[str, Any]]) -> None:
+    """Numbers the states of the surviving ranks without gaps, because resharding checks rank and world."""
+    for rank, state in enumerate(states):
+        if state.get("world"):
+            state["rank"] = rank
+            state["world"] = len(states)

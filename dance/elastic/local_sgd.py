@@ -40,5 +40,8 @@ class ElasticLocalSGD(LocalSGD):
         least: int = 1,
         **options: Any,
     ) -> None:
-        least = least if min_nodes is None else min_nodes
-        super().__init__(parameters, every=every, members=members, min_nodes=least, wait_s=wait_s, **options)
+        if min_nodes is None:
+            min_nodes = least
+        super().__init__(
+            parameters, every=every, members=members, min_nodes=min_nodes, wait_s=wait_s, **options
+        )
