@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dance.patches.decoding import apply, changes
 from dance.patches.elements import DTYPES, PIECE, itemsize
+from dance.patches.encoding import diff, digest
 from dance.patches.files import diff_files, patch_files
 from dance.patches.follower import Follower
 from dance.patches.models import checkpoint_views
-from dance.patches.patch import Entry, Patch, PatchError, TensorInfo, Writer, WrongBaseError
+from dance.patches.patch import Entry, Patch, PatchError, TensorInfo, WrongBaseError
 from dance.patches.publisher import Publisher
-from dance.patches.tensors import apply, changes, diff, digest
+from dance.patches.writer import Writer
 
 __all__ = [
     "DTYPES",

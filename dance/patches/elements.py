@@ -1,189 +1,238 @@
-"""The dtypes of patches, and tensors of PyTorch or NumPy as memory that the core reads and writes."""
+"""The dtypes of patches, and `View`, which gives torch and NumPy tensors one interface.
+
+The *core* is dance's C++ extension. It takes tensors by address, and codes them as *words* of 1, 2 or 4
+bytes. This package works without PyTorch, so it looks torch up in ``sys.modules`` instead of importing it.
+"""
 
 from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Sequence
-from typing import Any, TypeAlias
+from collections.abc import Container, Mapping
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
+from numpy.typing import NDArray
 
-from dance.codecs import _native
+Tensor: TypeAlias = Any  # of PyTorch or NumPy, which have no common type
+ByteArray: TypeAlias = NDArray[np.uint8]
 
 PIECE = 1 << 24  # elements per piece; each has its own checksum, and streaming holds one at a time
+# Without storage, `data_ptr` is only an offset. Addresses from here on skip the slower check for that.
+_MIN_TRUSTED_ADDRESS = 1 << 40
 
-# Name: bytes of the words that the core codes, bits of their exponent, and words in an element.
+
+class WordFormat(NamedTuple):
+    """How the core divides the elements of a dtype into words."""
+
+    word_nbytes: int
+    exponent_bits: int
+    words_per_element: int
+
+
 DTYPES = {
-    "bfloat16": (2, 8, 1),
-    "float16": (2, 5, 1),
-    "float32": (4, 8, 1),
-    "float64": (4, 0, 2),
-    "complex64": (4, 8, 2),
-    "complex128": (4, 0, 4),
-    **dict.fromkeys(("float8_e4m3fn", "float8_e4m3fnuz"), (1, 4, 1)),
-    **dict.fromkeys(("float8_e5m2", "float8_e5m2fnuz"), (1, 5, 1)),
-    **dict.fromkeys(("bool", "int8", "uint8", "float8_e8m0fnu", "float4_e2m1fn_x2"), (1, 0, 1)),
-    **dict.fromkeys(("int16", "uint16"), (2, 0, 1)),
-    **dict.fromkeys(("int32", "uint32"), (4, 0, 1)),
-    **dict.fromkeys(("int64", "uint64"), (4, 0, 2)),
+    "bfloat16": WordFormat(2, 8, 1),
+    "float16": WordFormat(2, 5, 1),
+    "float32": WordFormat(4, 8, 1),
+    "float64": WordFormat(4, 0, 2),
+    "complex64": WordFormat(4, 8, 2),
+    "complex128": WordFormat(4, 0, 4),
+    **dict.fromkeys(("float8_e4m3fn", "float8_e4m3fnuz"), WordFormat(1, 4, 1)),
+    **dict.fromkeys(("float8_e5m2", "float8_e5m2fnuz"), WordFormat(1, 5, 1)),
+    **dict.fromkeys(("bool", "int8", "uint8", "float8_e8m0fnu", "float4_e2m1fn_x2"), WordFormat(1, 0, 1)),
+    **dict.fromkeys(("int16", "uint16"), WordFormat(2, 0, 1)),
+    **dict.fromkeys(("int32", "uint32"), WordFormat(4, 0, 1)),
+    **dict.fromkeys(("int64", "uint64"), WordFormat(4, 0, 2)),
 }
-_NAMES: dict[Any, str] = {}  # cache of names, by torch or NumPy dtype
-
-# The arguments of the core for one piece; see csrc/bindings/bind_patches.cpp.
-Job: TypeAlias = "tuple[int, ...]"
+_NAME_CACHE: dict[object, str] = {}  # by torch or NumPy dtype
 
 
 def itemsize(dtype: str) -> int:
     """Returns the bytes of an element of one of `DTYPES`; ValueError for another name."""
     if dtype not in DTYPES:
         raise ValueError(f"patches: unknown dtype {dtype!r}; view it as one of {', '.join(DTYPES)}")
-    return DTYPES[dtype][0] * DTYPES[dtype][2]
+    return DTYPES[dtype].word_nbytes * DTYPES[dtype].words_per_element
 
 
-def job(dtype: str, numel: int, start: int, old: int, new: int, rest: Sequence[int] = (0, 0, 0, 0)) -> Job:
-    """Returns the job for the piece at element ``start`` of a tensor; addresses are the piece's, or 0."""
-    width, exponent_bits, words = DTYPES[dtype]
-    return old, new, min(PIECE, numel - start) * words, start * words, width, exponent_bits, *rest
+class MemoryRange(NamedTuple):
+    """The addresses that a tensor spans, and how it reads them. Tied tensors have equal ranges."""
+
+    device: str
+    start: int
+    stop: int
+    strides: tuple[int, ...] = ()  # in bytes; empty for a contiguous tensor in CPU memory
+    lazy_flags: tuple[bool, ...] = ()  # torch's `is_neg` and `is_conj`
 
 
 class View:
-    """A tensor with its dtype's name. ``address`` is 0 unless it is contiguous in CPU memory."""
+    """Wraps a torch or NumPy tensor without copying it. ``name`` is used in errors.
+
+    ``dtype`` is a key of `DTYPES`. ``address`` is 0 unless the core can use the tensor in place: it must be
+    contiguous, aligned and in CPU memory.
+    """
 
     __slots__ = ("address", "dtype", "is_torch", "nbytes", "numel", "shape", "tensor")
 
-    def __init__(self, name: str, x: Any) -> None:
-        torch = sys.modules.get("torch")
-        self.is_torch = torch is not None and isinstance(x, torch.Tensor)
+    def __init__(self, name: str, tensor: Tensor) -> None:
         if type(name) is not str:
             raise ValueError(f"patches: expected names that are strings, got {name!r}")
-        if torch is not None and self.is_torch:
-            if hasattr(x, "to_local"):
-                raise ValueError(f"patches: {name} is a DTensor; pass its to_local() or its full_tensor()")
-            if x.layout is not torch.strided or x.is_meta:
-                raise ValueError(f"patches: {name} is sparse or has no data; pass a dense tensor")
-            plain = x.is_cpu and x.is_contiguous() and not (x.is_neg() or x.is_conj())
-            self.address = x.data_ptr() if plain else 0
-            if self.address < 1 << 40 and x.numel() and not x.untyped_storage().data_ptr():
-                raise ValueError(f"patches: {name} has no memory of its own; gather or unwrap it first")
-        elif isinstance(x, (np.ndarray, np.generic)):
-            self.address = x.ctypes.data if x.flags.c_contiguous and isinstance(x, np.ndarray) else 0
-        else:
-            raise ValueError(f"patches: {name} is a {type(x).__name__}; expected a torch or NumPy tensor")
-        self.tensor = x
-        self.dtype = _NAMES.get(x.dtype) or _name_of(name, x.dtype)
-        self.shape: tuple[int, ...] = tuple(x.shape)
+        torch = sys.modules.get("torch")
+        self.tensor = tensor
+        self.is_torch = torch is not None and isinstance(tensor, torch.Tensor)
+        self.address = _get_torch_address(name, tensor) if self.is_torch else _get_numpy_address(name, tensor)
+        dtype = tensor.dtype
+        if dtype not in _NAME_CACHE:
+            _NAME_CACHE[dtype] = _find_dtype_name(name, dtype)
+        self.dtype = _NAME_CACHE[dtype]
+        self.shape: tuple[int, ...] = tuple(tensor.shape)
         self.numel = math.prod(self.shape)
-        width, _, words = DTYPES[self.dtype]
-        self.nbytes = self.numel * width * words
-        if self.address % width:
+        word_format = DTYPES[self.dtype]
+        self.nbytes = self.numel * word_format.words_per_element * word_format.word_nbytes
+        if self.address % word_format.word_nbytes:
             self.address = 0
 
-    def on_host(self) -> View:
-        """Returns this view if the core can read it, else that of a contiguous copy."""
-        return self if self.address or not self.numel else self.copied()
-
-    def copied(self) -> View:
-        """Returns the view of a contiguous copy in CPU memory."""
-        if not self.is_torch:
-            return View("", np.array(self.tensor, order="C"))
-        copy = self.like(self.dtype, self.shape, self.is_torch)
-        copy.tensor.copy_(self.tensor.detach())
-        return copy
-
     @staticmethod
-    def like(dtype: str, shape: tuple[int, ...], is_torch: bool) -> View:
-        """Returns a new tensor on the CPU."""
+    def allocate(dtype: str, shape: tuple[int, ...], is_torch: bool) -> View:
+        """Returns the view of a new, uninitialized tensor on the CPU."""
         if not is_torch:
-            return View("", np.empty(shape, _numpy_dtype(dtype)))
+            return View("", np.empty(shape, _to_numpy_dtype(dtype)))
         torch = sys.modules["torch"]
         if not hasattr(torch, dtype):
             raise ValueError(f"patches: torch {torch.__version__} has no {dtype}; upgrade it")
         return View("", torch.empty(shape, dtype=getattr(torch, dtype), device="cpu"))
 
-    def beside(self, other: View | None) -> Any:
-        """Returns the tensor on the device of ``other``."""
-        moves = other is not None and other.is_torch and self.is_torch
-        return self.tensor.to(other.tensor.device) if other is not None and moves else self.tensor
+    def to_host(self) -> View:
+        """Returns this view if the core can read it, else that of a contiguous copy."""
+        if self.address or self.numel == 0:
+            return self
+        return self.copy_to_host()
+
+    def copy_to_host(self) -> View:
+        """Returns the view of a contiguous copy in CPU memory."""
+        if not self.is_torch:
+            return View("", np.array(self.tensor, order="C"))
+        copy = self.allocate(self.dtype, self.shape, self.is_torch)
+        copy.tensor.copy_(self.tensor.detach())
+        return copy
+
+    def to_device_of(self, other: View | None) -> Tensor:
+        """Returns the tensor, moved to the device of ``other`` if both are torch tensors."""
+        if other is not None and other.is_torch and self.is_torch:
+            return self.tensor.to(other.tensor.device)
+        return self.tensor
 
     def assign(self, source: View) -> None:
+        """Overwrites the tensor with the values of ``source``."""
         if self.is_torch:
             with sys.modules["torch"].inference_mode():
                 self.tensor.detach().copy_(source.tensor)
+        elif source.dtype == self.dtype:  # NumPy may have two dtypes for one name; see `_to_numpy_dtype`
+            self.tensor[...] = source.tensor.view(self.tensor.dtype)
         else:
-            self.tensor[...] = (
-                source.tensor.view(self.tensor.dtype) if source.dtype == self.dtype else source.tensor
-            )
+            self.tensor[...] = source.tensor
 
-    def bytes(self) -> Any:
-        """Returns the memory of a view `on_host` as a flat NumPy array of uint8."""
-        if not self.numel:
+    def as_bytes(self) -> ByteArray:
+        """Returns the tensor's memory as a flat array. Call `to_host` first."""
+        if self.numel == 0:
             return np.empty(0, np.uint8)
         if self.is_torch:
-            flat = self.tensor.detach().as_strided((self.numel,), (1,))
-            return flat.view(sys.modules["torch"].uint8).numpy()
+            flat_tensor = self.tensor.detach().as_strided((self.numel,), (1,))
+            data: ByteArray = flat_tensor.view(sys.modules["torch"].uint8).numpy()
+            return data
         return np.asarray(self.tensor).reshape(-1).view(np.uint8)
 
-    def writable(self) -> bool:
-        """False for read-only arrays, and for expanded ones, whose elements share memory."""
+    def is_writable(self) -> bool:
+        """Returns False for read-only arrays, and for expanded ones, whose elements share memory."""
         if not self.is_torch and not self.tensor.flags.writeable:
             return False
-        return bool(self.address) or all(s or n < 2 for s, n in zip(self._strides(), self.shape, strict=True))
-
-    def place(self) -> tuple[str, int, int, tuple[int, ...]]:
-        """Returns the device, the range of addresses, and the strides unless it has an ``address``."""
         if self.address:
-            return "cpu", self.address, self.address + self.nbytes, ()
-        x, strides = self.tensor, self._strides()
-        start = x.data_ptr() if self.is_torch else np.asarray(x).ctypes.data if x.ndim else id(x)
-        reach = [stride * (size - 1) for stride, size in zip(strides, self.shape, strict=True)]
-        low, high = sum(min(each, 0) for each in reach), sum(max(each, 0) for each in reach)
-        lazy = (x.is_neg(), x.is_conj()) if self.is_torch else ()
-        device = str(x.device) if self.is_torch else "cpu"
-        return device, start + low, start + high + itemsize(self.dtype), (*strides, *lazy)
+            return True
+        dims = zip(self._get_byte_strides(), self.shape, strict=True)
+        return not any(stride == 0 and size > 1 for stride, size in dims)
 
-    def _strides(self) -> tuple[int, ...]:
-        x = self.tensor
-        return tuple(each * x.element_size() for each in x.stride()) if self.is_torch else tuple(x.strides)
+    def locate(self) -> MemoryRange:
+        """Returns the memory that the tensor occupies."""
+        if self.address:
+            return MemoryRange("cpu", self.address, self.address + self.nbytes)
+        tensor = self.tensor
+        if self.is_torch:
+            start = tensor.data_ptr()
+        elif tensor.ndim:
+            start = np.asarray(tensor).ctypes.data
+        else:
+            start = id(tensor)  # a NumPy scalar has no stable address
+        stop = start + itemsize(self.dtype)
+        strides = self._get_byte_strides()
+        for stride, size in zip(strides, self.shape, strict=True):
+            extent = stride * (size - 1)
+            if extent < 0:
+                start += extent
+            else:
+                stop += extent
+        if self.is_torch:
+            return MemoryRange(str(tensor.device), start, stop, strides, (tensor.is_neg(), tensor.is_conj()))
+        return MemoryRange("cpu", start, stop, strides)
+
+    def _get_byte_strides(self) -> tuple[int, ...]:
+        if self.is_torch:
+            return tuple(stride * self.tensor.element_size() for stride in self.tensor.stride())
+        return tuple(self.tensor.strides)
 
 
-def digests(views: Sequence[View]) -> list[int]:
-    """Returns the 64-bit digest of each tensor."""
-    _native.sync_threads_with_torch()
-
-    def of(some: Sequence[View]) -> list[int]:
-        jobs = [
-            (0, v.address, v.nbytes // DTYPES[v.dtype][0], 0, *DTYPES[v.dtype][:2], 0, 0, 0, 0) for v in some
-        ]
-        return [found[2] for found in _native.lossless_digest(jobs)]
-
-    plain = iter(of([view for view in views if view.address]))
-    return [next(plain) if view.address else of([view.on_host()])[0] for view in views]
-
-
-def _name_of(name: str, dtype: Any) -> str:
-    text = str(dtype).removeprefix("torch.")
-    if isinstance(dtype, np.dtype) and dtype.isnative and dtype.names and len(dtype.names) == 1:
-        text = (
-            dtype.names[0]
-            if dtype.names[0] in DTYPES and itemsize(dtype.names[0]) == dtype.itemsize
-            else text
-        )
-    if text not in DTYPES:
+def make_views(tensors: Mapping[str, Tensor], names: Container[str] | None = None) -> dict[str, View]:
+    """Returns a view of each tensor, or only of those in ``names``."""
+    if not isinstance(tensors, Mapping):
         raise ValueError(
-            f"patches: {name} has dtype {text}; convert or view it as one of {', '.join(DTYPES)}"
+            f"patches: expected a mapping such as model.state_dict(), got {type(tensors).__name__}"
         )
-    _NAMES[dtype] = text
-    return text
+    return {name: View(name, tensor) for name, tensor in tensors.items() if names is None or name in names}
 
 
-def _numpy_dtype(name: str) -> Any:
-    """Returns NumPy's dtype, that of ml_dtypes, or else a record of one field with this name and the bits."""
+def _get_torch_address(name: str, tensor: Tensor) -> int:
+    """Returns the address of a contiguous CPU tensor, else 0. Raises ValueError unless it has dense data."""
+    if hasattr(tensor, "to_local"):
+        raise ValueError(f"patches: {name} is a DTensor; pass its to_local() or its full_tensor()")
+    if tensor.layout is not sys.modules["torch"].strided or tensor.is_meta:
+        raise ValueError(f"patches: {name} is sparse or has no data; pass a dense tensor")
+    address = 0
+    if tensor.is_cpu and tensor.is_contiguous() and not tensor.is_neg() and not tensor.is_conj():
+        address = tensor.data_ptr()
+    if address < _MIN_TRUSTED_ADDRESS and tensor.numel() and not tensor.untyped_storage().data_ptr():
+        raise ValueError(f"patches: {name} has no memory of its own; gather or unwrap it first")
+    return address
+
+
+def _get_numpy_address(name: str, array: object) -> int:
+    """Returns the address of a contiguous array; 0 for other arrays and for scalars."""
+    if not isinstance(array, (np.ndarray, np.generic)):
+        raise ValueError(f"patches: {name} is a {type(array).__name__}; expected a torch or NumPy tensor")
+    if isinstance(array, np.ndarray) and array.flags.c_contiguous:
+        return array.ctypes.data
+    return 0
+
+
+def _find_dtype_name(tensor_name: str, dtype: object) -> str:
+    """Returns the key in `DTYPES` of a torch or NumPy dtype, or of a result of `_to_numpy_dtype`."""
+    if isinstance(dtype, np.dtype) and dtype.isnative and dtype.names and len(dtype.names) == 1:
+        field_name = dtype.names[0]
+        if field_name in DTYPES and itemsize(field_name) == dtype.itemsize:
+            return field_name
+    name = str(dtype).removeprefix("torch.")
+    if name not in DTYPES:
+        raise ValueError(
+            f"patches: {tensor_name} has dtype {name}; convert or view it as one of {', '.join(DTYPES)}"
+        )
+    return name
+
+
+def _to_numpy_dtype(name: str) -> np.dtype[Any]:
+    """Returns the dtype of NumPy or ml_dtypes, or else a structured one with an integer field ``name``."""
     if not name.startswith(("bfloat", "float8", "float4")):
         return np.dtype(name)
     try:
         import ml_dtypes  # type: ignore[import-not-found,unused-ignore]
 
-        return np.dtype(getattr(ml_dtypes, name))
+        dtype: np.dtype[Any] = np.dtype(getattr(ml_dtypes, name))
+        return dtype
     except (ImportError, AttributeError):
         return np.dtype([(name, f"u{itemsize(name)}")])

@@ -1,7 +1,8 @@
 """Patches between safetensors files or folders of them, streamed piece by piece.
 
-A file is a sequence of segments: the header and tensors of a safetensors file, or all bytes of another file.
-Each segment is an entry of the patch, and the patch's metadata locates its base in the old files.
+A file is a sequence of *segments*: the header and tensors of a safetensors file, or all bytes of another
+file. Each new segment is an entry of the patch, coded against its *base*, a segment of the old files. The
+*manifest* in the patch's metadata lists the entries of each file by their bases: [file, offset], or null.
 """
 
 from __future__ import annotations
@@ -14,30 +15,47 @@ import secrets
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from dance.base.write_text import visible
 from dance.errors import DanceError
-from dance.patches.bases import Segment, find_bases, why_large
-from dance.patches.elements import PIECE, itemsize
-from dance.patches.patch import Patch, PatchError, Writer, WrongBaseError
+from dance.patches.bases import explain_large_patch, find_bases
+from dance.patches.elements import ByteArray, itemsize
+from dance.patches.patch import Entry, Patch, PatchError, WrongBaseError
 from dance.patches.progress import LOG
+from dance.patches.segments import Segment, list_segments, read_pieces
+from dance.patches.writer import Writer
 
 Progress = Callable[[int, int], None]
-_LARGEST_HEADER = 100_000_000  # as in safetensors
-_DTYPES = {  # others are compared as bytes
-    "BF16": "bfloat16",
-    "F8_E4M3": "float8_e4m3fn",
-    "F8_E5M2": "float8_e5m2",
-    **{f"F{bits}": f"float{bits}" for bits in (16, 32, 64)},
-    **{f"I{bits}": f"int{bits}" for bits in (8, 16, 32, 64)},
-    **{f"U{bits}": f"uint{bits}" for bits in (16, 32, 64)},
-}
+
+
+@dataclass(frozen=True)
+class _ManifestEntry:
+    """A new segment: its name in the patch, its size, and its base."""
+
+    name: str
+    nbytes: int
+    base: Segment | None
+
+
+@dataclass
+class _ByteCounter:
+    """Reports the processed bytes to the user's callback."""
+
+    callback: Progress | None
+    total_nbytes: int
+    done_nbytes: int = 0
+
+    def track(self, pieces: Iterator[ByteArray]) -> Iterator[ByteArray]:
+        """Yields ``pieces``, and counts each once it has been used."""
+        for piece in pieces:
+            yield piece
+            self.done_nbytes += piece.nbytes
+            if self.callback is not None:
+                self.callback(self.done_nbytes, self.total_nbytes)
 
 
 def diff_files(
@@ -70,37 +88,36 @@ def diff_files(
     Example:
         >>> diff_files("step-100", "step-101", "101.patch")  # doctest: +SKIP
     """
-    old, new, out = (Path(each).expanduser() for each in (old, new, out))
+    old = Path(old).expanduser()
+    new = Path(new).expanduser()
+    out = Path(out).expanduser()
     if out.resolve() in (old.resolve(), new.resolve()):
         raise ValueError(f"{out} is one of the two checkpoints; choose another output")
-    olds, files, done = _survey(old), _survey(new), 0
-    bases, spent = find_bases(old, olds, new, files), dict[Segment, int]()
-    total = sum(each.nbytes for segments in files.values() for each in segments)
-    manifest: dict[str, list[Any]] = {name: [] for name in files}
-    with _output(out, force) as temporary, open(temporary, "wb") as file:
+    old_segments = list_segments(old)
+    new_segments = list_segments(new)
+    bases = find_bases(old, old_segments, new, new_segments)
+    counter = _ByteCounter(progress, total_nbytes=sum(segment.nbytes for segment in new_segments))
+
+    manifest: dict[str, list[tuple[str, int] | None]] = {segment.file: [] for segment in new_segments}
+    patch_nbytes = {}
+    entry_numbers = count()
+    with _create_atomically(out, force) as temp_path, open(temp_path, "wb") as file:
         writer = Writer(file)
-
-        def counted(pieces: Iterator[Any]) -> Iterator[Any]:
-            nonlocal done
-            for piece in pieces:
-                yield piece
-                done += piece.nbytes
-                if progress is not None:
-                    progress(done, total)
-
-        numbers = map(str, count())
-        for whole in (each for segments in files.values() for each in segments):
+        for segment in new_segments:
             start = file.tell()
-            for base, each in _paired(whole, bases.get(whole)):
-                shape = (each.nbytes // itemsize(each.dtype),)
-                before = None if base is None else (each.dtype, shape, _pieces(old, base))
-                writer.add(next(numbers), old=before, new=(each.dtype, shape, counted(_pieces(new, each))))
-                manifest[each.file].append(None if base is None else [base.file, base.start])
-            spent[whole] = file.tell() - start
+            for base, part in _pair_with_base(segment, bases.get(segment)):
+                shape = (part.nbytes // itemsize(part.dtype),)
+                old_stream = None if base is None else (part.dtype, shape, read_pieces(old, base))
+                new_stream = (part.dtype, shape, counter.track(read_pieces(new, part)))
+                writer.add(str(next(entry_numbers)), old_stream, new_stream)
+                manifest[part.file].append(None if base is None else (base.file, base.start))
+            patch_nbytes[segment] = file.tell() - start
         writer.close(metadata={"files": json.dumps(manifest, separators=(",", ":"))})
-    if cause := why_large(spent, bases):
-        LOG.warning("%s", visible(cause))
-    return total
+
+    explanation = explain_large_patch(patch_nbytes, bases)
+    if explanation is not None:
+        LOG.warning("%s", visible(explanation))
+    return counter.total_nbytes
 
 
 def patch_files(
@@ -132,179 +149,164 @@ def patch_files(
     Example:
         >>> patch_files("step-100", "101.patch", "step-101")  # doctest: +SKIP
     """
-    old, patch, out = (Path(each).expanduser() for each in (old, patch, out))
-    done = 0
-    old.stat()
-    with open(patch, "rb") as source:
-        opened = Patch.from_file(source)
-        files, total = _manifest(opened, patch)
-        with _output(out, force, folder="" not in files) as temporary:
-            if total > (free := shutil.disk_usage(temporary.parent).free):
-                raise DanceError(f"{out} needs {total:,} bytes, but its disk has {free:,}; free some space")
-            for name in files:  # before any write: a folder that another process removes must stay missing
-                (temporary / name).parent.mkdir(parents=True, exist_ok=True)
-            try:
-                for name, entries in files.items():
-                    with open(temporary / name, "wb") as file:
-                        for entry, base in entries:
-                            for piece in opened.pieces(entry, _pieces(old, base) if base else None):
-                                done += file.write(piece)
-                                if progress is not None:
-                                    progress(done, total)
-            except WrongBaseError as error:
-                raise WrongBaseError(
-                    f"{patch} was not made from {old}: {old / (base.file if base else '')} is missing or "
-                    "differs; pass the OLD that `dance diff` was given"
-                ) from error
-    return total
+    old = Path(old).expanduser()
+    patch_path = Path(patch).expanduser()
+    out = Path(out).expanduser()
+    old.stat()  # raises if it is missing
+    with open(patch_path, "rb") as patch_file:
+        parsed_patch = Patch.from_file(patch_file)
+        manifest = _parse_manifest(parsed_patch, patch_path)
+        total_nbytes = 0
+        for entries in manifest.values():
+            total_nbytes += sum(entry.nbytes for entry in entries)
+        counter = _ByteCounter(progress, total_nbytes)
+        is_folder = "" not in manifest  # a single file has the empty name
+
+        with _create_atomically(out, force, is_folder) as temp_path:
+            free_nbytes = shutil.disk_usage(temp_path.parent).free
+            if total_nbytes > free_nbytes:
+                raise DanceError(
+                    f"{out} needs {total_nbytes:,} bytes, but its disk has {free_nbytes:,}; free some space"
+                )
+            for name in manifest:  # before any write: a folder that another process removes must stay missing
+                (temp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            for name, entries in manifest.items():
+                with open(temp_path / name, "wb") as file:
+                    for piece in counter.track(_decode_file(parsed_patch, patch_path, entries, old)):
+                        file.write(piece.data)
+    return total_nbytes
 
 
-def _survey(root: Path) -> dict[str, list[Segment]]:
-    """Returns the segments of a file, or of each file in a folder; links are followed."""
-    if not root.is_dir():
-        return {"": _segments(root, "")}
-    found = {}
-
-    def fail(error: OSError) -> None:
-        raise error
-
-    for folder, folders, names in os.walk(root, followlinks=True, onerror=fail):
-        folders[:] = sorted(set(folders) - {".git"})
-        for path in sorted(Path(folder, name) for name in names if name != ".git"):
-            name = path.relative_to(root).as_posix()
-            whole = [Segment(name, 0, path.stat().st_size)]
-            # macOS leaves ._NAME beside files that it copies.
-            holds_tensors = path.suffix == ".safetensors" and not path.name.startswith("._")
-            found[name] = _segments(path, name) if holds_tensors else whole
-    if not any(name.endswith(".safetensors") for name in found):
-        raise ValueError(
-            f"{root} has no .safetensors file; save the model with save_pretrained or safetensors"
-        )
-    return found
-
-
-def _segments(path: Path, name: str) -> list[Segment]:
-    with open(path, "rb") as file:
-        size, head = os.fstat(file.fileno()).st_size, file.read(8)
-        at = 8 + int.from_bytes(head, "little")
+def _decode_file(
+    patch: Patch, patch_path: Path, entries: list[_ManifestEntry], old_root: Path
+) -> Iterator[ByteArray]:
+    """Yields the contents of the new file that consists of ``entries``."""
+    for entry in entries:
+        old_pieces = None if entry.base is None else read_pieces(old_root, entry.base)
         try:
-            header = json.loads(file.read(at - 8) if at <= min(size, _LARGEST_HEADER) else b"")
-            spans = [
-                (*entry["data_offsets"], entry["dtype"], key)
-                for key, entry in header.items()
-                if key != "__metadata__"
-            ]
-            found, data = [Segment(name, 0, at)], at
-            for start, stop, kind, key in sorted(spans):
-                dtype = _DTYPES.get(kind, "uint8")
-                if data + start != at or stop < start or (stop - start) % itemsize(dtype):
-                    raise ValueError
-                found.append(Segment(name, at, stop - start, dtype, key))
-                at = data + stop
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-            cause = {
-                b"vers": "a Git LFS pointer; run `git lfs pull`",
-                b"PK\3\4": "a zip archive, as from torch.save; convert it to safetensors",
-            }.get(head[:4], "not a safetensors file, or damaged")
-            raise ValueError(f"{path} is {cause}") from None
-    if at > size:
-        raise ValueError(f"{path} has {size:,} bytes, but its header describes {at:,}; copy or save it again")
-    return [*found, Segment(name, at, size - at)] if at < size else found  # some tools append bytes
+            yield from patch.pieces(entry.name, old_pieces)
+        except WrongBaseError as error:
+            base_path = old_root if entry.base is None else old_root / entry.base.file
+            raise WrongBaseError(
+                f"{patch_path} was not made from {old_root}: {base_path} is missing or differs; pass the OLD "
+                "that `dance diff` was given"
+            ) from error
 
 
-def _paired(new: Segment, base: Segment | None) -> Iterator[tuple[Segment | None, Segment]]:
-    """Yields a segment with its base; one that has grown, such as an embedding, is cut in two."""
-    shared = min(base.nbytes, new.nbytes) if base and base.dtype == new.dtype else 0
-    if base and shared:
-        yield replace(base, nbytes=shared), replace(new, nbytes=shared)
-    if shared < new.nbytes:
-        yield None, replace(new, start=new.start + shared, nbytes=new.nbytes - shared)
+def _pair_with_base(segment: Segment, base: Segment | None) -> Iterator[tuple[Segment | None, Segment]]:
+    """Yields (base, segment) pairs of equal size. The rest of a segment that has grown gets no base."""
+    common_nbytes = 0
+    if base is not None and base.dtype == segment.dtype:
+        common_nbytes = min(base.nbytes, segment.nbytes)
+        if common_nbytes:
+            yield replace(base, nbytes=common_nbytes), replace(segment, nbytes=common_nbytes)
+    if common_nbytes < segment.nbytes:
+        yield (
+            None,
+            replace(segment, start=segment.start + common_nbytes, nbytes=segment.nbytes - common_nbytes),
+        )
 
 
-def _pieces(root: Path, segment: Segment) -> Iterator[Any]:
-    path, step = root / segment.file, PIECE * itemsize(segment.dtype)
-    if not path.is_file() or path.stat().st_size < segment.start + segment.nbytes:
-        raise WrongBaseError(f"{path} is missing or too short")
-    buffer = np.empty(min(step, segment.nbytes), np.uint8)
-    with open(path, "rb") as file:
-        file.seek(segment.start)
-        for at in range(0, segment.nbytes, step):
-            piece = buffer[: segment.nbytes - at]
-            if file.readinto(piece.data) != piece.size:
-                raise DanceError(f"{path} has changed while it was read; try again")
-            yield piece
-
-
-def _manifest(patch: Patch, path: Path) -> tuple[dict[str, list[tuple[str, Segment | None]]], int]:
-    """Returns the entries of each file with their bases, and the size of all files."""
-    files: dict[str, list[tuple[str, Segment | None]]] = {}
-    entries, total = iter(patch.entries.items()), 0
+def _parse_manifest(patch: Patch, patch_path: Path) -> dict[str, list[_ManifestEntry]]:
+    """Returns the entries of each new file. The patch has them in the order of the manifest."""
+    manifest: dict[str, list[_ManifestEntry]] = {}
+    entries = iter(patch.entries.items())
     try:
-        manifest = json.loads(patch.metadata["files"])
-        for name, bases in manifest.items():
-            files[_inside(name, path, alone=len(manifest) == 1)] = []
+        bases_by_file = json.loads(patch.metadata["files"])
+        for file_name, bases in bases_by_file.items():
+            _check_file_name(file_name, patch_path, allow_empty=len(bases_by_file) == 1)
+            manifest[file_name] = []
             for base in bases:
-                key, entry = next(entries)
-                info: Any = entry.new
-                nbytes = info.shape[0] * itemsize(info.dtype)
-                if (base is None) != (entry.old is None) or (base and int(base[1]) < 0):
-                    raise TypeError
-                segment = base and Segment(_inside(base[0], path), int(base[1]), nbytes, info.dtype)
-                files[name].append((key, segment))
-                total += nbytes
+                name, entry = next(entries)
+                manifest[file_name].append(_parse_manifest_entry(name, entry, base, patch_path))
     except PatchError:
         raise
     except (ValueError, LookupError, TypeError, AttributeError, StopIteration):
-        raise PatchError(f"{path} is not from `dance diff`; apply it with dance.patches.apply") from None
-    return files, total
-
-
-def _inside(name: str, patch: Path, alone: bool = True) -> str:
-    if (name or not alone) and ("\0" in name or {"", ".", "..", ".git"} & set(name.split("/"))):
         raise PatchError(
-            f"{patch} names the file {name!r}, which is outside the model's folder; do not use it"
+            f"{patch_path} is not from `dance diff`; apply it with dance.patches.apply"
+        ) from None
+    return manifest
+
+
+def _parse_manifest_entry(name: str, entry: Entry, base: Any, patch_path: Path) -> _ManifestEntry:
+    """Combines an entry of the patch with its ``base`` in the manifest, which is untrusted JSON."""
+    if entry.new is None or (base is None) != (entry.old is None):
+        raise ValueError("the manifest does not fit the entries")
+    nbytes = entry.new.shape[0] * itemsize(entry.new.dtype)
+    if base is None:
+        return _ManifestEntry(name, nbytes, base=None)
+    base_file = base[0]
+    base_offset = int(base[1])
+    if base_offset < 0:
+        raise ValueError("an offset is negative")
+    _check_file_name(base_file, patch_path, allow_empty=True)
+    return _ManifestEntry(name, nbytes, Segment(base_file, base_offset, nbytes, entry.new.dtype))
+
+
+def _check_file_name(name: str, patch_path: Path, *, allow_empty: bool) -> None:
+    """Raises PatchError unless ``name`` is a relative path that stays inside its folder, and out of .git."""
+    if name == "" and allow_empty:
+        return
+    if "\0" in name or any(part in ("", ".", "..", ".git") for part in name.split("/")):
+        raise PatchError(
+            f"{patch_path} names the file {name!r}, which is outside the model's folder; do not use it"
         )
-    return name
 
 
 @contextmanager
-def _output(out: Path, force: bool, folder: bool = False) -> Iterator[Path]:
+def _create_atomically(out: Path, force: bool, is_folder: bool = False) -> Iterator[Path]:
     """Yields a temporary path, which becomes ``out`` if the block succeeds and is deleted otherwise."""
-    place = out.resolve()
-    if _is_cached(place) or _is_cached(out.parent.resolve() / out.name):
+    _check_output(out, force, is_folder)
+    target = out.resolve()
+    target.parent.mkdir(parents=True, exist_ok=True)
+    temp_path = target.with_name(f".{target.name}.{secrets.randbelow(10**9)}.partial")
+    _delete_leftovers(target, temp_path)
+    try:
+        if is_folder:
+            temp_path.mkdir()
+        yield temp_path
+        paths = list(temp_path.rglob("*")) if is_folder else [temp_path]
+        for path in paths:
+            fd = os.open(path, os.O_RDONLY)
+            os.fsync(fd)
+            os.close(fd)
+        temp_path.replace(target)
+    except OSError as error:
+        if isinstance(error, FileNotFoundError) and str(error.filename).startswith(str(temp_path)):
+            raise DanceError(f"another process also writes {out}; let only one write it") from error
+        if not error.filename:
+            error.filename = str(out)
+        raise
+    finally:
+        _delete(temp_path)
+
+
+def _check_output(out: Path, force: bool, is_folder: bool) -> None:
+    """Raises ValueError if ``out`` must not be written. It may be a link, into a cache or out of one."""
+    target = out.resolve()
+    if _is_in_hugging_face_cache(target) or _is_in_hugging_face_cache(out.parent.resolve() / out.name):
         raise ValueError(
             f"{out} is in a Hugging Face cache, which other programs share; choose another output"
         )
-    if place.exists():
-        if not place.is_file() or folder:
-            raise ValueError(f"{out} exists; choose another output, or delete it")
-        if not force:
-            raise ValueError(f"{out} exists; choose another output, or replace it with --force")
-    place.parent.mkdir(parents=True, exist_ok=True)
-    temporary = place.with_name(f".{place.name}.{secrets.randbelow(10**9)}.partial")
-    for left in place.parent.glob(f".{glob.escape(place.name)}.*.partial"):  # left by a killed process
-        if left.name[len(place.name) + 2 : -len(".partial")].isdecimal():
+    if not target.exists():
+        return
+    if is_folder or not target.is_file():
+        raise ValueError(f"{out} exists; choose another output, or delete it")
+    if not force:
+        raise ValueError(f"{out} exists; choose another output, or replace it with --force")
+
+
+def _delete_leftovers(target: Path, temp_path: Path) -> None:
+    """Deletes the temporary outputs for ``target`` that killed processes have left."""
+    prefix = f".{target.name}."
+    for leftover in target.parent.glob(f"{glob.escape(prefix)}*.partial"):
+        if leftover.name.removeprefix(prefix).removesuffix(".partial").isdecimal():
             with suppress(FileNotFoundError):
-                _delete(left.rename(temporary))  # if its process still runs, it cannot publish a part of it
-    try:
-        if folder:
-            temporary.mkdir()
-        yield temporary
-        for path in temporary.rglob("*") if folder else [temporary]:
-            handle = os.open(path, os.O_RDONLY)
-            os.fsync(handle)
-            os.close(handle)
-        temporary.replace(place)
-    except OSError as error:
-        if isinstance(error, FileNotFoundError) and str(error.filename).startswith(str(temporary)):
-            raise DanceError(f"another process also writes {out}; let only one write it") from error
-        error.filename = error.filename or str(out)
-        raise
-    finally:
-        _delete(temporary)
+                leftover.rename(temp_path)  # if its process still runs, it cannot publish a part of it
+                _delete(temp_path)
 
 
-def _is_cached(path: Path) -> bool:
+def _is_in_hugging_face_cache(path: Path) -> bool:
     return bool(re.search(r"/(models|datasets|spaces)--[^/]+/(blobs|snapshots)/", path.as_posix()))
 
 

@@ -1,4 +1,12 @@
-"""`Follower`: keeps a model's weights equal to those of a `Publisher`."""
+"""`Follower`: keeps a model's weights equal to those of a `Publisher`.
+
+Versions come from a `Downloader` (a folder or URL) or from the `Peers` of a process group, and `Target`
+writes them into the weights. A *route* is a list of steps, each a patch or a full version, that leads to the
+newest version. The publisher's *layout* divides the weights into batches, and a *record* is the serialized
+patch of one batch. A *fingerprint* identifies weights by their layout and their digest.
+
+torch is optional, so `peers` and `shards` are imported only where they are used.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +19,24 @@ import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from dance.patches.downloads import Call, Downloads
-from dance.patches.index import Index, Route, Version
-from dance.patches.layout import Layout, combined, mesh_of, named
+from dance.patches.downloads import Downloader, Status, WaitState
+from dance.patches.index import Fingerprint, Index, Route, Step, Version
+from dance.patches.layout import Layout, hash_texts
 from dance.patches.locations import Location
 from dance.patches.patch import Patch, PatchError, WrongBaseError
 from dance.patches.progress import LOG
-from dance.patches.records import framed, read_records
-from dance.patches.target import OnChange, Target
+from dance.patches.records import frame_records, read_records
+from dance.patches.target import UNKNOWN_DIGEST, OnChange, Target
+from dance.patches.weights import collect_tensors, find_mesh
 
 if TYPE_CHECKING:
     from dance.patches.peers import Peers
 
 _SPOOL_NBYTES = 1 << 24  # a larger patch from a process group is buffered in a temporary file
+
+_Result = TypeVar("_Result")
 
 
 class Follower:
@@ -69,25 +80,21 @@ class Follower:
         subset: bool = False,
         padded: Collection[str] = (),
     ) -> None:
-        self._mesh = mesh_of(named(weights))
+        self._mesh = find_mesh(collect_tensors(weights))
         self._target = Target(weights, self._mesh, subset, padded)
-        self._held: Version | None = None
+        self._version: Version | None = None
         self.changed: list[str] = []
         self.bytes_received = 0
-        self._source: Downloads | Peers
+        self._source: Downloader | Peers
         if isinstance(source, (str, os.PathLike)):
-            self._source = Downloads(Location(source, storage_options))
+            self._source = Downloader(Location(source, storage_options))
             weakref.finalize(self, self._source.stop)
-            return
-        from dance.patches import peers
-
-        self._source = peers.Peers(source, src)
-        if src == self._source.rank or src not in self._source.ranks:
-            raise ValueError(f"Follower: src={src}: expected the publisher, another of {self._source.ranks}")
+        else:
+            self._source = _join_group(source, src)
 
     @property
     def version(self) -> int | None:
-        return None if self._held is None else self._held.number
+        return None if self._version is None else self._version.number
 
     def update(self, timeout: float = 0.0, *, on_change: OnChange | None = None) -> bool:
         """Downloads the newest version and writes it into the weights, once it has arrived intact.
@@ -109,31 +116,25 @@ class Follower:
             OSError: Reading has failed; call it again.
         """
         self.changed = []
-        if not isinstance(source := self._source, Downloads):
+        source = self._source
+        if not isinstance(source, Downloader):
             try:
-                self._receive(source, on_change)
+                self._update_from_peers(source, on_change)
             finally:
-                source.done()
+                source.finish()
             return True
         if timeout is None or math.isnan(timeout):
             raise ValueError(
                 f"update: timeout: expected seconds, got {timeout}; math.inf waits without a limit"
             )
-        end_s = time.monotonic() + timeout
-        for is_last in (False, True):
-            wait = partial(source.wait, Call(end_s, finishes=timeout <= 0))
-            while (is_ready := self._news(source, wait)) is None:
-                pass
-            try:
-                if is_ready:
-                    self.apply(on_change=on_change)
-                    self._agreed(source.check)
-                break
-            except WrongBaseError as error:
-                if is_last:
-                    raise
-                LOG.warning("%s", error)
-        return bool(is_ready)
+        deadline_s = time.monotonic() + timeout
+        finishes_download = timeout <= 0
+        try:
+            return self._wait_and_apply(source, WaitState(deadline_s, finishes_download), on_change)
+        except WrongBaseError as error:
+            LOG.warning("%s", error)
+        # `apply` has restarted the downloader, which now fetches a full version.
+        return self._wait_and_apply(source, WaitState(deadline_s, finishes_download), on_change)
 
     def prefetch(self) -> bool:
         """Keeps a download going in the background, and returns at once; call it between requests.
@@ -153,10 +154,8 @@ class Follower:
             >>> if follower.prefetch():  # doctest: +SKIP
             ...     follower.apply()
         """
-        source = self._downloads("prefetch")
-        while (is_ready := self._news(source, source.poll)) is None:
-            pass
-        return is_ready
+        downloader = self._require_downloader("prefetch")
+        return self._ask_until_decided(downloader, downloader.poll)
 
     def apply(self, *, on_change: OnChange | None = None) -> bool:
         """Writes what `prefetch` has downloaded into the weights; nothing else may use them meanwhile.
@@ -173,83 +172,134 @@ class Follower:
             WrongBaseError: Something else has changed the weights; `prefetch` now downloads a full version.
             ValueError: As for `prefetch`.
         """
-        source, self.changed = self._downloads("apply"), []
-        steps = self._agreed(lambda: [(vars(version), kind) for version, kind in source.take()])
-        if not (route := [(Version(**version), kind) for version, kind in steps]):
+        downloader = self._require_downloader("apply")
+        self.changed = []
+        route = self._take_route(downloader)
+        if not route:
             return False
         try:
-            self._write(route, self._shared(source.records), on_change)
+            self._write(route, self._read_on_first(downloader.read_route), on_change)
         except WrongBaseError:
-            source.locate((route[-1][0].layout, ""))
+            downloader.restart(Fingerprint(route[-1].version.layout, UNKNOWN_DIGEST))
             raise WrongBaseError(
                 "something else has changed the follower's weights; a full version will replace them"
             ) from None
-        source.applied()
+        downloader.release_route()
         return True
 
-    def _downloads(self, method: str) -> Downloads:
-        if not isinstance(self._source, Downloads):
+    def _require_downloader(self, method: str) -> Downloader:
+        if not isinstance(self._source, Downloader):
             raise ValueError(f"{method} needs a folder or a URL; over a process group, call update")
         return self._source
 
-    def _news(self, source: Downloads, ask: Callable[[], bool | str | None]) -> bool | None:
-        answer: bool | str | None = self._agreed(ask)
-        if not isinstance(answer, str):
-            return answer
-        source.locate(self._target.adopt(Layout(**json.loads(answer))))
-        return None
+    def _wait_and_apply(self, downloader: Downloader, state: WaitState, on_change: OnChange | None) -> bool:
+        """Applies the versions that arrive in time, and returns whether there were any."""
+        is_ready = self._ask_until_decided(downloader, partial(downloader.wait, state))
+        if is_ready:
+            self.apply(on_change=on_change)
+            self._run_on_first(downloader.raise_pending_error)  # the rest of the route may have failed
+        return is_ready
 
-    def _shared(self, read: Callable[[], Iterable[bytes]]) -> Iterable[bytes]:
+    def _ask_until_decided(self, downloader: Downloader, get_status: Callable[[], Status]) -> bool:
+        """Calls ``get_status`` until it says whether a version is ready, and returns that."""
+        while True:
+            status = self._run_on_first(get_status)
+            if isinstance(status, bool):
+                return status
+            if isinstance(status, str):  # the downloader needs the weights' fingerprint in this layout
+                layout = Layout(**json.loads(status))
+                downloader.restart(self._target.adopt_layout(layout))
+
+    def _take_route(self, downloader: Downloader) -> Route:
+        """Returns the steps that the first rank has downloaded."""
+        steps = self._run_on_first(
+            lambda: [(vars(version), kind) for version, kind in downloader.take_route()]
+        )
+        return [Step(Version(**fields), kind) for fields, kind in steps]
+
+    def _read_on_first(self, read: Callable[[], Iterable[bytes]]) -> Iterable[bytes]:
+        """Runs ``read`` on the first rank of a sharded model. All ranks get its records or its error."""
         if self._mesh is None:
             return read()
-        from dance.patches.shards import shared
+        from dance.patches.shards import broadcast_records
 
-        return shared(read, self._mesh)
+        return broadcast_records(read, self._mesh)
 
-    def _agreed(self, read: Callable[[], Any]) -> Any:
-        """Returns the JSON value that ``read`` returns at the first rank, so that all take the same steps."""
-        return json.loads(b"".join(self._shared(lambda: [json.dumps(read()).encode()])))
+    def _run_on_first(self, function: Callable[[], _Result]) -> _Result:
+        """Runs ``function`` on the first rank. All get its result as JSON, and so take the same steps."""
+        [text] = self._read_on_first(lambda: [json.dumps(function()).encode()])
+        result: _Result = json.loads(text)
+        return result
 
     def _write(self, route: Route, records: Iterable[bytes], on_change: OnChange | None) -> None:
-        def counted() -> Iterator[bytes]:
+        """Applies the records of a route, and updates `version`, ``changed`` and ``bytes_received``."""
+
+        def track_records() -> Iterator[bytes]:
             for record in records:
                 self.bytes_received += len(record)
-                self._held = None
+                self._version = None  # from the first record on, the weights are between two versions
                 yield record
 
         try:
-            self.changed = self._target.write(route, counted(), on_change)
+            self.changed = self._target.write(route, track_records(), on_change)
         except WrongBaseError:
-            self._held = None
+            self._version = None
             raise
-        self._held = route[-1][0]
+        self._version = route[-1].version
 
-    def _receive(self, peers: Peers, on_change: OnChange | None) -> None:
-        """Takes the next version from a process group, whose index has that one and the one before."""
-        versions = tuple(peers.versions())
-        new, held = versions[-1], self._held
-        if held is not None and held.name == versions[0].name and held.layout == new.layout:
-            state = held.state
-        else:
-            state = self._target.adopt(Layout(**self._agreed(lambda: json.loads(peers.layout(new).text))))
-        route = Index(versions=versions).route(state)
+    def _update_from_peers(self, peers: Peers, on_change: OnChange | None) -> None:
+        """Takes the next version from a process group: as a patch if that fits, and else in full."""
+        index = peers.receive_index()
+        version = index.versions[-1]
+        route = index.find_route(self._find_fingerprint(peers, index))
         with suppress(WrongBaseError):  # something else has changed the weights
             if not route:
-                return self._write([(new, "same")], (), on_change)
-            if [kind for _, kind in route] == ["patch"]:
-                with tempfile.SpooledTemporaryFile(_SPOOL_NBYTES) as spool:
-                    for data in framed(self._from_peers(peers, new, "patch")):
-                        spool.write(data)
-                    spool.seek(0)
-                    return self._write(route, read_records(spool), on_change)
-        return self._write([(new, "full")], self._from_peers(peers, new, "full"), on_change)
+                self._write([Step(version, "same")], (), on_change)
+                return
+            if route == [Step(version, "patch")]:
+                self._receive_patch(peers, route[0], on_change)
+                return
+        step = Step(version, "full")
+        self._write([step], self._receive_records(peers, step), on_change)
 
-    def _from_peers(self, peers: Peers, version: Version, kind: str) -> Iterator[bytes]:
-        """Yields checked patches, one for each batch; raises at the end if the version's digest differs."""
-        results = []
-        for part in range(len(self._target.layout.parts)):
-            for record in self._shared(partial(peers.records, version, part, kind)):
-                results.append(Patch.from_bytes(record).result)
+    def _find_fingerprint(self, peers: Peers, index: Index) -> Fingerprint:
+        """Returns the fingerprint of the weights. They are read unless they hold the previous version."""
+        previous_version = index.versions[0]
+        new_version = index.versions[-1]
+        version = self._version
+        if (
+            version is not None
+            and version.name == previous_version.name
+            and version.layout == new_version.layout
+        ):
+            return version.fingerprint
+        fields = self._run_on_first(lambda: json.loads(peers.request_layout(new_version).text))
+        return self._target.adopt_layout(Layout(**fields))
+
+    def _receive_patch(self, peers: Peers, step: Step, on_change: OnChange | None) -> None:
+        """Receives a whole patch before applying it, so that a lost publisher leaves the weights intact."""
+        with tempfile.SpooledTemporaryFile(_SPOOL_NBYTES) as spool:
+            for data in frame_records(self._receive_records(peers, step)):
+                spool.write(data)
+            spool.seek(0)
+            self._write([step], read_records(spool), on_change)
+
+    def _receive_records(self, peers: Peers, step: Step) -> Iterator[bytes]:
+        """Yields the verified record of each batch; raises at the end if the version's digest differs."""
+        digests = []
+        for part in range(len(self._target.layout.parts)):  # one per publishing rank
+            for record in self._read_on_first(partial(peers.request_records, part, step.kind)):
+                digests.append(Patch.from_bytes(record).result)
                 yield record
-        if combined(results) != version.digest:
-            raise PatchError(f"version {version.number} has arrived damaged; call update again")
+        if hash_texts(digests) != step.version.digest:
+            raise PatchError(f"version {step.version.number} has arrived damaged; call update again")
+
+
+def _join_group(group: object, src: int) -> Peers:
+    """Returns this rank's end of a process group in which rank ``src`` publishes."""
+    from dance.patches.peers import Peers
+
+    peers = Peers(group, src)
+    if src == peers.rank or src not in peers.ranks:
+        raise ValueError(f"Follower: src={src}: expected the publisher, another of {peers.ranks}")
+    return peers

@@ -1,4 +1,9 @@
-"""The index of published versions: its format, what it keeps, and the shortest way through it."""
+"""The index of published versions: its format, what it keeps, and the cheapest way through it.
+
+A version of the weights is stored in up to two *forms*: as a patch against the version before, and in full.
+A *route* is a list of forms that takes a follower's weights to the newest version. A *layout* is the file
+that describes the tensors.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +12,34 @@ import re
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, replace
+from typing import Literal, NamedTuple
 
 from dance.errors import DanceError
 from dance.patches.patch import PatchError
 
-INDEX = "versions.json"
+INDEX_FILE = "versions.json"
 _FORMAT = 1
-_NAMES = re.compile(r"\d{8,}-[0-9a-f]{8} [0-9a-f]{32}")
-_LONGEST_PERIOD = 1000  # versions between two lasting ones; this bounds the index if patches are tiny
+_VERSION_NAME = re.compile(r"\d{8,}-[0-9a-f]{8}")
+_LAYOUT_NAME = re.compile(r"[0-9a-f]{32}")
+_DEFAULT_KEEP = 2
+_MAX_LASTING_PERIOD = 1000  # versions between two lasting ones; this bounds the index if patches are tiny
+
+Kind = Literal["patch", "full", "same"]  # "same": the weights equal the version already, so it needs no data
+STORED_KINDS: tuple[Kind, ...] = ("patch", "full")
+
+
+class Fingerprint(NamedTuple):
+    """Identifies weights by the name of their layout and the digest of their values."""
+
+    layout: str
+    digest: str
+
+
+class Form(NamedTuple):
+    """Identifies the patch or the full copy of a version."""
+
+    version_name: str
+    kind: Kind
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,18 +58,40 @@ class Version:
         return f"{self.number:08d}-{self.token}"
 
     @property
-    def state(self) -> tuple[str, str]:
-        """What two versions with equal weights have in common."""
-        return self.layout, self.digest
+    def fingerprint(self) -> Fingerprint:
+        return Fingerprint(self.layout, self.digest)
 
     @property
-    def sizes(self) -> dict[str, int]:
+    def sizes(self) -> dict[Kind, int]:
         """The bytes of each form that is stored."""
-        return {kind: size for kind, size in (("patch", self.patch), ("full", self.full)) if size is not None}
+        sizes: dict[Kind, int] = {}
+        if self.patch is not None:
+            sizes["patch"] = self.patch
+        if self.full is not None:
+            sizes["full"] = self.full
+        return sizes
 
 
-Form = tuple[str, str]  # the name of a version, and "patch" or "full"
-Route = list[tuple[Version, str]]
+class Step(NamedTuple):
+    """A step of a route: the version that it leads to, and the form that it uses."""
+
+    version: Version
+    kind: Kind
+
+    @property
+    def form(self) -> Form:
+        return Form(self.version.name, self.kind)
+
+
+Route = list[Step]
+
+
+class _Cost(NamedTuple):
+    """Orders routes. Earlier fields matter more."""
+
+    ignores_preference: bool
+    nbytes: int
+    needs_full: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,99 +108,154 @@ class Index:
     written_s: float = 0.0
 
     @classmethod
-    def parse(cls, text: bytes, where: str) -> Index:
+    def parse(cls, text: bytes, origin: str) -> Index:
+        """Parses an untrusted result of `to_bytes`. Errors name ``origin``."""
         try:
-            index = json.loads(text)
-            if index["format"] != _FORMAT:
-                raise DanceError(f"{where} has format {index['format']!r}, expected {_FORMAT}; upgrade dance")
-            versions = tuple(Version(**entry) for entry in index["versions"])
-            is_named = all(_NAMES.fullmatch(f"{each.name} {each.layout}") for each in versions)
-            sizes = [size for each in versions for size in each.sizes.values()]
-            if is_named and min(sizes) >= 0 and any(each.full is not None for each in versions):
-                lasting = tuple(map(int, index.get("lasting", ())))
-                return cls(versions=versions, lasting=lasting, written_s=float(index.get("written", 0.0)))
+            fields = json.loads(text)
+            if fields["format"] != _FORMAT:
+                raise DanceError(
+                    f"{origin} has format {fields['format']!r}, expected {_FORMAT}; upgrade dance"
+                )
+            index = cls(
+                versions=tuple(Version(**entry) for entry in fields["versions"]),
+                lasting=tuple(int(number) for number in fields.get("lasting", ())),
+                written_s=float(fields.get("written", 0.0)),
+            )
+            if index.full_versions and all(_is_valid(version) for version in index.versions):
+                return index
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
             pass
         raise PatchError(
-            f"{where} is damaged or is not an index of versions; check the address, or delete that file and "
+            f"{origin} is damaged or is not an index of versions; check the address, or delete that file and "
             "publish again"
         )
 
-    @property
-    def text(self) -> bytes:
-        head = {"format": _FORMAT, "written": self.written_s, "lasting": self.lasting}
-        return json.dumps({**head, "versions": [*map(asdict, self.versions)]}, separators=(",", ":")).encode()
+    def to_bytes(self) -> bytes:
+        versions = [asdict(version) for version in self.versions]
+        fields = {"format": _FORMAT, "written": self.written_s, "lasting": self.lasting, "versions": versions}
+        return json.dumps(fields, separators=(",", ":")).encode()
 
     @property
-    def number(self) -> int:
-        """That of the newest version; 0 if there is none."""
+    def newest_number(self) -> int:
+        """The number of the newest version; 0 if there is none."""
         return self.versions[-1].number if self.versions else 0
 
     @property
+    def full_versions(self) -> list[Version]:
+        return [version for version in self.versions if version.full is not None]
+
+    @property
     def forms(self) -> set[Form]:
-        return {(each.name, kind) for each in self.versions for kind in each.sizes}
+        """All forms that are stored."""
+        forms: set[Form] = set()
+        for version in self.versions:
+            forms.update(Form(version.name, kind) for kind in version.sizes)
+        return forms
 
     def precedes(self, other: Index) -> bool:
         """Returns whether this index is older than ``other``, as one from a cache may be."""
         if self.written_s and other.written_s:
             return self.written_s < other.written_s
-        return any(each.name == self.versions[-1].name for each in other.versions[:-1])
+        return any(version.name == self.versions[-1].name for version in other.versions[:-1])
 
-    def without(self, lost: Collection[Form]) -> Index:
-        versions = tuple(
-            replace(each, **{kind: None for kind in each.sizes if (each.name, kind) in lost})  # type: ignore[arg-type]
-            for each in self.versions
-        )
-        fulls = {each.number for each in versions if each.full is not None}
-        return replace(self, versions=versions, lasting=tuple(n for n in self.lasting if n in fulls))
+    def drop_forms(self, forms: Collection[Form]) -> Index:
+        """Returns a copy in which ``forms`` are not stored. Their versions stay listed."""
+        versions = []
+        for version in self.versions:
+            if Form(version.name, "patch") in forms:
+                version = replace(version, patch=None)
+            if Form(version.name, "full") in forms:
+                version = replace(version, full=None)
+            versions.append(version)
+        full_numbers = {version.number for version in versions if version.full is not None}
+        lasting = tuple(number for number in self.lasting if number in full_numbers)
+        return replace(self, versions=tuple(versions), lasting=lasting)
 
     def needs_full(self, full_every: int) -> bool:
         """Returns whether the next version must be a full one: it is due, or a late follower has no route."""
-        route = self.route(None, prefer={(each.name, "full") for each in self._fulls()[-1:]})
-        return route is None or self.number + 1 - route[0][0].number >= full_every
-
-    def extended(self, new: Version, keep: int | None) -> Index:
-        """Returns the index with ``new``, and without what ``keep`` (see `Publisher`) does not keep."""
-        versions, lasting = (*self.versions, new), self.lasting if keep is None else ()
-        if new.full is not None and keep is None:
-            since = [each.patch for each in versions if lasting and each.number > lasting[-1]]
-            is_due = sum(filter(None, since)) >= new.full or len(since) >= _LONGEST_PERIOD
-            if is_due or not lasting or None in since:
-                lasting = (*lasting[-1:], new.number)
-        fulls = Index(versions=versions)._fulls()
-        kept = {*lasting, *(each.number for each in fulls[-(keep or 2) :])}
-        # The entry before the oldest stays without files: its followers need only the next patch.
-        versions = tuple(each for each in versions if each.number >= min(kept) - 1)
-        dropped = {(each.name, "full") for each in fulls if each.number not in kept}
-        dropped |= {(each.name, "patch") for each in versions if each.number < min(kept)}
-        written_s = max(time.time(), self.written_s + 1e-3)
-        return Index(versions=versions, lasting=lasting, written_s=written_s).without(dropped)
-
-    def route(
-        self, state: tuple[str, str] | None, begun: Mapping[Form, int] = {}, prefer: Collection[Form] = ()
-    ) -> Route | None:
-        """Returns the fewest bytes that lead from ``state`` to the newest version, or None if nothing does.
-
-        ``begun`` has the bytes that are downloaded already. A full version that is not among ``prefer`` is
-        taken only if none of those will do.
-        """
-        found: list[tuple[bool, int, int, Route]] = []
-        patches: Route = []
-        nbytes = 0
         for version in reversed(self.versions):
-            if version.state == state:
-                found.append((False, nbytes, 0, patches[::-1]))
-                break
             if version.full is not None:
-                form = version.name, "full"
-                cost = nbytes + version.full - begun.get(form, 0)
-                is_shunned = bool(prefer) and form not in prefer
-                found.append((is_shunned, cost, 1, [(version, "full"), *patches[::-1]]))
+                return self.newest_number + 1 - version.number >= full_every
             if version.patch is None:
                 break
-            patches.append((version, "patch"))
-            nbytes += version.patch - begun.get((version.name, "patch"), 0)
-        return min(found, key=lambda each: each[:3])[3] if found else None
+        return True
 
-    def _fulls(self) -> list[Version]:
-        return [each for each in self.versions if each.full is not None]
+    def add_version(self, new_version: Version, keep: int | None) -> Index:
+        """Returns a copy with a new version, the last ``keep`` full ones, and the patches since the oldest.
+
+        If ``keep`` is None, the last two full versions and the lasting ones are kept.
+        """
+        lasting: tuple[int, ...] = ()
+        if keep is None:
+            keep = _DEFAULT_KEEP
+            lasting = self._choose_lasting(new_version)
+        versions = (*self.versions, new_version)
+        full_numbers = [version.number for version in versions if version.full is not None]
+        kept_numbers = {*lasting, *full_numbers[-keep:]}
+        oldest_number = min(kept_numbers)
+        # The entry before the oldest stays without files: its followers need only the next patch.
+        versions = tuple(version for version in versions if version.number >= oldest_number - 1)
+        outdated_forms = set()
+        for version in versions:
+            if version.number not in kept_numbers:
+                outdated_forms.add(Form(version.name, "full"))
+            if version.number < oldest_number:
+                outdated_forms.add(Form(version.name, "patch"))
+        written_s = max(time.time(), self.written_s + 1e-3)  # it grows even if the clock goes back
+        return Index(versions=versions, lasting=lasting, written_s=written_s).drop_forms(outdated_forms)
+
+    def _choose_lasting(self, new_version: Version) -> tuple[int, ...]:
+        """Returns the value of ``lasting`` once ``new_version`` is added."""
+        if new_version.full is None:
+            return self.lasting
+        if not self.lasting:
+            return (new_version.number,)
+        last_number = self.lasting[-1]
+        versions = (*self.versions, new_version)
+        patch_sizes = [version.patch for version in versions if version.number > last_number]
+        patches_nbytes = sum(size for size in patch_sizes if size is not None)
+        has_gap = None in patch_sizes
+        if has_gap or patches_nbytes >= new_version.full or len(patch_sizes) >= _MAX_LASTING_PERIOD:
+            return (last_number, new_version.number)
+        return self.lasting
+
+    def find_route(
+        self,
+        start: Fingerprint | None,
+        downloaded_nbytes: Mapping[Form, int] = {},
+        preferred_forms: Collection[Form] = (),
+    ) -> Route | None:
+        """Returns the route from the weights ``start`` with the fewest bytes left to download, or None.
+
+        A full version that is not among ``preferred_forms`` is taken only if none of those will do. The route
+        is empty if the weights equal the newest version.
+        """
+        routes: dict[_Cost, Route] = {}
+        patches: Route = []  # from the newest version back to the one after `version`
+        patches_nbytes = 0
+        for version in reversed(self.versions):
+            if version.fingerprint == start:
+                cost = _Cost(ignores_preference=False, nbytes=patches_nbytes, needs_full=False)
+                routes[cost] = list(reversed(patches))
+                break
+            if version.full is not None:
+                step = Step(version, "full")
+                cost = _Cost(
+                    ignores_preference=bool(preferred_forms) and step.form not in preferred_forms,
+                    nbytes=patches_nbytes + version.full - downloaded_nbytes.get(step.form, 0),
+                    needs_full=True,
+                )
+                routes.setdefault(cost, [step, *reversed(patches)])
+            if version.patch is None:
+                break
+            step = Step(version, "patch")
+            patches.append(step)
+            patches_nbytes += version.patch - downloaded_nbytes.get(step.form, 0)
+        return routes[min(routes)] if routes else None
+
+
+def _is_valid(version: Version) -> bool:
+    """Returns whether an entry has possible sizes, and names that are safe to use in paths."""
+    if not _VERSION_NAME.fullmatch(version.name) or not _LAYOUT_NAME.fullmatch(version.layout):
+        return False
+    return all(size >= 0 for size in version.sizes.values())

@@ -9,94 +9,113 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import re
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
+from http import HTTPStatus
 from typing import Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 from dance.errors import needed_by
+from dance.patches.storage_errors import (
+    USER_INFO,
+    NoBucketError,
+    describe_error,
+    find_option_secrets,
+    find_url_secrets,
+    get_http_status,
+    is_missing_bucket,
+    redact,
+)
 
 _SILENT_S = 15.0  # after which a connection to a web server counts as broken, as s3fs has it for S3
-_CHUNK_NBYTES = 1 << 16, 1 << 20, 1 << 24  # of one read: the least, the first and the most
-_LOCK = "versions.lock"
-_USER = re.compile(r"(?<=://)([^/\s]*)@")
-_SECRET = re.compile("secret|password|token|key|auth|credential|cookie", re.IGNORECASE)
-_ERRNOS = {
-    **dict.fromkeys((401, 403), errno.EACCES),
-    **dict.fromkeys((404, 410), errno.ENOENT),
-    **dict.fromkeys((409, 412), errno.EEXIST),
-    501: errno.ENOSYS,
-}
-
-
-class NoBucketError(FileNotFoundError):
-    """An address at which nothing can ever be published."""
+# The size of a read adapts, so that it takes about `_READ_S`.
+_MIN_READ_NBYTES = 1 << 16
+_FIRST_READ_NBYTES = 1 << 20
+_MAX_READ_NBYTES = 1 << 24
+_READ_S = 1.0
+_LOCK_FILE = "versions.lock"
 
 
 class Location:
-    """The files below a path or URL. ``shown`` is that address without its secrets."""
+    """The files below a path or URL. ``display_url`` is that address without its secrets."""
 
     def __init__(self, url: str | os.PathLike[str], options: Mapping[str, Any] | None) -> None:
         if url == "":
             raise ValueError("expected a folder or a URL, got ''; the current folder is '.'")
         with needed_by("publishing to a folder or URL"):
             import fsspec
-        url, options = os.fspath(url), dict(options or {})
+        url = os.fspath(url)
+        options = dict(options or {})
         self.is_web = url.startswith(("http://", "https://"))
-        self._query, self._chunk_nbytes = "", _CHUNK_NBYTES[1]
-        self._secrets = [*_secrets_in(options)]
-        if "://" not in url:
-            self._fs, self._root = fsspec.filesystem("file"), os.path.abspath(os.path.expanduser(url))
-            self.shown = self._root
+        self._query = ""  # with its "?"; it follows the name of each file
+        self._read_nbytes = _FIRST_READ_NBYTES
+        self._secrets = list(find_option_secrets(options))
+        if "://" in url:
+            self._connect(url, options)
         else:
-            if self.is_web:
-                _check_web_address(url)
-                url, mark, query = url.partition("?")
-                self._query, options = mark + query, _web_options(options)
-                self._secrets += [query, *(pair.partition("=")[2] for pair in query.split("&"))]
-            self._secrets += [user.partition(":")[2] or user for user in _USER.findall(url)]
-            self.shown = _USER.sub("", url).rstrip("/")
-            try:
-                self._fs, self._root = fsspec.core.url_to_fs(url.rstrip("/"), **options)
-            except (TypeError, ValueError) as error:
-                raise ValueError(f"{self.shown}: {self._hidden(str(error))}; check the URL") from None
-            except ImportError:
-                raise
-            except Exception as error:  # some file systems connect at once
-                raise self._translated(error, "") from None
+            self._fs = fsspec.filesystem("file")
+            self._root = os.path.abspath(os.path.expanduser(url))
+            self.display_url = self._root
         self.is_local = bool(getattr(self._fs, "local_file", False))
         self._is_s3 = hasattr(self._fs, "call_s3")
         # Object stores replace a file at once, and have no folders. Their `mv` would expand patterns.
-        self._has_folders = not self._fs.async_impl and type(self._fs).mv is not fsspec.AbstractFileSystem.mv
+        can_rename = type(self._fs).mv is not fsspec.AbstractFileSystem.mv
+        self._has_folders = can_rename and not self._fs.async_impl
+
+    def _connect(self, url: str, options: dict[str, Any]) -> None:
+        """Creates the file system of a URL, and notes the secrets in that URL."""
+        from fsspec.core import url_to_fs  # an optional package
+
+        query = ""
+        if self.is_web:
+            _check_web_address(url)
+            url, question_mark, query = url.partition("?")
+            self._query = question_mark + query
+            options = _add_web_defaults(options)
+        self._secrets += find_url_secrets(url, query)
+        self.display_url = USER_INFO.sub("", url).rstrip("/")
+        try:
+            self._fs, self._root = url_to_fs(url.rstrip("/"), **options)
+        except (TypeError, ValueError) as error:
+            reason = redact(str(error), self._secrets)
+            raise ValueError(f"{self.display_url}: {reason}; check the URL") from None
+        except ImportError:
+            raise
+        except Exception as error:  # some file systems connect at once
+            raise self._to_os_error(error, "") from None
 
     def read(self, name: str) -> bytes:
         """Returns a small file."""
-        with self._failures(name):
+        with self._translate_errors(name):
             self._fs.invalidate_cache()
-            options = {"headers": self._headers({"Cache-Control": "no-cache"})} if self.is_web else {}
-            return bytes(self._fs.cat_file(self._path(name), **options))
+            options = (
+                {"headers": self._add_user_headers({"Cache-Control": "no-cache"})} if self.is_web else {}
+            )
+            return bytes(self._fs.cat_file(self._join(name), **options))
 
     def stream(self, name: str, start: int) -> Iterator[bytes]:
         """Yields a file from byte ``start`` on, as it arrives."""
-        with self._failures(name):
-            yield from self._from_web(name, start) if self.is_web else self._in_ranges(name, start)
+        with self._translate_errors(name):
+            if self.is_web:
+                yield from self._stream_from_web(name, start)
+            else:
+                yield from self._stream_in_ranges(name, start)
 
     def local_path(self, name: str) -> str | None:
-        return self._path(name) if self.is_local else None
+        return self._join(name) if self.is_local else None
 
     def write(self, name: str, parts: Iterable[bytes]) -> None:
         """Writes a new file. If that fails, a part of it may be left."""
-        with self._failures(name):
+        with self._translate_errors(name):
             self._make_folder()
-            file = self._fs.open(self._path(name), "wb")
+            file = self._fs.open(self._join(name), "wb")
         try:
             for part in parts:
-                with self._failures(name):
+                with self._translate_errors(name):
                     file.write(part)
-            with self._failures(name):
+            with self._translate_errors(name):
                 if self.is_local:
                     file.flush()
                     os.fsync(file.fileno())
@@ -109,23 +128,29 @@ class Location:
                 file.close()
             raise
 
-    def replace(self, name: str, data: bytes, number: int, **conditions: str) -> None:
-        """Writes a small file atomically, on behalf of the version ``number``."""
+    def replace(self, name: str, data: bytes, version_number: int, **conditions: str) -> None:
+        """Writes a small file atomically. ``conditions`` are arguments of S3's PutObject.
+
+        A temporary file has ``version_number`` in its name, so that a later version can clean it up.
+        """
         if not self._has_folders:
-            with self._failures(name):
-                self._fs.pipe_file(self._path(name), data, **conditions)
+            with self._translate_errors(name):
+                self._fs.pipe_file(self._join(name), data, **conditions)
             return
-        temporary = f"{number:08d}-{secrets.token_hex(4)}.tmp"
+        temp_name = f"{version_number:08d}-{secrets.token_hex(4)}.tmp"
         try:
-            self.write(temporary, [data])
-            with self._failures(name):
-                (os.replace if self.is_local else self._fs.mv)(self._path(temporary), self._path(name))
+            self.write(temp_name, [data])
+            with self._translate_errors(name):
+                rename = os.replace if self.is_local else self._fs.mv
+                rename(self._join(temp_name), self._join(name))
         except BaseException:
             with suppress(OSError):
-                self.remove(temporary)
+                self.remove(temp_name)
             raise
 
-    def replace_checked(self, name: str, data: bytes, number: int, check: Callable[[], object]) -> bool:
+    def replace_checked(
+        self, name: str, data: bytes, version_number: int, check: Callable[[], object]
+    ) -> bool:
         """Calls ``check``, which reads the file, and then replaces it; False if another writer came between.
 
         A folder has a lock for that, and S3 has conditional writes. Elsewhere this call waits until a writer
@@ -133,54 +158,58 @@ class Location:
         """
         with ExitStack() as stack:
             is_locked = self.is_local and self._lock(stack)
-            conditions = self._conditions(name) if self._is_s3 else {}
+            conditions = self._make_conditions(name) if self._is_s3 else {}
             start_s = time.monotonic()
             check()
             try:
-                self.replace(name, data, number, **conditions)
+                self.replace(name, data, version_number, **conditions)
             except OSError as error:
                 if conditions and error.errno in (errno.EEXIST, errno.ENOENT):
                     return False
                 if error.errno != errno.ENOSYS:
                     raise
-                self.replace(name, data, number)
+                self.replace(name, data, version_number)  # the server does not implement conditions
         # Some S3 servers ignore conditions. Two publishers that begin together meet at the first version.
         if not (is_locked or "IfMatch" in conditions):
             time.sleep(time.monotonic() - start_s)
         return True
 
-    def sizes(self) -> dict[str, int]:
-        """Lists the files."""
-        with suppress(FileNotFoundError), self._failures(""):
+    def list_sizes(self) -> dict[str, int]:
+        """Returns the bytes of each file by name; nothing if the folder is missing."""
+        with suppress(FileNotFoundError), self._translate_errors(""):
             self._fs.invalidate_cache()
             if self.is_local:  # fsspec fails if another publisher deletes a file meanwhile
-                return {name: self.size(name) or 0 for name in os.listdir(self._root)}
-            return {each["name"].rpartition("/")[2]: each["size"] for each in self._fs.ls(self._root, True)}
+                return {name: self.get_size(name) or 0 for name in os.listdir(self._root)}
+            listing = self._fs.ls(self._root, detail=True)
+            return {os.path.basename(entry["name"]): entry["size"] for entry in listing}
         return {}
 
-    def size(self, name: str) -> int | None:
+    def get_size(self, name: str) -> int | None:
         """Returns the bytes of a file; None if it is missing, which S3 may report as a lack of permission."""
-        with suppress(FileNotFoundError, PermissionError), self._failures(name):
+        with suppress(FileNotFoundError, PermissionError), self._translate_errors(name):
             self._fs.invalidate_cache()
-            return int(self._fs.size(self._path(name)))
+            return int(self._fs.size(self._join(name)))
         return None
 
     def remove(self, name: str) -> None:
-        with suppress(FileNotFoundError), self._failures(name):
-            self._fs.rm_file(self._path(name))
+        with suppress(FileNotFoundError), self._translate_errors(name):
+            self._fs.rm_file(self._join(name))
 
-    def end_uploads(self, is_abandoned: Callable[[str], bool]) -> None:
+    def abort_uploads(self, is_abandoned: Callable[[str], bool]) -> None:
         """Ends the multipart uploads that a killed publisher has left on S3, if that is permitted."""
         if not self._is_s3:
             return
-        with suppress(OSError), self._failures(""):
-            bucket, _, prefix = self._path("").partition("/")
-            found = self._fs.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=prefix)
-            for key, number in ((each["Key"], each["UploadId"]) for each in found.get("Uploads", ())):
+        with suppress(OSError), self._translate_errors(""):
+            bucket, _, prefix = self._join("").partition("/")
+            response = self._fs.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=prefix)
+            for upload in response.get("Uploads", ()):
+                key = upload["Key"]
                 if key.startswith(prefix) and is_abandoned(key.removeprefix(prefix)):
-                    self._fs.call_s3("abort_multipart_upload", Bucket=bucket, Key=key, UploadId=number)
+                    self._fs.call_s3(
+                        "abort_multipart_upload", Bucket=bucket, Key=key, UploadId=upload["UploadId"]
+                    )
 
-    def _path(self, name: str) -> str:
+    def _join(self, name: str) -> str:
         return f"{self._root}/{name}{self._query}"
 
     def _make_folder(self) -> None:
@@ -188,98 +217,95 @@ class Location:
             self._fs.makedirs(self._root, exist_ok=True)
 
     def _lock(self, stack: ExitStack) -> bool:
+        """Locks the folder until ``stack`` closes. Returns False if that is not possible."""
         with suppress(OSError):  # some network file systems have no locks
-            fcntl.flock(file := stack.enter_context(open(self._path(_LOCK), "ab")), fcntl.LOCK_EX)  # noqa: SIM115
+            file = stack.enter_context(open(self._join(_LOCK_FILE), "ab"))  # noqa: SIM115
+            fcntl.flock(file, fcntl.LOCK_EX)
             stack.callback(fcntl.flock, file, fcntl.LOCK_UN)  # a forked process may hold the file, too
             return True
         return False
 
-    def _conditions(self, name: str) -> dict[str, str]:
+    def _make_conditions(self, name: str) -> dict[str, str]:
         """Returns the arguments with which S3 replaces a file only if it is still as it is now."""
-        with suppress(FileNotFoundError, PermissionError), self._failures(name):
-            tag = self._fs.info(self._path(name), refresh=True).get("ETag")
-            return {"CacheControl": "no-cache", **({"IfMatch": tag} if tag else {})}
-        return {"CacheControl": "no-cache", "IfNoneMatch": "*"}
+        conditions = {"CacheControl": "no-cache"}
+        try:
+            with self._translate_errors(name):
+                etag = self._fs.info(self._join(name), refresh=True).get("ETag")
+            if etag:
+                conditions["IfMatch"] = etag
+        except (FileNotFoundError, PermissionError):
+            conditions["IfNoneMatch"] = "*"
+        return conditions
 
-    def _headers(self, more: Mapping[str, str]) -> dict[str, str]:
-        return {**self._fs.kwargs.get("headers", {}), **more}
+    def _add_user_headers(self, headers: Mapping[str, str]) -> dict[str, str]:
+        return {**self._fs.kwargs.get("headers", {}), **headers}
 
-    def _from_web(self, name: str, start: int) -> Iterator[bytes]:
-        headers = self._headers(
-            {"Accept-Encoding": "identity", **({"Range": f"bytes={start}-"} if start else {})}
-        )
+    def _stream_from_web(self, name: str, start: int) -> Iterator[bytes]:
+        """Yields a file from byte ``start`` on, with a single HTTP request."""
+        headers = self._add_user_headers({"Accept-Encoding": "identity"})
+        if start:
+            headers["Range"] = f"bytes={start}-"
         try:
             # With a size fsspec does not ask for it first; it would take any failure of that for a 404.
-            file = self._fs.open(self._path(name), "rb", block_size=0, size=1, headers=headers)
+            file = self._fs.open(self._join(name), "rb", block_size=0, size=1, headers=headers)
         except Exception as error:
-            if _status(error) == 416:  # the file ends before `start`
-                return
+            if get_http_status(error) == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
+                return  # the file ends before `start`
             raise
         with closing(file):
-            skipped = 0 if file.r.status == 206 else start  # a server without ranges sends all again
-            for part in _arrived(file):
-                if len(part) > skipped:
-                    yield part[skipped:]
-                skipped = max(0, skipped - len(part))
+            response = file.r
+            # A server without ranges sends all again.
+            skip_nbytes = 0 if response.status == HTTPStatus.PARTIAL_CONTENT else start
+            for data in _read_body(file):
+                if len(data) > skip_nbytes:
+                    yield data[skip_nbytes:]
+                skip_nbytes = max(0, skip_nbytes - len(data))
 
-    def _in_ranges(self, name: str, start: int) -> Iterator[bytes]:
-        """Each read may be a request that fails as a whole, so its size follows the link: about a second."""
-        least, _, most = _CHUNK_NBYTES
-        with closing(self._fs.open(self._path(name), "rb", cache_type="none")) as file:
+    def _stream_in_ranges(self, name: str, start: int) -> Iterator[bytes]:
+        """Yields a file from byte ``start`` on.
+
+        Each read may be a request that fails as a whole, so its size follows the speed of the link.
+        """
+        with closing(self._fs.open(self._join(name), "rb", cache_type="none")) as file:
             while True:
-                start_s, nbytes = time.monotonic(), self._chunk_nbytes
-                self._chunk_nbytes = max(nbytes // 2, least)  # unless this read succeeds soon
+                start_s = time.monotonic()
+                nbytes = self._read_nbytes
+                self._read_nbytes = max(nbytes // 2, _MIN_READ_NBYTES)  # unless this read succeeds soon
                 file.seek(start)  # readers of memory:// may share one position
-                part = file.read(nbytes)
-                if time.monotonic() - start_s < 1:
-                    grows = len(part) == nbytes and not self.is_local
-                    self._chunk_nbytes = min(2 * nbytes, most) if grows else nbytes
-                if not part:
+                data = file.read(nbytes)
+                if time.monotonic() - start_s < _READ_S:
+                    should_grow = len(data) == nbytes and not self.is_local
+                    self._read_nbytes = min(2 * nbytes, _MAX_READ_NBYTES) if should_grow else nbytes
+                if not data:
                     return
-                start += len(part)
-                yield part
+                start += len(data)
+                yield data
 
     @contextmanager
-    def _failures(self, name: str) -> Iterator[None]:
+    def _translate_errors(self, name: str) -> Iterator[None]:
+        """Turns any exception within the block into an OSError about the file ``name``."""
         try:
             yield
         except Exception as error:  # each client library has exceptions of its own
-            raise self._translated(error, name) from None
+            raise self._to_os_error(error, name) from None
 
-    def _translated(self, error: Exception, name: str) -> OSError:
-        place, status = f"{self.shown}/{name}", _status(error)
-        if _answer(error).get("Error", {}).get("Code") == "NoSuchBucket":
-            return NoBucketError(errno.ENOENT, "the bucket does not exist; check its name", self.shown)
-        if status:
-            number = _ERRNOS.get(status, errno.EIO)
-            text = f"the server answers {status} ({getattr(error, 'message', None) or error})"
-        elif isinstance(error, FileNotFoundError):
-            number, text = errno.ENOENT, ""
-        elif isinstance(error, OSError) and not self.is_web:  # TLS errors have numbers of their own
-            number = error.errno or (errno.EACCES if isinstance(error, PermissionError) else errno.EIO)
-            text = error.strerror or str(error) or type(error).__name__
-        else:
-            number, text = errno.EIO, f"{type(error).__name__}: {error}".removesuffix(": ")
-        text = os.strerror(number) if number == errno.ENOENT else text
-        return OSError(number, self._hidden(text), place)
-
-    def _hidden(self, text: str) -> str:
-        text = re.sub(r"(://\S*?)\?\S*", r"\1", _USER.sub("", text))
-        forms = {form for each in self._secrets for form in (each, unquote(each)) if len(form) > 3}
-        for secret in sorted(forms, key=len, reverse=True):
-            text = text.replace(secret, "***")
-        return text
+    def _to_os_error(self, error: Exception, name: str) -> OSError:
+        if is_missing_bucket(error):
+            return NoBucketError(errno.ENOENT, "the bucket does not exist; check its name", self.display_url)
+        code, text = describe_error(error, self.is_web)
+        return OSError(code, redact(text, self._secrets), f"{self.display_url}/{name}")
 
 
 def _check_web_address(url: str) -> None:
     with suppress(ValueError):
-        if (parts := urlsplit(url)).hostname and parts.port != 0:
+        parts = urlsplit(url)
+        if parts.hostname and parts.port != 0:
             return
     raise ValueError("the URL has no valid host and port; in a password write / ? # as %2F %3F %23")
 
 
-def _web_options(options: dict[str, Any]) -> dict[str, Any]:
-    """aiohttp ends every request after five minutes, and ignores the proxy of the environment."""
+def _add_web_defaults(options: dict[str, Any]) -> dict[str, Any]:
+    """Overrides the defaults of aiohttp, which end a request after five minutes and ignore proxies."""
     with needed_by("following a web server"):
         import aiohttp
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=_SILENT_S, sock_read=_SILENT_S)
@@ -289,34 +315,15 @@ def _web_options(options: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _arrived(file: Any) -> Iterator[bytes]:
-    """Yields a body, also the part that aiohttp has buffered and withholds when the connection breaks."""
+def _read_body(file: Any) -> Iterator[bytes]:
+    """Yields the body of fsspec's HTTP file. If the connection breaks, it first yields what has arrived."""
     try:
-        yield from iter(lambda: file.read(_CHUNK_NBYTES[1]), b"")
+        while data := file.read(_FIRST_READ_NBYTES):
+            yield data
     except Exception:
-        content = file.r.content
-        yield b"".join(getattr(content, "_buffer", ()))[getattr(content, "_buffer_offset", 0) :]
+        # aiohttp withholds its buffer after an error, and has no public way to get it.
+        reader = file.r.content
+        buffer = b"".join(getattr(reader, "_buffer", ()))
+        offset = getattr(reader, "_buffer_offset", 0)
+        yield buffer[offset:]
         raise
-
-
-def _secrets_in(options: Mapping[str, Any]) -> Iterator[str]:
-    for name, value in options.items():
-        if isinstance(value, Mapping):
-            yield from _secrets_in(value)
-        elif isinstance(value, str) and _SECRET.search(name):
-            yield value
-
-
-def _answer(error: BaseException | None) -> Any:
-    """Returns what S3 has answered; s3fs keeps botocore's error as the cause of its own."""
-    while error is not None and not isinstance(getattr(error, "response", None), dict):
-        error = error.__cause__
-    return getattr(error, "response", {})
-
-
-def _status(error: Exception) -> int:
-    """Returns the HTTP status of an error of aiohttp or botocore; 0 for other errors."""
-    status = getattr(error, "status", None) or _answer(error).get("ResponseMetadata", {}).get(
-        "HTTPStatusCode"
-    )
-    return status if isinstance(status, int) else 0

@@ -1,15 +1,27 @@
-"""The patch file format: a payload for each piece, then an index of the tensors (docs/patch_format.md)."""
+"""`Patch` and its file format (docs/patch_format.md).
+
+A patch turns one mapping of tensors, its *base*, into another, its *result*. Each new tensor is cut into
+*pieces* of `PIECE` elements, and the C++ core encodes each piece as a *payload*. A file has, in this order:
+
+    head       the magic and the version
+    payloads
+    index      text: compressed JSON that describes the tensors
+               numbers: the digest of each tensor, then the checksum of each payload
+               tail: the sizes of text and numbers, and the checksum of the index
+"""
 
 from __future__ import annotations
 
 import json
 import math
+import os
 import struct
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
 from hashlib import blake2b
-from itertools import islice, zip_longest
+from itertools import zip_longest
 from typing import IO, Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -17,15 +29,20 @@ import numpy as np
 from dance.codecs import _native
 from dance.codecs.lossless import CHUNK, payload_bound
 from dance.errors import DanceError
-from dance.patches.elements import DTYPES, PIECE, Job, View, itemsize, job
+from dance.patches.elements import DTYPES, PIECE, ByteArray, View, itemsize
+from dance.patches.jobs import Job, Report, decode_on_cpu, make_job, sum_reports
 
-_HEAD = b"DNCP\x01"  # the magic and the version
-_TAIL = struct.Struct("<III")  # bytes of the index's text and of its numbers, and the checksum of all three
-_MOST_INDEX_NBYTES = 100_000_000  # the limit of safetensors for headers
-_MASK = (1 << 64) - 1
+_MAGIC = b"DNCP"
+_VERSION = 1
+HEAD = _MAGIC + bytes([_VERSION])
+_TAIL = struct.Struct("<III")
+_DIGEST_NBYTES = 8
+_CHECKSUM_NBYTES = 4
+_MAX_INDEX_NBYTES = 100_000_000  # the limit of safetensors for headers
+_MAX_DIMS = 64
+_MAX_TENSOR_NBYTES = (1 << 63) - 1
 
-# dtype, shape, and the bytes of each PIECE elements
-Stream: TypeAlias = "tuple[str, Sequence[int], Iterable[Any]]"
+Source: TypeAlias = "ByteArray | IO[bytes]"
 
 
 class PatchError(DanceError, ValueError):
@@ -47,15 +64,19 @@ class TensorInfo(NamedTuple):
 class Payload(NamedTuple):
     """The location of a piece's payload in a uint8 array or a file."""
 
-    source: Any
+    source: Source | None  # None once `Writer` has written the payload out
     offset: int
     nbytes: int
     checksum: int
 
-    def read(self) -> Any:
+    def read(self) -> ByteArray:
+        """Returns the bytes. Those from a file are verified now; those in memory were verified before."""
         if isinstance(self.source, np.ndarray):
             return self.source[self.offset : self.offset + self.nbytes]
-        return _checked(_read(self.source, self.offset, self.nbytes), self.checksum)
+        assert self.source is not None
+        data = _read(self.source, self.offset, self.nbytes)
+        _verify_checksum(data, self.checksum)
+        return data
 
 
 class Entry(NamedTuple):
@@ -77,17 +98,26 @@ class Entry(NamedTuple):
     @property
     def relative(self) -> bool:
         """True if the new tensor is coded against the old one."""
-        return self.old is not None and self.new is not None and comparable(self.old[:2], self.new[:2])
+        return self.old is not None and self.new is not None and are_comparable(self.old, self.new)
 
 
-def comparable(old: Sequence[Any], new: Sequence[Any]) -> bool:
-    """Returns whether tensors of these (dtype, shape) have the same dtype and size."""
-    return bool(old[0] == new[0] and (old[1] == new[1] or math.prod(old[1]) == math.prod(new[1])))
+def have_same_type(old: TensorInfo | View, new: TensorInfo | View) -> bool:
+    """Returns whether two tensors have the same dtype and shape."""
+    return old.dtype == new.dtype and old.shape == new.shape
 
 
-def digest_of(infos: Mapping[str, TensorInfo | None]) -> str:
+def are_comparable(old: TensorInfo | View, new: TensorInfo | View) -> bool:
+    """Returns whether ``new`` can be coded against ``old``: both have the same dtype and size."""
+    if old.dtype != new.dtype:
+        return False
+    return old.shape == new.shape or math.prod(old.shape) == math.prod(new.shape)
+
+
+def digest_infos(infos: Mapping[str, TensorInfo | None]) -> str:
+    """Returns one digest of the names, dtypes, shapes and digests of all tensors."""
     rows = [(name, *info) for name, info in sorted(infos.items()) if info is not None]
-    return blake2b(json.dumps(rows, separators=(",", ":")).encode(), digest_size=16).hexdigest()
+    text = json.dumps(rows, separators=(",", ":"))
+    return blake2b(text.encode(), digest_size=16).hexdigest()
 
 
 class Patch:
@@ -96,22 +126,26 @@ class Patch:
     Attributes:
         entries: An `Entry` for each name of either mapping, in the order of the file.
         metadata: Strings that its creator has added.
+        is_torch: Whether it was made from torch tensors.
     """
 
     def __init__(self, entries: dict[str, Entry], metadata: Mapping[str, str] | None, is_torch: bool) -> None:
-        self.entries, self.metadata, self._is_torch = entries, dict(metadata or {}), is_torch
-        if not all(type(text) is str for pair in self.metadata.items() for text in pair):
-            raise ValueError(f"patches: expected metadata of strings, got {metadata!r}")
+        self.entries = entries
+        self.metadata = dict(metadata or {})
+        self.is_torch = is_torch
+        for key, value in self.metadata.items():
+            if type(key) is not str or type(value) is not str:
+                raise ValueError(f"patches: expected metadata of strings, got {metadata!r}")
 
     @cached_property
     def base(self) -> str:
         """The `digest` of the tensors that it applies to."""
-        return digest_of({name: entry.old for name, entry in self.entries.items()})
+        return digest_infos({name: entry.old for name, entry in self.entries.items()})
 
     @cached_property
     def result(self) -> str:
         """The `digest` of the tensors that it produces."""
-        return digest_of({name: entry.new for name, entry in self.entries.items()})
+        return digest_infos({name: entry.new for name, entry in self.entries.items()})
 
     @property
     def full(self) -> bool:
@@ -121,15 +155,16 @@ class Patch:
     @property
     def nbytes(self) -> int:
         """The length of `to_bytes`."""
-        return len(_HEAD) + sum(payload.nbytes for payload in self._payloads()) + len(self._index())
+        payloads_nbytes = sum(payload.nbytes for payload in _list_payloads(self))
+        return len(HEAD) + payloads_nbytes + len(serialize_index(self))
 
     def to_bytes(self) -> bytes:
         """Returns the patch as it goes into a file or over a link."""
-        return b"".join(self._parts())
+        return b"".join(self._iter_parts())
 
     def write(self, file: IO[bytes]) -> None:
         """Writes `to_bytes` to a buffered binary file, without a copy in memory."""
-        for part in self._parts():
+        for part in self._iter_parts():
             file.write(part)
 
     @classmethod
@@ -155,14 +190,15 @@ class Patch:
         except (TypeError, ValueError, BufferError):
             raise ValueError(f"patches: expected a Patch or its bytes, got {type(data).__name__}") from None
         patch = _parse(source, source.size)
-        for payload in patch._payloads():
-            _checked(payload.read(), payload.checksum)
+        for payload in _list_payloads(patch):
+            _verify_checksum(payload.read(), payload.checksum)
         return patch
 
     @classmethod
     def from_file(cls, file: IO[bytes]) -> Patch:
         """Like `from_bytes`, for a seekable file, which must stay open: pieces are read on demand."""
-        return _parse(file, file.seek(0, 2))
+        size = file.seek(0, os.SEEK_END)
+        return _parse(file, size)
 
     def pieces(self, name: str, old: Iterable[Any] | None = None) -> Iterator[Any]:
         """Yields a new tensor as uint8 arrays of `PIECE` elements, in bounded memory.
@@ -175,241 +211,249 @@ class Patch:
             PatchError: The patch is damaged or the base is wrong. That may show only after the last piece.
         """
         entry = self.entries[name]
-        if entry.new is None or (entry.relative and old is None):
-            raise ValueError(f"pieces: {name} {'needs its old pieces' if entry.new else 'is removed'}")
-        dtype, numel = entry.new.dtype, math.prod(entry.new.shape)
-        bases = _cut(name, dtype, numel, old) if old is not None and entry.relative else ()
-        found = []
+        if entry.new is None:
+            raise ValueError(f"pieces: {name} is removed")
+        dtype = entry.new.dtype
+        numel = math.prod(entry.new.shape)
+        old_pieces: Iterable[ByteArray] = ()
+        if entry.relative:
+            if old is None:
+                raise ValueError(f"pieces: {name} needs its old pieces")
+            old_pieces = validate_pieces(name, dtype, numel, old)
+
+        reports = []
         _native.sync_threads_with_torch()
-        for start, payload, base in zip_longest(range(0, numel, PIECE), entry.payloads, bases):
-            data, out = payload.read(), np.empty(min(PIECE, numel - start) * itemsize(dtype), np.uint8)
-            addresses = 0 if base is None else _native.address(base), _native.address(out)
-            found += valid(
-                name, entry, _native.lossless_decode([job(dtype, numel, start, *addresses, at(data))])
-            )
-            yield out
-        verify(name, entry, found)
+        for start, payload, old_piece in zip_longest(range(0, numel, PIECE), entry.payloads, old_pieces):
+            data = payload.read()
+            new_piece = np.empty(min(PIECE, numel - start) * itemsize(dtype), np.uint8)
+            old_address = 0 if old_piece is None else _native.address(old_piece)
+            job = make_job(dtype, numel, start, old_address, _native.address(new_piece), data)
+            report = decode_on_cpu(job)
+            if report is None:
+                raise make_decode_error(name, entry)
+            reports.append(report)
+            yield new_piece
+        verify_digests(name, entry, reports)
 
-    def _payloads(self) -> list[Payload]:
-        own = {id(entry.payloads): entry.payloads for entry in self.entries.values()}
-        return [payload for payloads in own.values() for payload in payloads]
+    def _iter_parts(self) -> Iterator[bytes | memoryview]:
+        """Yields the contents of the file, without copying the payloads."""
+        yield HEAD
+        for payload in _list_payloads(self):
+            yield payload.read().data
+        yield serialize_index(self)
 
-    def _parts(self) -> Iterator[Any]:
-        yield _HEAD
-        yield from (payload.read().data for payload in self._payloads())
-        yield self._index()
-
-    def _index(self) -> bytes:
-        rows, digests, owners = [], [], dict[int, int]()
-        for number, (name, (old, new, changed, payloads)) in enumerate(self.entries.items()):
-            owner = owners.setdefault(id(payloads), number)
-            sizes = [payload.nbytes for payload in payloads] if owner == number else owner
-            rows.append((name, old and old[:2], new and new[:2], changed, sizes))
-            digests += [info.digest for info in (old, new) if info is not None]
-        columns = list(zip(*rows, strict=True))  # they compress better than rows
-        index = {"metadata": self.metadata, "torch": self._is_torch, "entries": columns}
-        text = zlib.compress(json.dumps(index, separators=(",", ":")).encode())
-        checksums = [payload.checksum for payload in self._payloads()]
-        numbers = struct.pack(f"<{len(digests)}Q{len(checksums)}I", *digests, *checksums)
-        body = text + numbers + struct.pack("<II", len(text), len(numbers))
-        return body + struct.pack("<I", _native.crc32c(body))
-
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[Callable[[bytes], Patch], tuple[bytes]]:
         return Patch.from_bytes, (self.to_bytes(),)
 
     def __repr__(self) -> str:
         return f"Patch({self.base} -> {self.result}, {len(self.entries)} tensors, {self.nbytes} bytes)"
 
 
-class Writer:
-    """Writes a patch to a buffered binary file, one piece of a tensor at a time.
-
-    Example:
-        >>> import io
-        >>> writer = dance.patches.Writer(io.BytesIO())
-        >>> writer.add("w", old=("uint8", (3,), [b"abc"]), new=("uint8", (3,), [b"abd"]))
-        >>> base, result = writer.close()
-    """
-
-    def __init__(self, file: IO[bytes]) -> None:
-        self._file, self._entries = file, dict[str, Entry]()
-        file.write(_HEAD)
-
-    def add(self, name: str, old: Stream | None = None, new: Stream | None = None) -> None:
-        """Writes one tensor.
-
-        Args:
-            name: Its name.
-            old: Its dtype, its shape, and its bytes in buffers of `PIECE` elements; None if it is added.
-            new: The same for the result; None if it is removed. Both are consumed in lockstep.
-
-        Raises:
-            ValueError: The name was used, or a piece has the wrong size.
-        """
-        if name in self._entries or (old is None and new is None):
-            raise ValueError(f"add: expected an unused name and a tensor, got {name!r}")
-        relative = old is not None and new is not None and comparable(old, new)
-        olds, news = (_cut(name, s[0], math.prod(s[1]), s[2]) if s else () for s in (old, new))
-        base = result = changed = 0
-        payloads = []
-        for number, piece in enumerate(() if relative else olds):
-            assert old is not None
-            hashed = job(old[0], math.prod(old[1]), number * PIECE, 0, _native.address(piece))
-            base += _native.lossless_digest([hashed])[0][2]
-        for number, (piece, before) in enumerate(zip_longest(news, olds)):
-            assert new is not None
-            addresses = 0 if before is None else _native.address(before), _native.address(piece)
-            ((payload, found),) = encoded([job(new[0], math.prod(new[1]), number * PIECE, *addresses)])
-            self._file.write(payload.read().data)
-            payloads.append(payload._replace(source=None))
-            base, result, changed = base + found[1], result + found[2], changed + found[3]
-        old_info, new_info = (
-            TensorInfo(s[0], tuple(map(int, s[1])), digest & _MASK) if s else None
-            for s, digest in ((old, base), (new, result))
-        )
-        self._entries[name] = Entry(old_info, new_info, changed, payloads)
-
-    def close(self, metadata: Mapping[str, str] | None = None) -> tuple[str, str]:
-        """Writes the index, and returns the digests of base and result. The file stays open."""
-        patch = Patch(self._entries, metadata, is_torch=False)
-        self._file.write(patch._index())
-        return patch.base, patch.result
-
-
-def encoded(jobs: Sequence[Job]) -> list[tuple[Payload, list[int]]]:
-    """Returns the payload of each job, and its (bytes, base, result, changed words)."""
+def encode_payloads(jobs: Sequence[Job]) -> tuple[list[Payload], list[Report]]:
+    """Encodes pieces on the CPU. Returns the payload and the report of each job."""
     _native.sync_threads_with_torch()
-    # Memory pages past the payloads are never touched.
-    buffer = np.empty(sum(payload_bound(each[2], each[4]) for each in jobs) + 1, np.uint8)
-    results = _native.lossless_encode(jobs, _native.address(buffer), buffer.size)
-    buffer.resize(sum(found[0] for found in results) + 1, refcheck=False)
-    payloads, start, data = [], 0, buffer.data
-    for found in results:
-        end = start + found[0]
-        payloads.append((Payload(buffer, start, found[0], _native.crc32c(data[start:end])), found))
-        start = end
-    return payloads
+    # Memory pages past the payloads are never touched. The extra byte keeps the buffer from being empty.
+    max_nbytes = sum(payload_bound(job.num_words, job.word_nbytes) for job in jobs)
+    buffer = np.empty(max_nbytes + 1, np.uint8)
+    rows = _native.lossless_encode(jobs, _native.address(buffer), buffer.size)
+    reports = [Report(*row) for row in rows]
+    buffer.resize(sum(report.payload_nbytes for report in reports) + 1, refcheck=False)
+
+    payloads = []
+    offset = 0
+    memory = buffer.data
+    for report in reports:
+        nbytes = report.payload_nbytes
+        checksum = _native.crc32c(memory[offset : offset + nbytes])
+        payloads.append(Payload(buffer, offset, nbytes, checksum))
+        offset += nbytes
+    return payloads, reports
 
 
-def at(data: Any, base: int = 0, result: int = 0) -> tuple[int, int, int, int]:
-    """Returns the last four fields of a job that reads the payload ``data``."""
-    return _native.address(data), data.size, base, result
+def make_decode_error(name: str, entry: Entry) -> PatchError:
+    """Returns the error for a payload that the decoder has refused."""
+    if entry.relative:
+        return WrongBaseError(f"the patch does not fit {name}; apply it to the tensors that it was made from")
+    return _make_damage_error(f"the payload of {name} is invalid")
 
 
-def valid(name: str, entry: Entry, found: list[list[int]] | None) -> list[list[int]]:
-    """Returns the results of a decode, or raises if it has refused the payload."""
-    if found is None and entry.relative:
-        raise WrongBaseError(f"the patch does not fit {name}; apply it to the tensors that it was made from")
-    if found is None:
-        raise _damaged(f"the payload of {name} is invalid")
-    return found
-
-
-def verify(name: str, entry: Entry, found: Sequence[Sequence[int]]) -> None:
-    """Compares the digests of all decoded pieces with those of the entry."""
-    base, result = (sum(each[k] for each in found) & _MASK for k in (1, 2))
-    if entry.old is not None and entry.relative and base != entry.old.digest:
+def verify_digests(name: str, entry: Entry, reports: Sequence[Report]) -> None:
+    """Raises PatchError unless the digests of all decoded pieces add up to those of the entry."""
+    total = sum_reports(reports)
+    if entry.old is not None and entry.relative and total.old_digest != entry.old.digest:
         raise WrongBaseError(
             f"the patch is for another {name}; apply it to the tensors that it was made from"
         )
-    if entry.new is not None and result != entry.new.digest:
-        raise _damaged(f"the decoded {name} does not match its digest")
+    if entry.new is not None and total.new_digest != entry.new.digest:
+        raise _make_damage_error(f"the decoded {name} does not match its digest")
 
 
-def _cut(name: str, dtype: str, numel: int, pieces: Iterable[Any]) -> Iterator[Any]:
-    """Yields the pieces as aligned uint8 arrays; ValueError if their sizes are not those of the tensor."""
-    size = itemsize(dtype)
+def validate_pieces(name: str, dtype: str, numel: int, pieces: Iterable[Any]) -> Iterator[ByteArray]:
+    """Yields a tensor's pieces as aligned arrays. Raises ValueError if their number or sizes are wrong."""
+    element_nbytes = itemsize(dtype)
     for start, piece in zip_longest(range(0, numel, PIECE), pieces):
-        nbytes = 0 if start is None else min(PIECE, numel - start) * size
+        nbytes = 0 if start is None else min(PIECE, numel - start) * element_nbytes
         if isinstance(piece, np.ndarray):
-            data = View(name, piece).on_host().bytes()
+            data = View(name, piece).to_host().as_bytes()
         else:
             data = np.frombuffer(b"" if piece is None else piece, np.uint8)
         if data.size != nbytes:
             raise ValueError(f"patches: expected a piece of {nbytes} bytes of {name}, got {data.size}")
         if nbytes:
-            yield data.copy() if _native.address(data) % DTYPES[dtype][0] else data
+            is_aligned = _native.address(data) % DTYPES[dtype].word_nbytes == 0
+            yield data if is_aligned else data.copy()
 
 
-def _damaged(why: str) -> PatchError:
-    return PatchError(f"the patch is damaged: {why}; fetch or make it again")
+def _list_payloads(patch: Patch) -> list[Payload]:
+    """Returns the payloads in the order of the file. Those of tied tensors come only once."""
+    payloads_by_id = {id(entry.payloads): entry.payloads for entry in patch.entries.values()}
+    all_payloads = []
+    for payloads in payloads_by_id.values():
+        all_payloads += payloads
+    return all_payloads
 
 
-def _checked(data: Any, checksum: int) -> Any:
+def serialize_index(patch: Patch) -> bytes:
+    """Returns the index, which ends the file: its text, its numbers and its tail."""
+    rows = []
+    digests = []
+    first_rows: dict[int, int] = {}  # by the id of a list of payloads, which tied tensors share
+    for row_number, (name, entry) in enumerate(patch.entries.items()):
+        old_type = new_type = None
+        if entry.old is not None:
+            old_type = (entry.old.dtype, entry.old.shape)
+            digests.append(entry.old.digest)
+        if entry.new is not None:
+            new_type = (entry.new.dtype, entry.new.shape)
+            digests.append(entry.new.digest)
+        # In place of its payloads' sizes, a tied tensor has the number of the row that lists them.
+        first_row = first_rows.setdefault(id(entry.payloads), row_number)
+        sizes = [payload.nbytes for payload in entry.payloads] if first_row == row_number else first_row
+        rows.append((name, old_type, new_type, entry.changed, sizes))
+    columns = list(zip(*rows, strict=True))  # they compress better than rows
+    index = {"metadata": patch.metadata, "torch": patch.is_torch, "entries": columns}
+    text = zlib.compress(json.dumps(index, separators=(",", ":")).encode())
+    checksums = [payload.checksum for payload in _list_payloads(patch)]
+    numbers = struct.pack(f"<{len(digests)}Q{len(checksums)}I", *digests, *checksums)
+    body = text + numbers + struct.pack("<II", len(text), len(numbers))
+    return body + struct.pack("<I", _native.crc32c(body))
+
+
+def _make_damage_error(reason: str) -> PatchError:
+    return PatchError(f"the patch is damaged: {reason}; fetch or make it again")
+
+
+def _verify_checksum(data: ByteArray, checksum: int) -> None:
     if _native.crc32c(data) != checksum:
-        raise _damaged("a checksum does not match")
-    return data
+        raise _make_damage_error("a checksum does not match")
 
 
-def _read(source: Any, offset: int, nbytes: int) -> Any:
+def _read(source: Source, offset: int, nbytes: int) -> ByteArray:
     if isinstance(source, np.ndarray):
         return source[offset : offset + nbytes]
     source.seek(offset)
     return np.frombuffer(source.read(nbytes), np.uint8)
 
 
-def _parse(source: Any, size: int) -> Patch:
-    head = bytes(_read(source, 0, len(_HEAD)))
-    if head[:4] != _HEAD[:4] or size < len(_HEAD) + _TAIL.size:
+def _parse(source: Source, size: int) -> Patch:
+    """Reads the head and the index of an untrusted patch of ``size`` bytes, but none of its payloads."""
+    head = bytes(_read(source, 0, len(HEAD)))
+    if not head.startswith(_MAGIC) or size < len(HEAD) + _TAIL.size:
         raise PatchError(f"this is not a dance patch: it has {size} bytes and begins with {head!r}, not DNCP")
-    if head != _HEAD:
-        raise PatchError(f"the patch has version {head[4]} and this dance reads {_HEAD[4]}; upgrade dance")
-    text_nbytes, numbers_nbytes, checksum = _TAIL.unpack(_read(source, size - _TAIL.size, _TAIL.size))
-    end = size - _TAIL.size - text_nbytes - numbers_nbytes
-    if end < len(_HEAD) or size - end > _MOST_INDEX_NBYTES:
-        raise _damaged("its end is missing")
-    body = bytes(_checked(_read(source, end, size - end - 4), checksum))
+    if head != HEAD:
+        raise PatchError(f"the patch has version {head[-1]} and this dance reads {_VERSION}; upgrade dance")
+
+    tail = bytes(_read(source, size - _TAIL.size, _TAIL.size))
+    text_nbytes, numbers_nbytes, checksum = _TAIL.unpack(tail)
+    index_nbytes = text_nbytes + numbers_nbytes + _TAIL.size
+    index_start = size - index_nbytes
+    if index_start < len(HEAD) or index_nbytes > _MAX_INDEX_NBYTES:
+        raise _make_damage_error("its end is missing")
+    body = _read(source, index_start, index_nbytes - _CHECKSUM_NBYTES)
+    _verify_checksum(body, checksum)
+    text = bytes(body[:text_nbytes])
+    numbers = bytes(body[text_nbytes : text_nbytes + numbers_nbytes])
+
     try:
         inflater = zlib.decompressobj()
-        index = json.loads(inflater.decompress(body[:text_nbytes], _MOST_INDEX_NBYTES))
+        index = json.loads(inflater.decompress(text, _MAX_INDEX_NBYTES))
         if not inflater.eof or type(index["metadata"]) is not dict:
             raise ValueError("its text is cut or has no metadata")
-        entries = _entries(index["entries"], body[text_nbytes:-8], source, end)
+        entries = _parse_entries(index["entries"], numbers, source, index_start)
         return Patch(entries, index["metadata"], bool(index["torch"]))
     except (ValueError, TypeError, LookupError, RecursionError, zlib.error, struct.error) as error:
-        raise _damaged(f"its index is invalid ({error})") from None
+        raise _make_damage_error(f"its index is invalid ({error})") from None
 
 
-def _entries(columns: Any, numbers: bytes, source: Any, end: int) -> dict[str, Entry]:
-    """Returns the entries of an index whose payloads lie before ``end``; all sizes are checked."""
+def _parse_entries(columns: Any, numbers: bytes, source: Source, index_start: int) -> dict[str, Entry]:
+    """Returns the entries that `serialize_index` has written. ``columns`` is untrusted JSON."""
     rows = list(zip(*columns, strict=True))
-    count = sum((row[1] is not None) + (row[2] is not None) for row in rows)
-    values = iter(struct.unpack(f"<{count}Q{(len(numbers) - 8 * count) // 4}I", numbers))
-    digests, checksums = list(islice(values, count))[::-1], list(values)[::-1]
+    num_digests = 0
+    for _, old_type, new_type, _, _ in rows:
+        if old_type is not None:
+            num_digests += 1
+        if new_type is not None:
+            num_digests += 1
+    digests, checksums = _parse_numbers(numbers, num_digests)
     entries: dict[str, Entry] = {}
-    offset = len(_HEAD)
-    for name, before, after, changed, sizes in rows:
-        old, new = _info(before, digests), _info(after, digests)
-        if type(name) is not str or name in entries or type(changed) is not int or not (old or new):
+    offset = len(HEAD)
+    for name, old_type, new_type, num_changed, sizes in rows:
+        old = None if old_type is None else _parse_info(old_type, digests.popleft())
+        new = None if new_type is None else _parse_info(new_type, digests.popleft())
+        has_tensor = old is not None or new is not None
+        if type(name) is not str or name in entries or type(num_changed) is not int or not has_tensor:
             raise ValueError(f"the entry {name!r}")
-        if type(sizes) is int:
-            entries[name] = entries[rows[sizes][0]]
-            if entries[name][:2] != (old, new):
+        if type(sizes) is int:  # the row of the tensor that this one is tied to
+            tied_name, *_ = rows[sizes]
+            entry = entries[tied_name]
+            if entry.old != old or entry.new != new:
                 raise ValueError(f"{name} is tied to another tensor")
-            continue
-        width, _, words = DTYPES[new.dtype] if new else (1, 0, 0)
-        numel, payloads = math.prod(new.shape) if new else 0, []
-        for start, nbytes in zip(range(0, numel, PIECE), sizes, strict=True):
-            some = min(PIECE, numel - start) * words
-            if type(nbytes) is not int or not some / CHUNK <= nbytes <= payload_bound(some, width):
-                raise ValueError(f"{name} cannot have a piece of {nbytes!r} bytes")
-            payloads.append(Payload(source, offset, nbytes, checksums.pop()))
-            offset += nbytes
-        entries[name] = Entry(old, new, changed, payloads)
-    if offset != end or checksums:
-        raise ValueError(f"it describes {offset} bytes of {end}")
+        else:
+            _check_payload_sizes(name, new, sizes)
+            entry = Entry(old, new, num_changed, [])
+            for nbytes in sizes:
+                entry.payloads.append(Payload(source, offset, nbytes, checksums.popleft()))
+                offset += nbytes
+        entries[name] = entry
+    if offset != index_start or checksums:
+        raise ValueError(f"it describes {offset} bytes of {index_start}")
     return entries
 
 
-def _info(described: Any, digests: list[int]) -> TensorInfo | None:
-    return (
-        None if described is None else TensorInfo(*_checked_type(described[0], *described[1]), digests.pop())
-    )
+def _parse_numbers(numbers: bytes, num_digests: int) -> tuple[deque[int], deque[int]]:
+    """Returns the digests and the checksums of an index."""
+    num_checksums = (len(numbers) - _DIGEST_NBYTES * num_digests) // _CHECKSUM_NBYTES
+    values = struct.unpack(f"<{num_digests}Q{num_checksums}I", numbers)
+    return deque(values[:num_digests]), deque(values[num_digests:])
+
+
+def _check_payload_sizes(name: str, info: TensorInfo | None, sizes: Sequence[object]) -> None:
+    """Raises ValueError unless ``sizes`` has a possible number of bytes for each piece of a new tensor."""
+    if info is None:
+        if len(sizes) > 0:
+            raise ValueError(f"{name} is removed, but has payloads")
+        return
+    word_format = DTYPES[info.dtype]
+    numel = math.prod(info.shape)
+    for start, nbytes in zip(range(0, numel, PIECE), sizes, strict=True):
+        num_words = min(PIECE, numel - start) * word_format.words_per_element
+        min_nbytes = num_words / CHUNK  # the core writes at least one byte per chunk of words
+        max_nbytes = payload_bound(num_words, word_format.word_nbytes)
+        if type(nbytes) is not int or not min_nbytes <= nbytes <= max_nbytes:
+            raise ValueError(f"{name} cannot have a piece of {nbytes!r} bytes")
+
+
+def _parse_info(tensor_type: Sequence[Any], digest: int) -> TensorInfo:
+    dtype = tensor_type[0]
+    shape = _validate_shape(dtype, *tensor_type[1])
+    return TensorInfo(dtype, shape, digest)
 
 
 @lru_cache(maxsize=1024, typed=True)
-def _checked_type(dtype: str, *shape: int) -> tuple[str, tuple[int, ...]]:
-    sized = len(shape) <= 64 and all(type(size) is int and size >= 0 for size in shape)
-    if not sized or itemsize(dtype) * math.prod(size or 1 for size in shape) >> 63:
+def _validate_shape(dtype: str, *shape: int) -> tuple[int, ...]:
+    """Returns ``shape`` if a tensor can have it. With an argument per size, the cache tells 1 from 1.0."""
+    if len(shape) > _MAX_DIMS or not all(type(size) is int and size >= 0 for size in shape):
         raise ValueError("a shape is impossible")
-    return dtype, shape
+    if itemsize(dtype) * math.prod(max(size, 1) for size in shape) > _MAX_TENSOR_NBYTES:
+        raise ValueError("a shape is impossible")
+    return shape

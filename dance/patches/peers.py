@@ -1,4 +1,9 @@
-"""Publishing over a process group: followers request from the publishers the data that a store would hold.
+"""Publishing over a process group: followers request from the publishers the data that a folder would hold.
+
+For each version, the first publishing rank sends an *announcement*: the publishing ranks, a line break, and
+the index of versions. A follower then sends requests, [kind, batch number] as JSON, for the "layout" of the
+tensors, the "patch", or one batch of the "full" version. Each is answered by *records*, the serialized
+patches of batches. An empty message ends an answer, and also a follower's requests.
 
 Messages are point to point, so a follower that needs a full version, or has died, affects no other.
 """
@@ -14,30 +19,34 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
 
 from dance.distributed.connections import watch_connections
 from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.errors import PeerError
 from dance.patches.index import Index, Version
 from dance.patches.layout import Layout
-from dance.patches.records import LARGEST_RECORD, parse_layout
+from dance.patches.records import MAX_RECORD_NBYTES, parse_layout
 
 _TAG = 0x70617463  # keeps these messages apart from the program's own
 
 
-def gather(value: Any, mesh: Any) -> list[Any]:
+def gather_json(value: object, mesh: DeviceMesh) -> list[Any]:
     """Returns the JSON values of all ranks of a device mesh, in the order of their ranks."""
-    found = {str(dist.get_rank()): value}
+    values_by_rank = {str(dist.get_rank()): value}
     for dim in range(mesh.ndim):
-        rows = gather_settings(found, GroupGather(mesh.get_group(dim), torch.device(mesh.device_type)))
-        found = {rank: each for row in rows or [found] for rank, each in row.items()}
-    return [found[rank] for rank in sorted(found, key=int)]
+        gather = GroupGather(mesh.get_group(dim), torch.device(mesh.device_type))
+        peer_values = gather_settings(values_by_rank, gather)
+        if peer_values is not None:  # None: the group has no other rank
+            for values in peer_values:
+                values_by_rank.update(values)
+    return [values_by_rank[rank] for rank in sorted(values_by_rank, key=int)]
 
 
 class Peers:
     """One rank's end of a process group; ranks are global ones. ``src``: a follower's first publisher."""
 
-    def __init__(self, group: Any, src: int = 0) -> None:
+    def __init__(self, group: object, src: int = 0) -> None:
         if not isinstance(group, dist.ProcessGroup):
             raise ValueError(f"expected a path, a URL or a process group with this rank, got {group!r}")
         if "cpu" not in dist.get_backend_config(group):
@@ -47,49 +56,58 @@ class Peers:
             )
         watch_connections(group)
         self._group = group
-        self.rank, self.ranks = dist.get_rank(), dist.get_process_group_ranks(group)
+        self.rank = dist.get_rank()
+        self.ranks = dist.get_process_group_ranks(group)
         self._publishers = [src]
-        self._waiting: list[int] = []
+        self._waiting_publishers: list[int] = []
 
     def serve(
-        self, follower: int, index: bytes | None, answer: Callable[[str, int], Iterable[bytes]]
+        self, follower: int, announcement: bytes | None, answer: Callable[[str, int], Iterable[bytes]]
     ) -> None:
-        """Answers a follower's requests until it is done; the first publisher sends the index first."""
-        if index is not None:
-            self._send(follower, index)
+        """Sends the announcement, if this rank has it, and answers a follower's requests until it is done."""
+        if announcement is not None:
+            self._send(follower, announcement)
         while request := self._receive(follower):
-            for record in answer(*json.loads(request)):
+            kind, batch_number = json.loads(request)
+            for record in answer(kind, batch_number):
                 self._send(follower, record)
             self._send(follower, b"")
 
-    def versions(self) -> list[Version]:
-        """Waits for the next version; returns the previous one, if any, and it. `done` must follow."""
-        ranks, _, index = self._receive(self._publishers[0]).partition(b"\n")
-        self._publishers = self._waiting = json.loads(ranks)
-        return [*Index.parse(index, f"the message of rank {self._publishers[0]}").versions]
+    def receive_index(self) -> Index:
+        """Waits for the next version. Returns an index with it and the previous one. `finish` must follow."""
+        announcement = self._receive(self._publishers[0])
+        ranks_text, _, index_text = announcement.partition(b"\n")
+        self._publishers = json.loads(ranks_text)
+        self._waiting_publishers = self._publishers
+        return Index.parse(index_text, f"the message of rank {self._publishers[0]}")
 
-    def layout(self, version: Version) -> Layout:
-        return parse_layout(b"".join(self._ask(0, "layout")), version)
+    def request_layout(self, version: Version) -> Layout:
+        data = b"".join(self._request(self._publishers[0], "layout"))
+        return parse_layout(data, version)
 
-    def records(self, version: Version, part: int, kind: str) -> Iterator[bytes]:
+    def request_records(self, part: int, kind: str) -> Iterator[bytes]:
+        """Yields the record of each batch of the publisher at position ``part``."""
+        publisher = self._publishers[part]
         if kind == "patch":
-            yield from self._ask(part, kind)
+            yield from self._request(publisher, kind)
             return
-        for number in count():  # one at a time: an error while loading leaves no message in flight
-            if not (records := list(self._ask(part, kind, number))):
+        for batch_number in count():  # one at a time: an error while loading leaves no message in flight
+            records = list(self._request(publisher, kind, batch_number))
+            if not records:
                 return
             yield records.pop()
 
-    def done(self) -> None:
+    def finish(self) -> None:
         """Tells the publishers that this follower has finished, which unblocks them."""
-        ranks, self._waiting = self._waiting, []
+        ranks = self._waiting_publishers
+        self._waiting_publishers = []
         for rank in ranks:
             with suppress(PeerError):
                 self._send(rank, b"")
 
-    def _ask(self, part: int, kind: str, number: int = 0) -> Iterator[bytes]:
-        self._send(self._publishers[part], json.dumps([kind, number]).encode())
-        while record := self._receive(self._publishers[part]):
+    def _request(self, publisher: int, kind: str, batch_number: int = 0) -> Iterator[bytes]:
+        self._send(publisher, json.dumps([kind, batch_number]).encode())
+        while record := self._receive(publisher):
             yield record
 
     def _send(self, rank: int, data: bytes) -> None:
@@ -98,8 +116,10 @@ class Peers:
             self._transfer(dist.send, rank, torch.frombuffer(bytearray(data), dtype=torch.uint8))
 
     def _receive(self, rank: int) -> bytes:
-        size = int(self._transfer(dist.recv, rank, torch.zeros(1, dtype=torch.int64, device="cpu")))
-        if not 0 <= size <= LARGEST_RECORD:
+        header = torch.zeros(1, dtype=torch.int64, device="cpu")
+        self._transfer(dist.recv, rank, header)
+        size = int(header)
+        if not 0 <= size <= MAX_RECORD_NBYTES:
             raise PeerError(
                 f"rank {rank} announced {size} bytes; do all ranks run the same version of dance?"
             )
@@ -108,12 +128,11 @@ class Peers:
             self._transfer(dist.recv, rank, torch.from_numpy(data))
         return data.tobytes()
 
-    def _transfer(self, call: Callable[..., Any], rank: int, tensor: torch.Tensor) -> torch.Tensor:
+    def _transfer(self, send_or_recv: Callable[..., object], rank: int, tensor: torch.Tensor) -> None:
         try:
-            call(tensor, rank, self._group, _TAG)
+            send_or_recv(tensor, rank, self._group, _TAG)
         except RuntimeError as error:
             raise PeerError(
                 f"rank {rank} has ended or did not answer within the group's timeout; to reconnect, make a "
                 "new process group, Publisher and Follower"
             ) from error
-        return tensor

@@ -1,4 +1,10 @@
-"""`Publisher`: sends each new version of a model's weights as a patch against the last."""
+"""`Publisher`: sends each new version of a model's weights as a patch against the last.
+
+The *layout* divides the weights into *batches* of bounded size, and assigns a *part* of them to each
+publishing rank. A *record* is the serialized patch of one batch. A *full* version needs no earlier one.
+Versions go to a `Store` (a folder or URL), or to the `Peers` of a process group. torch is optional, so
+`peers` is imported only where it is used.
+"""
 
 from __future__ import annotations
 
@@ -10,24 +16,49 @@ import tempfile
 import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import IO, Any, NamedTuple, TypeVar
 
 import numpy as np
 
 from dance.errors import DanceError, PeerError
-from dance.patches.elements import View
-from dance.patches.index import Index, Version
-from dance.patches.layout import Layout, combined, describe, mesh_of, named, shard, tied_names, views
+from dance.patches.elements import Tensor, View, make_views
+from dance.patches.encoding import diff, digest
+from dance.patches.index import Index, Kind, Version
+from dance.patches.layout import Layout, hash_texts
 from dance.patches.locations import Location
-from dance.patches.models import cast_names
+from dance.patches.models import select_names_to_cast
 from dance.patches.progress import LOG
-from dance.patches.records import framed, read_records
+from dance.patches.records import frame_records, read_records
 from dance.patches.stores import Store
-from dance.patches.tensors import diff, digest
+from dance.patches.weights import (
+    Batch,
+    Box,
+    collect_tensors,
+    describe,
+    find_mesh,
+    find_ties,
+    get_shard,
+    slice_batch,
+)
 
-_LARGE = 0.4, 1 << 20  # a patch saves little if it has this share of the weights' bytes, and these bytes
+# A patch saves little if it has this share of the weights' bytes, and at least this size.
+_LARGE_PATCH_SHARE = 0.4
+_LARGE_PATCH_NBYTES = 1 << 20
+# In a process group a full version is made on request; this huge size makes followers prefer the patch.
+_FULL_ON_REQUEST_NBYTES = 1 << 62
+
+_Result = TypeVar("_Result")
+
+
+class _Structure(NamedTuple):
+    """The properties of a rank's tensors that must not change between versions, by name."""
+
+    descriptions: dict[str, str]  # the published dtype and the shape
+    ties: dict[str, str]  # the first name of the same memory
+    shards: dict[str, Box]  # the region that this rank holds
 
 
 class Publisher:
@@ -74,42 +105,69 @@ class Publisher:
         keep: int | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
-        for name, value in (("full_every", full_every), ("keep", 1 if keep is None else keep)):
-            if not isinstance(value, int) or value < 1:
-                raise ValueError(f"Publisher: {name}: expected an integer of at least 1, got {value!r}")
-        dtype = np.dtype(dtype) if isinstance(dtype, type) else dtype
+        _check_positive("full_every", full_every)
+        if keep is not None:
+            _check_positive("keep", keep)
+        if isinstance(dtype, type):
+            dtype = np.dtype(dtype)
         if dtype is not None and (isinstance(dtype, str) or "float" not in str(dtype)):
             raise ValueError(f"Publisher: dtype: expected one such as torch.bfloat16, got {dtype!r}")
         self._weights = weights
-        self._dtypes = dict.fromkeys(cast_names(weights, dtype, keep_dtype), dtype)
-        tensors = named(weights)
-        self._mesh = mesh_of(tensors)
-        self._ranks = [0] if self._mesh is None else sorted(self._mesh.mesh.flatten().tolist())
-        self._part = 0 if self._mesh is None else self._ranks.index(self._mesh.get_rank())
-        self._survey = self._surveyed(tensors)
-        ranks = self._together(lambda: [list(each.items()) for each in self._survey])
-        self._layout = Layout.of(dict(ranks[0][0]), dict(ranks[0][1]), [dict(each[2]) for each in ranks])
-        self._copy: list[dict[str, Any]] = [{} for _ in self._layout.parts[self._part]]
-        self._current = False  # whether the copy is the last version
-        self._versions: list[Version] = []  # the last two
-        self._has_explained = False
+        self._cast_dtypes = dict.fromkeys(select_names_to_cast(weights, dtype, keep_dtype), dtype)
+
+        tensors = collect_tensors(weights)
+        self._mesh = find_mesh(tensors)
+        self._ranks = [0]  # those that publish
+        self._part = 0  # this rank's position among them
+        if self._mesh is not None:
+            self._ranks = sorted(self._mesh.mesh.flatten().tolist())
+            self._part = self._ranks.index(self._mesh.get_rank())
+        self._structure = self._read_structure(tensors)
+        self._layout = self._agree_on_layout()
+        self._batches = self._layout.parts[self._part]
+
+        self._copies: list[dict[str, Tensor]] = [{} for _ in self._batches]  # in CPU memory
+        self._copies_are_published = False  # whether they hold the last version
+        self._last_version: Version | None = None
+        self._has_warned = False
         self.followers: list[int] = []
         self.bytes_sent = 0
-        is_path = isinstance(to, (str, os.PathLike))
-        self._store = (
-            Store(Location(to, storage_options), self._layout, full_every, keep) if is_path else None
-        )
-        if self._store is not None:
-            return
+        self._store: Store | None = None
+        if isinstance(to, (str, os.PathLike)):
+            self._store = Store(Location(to, storage_options), self._layout, full_every, keep)
+        else:
+            self._join_group(to)
+
+    def _join_group(self, group: object) -> None:
         from dance.patches.peers import Peers
 
-        self._peers = Peers(to)
-        self._ranks = [self._peers.rank] if self._mesh is None else self._ranks
+        self._peers = Peers(group)
+        if self._mesh is None:
+            self._ranks = [self._peers.rank]
         self.followers = [rank for rank in self._peers.ranks if rank not in self._ranks]
+
+    def _read_structure(self, tensors: Mapping[str, Tensor]) -> _Structure:
+        return _Structure(
+            descriptions={
+                name: describe(name, tensor, self._cast_dtypes.get(name)) for name, tensor in tensors.items()
+            },
+            ties=find_ties(tensors),
+            shards={name: get_shard(tensor).box for name, tensor in tensors.items()},
+        )
+
+    def _agree_on_layout(self) -> Layout:
+        """Gathers the structures of all ranks, and returns the layout for them."""
+        # Dictionaries travel as lists of pairs, because the gather would sort their keys.
+        message: list[list[tuple[str, Any]]] = [list(field.items()) for field in self._structure]
+        structures = []
+        for descriptions, ties, shards in self._run_on_all(lambda: message):
+            structures.append(_Structure(dict(descriptions), dict(ties), dict(shards)))
+        shards_by_rank = [structure.shards for structure in structures]
+        return Layout.from_shards(structures[0].descriptions, structures[0].ties, shards_by_rank)
 
     @property
     def version(self) -> int:
-        return self._versions[-1].number if self._versions else 0
+        return 0 if self._last_version is None else self._last_version.number
 
     def publish(self) -> int:
         """Publishes the current weights; over a process group, waits until all followers have them.
@@ -125,155 +183,242 @@ class Publisher:
                 then stays refused.
             OSError: Writing has failed. Followers still see the last complete version.
         """
-        tensors = named(self._weights)
-        token = self._together(partial(self._begin, tensors))[0]
-        number, is_full = self.version + 1, False
-        if (store := self._store) is not None:
-            number, is_full = self._together(lambda: None if self._part else self._storing(store.prepare))[0]
-        new = Version(number=number, token=token, layout=self._layout.name, digest="")
-        if store is not None:
-            new = self._storing(partial(self._add, store, tensors, new, is_full))
+        tensors = collect_tensors(self._weights)
+        tokens = self._run_on_all(partial(self._begin_version, tensors))
+        version = Version(number=self.version + 1, token=tokens[0], layout=self._layout.name, digest="")
+        if self._store is None:
+            version = self._publish_to_group(tensors, version)
         else:
-            with tempfile.NamedTemporaryFile() as spool:
-                new = self._compared(tensors, new, lambda patches: sum(map(spool.write, framed(patches))))
-                spool.flush()
-                self._serve(new, spool.name)
-        self._current = True
-        self._explain(new)
-        return self.version
+            with _make_room_if_full(self._store):
+                version = self._publish_to_store(self._store, tensors, version)
+        self._copies_are_published = True
+        self._warn_if_patch_is_large(version)
+        return version.number
 
-    def _surveyed(self, tensors: Mapping[str, Any]) -> list[dict[str, Any]]:
-        described = {name: describe(name, each, self._dtypes.get(name)) for name, each in tensors.items()}
-        return [described, tied_names(tensors), {name: shard(tensor)[1] for name, tensor in tensors.items()}]
-
-    def _begin(self, tensors: Mapping[str, Any]) -> str:
-        for old, new in zip(self._survey, self._surveyed(tensors), strict=True):
-            if name := next((name for name in old | new if old.get(name) != new.get(name)), None):
-                raise ValueError(
-                    f"publish: {name!r} was added, removed, resized, cast or tied since this Publisher was "
-                    "created; create a new one"
-                )
+    def _begin_version(self, tensors: Mapping[str, Tensor]) -> str:
+        """Checks that the structure is unchanged, and returns a random token for the version's name."""
+        structure = self._read_structure(tensors)
+        _check_unchanged(self._structure.descriptions, structure.descriptions)
+        _check_unchanged(self._structure.ties, structure.ties)
+        _check_unchanged(self._structure.shards, structure.shards)
         return secrets.token_hex(4)
 
-    def _compared(
-        self, tensors: Mapping[str, Any], new: Version, write: Callable[[Iterator[bytes]], int]
-    ) -> Version:
-        """Returns ``new`` with its digest; if the copy is the last version, ``write`` gets the patch."""
-        patched, self._current = self._current, False
-        digests: list[str] = []
-        patches = self._compare(tensors, digests, patched)
-        parts = self._together(lambda: [write(patches) if patched else len(list(patches)), digests])
-        return replace(
-            new,
-            digest=combined(each for _, part in parts for each in part),
-            patch=sum(size for size, _ in parts) if patched else None,
-        )
+    def _publish_to_store(self, store: Store, tensors: Mapping[str, Tensor], version: Version) -> Version:
+        """Writes the files of a version, and commits it. Returns it with its number, digest and sizes."""
+        number, needs_full = self._run_on_first(store.prepare)
+        version = replace(version, number=number)
 
-    def _compare(self, tensors: Mapping[str, Any], digests: list[str], patched: bool) -> Iterator[bytes]:
-        """Brings the copy up to date and notes its digests; yields the patch of each batch if ``patched``."""
-        for batch, copy in zip(self._layout.parts[self._part], self._copy, strict=True):
-            pieces = zip(batch, views(tensors, batch).items(), strict=True)
-            new = {key: _on_cpu(view, self._dtypes.get(name), not copy) for (name, _), (key, view) in pieces}
-            patch = diff(copy, new) if patched else None
-            if copy:
-                for key, tensor in new.items():
-                    View(key, copy[key]).assign(View(key, tensor))
-            else:
-                copy.update(new)
-            digests.append(digest(copy) if patch is None else patch.result)
-            if patch is not None:
-                yield patch.to_bytes()
-
-    def _add(self, store: Store, tensors: Mapping[str, Any], new: Version, is_full: bool) -> Version:
-        def write(kind: str, records: Iterator[bytes]) -> int:
-            self.bytes_sent += (nbytes := store.write(new, self._part, kind, records))
+        def write(kind: Kind, records: Iterator[bytes]) -> int:
+            nbytes = store.write(version, self._part, kind, records)
+            self.bytes_sent += nbytes
             return nbytes
 
         try:
-            new = self._compared(tensors, new, partial(write, "patch"))
-            if is_full or new.patch is None:
-                records = (diff({}, copy).to_bytes() for copy in self._copy)
-                new = replace(new, full=sum(self._together(partial(write, "full", records))))
+            version = self._capture_version(tensors, version, partial(write, "patch"))
+            if needs_full or version.patch is None:
+                records = (diff({}, copy).to_bytes() for copy in self._copies)
+                sizes = self._run_on_all(partial(write, "full", records))
+                version = replace(version, full=sum(sizes))
         except BaseException:
-            store.discard(new, self._part)
+            store.discard(version, self._part)
             raise
-        self._together(lambda: None if self._part else store.commit(new))
-        self._versions = [new]
-        return new
+        self._run_on_first(partial(store.commit, version))
+        self._last_version = version
+        return version
 
-    def _storing(self, work: Callable[[], Any]) -> Any:
-        """Returns the result of ``work``; if the disk is full, makes room for the next call."""
-        try:
-            return work()
-        except OSError as error:
-            if self._store is not None and error.errno in (errno.ENOSPC, errno.EDQUOT):
-                self._store.make_room()
-            raise
+    def _publish_to_group(self, tensors: Mapping[str, Tensor], version: Version) -> Version:
+        """Writes the patch to a temporary file, and serves the followers. Returns the complete version."""
+        with tempfile.NamedTemporaryFile() as file:
+            version = self._capture_version(tensors, version, partial(_write_records, file))
+            file.flush()
+            version = replace(version, full=_FULL_ON_REQUEST_NBYTES)
+            versions = (version,) if self._last_version is None else (self._last_version, version)
+            self._last_version = version
+            lost_ranks = self._serve_followers(Index(versions=versions), file.name)
+        if lost_ranks:
+            self.followers = [rank for rank in self.followers if rank not in lost_ranks]
+            warnings.warn(
+                f"publish: ranks {lost_ranks} do not answer and receive no more versions", stacklevel=3
+            )
+        return version
 
-    def _explain(self, new: Version) -> None:
-        """Says once why patches save little."""
-        if self._has_explained or self._part or (new.patch or 0) < _LARGE[1]:
+    def _capture_version(
+        self, tensors: Mapping[str, Tensor], version: Version, write_patch: Callable[[Iterator[bytes]], int]
+    ) -> Version:
+        """Brings the copies of all ranks up to date. Returns ``version`` with its digest and patch size.
+
+        There is a patch only if the copies held the last version. ``write_patch`` then consumes its records,
+        and returns the bytes that it has written.
+        """
+        has_patch = self._copies_are_published
+        self._copies_are_published = False
+
+        def capture_part() -> tuple[int, list[str]]:
+            if not has_patch:
+                return 0, self._copy_batches(tensors)
+            digests: list[str] = []
+            nbytes = write_patch(self._diff_batches(tensors, digests))
+            return nbytes, digests
+
+        patch_nbytes = 0
+        all_digests = []
+        for part_nbytes, part_digests in self._run_on_all(capture_part):
+            patch_nbytes += part_nbytes
+            all_digests += part_digests
+        return replace(version, digest=hash_texts(all_digests), patch=patch_nbytes if has_patch else None)
+
+    def _copy_batches(self, tensors: Mapping[str, Tensor]) -> list[str]:
+        """Creates or overwrites the copy of each batch, and returns their digests."""
+        digests = []
+        for batch, copy in zip(self._batches, self._copies, strict=True):
+            if copy:
+                _overwrite(copy, self._read_batch(tensors, batch))
+            else:
+                copy.update(self._read_batch(tensors, batch, force_copy=True))
+            digests.append(digest(copy))
+        return digests
+
+    def _diff_batches(self, tensors: Mapping[str, Tensor], digests: list[str]) -> Iterator[bytes]:
+        """Yields the record of each batch, after updating its copy and adding its digest to ``digests``."""
+        for batch, copy in zip(self._batches, self._copies, strict=True):
+            new_values = self._read_batch(tensors, batch)
+            patch = diff(copy, new_values)
+            _overwrite(copy, new_values)
+            digests.append(patch.result)
+            yield patch.to_bytes()
+
+    def _read_batch(
+        self, tensors: Mapping[str, Tensor], batch: Batch, force_copy: bool = False
+    ) -> dict[str, Tensor]:
+        """Returns the values of a batch in their published dtypes, contiguous in CPU memory."""
+        values = {}
+        for (name, _), (key, tensor) in zip(batch, slice_batch(tensors, batch).items(), strict=True):
+            dtype = self._cast_dtypes.get(name, tensor.dtype)
+            if isinstance(tensor, np.ndarray):
+                values[key] = tensor.astype(dtype, order="C", copy=force_copy)
+            else:
+                values[key] = tensor.to("cpu", dtype, copy=force_copy).contiguous()
+        return values
+
+    def _warn_if_patch_is_large(self, version: Version) -> None:
+        """Logs why patches save little: once, and only at the first rank."""
+        if (
+            self._has_warned
+            or self._part != 0
+            or version.patch is None
+            or version.patch < _LARGE_PATCH_NBYTES
+        ):
             return
-        own = [View(key, tensor) for copy in self._copy for key, tensor in copy.items()]
-        nbytes = len(self._layout.parts) * sum(view.nbytes for view in own)
-        if nbytes and (new.patch or 0) > _LARGE[0] * nbytes:
-            self._has_explained = True
-            cause = "most values have changed since the last one"
-            if 2 * sum(view.nbytes for view in own if view.dtype == "float32") > sum(v.nbytes for v in own):
-                cause += ", as float32 keeps every small step; if followers use bfloat16, pass that as dtype="
-            LOG.warning("the patch of version %d saves little: %s", new.number, cause)
+        views: list[View] = []
+        for copy in self._copies:
+            views += make_views(copy).values()
+        part_nbytes = sum(view.nbytes for view in views)
+        model_nbytes = len(self._layout.parts) * part_nbytes  # an estimate
+        if model_nbytes == 0 or version.patch <= _LARGE_PATCH_SHARE * model_nbytes:
+            return
+        self._has_warned = True
+        cause = "most values have changed since the last one"
+        float32_nbytes = sum(view.nbytes for view in views if view.dtype == "float32")
+        if float32_nbytes > part_nbytes / 2:
+            cause += ", as float32 keeps every small step; if followers use bfloat16, pass that as dtype="
+        LOG.warning("the patch of version %d saves little: %s", version.number, cause)
 
-    def _serve(self, new: Version, spool: str) -> None:
-        # A full version is made on request; the huge size makes followers prefer the patch.
-        self._versions = [*self._versions[-1:], replace(new, full=1 << 62)]
-        text = Index(versions=tuple(self._versions)).text
-        index = None if self._part else json.dumps(self._ranks).encode() + b"\n" + text
-        sent: list[int] = []
+    def _serve_followers(self, index: Index, patch_path: str) -> list[int]:
+        """Serves each follower in a thread. Returns the followers that any publishing rank has lost."""
+        announcement = None
+        if self._part == 0:
+            announcement = json.dumps(self._ranks).encode() + b"\n" + index.to_bytes()
+        record_sizes: list[int] = []
 
-        def answer(kind: str, number: int) -> Iterator[bytes]:
+        def answer(kind: str, batch_number: int) -> Iterator[bytes]:
             if kind == "layout":
-                yield self._layout.packed
+                yield self._layout.compressed_text
                 return
-            with open(spool, "rb") as file:
-                whole = (diff({}, copy).to_bytes() for copy in self._copy[number : number + 1])
-                for record in whole if kind == "full" else read_records(file):
-                    sent.append(len(record))
-                    yield record
+            for record in self._load_records(kind, batch_number, patch_path):
+                record_sizes.append(len(record))
+                yield record
 
-        def serve(rank: int) -> bool:
+        def try_to_serve(rank: int) -> bool:
             try:
-                self._peers.serve(rank, index, answer)
+                self._peers.serve(rank, announcement, answer)
             except PeerError:
                 return False
             return True
 
         with ThreadPoolExecutor(max(1, len(self.followers))) as pool:
-            alive = self._together(lambda: list(pool.map(serve, self.followers)))
-        self.bytes_sent += sum(sent)
-        lost = [rank for rank, *seen in zip(self.followers, *alive, strict=True) if not all(seen)]
-        self.followers = [rank for rank in self.followers if rank not in lost]
-        if lost:
-            warnings.warn(f"publish: ranks {lost} do not answer and receive no more versions", stacklevel=3)
+            successes_by_part = self._run_on_all(lambda: list(pool.map(try_to_serve, self.followers)))
+        self.bytes_sent += sum(record_sizes)
+        lost_ranks = []
+        for position, rank in enumerate(self.followers):
+            if not all(successes[position] for successes in successes_by_part):
+                lost_ranks.append(rank)
+        return lost_ranks
 
-    def _together(self, work: Callable[[], Any]) -> list[Any]:
-        """Gathers the results of ``work`` from all publishing ranks; an error on one is raised on all."""
+    def _load_records(self, kind: str, batch_number: int, patch_path: str) -> Iterator[bytes]:
+        """Yields all records of the patch, or one batch of the full version; nothing after the last batch."""
+        if kind == "patch":
+            with open(patch_path, "rb") as file:
+                yield from read_records(file)
+        elif batch_number < len(self._copies):
+            yield diff({}, self._copies[batch_number]).to_bytes()
+
+    def _run_on_all(self, function: Callable[[], _Result]) -> list[_Result]:
+        """Returns the results of all publishing ranks, sent as JSON. An error on one is raised on all."""
         if self._mesh is None:
-            return [work()]
-        from dance.patches.peers import gather
+            return [function()]
+        from dance.patches.peers import gather_json
 
         try:
-            result = work()
+            result = function()
         except Exception as error:
-            gather({"error": f"rank {self._mesh.get_rank()} has failed: {error}"}, self._mesh)
+            gather_json({"error": f"rank {self._mesh.get_rank()} has failed: {error}"}, self._mesh)
             raise
-        results = gather({"result": result}, self._mesh)
-        if errors := [each["error"] for each in results if "error" in each]:
-            raise DanceError(f"publish: {errors[0]}")
-        return [each["result"] for each in results]
+        outcomes = gather_json({"result": result}, self._mesh)
+        for outcome in outcomes:
+            if "error" in outcome:
+                raise DanceError(f"publish: {outcome['error']}")
+        return [outcome["result"] for outcome in outcomes]
+
+    def _run_on_first(self, function: Callable[[], _Result]) -> _Result:
+        """Runs ``function`` on the first publishing rank. All ranks get its result or its error."""
+        results: list[Any] = self._run_on_all(lambda: function() if self._part == 0 else None)
+        result: _Result = results[0]
+        return result
 
 
-def _on_cpu(view: Any, dtype: Any, copy: bool) -> Any:
-    dtype = view.dtype if dtype is None else dtype
-    if isinstance(view, np.ndarray):
-        return view.astype(dtype, order="C", copy=copy)
-    return view.to("cpu", dtype, copy=copy).contiguous()
+def _check_positive(name: str, value: object) -> None:
+    if not isinstance(value, int) or value < 1:
+        raise ValueError(f"Publisher: {name}: expected an integer of at least 1, got {value!r}")
+
+
+def _check_unchanged(old_values: Mapping[str, object], new_values: Mapping[str, object]) -> None:
+    for name in [*old_values, *new_values]:
+        if old_values.get(name) != new_values.get(name):
+            raise ValueError(
+                f"publish: {name!r} was added, removed, resized, cast or tied since this Publisher was "
+                "created; create a new one"
+            )
+
+
+def _overwrite(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -> None:
+    for key, source in sources.items():
+        View(key, targets[key]).assign(View(key, source))
+
+
+def _write_records(file: IO[bytes], records: Iterator[bytes]) -> int:
+    """Writes each record behind its length, and returns the bytes written."""
+    nbytes = 0
+    for data in frame_records(records):
+        nbytes += file.write(data)
+    return nbytes
+
+
+@contextmanager
+def _make_room_if_full(store: Store) -> Iterator[None]:
+    """Deletes old versions if the block fails for a full disk, so that the next call can succeed."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            store.make_room()
+        raise

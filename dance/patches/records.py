@@ -1,4 +1,8 @@
-"""The contents of published files: patches with a length before each, and the layout."""
+"""The names and contents of published files.
+
+A *record* is the serialized patch of one batch of the weights. A version's file has the records of one
+publishing rank, each behind its length. The *layout* file, which describes the batches, is compressed JSON.
+"""
 
 from __future__ import annotations
 
@@ -9,33 +13,35 @@ from contextlib import suppress
 from typing import IO
 
 from dance.patches.index import Version
-from dance.patches.layout import BATCH_NUMEL, Layout, combined
+from dance.patches.layout import BATCH_NUMEL, Layout, hash_texts
 from dance.patches.patch import PatchError
 
-HEAD_NBYTES = 8
-LARGEST_RECORD = 64 * BATCH_NUMEL
+LENGTH_NBYTES = 8
+MAX_RECORD_NBYTES = 64 * BATCH_NUMEL
 
 
-def file_of(version: Version, part: int, kind: str) -> str:
+def format_file_name(version: Version, part: int, kind: str) -> str:
+    """Returns the name of the file that publishing rank ``part`` writes; ``kind`` is "patch" or "full"."""
     return f"{version.name}.{part}.{kind}"
 
 
-def framed(records: Iterable[bytes]) -> Iterator[bytes]:
+def frame_records(records: Iterable[bytes]) -> Iterator[bytes]:
     """Yields the length of each record, and the record."""
     for record in records:
-        yield len(record).to_bytes(HEAD_NBYTES, "little")
+        yield len(record).to_bytes(LENGTH_NBYTES, "little")
         yield record
 
 
 def read_records(file: IO[bytes]) -> Iterator[bytes]:
     """Yields the records of a file that this process has written."""
-    while head := file.read(HEAD_NBYTES):
+    while head := file.read(LENGTH_NBYTES):
         yield file.read(int.from_bytes(head, "little"))
 
 
 def parse_layout(data: bytes, version: Version) -> Layout:
+    """Parses an untrusted layout file. Raises PatchError unless it has the digest that ``version`` names."""
     with suppress(zlib.error, ValueError):
-        text = zlib.decompressobj().decompress(data, LARGEST_RECORD).decode()
-        if combined([text]) == version.layout:
+        text = zlib.decompressobj().decompress(data, MAX_RECORD_NBYTES).decode()
+        if hash_texts([text]) == version.layout:
             return Layout(**json.loads(text))
     raise PatchError(f"the layout of version {version.number} is damaged; restart the publisher")

@@ -1,67 +1,112 @@
 """Collectives of a sharded follower: the first rank reads for all, and batches are gathered one at a time.
 
-A patch is decoded with the old values of its whole batch, however the publisher or the follower is sharded.
+A *batch* is a list of (tensor name, box), where a *box* is a rectangular part of the unsharded tensor. Its
+patch is decoded with the old values of the whole batch, however the publisher or the follower is sharded.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
 
 from dance.errors import DanceError, PeerError
-from dance.patches.layout import Batch, overlap
 from dance.patches.patch import PatchError
+from dance.patches.weights import Batch, get_box_shape, slice_shard
 
-# For an error on the first rank, the others raise the first of these types that matches it.
-_ERRORS = (FileNotFoundError, PeerError, PatchError, OSError, DanceError)
-_RECORD, _END = len(_ERRORS), len(_ERRORS) + 1
-
-
-def shared(read: Callable[[], Iterable[bytes]], mesh: Any) -> Iterator[bytes]:
-    """Runs ``read`` on the first rank of the mesh, and broadcasts its records and errors to all ranks."""
-    if not any(mesh.get_coordinate()):
-        try:
-            for record in read():
-                yield _broadcast(_RECORD, record, mesh)[1]
-        except Exception as error:
-            kind = next((at for at, each in enumerate(_ERRORS) if isinstance(error, each)), len(_ERRORS) - 1)
-            _broadcast(kind, str(error).encode(), mesh)
-            raise
-        _broadcast(_END, b"", mesh)
-        return
-    while (arrived := _broadcast(_END, b"", mesh))[0] == _RECORD:
-        yield arrived[1]
-    if arrived[0] != _END:
-        raise _ERRORS[arrived[0]](arrived[1].decode())
+# The tag of a message is the position of an error's type in this tuple, or one of the two that follow.
+_ERROR_TYPES = (FileNotFoundError, PeerError, PatchError, OSError, DanceError)
+_RECORD_TAG = len(_ERROR_TYPES)
+_END_TAG = len(_ERROR_TYPES) + 1
+_ALIGNMENT = 16  # bytes of the largest element
 
 
-def gathered(tensors: Mapping[str, Any], batch: Batch, mesh: Any) -> dict[str, Any]:
-    """Returns a copy of a batch with the keys of `views`, equal at all ranks even if replicas differ."""
-    shapes = [torch.Size(stop - start for start, stop in box) for _, box in batch]
-    dtypes = [tensors[name].dtype for name, _ in batch]
-    sizes = [shape.numel() * dtype.itemsize for shape, dtype in zip(shapes, dtypes, strict=True)]
-    aligned = [size + -size % 16 for size in sizes]
-    flat, found = torch.zeros(sum(aligned), dtype=torch.uint8, device=mesh.device_type), {}
-    for at, ((name, box), room) in enumerate(zip(batch, torch.split(flat, aligned), strict=True)):
-        found[str(at)] = piece = room[: sizes[at]].view(dtypes[at]).view(shapes[at])
-        own, index = overlap(tensors[name], box)
-        piece[index].copy_(own)
+def broadcast_records(read: Callable[[], Iterable[bytes]], mesh: DeviceMesh) -> Iterator[bytes]:
+    """Runs ``read`` on the first rank of the mesh. All ranks yield its results, and raise if it raises."""
+    coordinates = mesh.get_coordinate()
+    assert coordinates is not None
+    if all(coordinate == 0 for coordinate in coordinates):
+        return _send_records(read, mesh)
+    return _receive_records(mesh)
+
+
+def _send_records(read: Callable[[], Iterable[bytes]], mesh: DeviceMesh) -> Iterator[bytes]:
+    try:
+        for record in read():
+            _send_message(_RECORD_TAG, record, mesh)
+            yield record
+    except Exception as error:
+        _send_message(_choose_error_tag(error), str(error).encode(), mesh)
+        raise
+    _send_message(_END_TAG, b"", mesh)
+
+
+def _receive_records(mesh: DeviceMesh) -> Iterator[bytes]:
+    while True:
+        tag, data = _receive_message(mesh)
+        if tag == _END_TAG:
+            return
+        if tag != _RECORD_TAG:
+            raise _ERROR_TYPES[tag](data.decode())
+        yield data
+
+
+def _choose_error_tag(error: Exception) -> int:
+    """Returns the tag of the type that the other ranks raise: the first that matches, or DanceError."""
+    for tag, error_type in enumerate(_ERROR_TYPES):
+        if isinstance(error, error_type):
+            return tag
+    return _ERROR_TYPES.index(DanceError)
+
+
+def _send_message(tag: int, data: bytes, mesh: DeviceMesh) -> None:
+    _broadcast(torch.tensor([tag, len(data)], device="cpu"), mesh)
+    if data:
+        _broadcast(torch.frombuffer(bytearray(data), dtype=torch.uint8), mesh)
+
+
+def _receive_message(mesh: DeviceMesh) -> tuple[int, bytes]:
+    """Returns the tag and the data that the first rank passes to `_send_message`."""
+    header = _broadcast(torch.zeros(2, dtype=torch.int64, device="cpu"), mesh)
+    tag, nbytes = header.tolist()
+    if nbytes == 0:
+        return tag, b""
+    data = _broadcast(torch.zeros(nbytes, dtype=torch.uint8, device="cpu"), mesh)
+    return tag, data.numpy().tobytes()
+
+
+def _broadcast(tensor: torch.Tensor, mesh: DeviceMesh) -> torch.Tensor:
+    """Returns the first rank's tensor on the CPU. It spreads along one dimension of the mesh at a time."""
+    tensor = tensor.to(mesh.device_type)
     for group in mesh.get_all_groups():
-        dist.all_reduce(flat, dist.ReduceOp.MAX, group)
-    return found
+        dist.broadcast(tensor, dist.get_global_rank(group, 0), group)
+    return tensor.cpu()
 
 
-def _broadcast(kind: int, data: bytes, mesh: Any) -> tuple[int, bytes]:
-    def send(tensor: torch.Tensor) -> torch.Tensor:
-        tensor = tensor.to(mesh.device_type)
-        for group in mesh.get_all_groups():
-            dist.broadcast(tensor, dist.get_global_rank(group, 0), group)
-        return tensor.cpu()
+def gather_batch(
+    tensors: Mapping[str, torch.Tensor], batch: Batch, mesh: DeviceMesh
+) -> dict[str, torch.Tensor]:
+    """Returns a copy of each box, under the keys "0", "1", ...; equal at all ranks even if replicas differ.
 
-    kind, size = send(torch.tensor([kind, len(data)], device="cpu")).tolist()
-    if size:
-        data = send(torch.frombuffer(bytearray(data or size), dtype=torch.uint8)).numpy().tobytes()
-    return kind, data
+    Each rank writes its shards into a buffer of zeros, and all take the maximum of each byte.
+    """
+    byte_ranges = []
+    total_nbytes = 0
+    for name, box in batch:
+        nbytes = torch.Size(get_box_shape(box)).numel() * tensors[name].dtype.itemsize
+        byte_ranges.append(slice(total_nbytes, total_nbytes + nbytes))
+        padding = -nbytes % _ALIGNMENT
+        total_nbytes += nbytes + padding
+    buffer = torch.zeros(total_nbytes, dtype=torch.uint8, device=mesh.device_type)
+
+    copies = {}
+    for position, (name, box) in enumerate(batch):
+        copy = buffer[byte_ranges[position]].view(tensors[name].dtype).view(get_box_shape(box))
+        local_part, slices = slice_shard(tensors[name], box)
+        copy[slices].copy_(local_part)
+        copies[str(position)] = copy
+    for group in mesh.get_all_groups():
+        dist.all_reduce(buffer, dist.ReduceOp.MAX, group)
+    return copies

@@ -1,5 +1,8 @@
 """A publisher's versions in a folder or at a URL: adding one, deleting old ones, and noticing lost ones.
 
+A version is stored in up to two *forms*, "patch" and "full". Each form has a file per publishing rank, whose
+position is called ``part``. The *layout* file describes the tensors, and the *index* lists the versions.
+
 A version exists once the index names it. The index is replaced atomically, after the files of the version
 are complete. Followers never list the folder, so a plain web server will do.
 """
@@ -11,187 +14,247 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from dance.errors import DanceError
-from dance.patches.index import INDEX, Form, Index, Version
+from dance.patches.index import INDEX_FILE, STORED_KINDS, Form, Index, Kind, Version
 from dance.patches.layout import Layout
-from dance.patches.locations import Location, NoBucketError
+from dance.patches.locations import Location
 from dance.patches.patch import PatchError
 from dance.patches.progress import LOG, Progress
-from dance.patches.records import file_of, framed
+from dance.patches.records import format_file_name, frame_records
+from dance.patches.storage_errors import NoBucketError
 
-_OURS = re.compile(r"((\d{8,})-[0-9a-f]{8})\.(?:\d+\.(patch|full)|tmp)")
+_VERSION_FILE = re.compile(r"(?P<version>(?P<number>\d{8,})-[0-9a-f]{8})\.(?:\d+\.(?P<kind>patch|full)|tmp)")
+_MAX_NAMES_IN_WARNING = 3
 
 
 class Store:
-    """Each publishing rank calls `write` and `discard`; only the first calls the other methods."""
+    """Adds each version by `prepare`, `write` and `commit`.
+
+    Each publishing rank calls `write` and `discard`; only the first calls `prepare` and `commit`.
+    """
 
     def __init__(self, location: Location, layout: Layout, full_every: int, keep: int | None) -> None:
         if location.is_web:
             raise ValueError(
-                f"Publisher: cannot write to the web server {location.shown}; publish to the folder that it "
-                "serves, and give the URL to the followers"
+                f"Publisher: cannot write to the web server {location.display_url}; publish to the folder "
+                "that it serves, and give the URL to the followers"
             )
-        self._location, self._layout, self._full_every, self._keep = location, layout, full_every, keep
+        self._location = location
+        self._layout = layout
+        self._full_every = full_every
+        self._keep = keep
         self._layout_file = f"{layout.name}.layout"
+        self._index_url = f"{location.display_url}/{INDEX_FILE}"
         self._index: Index | None = None
-        self._known: set[str] = set()  # versions that this publisher has found at its start, or written
-        self._pending: Version | None = None  # one whose commit may or may not have taken effect
-        self._files: dict[str, int] = {}
-        self._refusal = ""
-        self._may_list = self._may_delete = self._is_first = True
+        self._known_versions: set[str] = set()  # those that this publisher has found at its start, or written
+        self._pending_version: Version | None = None  # one whose commit may or may not have taken effect
+        self._file_sizes: dict[str, int] = {}  # as `prepare` has listed them
+        self._conflict_message = ""  # set for good once another publisher has been seen
+        self._may_list = True
+        self._has_warned_of_deletion = False
+        self._has_committed = False
 
     def prepare(self) -> tuple[int, bool]:
         """Returns the number of the next version, and whether it must be a full one."""
-        if self._refusal:
-            raise DanceError(self._refusal)
+        if self._conflict_message:
+            raise DanceError(self._conflict_message)
         if self._index is None:
-            self._index = self._read()
-            self._known = {each.name for each in self._index.versions}
-        elif self._pending is not None:
-            present = self._checked()
-            if present.versions and present.versions[-1].name == self._pending.name:
-                self._index = present
-            else:
-                self._remove(self._files_of(self._pending))
-            self._pending = None
-        self._files = self._listed()
-        if self._size(self._layout_file) != len(self._layout.packed):
+            self._index = self._read_index()
+            self._known_versions = {version.name for version in self._index.versions}
+        elif self._pending_version is not None:
+            self._resolve_failed_commit(self._pending_version)
+
+        self._file_sizes = self._list_files()
+        if self._get_size(self._layout_file) != len(self._layout.compressed_text):
             self._write_layout()
-        if lost := {*self._lost(self._index)}:
-            names = ", ".join(".*.".join(form) for form in sorted(lost)[:3])
+        lost_forms = self._find_lost_forms(self._index)
+        if lost_forms:
+            examples = sorted(lost_forms)[:_MAX_NAMES_IN_WARNING]
+            names = ", ".join(f"{form.version_name}.*.{form.kind}" for form in examples)
             LOG.warning(
-                "files in %s are missing or cut (%s); followers get others", self._location.shown, names
+                "files in %s are missing or cut (%s); followers get others", self._location.display_url, names
             )
-        self._index = self._index.without(lost)
-        return self._index.number + 1, self._index.needs_full(self._full_every)
+        self._index = self._index.drop_forms(lost_forms)
+        return self._index.newest_number + 1, self._index.needs_full(self._full_every)
 
-    def write(self, version: Version, part: int, kind: str, records: Iterable[bytes]) -> int:
-        """Writes a new file of records; returns its size."""
-        progress = Progress(f"publishing version {version.number} to {self._location.shown}")
-        sizes = []
+    def _resolve_failed_commit(self, version: Version) -> None:
+        """Adopts a version whose `commit` has raised if it reached the index; else deletes its files."""
+        stored_index = self._read_checked_index()
+        if stored_index.versions and stored_index.versions[-1].name == version.name:
+            self._index = stored_index
+        else:
+            self._remove(self._name_version_files(version))
+        self._pending_version = None
 
-        def counted() -> Iterator[bytes]:
-            for data in framed(records):
+    def write(self, version: Version, part: int, kind: Kind, records: Iterable[bytes]) -> int:
+        """Writes a rank's serialized patches to a new file, and returns its size."""
+        progress = Progress(f"publishing version {version.number} to {self._location.display_url}")
+        nbytes = 0
+
+        def frame_and_count() -> Iterator[bytes]:
+            nonlocal nbytes
+            for data in frame_records(records):
                 yield data
-                sizes.append(len(data))
+                nbytes += len(data)
                 progress.advance(len(data))
 
-        self._location.write(file_of(version, part, kind), counted())
-        return sum(sizes)
+        self._location.write(format_file_name(version, part, kind), frame_and_count())
+        return nbytes
 
-    def commit(self, new: Version) -> None:
+    def commit(self, version: Version) -> None:
         """Adds a version to the index, unless another publisher has added one, and deletes old files."""
-        assert self._index is not None
-        before, index = self._index, self._index.extended(new, self._keep)
-        self._pending = new
-        self._known.add(new.name)
+        old_index = self._index
+        assert old_index is not None
+        new_index = old_index.add_version(version, self._keep)
+        self._pending_version = version
+        self._known_versions.add(version.name)
         try:
-            is_written = self._location.replace_checked(INDEX, index.text, new.number, self._checked)
-            # A repeated request may have met its own first try, and a successor may have built on this one.
-            present = self._read()
-            if new.name not in (each.name for each in present.versions):
-                self._check(present)
-                if not is_written:
-                    raise OSError(f"{self._location.shown}/{INDEX} changed while it was replaced; try again")
+            self._write_index(new_index, version)
         except DanceError:
-            if self._refusal:
-                self._remove(self._files_of(new))
+            if self._conflict_message:
+                self._remove(self._name_version_files(version))
             raise
-        self._index, self._pending = index, None
-        # A file of this number or a later one may be on its way into the index of another publisher.
-        found = {*self._files, *(name for each in before.versions for name in self._files_of(each))}
-        self._remove(_unlisted(self._files if self._may_list else found, index, new.number))
-        layouts = {each.layout for each in before.versions} - {each.layout for each in index.versions}
-        self._remove(f"{name}.layout" for name in layouts)
-        if self._is_first:
-            self._location.end_uploads(lambda name: bool(_unlisted([name], index, new.number + 1)))
-        self._is_first = False
+        self._index = new_index
+        self._pending_version = None
+
+        self._remove_outdated_files(old_index, new_index)
+        if not self._has_committed:  # a publisher that was killed may have left uploads
+            forms = new_index.forms
+            self._location.abort_uploads(lambda name: _is_unused(name, forms, max_number=version.number))
+        self._has_committed = True
+
+    def _write_index(self, index: Index, new_version: Version) -> None:
+        """Replaces the index, and reads it back to see that no other publisher came between."""
+        is_written = self._location.replace_checked(
+            INDEX_FILE, index.to_bytes(), new_version.number, self._read_checked_index
+        )
+        # A repeated request may have met its own first try, and a successor may have built on this one.
+        stored_index = self._read_index()
+        if any(version.name == new_version.name for version in stored_index.versions):
+            return
+        self._check_no_other_publisher(stored_index)
+        if not is_written:
+            raise OSError(f"{self._index_url} changed while it was replaced; try again")
+
+    def _remove_outdated_files(self, old_index: Index, new_index: Index) -> None:
+        names = list(self._file_sizes)
+        if not self._may_list:
+            for version in old_index.versions:
+                names += self._name_version_files(version)
+        # A file of the newest number or a later one may be on its way into the index of another publisher.
+        max_number = new_index.newest_number - 1
+        forms = new_index.forms
+        self._remove(name for name in names if _is_unused(name, forms, max_number))
+        old_layouts = {version.layout for version in old_index.versions}
+        new_layouts = {version.layout for version in new_index.versions}
+        self._remove(f"{name}.layout" for name in old_layouts - new_layouts)
 
     def discard(self, version: Version, part: int) -> None:
         """Deletes a rank's files of a version that will not be committed."""
-        for kind in ("patch", "full"):
+        for kind in STORED_KINDS:
             with suppress(OSError):
-                self._location.remove(file_of(version, part, kind))
+                self._location.remove(format_file_name(version, part, kind))
 
     def make_room(self) -> None:
         """Deletes all but the newest full version and the patches since, if the index is this publisher's."""
         with suppress(OSError, DanceError):
-            present = self._checked()
-            fulls = [at for at, each in enumerate(present.versions) if each.full is not None]
-            needed = Index(versions=present.versions[max(fulls, default=0) :])
-            self._remove(_unlisted(self._listed(), needed, present.number + 2))
+            index = self._read_checked_index()
+            start = index.versions.index(index.full_versions[-1]) if index.full_versions else 0
+            needed_forms = Index(versions=index.versions[start:]).forms
+            failed_number = index.newest_number + 1
+            self._remove(name for name in self._list_files() if _is_unused(name, needed_forms, failed_number))
 
-    def _read(self) -> Index:
+    def _read_index(self) -> Index:
+        """Returns the stored index, or an empty one if there is none."""
         try:
-            return Index.parse(self._location.read(INDEX), f"{self._location.shown}/{INDEX}")
+            return Index.parse(self._location.read(INDEX_FILE), self._index_url)
         except NoBucketError:
             raise
         except FileNotFoundError:
             pass
-        except PermissionError:  # S3 answers so for a missing file, too, to a key that may not list
+        except PermissionError:
+            # S3 answers so for a missing file, too, to a key that may not list. Reading a file that surely
+            # exists tells the two cases apart.
             self._write_layout()
             self._location.read(self._layout_file)
             if self._location.is_local:
                 raise
         except PatchError:
-            if self._index is None:  # a running publisher knows what belongs there
+            if self._index is None:  # a running publisher can replace a damaged index with its own
                 raise
         return Index()
 
-    def _checked(self) -> Index:
-        self._check(present := self._read())
-        return present
+    def _read_checked_index(self) -> Index:
+        index = self._read_index()
+        self._check_no_other_publisher(index)
+        return index
 
-    def _check(self, present: Index) -> None:
-        """Raises unless the index is one that this publisher knows; it may be outdated, or deleted."""
-        if present.versions and present.versions[-1].name not in self._known:
-            self._refusal = (
-                f"another publisher has written version {present.number} to {self._location.shown}; use one "
-                "for each location (with DDP, publish at rank 0 only), or create a new one to take over"
+    def _check_no_other_publisher(self, index: Index) -> None:
+        """Raises DanceError if the newest version is unknown here. An outdated or empty index passes."""
+        if index.versions and index.versions[-1].name not in self._known_versions:
+            self._conflict_message = (
+                f"another publisher has written version {index.newest_number} to "
+                f"{self._location.display_url}; use one for each location (with DDP, publish at rank 0 "
+                "only), or create a new one to take over"
             )
-            raise DanceError(self._refusal)
+            raise DanceError(self._conflict_message)
 
     def _write_layout(self) -> None:
-        self._location.replace(
-            self._layout_file, self._layout.packed, self._index.number + 1 if self._index else 1
-        )
+        next_number = 1 if self._index is None else self._index.newest_number + 1
+        self._location.replace(self._layout_file, self._layout.compressed_text, next_number)
 
-    def _listed(self) -> dict[str, int]:
+    def _list_files(self) -> dict[str, int]:
+        """Returns the size of each stored file; nothing if listing is not permitted."""
         if self._may_list:
             try:
-                return self._location.sizes()
+                return self._location.list_sizes()
             except PermissionError:
                 self._may_list = False
         return {}
 
-    def _size(self, name: str) -> int | None:
-        return self._files.get(name) or self._location.size(name)  # a listing may lag behind
+    def _get_size(self, name: str) -> int:
+        """Returns the bytes of a file; 0 if it is missing."""
+        size = self._file_sizes.get(name)
+        if not size:  # a listing may lag behind
+            size = self._location.get_size(name)
+        return 0 if size is None else size
 
-    def _files_of(self, version: Version, *kinds: str) -> list[str]:
-        parts = range(len(self._layout.parts))
-        return [file_of(version, part, kind) for kind in kinds or version.sizes for part in parts]
+    def _name_form_files(self, version: Version, kind: Kind) -> list[str]:
+        return [format_file_name(version, part, kind) for part in range(len(self._layout.parts))]
 
-    def _lost(self, index: Index) -> Iterator[Form]:
-        """Yields what the index names and the store lacks. Without a listing, only the newest are checked."""
-        for kind in ("patch", "full"):
-            stored = [v for v in index.versions if kind in v.sizes and v.layout == self._layout.name]
-            for version in stored if self._may_list else stored[-1:]:
-                sizes = [self._size(name) or 0 for name in self._files_of(version, kind)]
-                if sum(sizes) != version.sizes[kind]:
-                    yield version.name, kind
+    def _name_version_files(self, version: Version) -> Iterator[str]:
+        for kind in version.sizes:
+            yield from self._name_form_files(version, kind)
+
+    def _find_lost_forms(self, index: Index) -> set[Form]:
+        """Returns the forms with missing or cut files. Without a listing, only the newest are checked."""
+        layout_versions = [version for version in index.versions if version.layout == self._layout.name]
+        lost_forms = set()
+        for kind in STORED_KINDS:
+            versions = [version for version in layout_versions if kind in version.sizes]
+            if not self._may_list:
+                versions = versions[-1:]
+            for version in versions:
+                nbytes = sum(self._get_size(name) for name in self._name_form_files(version, kind))
+                if nbytes != version.sizes[kind]:
+                    lost_forms.add(Form(version.name, kind))
+        return lost_forms
 
     def _remove(self, names: Iterable[str]) -> None:
+        """Deletes files until one fails. That is no error, but a lack of permission is logged once."""
         try:
             for name in names:
                 self._location.remove(name)
         except PermissionError as error:
-            if self._may_delete:
+            if not self._has_warned_of_deletion:
                 LOG.warning("cannot delete old versions, so they pile up: %s", error)
-            self._may_delete = False
+            self._has_warned_of_deletion = True
         except OSError:  # the next commit tries again
             pass
 
 
-def _unlisted(names: Iterable[str], index: Index, below: int) -> list[str]:
-    """Returns the files of versions before number ``below`` that the index does not name."""
-    forms, found = index.forms, filter(None, map(_OURS.fullmatch, names))
-    return [each[0] for each in found if int(each[2]) < below and (each[1], each[3]) not in forms]
+def _is_unused(file_name: str, forms: set[Form], max_number: int) -> bool:
+    """Returns whether a file belongs to a version up to ``max_number``, but to none of ``forms``."""
+    match = _VERSION_FILE.fullmatch(file_name)
+    if match is None or int(match["number"]) > max_number:
+        return False
+    return (match["version"], match["kind"]) not in forms

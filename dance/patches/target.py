@@ -1,236 +1,224 @@
-"""A follower's weights: which published tensor each one is, and how versions are written into them."""
+"""`Target`: writes published versions into a follower's weights.
+
+The publisher's *layout* divides the weights into *batches*: lists of (published name, box), where a *box* is
+a rectangular part of a tensor. The patch of a batch names the boxes "0", "1", ... A *route* is a list of
+steps, each a patch or a full version. A `Match` has the local tensors for a published one: the ``base`` that
+is patched, and the ``mirrors`` into which the result is copied.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
 from functools import partial
-from itertools import islice
-from typing import Any, TypeAlias
+from itertools import chain, islice
+from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 
-from dance.patches.elements import View, digests
-from dance.patches.index import Route
-from dance.patches.layout import (
+from dance.patches.decoding import Indices, apply, find_differences
+from dance.patches.elements import Tensor, View
+from dance.patches.encoding import digest
+from dance.patches.index import Fingerprint, Route
+from dance.patches.jobs import compute_digests
+from dance.patches.layout import Layout, hash_texts
+from dance.patches.matching import Match, Matcher
+from dance.patches.patch import Patch, PatchError, WrongBaseError
+from dance.patches.weights import (
     Batch,
     Box,
-    Layout,
-    combined,
-    describe,
-    named,
-    overlap,
+    collect_tensors,
+    get_box_shape,
     parse_description,
-    shard,
-    tied_names,
-    views,
+    slice_batch,
+    slice_shard,
+    view_shard,
 )
-from dance.patches.patch import Patch, PatchError, WrongBaseError
-from dance.patches.progress import LOG
-from dance.patches.tensors import apply, differences, digest
 
-OnChange: TypeAlias = Callable[[str, Any, Any], object]
-_HALVES = ("bfloat16", "float16")
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
+OnChange: TypeAlias = Callable[[str, Tensor, Tensor], object]  # takes a name, flat indices and new values
+UNKNOWN_DIGEST = ""  # equals that of no version
 
 
 class Target:
-    """The weights of a `Follower`, which has the meaning of the arguments. `adopt` comes first."""
+    """The weights of a `Follower`, which documents the arguments. `adopt_layout` precedes `write`.
+
+    Each call looks the tensors up again and keeps none of them, since a module may replace its tensors.
+    """
 
     layout: Layout
 
-    def __init__(self, weights: Any, mesh: Any, subset: bool, padded: Collection[str]) -> None:
-        self._weights, self._mesh, self._subset = weights, mesh, subset
-        self._padded = {padded} if isinstance(padded, str) else {*padded}
-        if unknown := self._padded - named(weights).keys():
-            raise ValueError(f"Follower: padded: the weights have no tensor {min(unknown)!r}")
-        self._exact: dict[str, Any] = {}  # float32 copies of tensors that only the follower rounds
-        self._was_interrupted = False
-        # By published name: the tensor that is patched, further ones that get its values, and the own names.
-        self._tensors: dict[str, Any] = {}
-        self._copies: dict[str, list[Any]] = {}
-        self._names: dict[str, list[str]] = {}
+    def __init__(
+        self, weights: object, mesh: DeviceMesh | None, subset: bool, padded: Collection[str]
+    ) -> None:
+        padded_names = {padded} if isinstance(padded, str) else set(padded)
+        unknown_names = padded_names - collect_tensors(weights).keys()
+        if unknown_names:
+            raise ValueError(f"Follower: padded: the weights have no tensor {min(unknown_names)!r}")
+        self._weights = weights
+        self._mesh = mesh
+        self._matcher = Matcher(is_sharded=mesh is not None, allows_subset=subset, padded_names=padded_names)
+        self._has_unfinished_write = False
 
-    def adopt(self, layout: Layout) -> tuple[str, str]:
-        """Checks that the weights fit; returns their state, which has no digest for a subset."""
-        with self._matched(layout):
-            self.layout = layout
-            return layout.name, self._digest()
+    def adopt_layout(self, layout: Layout) -> Fingerprint:
+        """Checks that the weights fit ``layout``. Returns its name with the digest of the weights."""
+        matches = self._matcher.match(collect_tensors(self._weights), layout)
+        self.layout = layout
+        return Fingerprint(layout.name, self._compute_digest(matches))
 
     def write(self, route: Route, records: Iterable[bytes], on_change: OnChange | None) -> list[str]:
-        """Applies the steps of ``route`` to one batch after the other; returns the names that changed."""
-        steps, records, changed = sum(kind != "same" for _, kind in route), iter(records), dict[str, None]()
-        with self._matched(self.layout) as written:
-            if not steps and self._digest() not in ("", route[-1][0].digest):
-                raise WrongBaseError
-            resumes, self._was_interrupted = self._was_interrupted, True
-            for whole in self._batches() if steps else ():
-                patches = [Patch.from_bytes(record) for record in islice(records, steps)]
-                if len(patches) < steps:
-                    raise PatchError(f"version {route[-1][0].number} is truncated; call update again")
-                keys = [key for key, (name, _) in enumerate(whole) if name in self._tensors]
-                if len(keys) < len(whole):
-                    patches = [_restricted(patch, keys) for patch in patches]
-                if keys:
-                    batch = [whole[key] for key in keys]
-                    changed |= dict.fromkeys(self._patch(batch, patches, resumes, on_change))
-            for _ in records:  # their end is checked, and shared between the ranks
-                pass
-        for name, tensor in named(self._weights).items():
-            ours, theirs = (View(name, shard(each)[0]) for each in (written[name], tensor))
-            if ours.place() != theirs.place() and digests([ours]) != digests([theirs]):
+        """Applies all steps of ``route`` to one batch after the other. Returns the names that changed.
+
+        ``records`` has the serialized patch of each step for the first batch, then for the second, and so on.
+        """
+        tensors = collect_tensors(self._weights)
+        matches = self._matcher.match(tensors, self.layout)
+        version = route[-1].version
+        num_steps = len([step for step in route if step.kind != "same"])  # "same" has no records
+        if num_steps == 0 and self._compute_digest(matches) not in (UNKNOWN_DIGEST, version.digest):
+            raise WrongBaseError
+
+        is_retry = self._has_unfinished_write
+        self._has_unfinished_write = True
+        records = iter(records)
+        changed_names = []
+        if num_steps > 0:
+            for batch in self._iter_batches():
+                patches = [Patch.from_bytes(record) for record in islice(records, num_steps)]
+                if len(patches) < num_steps:
+                    raise PatchError(f"version {version.number} is truncated; call update again")
+                local_batch, patches = _restrict_to_names(batch, patches, matches)
+                if local_batch:
+                    changed_names += self._patch_batch(local_batch, patches, matches, is_retry, on_change)
+        for _ in records:  # their end is checked, and shared between the ranks
+            pass
+        self._check_update_is_visible(tensors)
+        self._has_unfinished_write = False
+        return list(dict.fromkeys(changed_names))
+
+    def _check_update_is_visible(self, written_tensors: Mapping[str, Tensor]) -> None:
+        """Raises ValueError if the tensors that were written are only copies of the weights."""
+        for name, tensor in collect_tensors(self._weights).items():
+            written_view = view_shard(name, written_tensors[name])
+            model_view = view_shard(name, tensor)
+            if written_view.locate() == model_view.locate():
+                continue
+            if compute_digests([written_view]) != compute_digests([model_view]):
                 raise ValueError(
                     f"Follower: the model or mapping returns a copy of {name!r}, so the update was lost; "
                     "follow with a dict of tensors, and load that into the model"
                 )
-        self._was_interrupted = False
-        return [*changed]
 
-    def _batches(self) -> list[Batch]:
-        return [batch for part in self.layout.parts for batch in part]
+    def _iter_batches(self) -> Iterator[Batch]:
+        """Yields the batches of all publishing ranks."""
+        return chain.from_iterable(self.layout.parts)
 
-    def _digest(self) -> str:
-        batches = self._batches()
-        if any(name not in self._tensors for batch in batches for name, _ in batch):
-            return ""
-        return combined(digest(self._pieces(batch)) for batch in batches)
+    def _compute_digest(self, matches: Mapping[str, Match]) -> str:
+        """Returns the digest of the weights; it is unknown if they are a subset of the published ones."""
+        for batch in self._iter_batches():
+            if any(name not in matches for name, _ in batch):
+                return UNKNOWN_DIGEST
+        return hash_texts(digest(self._read_batch(batch, matches)) for batch in self._iter_batches())
 
-    def _pieces(self, batch: Batch) -> dict[str, Any]:
+    def _read_batch(self, batch: Batch, matches: Mapping[str, Match]) -> dict[str, Tensor]:
+        """Returns the values of each box: views of the weights, or gathered copies if those are sharded."""
+        bases = {name: matches[name].base for name, _ in batch}
         if self._mesh is None:
-            return views(self._tensors, batch)
-        from dance.patches.shards import gathered
+            return slice_batch(bases, batch)
+        from dance.patches.shards import gather_batch  # it needs torch, which is optional
 
-        return gathered(self._tensors, batch, self._mesh)
+        return gather_batch(bases, batch, self._mesh)
 
-    def _patch(
-        self, batch: Batch, patches: list[Patch], resumes: bool, on_change: OnChange | None
+    def _patch_batch(
+        self,
+        batch: Batch,
+        patches: list[Patch],
+        matches: Mapping[str, Match],
+        is_retry: bool,
+        on_change: OnChange | None,
     ) -> list[str]:
-        """Applies patches to a batch; returns the changed names: all, if it ``resumes`` after an error."""
-        pieces, first, last = self._pieces(batch), patches[0], patches[-1]
-        now = [View(key, piece) for key, piece in pieces.items()]
-        before = digests(now) if first.full else [old and old.digest for old, *_ in first.entries.values()]
-        kept = [view.copied() if on_change and not resumes else None for view in now]
-        if resumes and (own := digest(pieces)) in (results := [patch.result for patch in patches]):
-            patches = patches[results.index(own) + 1 :]
+        """Applies consecutive patches to a batch, and returns the local names that have changed.
+
+        On a retry after an error, the batch may have some of the patches already. All of it then counts as
+        changed, since the user may not have been told.
+        """
+        values = self._read_batch(batch, matches)
+        views = [View(key, tensor) for key, tensor in values.items()]
+        is_changed = _predict_changes(views, patches)
+        old_copies = None
+        if is_retry:
+            patches = _skip_applied_patches(values, patches)
+        elif on_change is not None:
+            old_copies = [view.copy_to_host() for view in views]
         for patch in patches:
-            apply(pieces, patch)
-        changed = []
-        for (name, box), view, old, was, entry in zip(
-            batch, now, kept, before, last.entries.values(), strict=True
-        ):
-            for tensor in self._copies[name]:
-                part, index = overlap(tensor, box)
-                View(name, part).assign(View(name, view.tensor[index]))
-            if resumes or (entry.new and entry.new.digest != was):
-                changed += self._names[name]
-                if on_change is not None:
-                    shape = parse_description(self.layout.tensors[name])[1]
-                    indices, values = differences(old, view.on_host(), partial(_placed, box, shape))
-                    for each in self._names[name]:
-                        on_change(each, indices, values)
-        return changed
+            apply(values, patch)
 
-    @contextmanager
-    def _matched(self, layout: Layout) -> Iterator[dict[str, Any]]:
-        """Finds the tensors anew, since a module may have replaced them, and holds on to none afterwards."""
-        own = named(self._weights)
-        try:
-            self._match(own, layout)
-            yield own
-        finally:
-            self._tensors, self._copies, self._names = {}, {}, {}
-
-    def _match(self, own: dict[str, Any], layout: Layout) -> None:
-        tied, theirs = tied_names(own), _published_names(own, layout.tensors)
-        owners: dict[str, str] = {}  # first local name of each group of tied tensors -> its published name
-        for name, tensor in ((name, own[name]) for name in theirs):
-            published, memory = layout.tied.get(theirs[name], theirs[name]), tied.get(name, name)
-            patched = self._checked(name, tensor, layout, published)
-            if owners.get(memory, published) != published:
-                raise ValueError(
-                    f"Follower: {name!r} is tied to {owners[memory]!r} here, but not at the publisher; untie "
-                    "them, or publish the module instead of copies of its tensors"
-                )
-            self._names.setdefault(published, []).append(name)
-            if memory not in owners:
-                is_patched = self._tensors.setdefault(published, patched) is tensor and self._mesh is None
-                self._copies.setdefault(published, []).extend([] if is_patched else [tensor])
-                if patched is not tensor and self._mesh is not None:
-                    self._copies[published].append(patched)
-            owners[memory] = published
-        missing = [name for name in layout.tensors if layout.tied.get(name, name) not in self._tensors]
-        if extra := [name for name in own if tied.get(name, name) not in owners]:
-            raise ValueError(
-                f"Follower: {extra[0]!r} is not published"
-                + (f", and {missing[0]!r} is missing here" if missing and not self._subset else "")
-                + "; pass the same model (with PEFT, wrap both alike), or a mapping of the published "
-                "tensors. `checkpoint_views` gives a transformers model the names of its checkpoint"
-            )
-        if missing and not self._subset:
-            raise ValueError(
-                f"Follower: {missing[0]!r} is published but missing here; pass the same model (with PEFT, "
-                "wrap both alike), or subset=True to follow a part of it"
-            )
-
-    def _checked(self, name: str, tensor: Any, layout: Layout, published: str) -> Any:
-        """Returns the tensor that patches apply to; raises ValueError unless it fits the published one."""
-        local, box = shard(tensor)
-        view, (dtype, shape) = View(name, local), parse_description(layout.tensors[published])
-        here, there = describe(name, tensor), layout.tensors[published]
-        problem = f"Follower: {name!r} is {here} here, but published as {there}"
-        spare = [ours - theirs for ours, theirs in zip(tensor.shape, shape, strict=False)]
-        if len(tensor.shape) != len(shape) or min(spare, default=0) < 0:
-            raise ValueError(f"{problem}; build the same model, and pass shards as DTensors")
-        if any(spare) and name not in self._padded:
-            raise ValueError(f"{problem}; build the same model, or list it in padded= if its end is padding")
-        if view.numel != math.prod(stop - start for start, stop in box):
-            raise ValueError(
-                f"Follower: the shard of {name!r} is {[*view.shape]}, which does not fit the shape of its "
-                f"DTensor, {[*tensor.shape]}; give that the padded shape, and list it in padded="
-            )
-        if view.numel and not view.writable():
-            raise ValueError(f"Follower: {name!r} is read-only or expanded; pass a writable array or tensor")
-        if view.dtype == dtype:
-            return tensor
-        if view.dtype == "float32" and dtype in _HALVES:
-            raise ValueError(
-                f"{problem}; to keep it in float32, pass keep_dtype=[{published!r}] to the Publisher. If all "
-                f"tensors are meant to be {dtype}, load the model in that dtype"
-            )
-        is_exception = any(text.startswith(f"{view.dtype}[") for text in layout.tensors.values())
-        if not (dtype == "float32" and view.dtype in _HALVES and is_exception):
-            raise ValueError(f"{problem}; build the same model, or pass its dtype= to the Publisher")
-        if not self._exact:
-            LOG.warning(
-                "%s, so it is rounded; load the model with from_pretrained(dtype=...) to keep it", problem
-            )
-        if published not in self._exact or self._exact[published].shape != tensor.shape:
-            self._exact[published] = tensor.detach().float() if view.is_torch else tensor.astype(np.float32)
-        return self._exact[published]
+        changed_names = []
+        for position, (name, box) in enumerate(batch):
+            match = matches[name]
+            for mirror in match.mirrors:
+                local_part, slices = slice_shard(mirror, box)
+                View(name, local_part).assign(View(name, views[position].tensor[slices]))
+            if not is_retry and not is_changed[position]:
+                continue
+            changed_names += match.local_names
+            if on_change is not None:
+                old_copy = None if old_copies is None else old_copies[position]
+                _, shape = parse_description(self.layout.tensors[name])
+                map_indices = partial(_to_tensor_indices, box, shape)
+                indices, new_values = find_differences(old_copy, views[position].to_host(), map_indices)
+                for local_name in match.local_names:
+                    on_change(local_name, indices, new_values)
+        return changed_names
 
 
-def _published_names(own: Collection[str], published: Mapping[str, str]) -> dict[str, str]:
-    """Maps own names to published ones, which may have or lack a prefix such as "transformer."."""
-    same = {name: name for name in own if name in published}
-    if len(same) == len(own):
-        return same
-    mine, others = ({name.partition(".")[0] + "." for name in names} for names in (own, published))
-    found = [same, *({name: name.removeprefix(prefix) for name in own} for prefix in mine)]
-    found += [{name: same.get(name, prefix + name) for name in own} for prefix in others]
-    found = [{ours: theirs for ours, theirs in each.items() if theirs in published} for each in found]
-    found = [each for each in found if len({*each.values()}) == len(each)]
-    best = [each for each in found if len(each) == max(map(len, found))]
-    return best[0] if all(each == best[0] for each in best) else same  # a student and a teacher may both fit
+def _predict_changes(views: list[View], patches: list[Patch]) -> list[bool]:
+    """Returns for each tensor whether its digest after the last patch differs from that before the first."""
+    old_digests: list[int | None]
+    if patches[0].full:  # a full version does not describe the old values
+        old_digests = list(compute_digests(views))
+    else:
+        old_infos = [entry.old for entry in patches[0].entries.values()]
+        old_digests = [None if info is None else info.digest for info in old_infos]
+    is_changed = []
+    for old_digest, entry in zip(old_digests, patches[-1].entries.values(), strict=True):
+        is_changed.append(entry.new is not None and entry.new.digest != old_digest)
+    return is_changed
 
 
-def _restricted(patch: Patch, keys: list[int]) -> Patch:
-    return Patch({str(at): patch.entries[str(key)] for at, key in enumerate(keys)}, None, is_torch=False)
+def _skip_applied_patches(values: Mapping[str, Tensor], patches: list[Patch]) -> list[Patch]:
+    """Returns the patches after the one whose result is ``values``; all of them if there is none."""
+    current_digest = digest(values)
+    for position, patch in enumerate(patches):
+        if patch.result == current_digest:
+            return patches[position + 1 :]
+    return patches
 
 
-def _placed(box: Box, shape: list[int], indices: Any) -> Any:
-    """Turns flat indices within a box into those within the whole tensor."""
-    sizes = [stop - start for start, stop in box]
-    if sizes[1:] == shape[1:]:
-        return indices + (box[0][0] * math.prod(shape[1:]) if box else 0)
-    within = np.unravel_index(indices, sizes)
-    return np.ravel_multi_index([at + start for at, (start, _) in zip(within, box, strict=True)], shape)
+def _restrict_to_names(
+    batch: Batch, patches: list[Patch], names: Collection[str]
+) -> tuple[Batch, list[Patch]]:
+    """Returns a batch and its patches with only the boxes of the tensors ``names``, numbered anew."""
+    positions = [position for position, (name, _) in enumerate(batch) if name in names]
+    if len(positions) == len(batch):
+        return batch, patches
+    restricted_patches = []
+    for patch in patches:
+        entries = {str(number): patch.entries[str(position)] for number, position in enumerate(positions)}
+        restricted_patches.append(Patch(entries, metadata=None, is_torch=False))
+    return [batch[position] for position in positions], restricted_patches
+
+
+def _to_tensor_indices(box: Box, shape: list[int], indices: Indices) -> Indices:
+    """Turns flat indices within a box into those within the whole tensor, which has ``shape``."""
+    if not box:  # a scalar
+        return indices
+    box_shape = get_box_shape(box)
+    starts = [start for start, _ in box]
+    if box_shape[1:] == shape[1:]:  # the box consists of whole rows
+        return indices + starts[0] * math.prod(shape[1:])
+    box_coordinates = np.unravel_index(indices, box_shape)
+    coordinates = [offsets + start for offsets, start in zip(box_coordinates, starts, strict=True)]
+    return np.asarray(np.ravel_multi_index(coordinates, shape))

@@ -14,7 +14,7 @@ import pytest
 
 from dance import cli
 from dance.errors import DanceError
-from dance.patches import PatchError, apply, diff, diff_files, files, patch_files
+from dance.patches import PIECE, PatchError, apply, diff, diff_files, patch_files
 
 torch = pytest.importorskip("torch")
 save_file = pytest.importorskip("safetensors.torch").save_file
@@ -150,7 +150,7 @@ def test_ctrl_c_leaves_nothing(command: Any, pair: tuple[Path, ...], tmp_path: P
 
 
 def test_tensors_of_several_pieces(tmp_path: Path) -> None:
-    old, new, values = tmp_path / "old", tmp_path / "new", torch.zeros(files.PIECE + 5, dtype=torch.bfloat16)
+    old, new, values = tmp_path / "old", tmp_path / "new", torch.zeros(PIECE + 5, dtype=torch.bfloat16)
     save_file({"a": values}, old)
     values[[0, -1]] = 1
     save_file({"a": values}, new)

@@ -30,10 +30,15 @@ pytestmark = [pytest.mark.slow]
 Weights = dict[str, Any]
 
 
+def fix_read_size(monkeypatch: pytest.MonkeyPatch, nbytes: int) -> None:
+    for name in ("_MIN_READ_NBYTES", "_FIRST_READ_NBYTES", "_MAX_READ_NBYTES"):
+        monkeypatch.setattr(locations, name, nbytes)
+
+
 @pytest.fixture(params=["folder", "s3", "http"])
 def place(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
     monkeypatch.setattr(layout, "BATCH_NUMEL", 20_000)
-    monkeypatch.setattr(locations, "_CHUNK_NBYTES", (1 << 16,) * 3)
+    fix_read_size(monkeypatch, 1 << 16)
     with store_servers.opened(request.param, tmp_path, monkeypatch) as found:
         yield found
 
@@ -335,7 +340,7 @@ def test_a_late_follower_catches_up_if_its_link_carries_the_patches(
     place: Place, keep: int | None, speed: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Time is counted in bytes: the link carries ``speed`` times those of the patches."""
-    monkeypatch.setattr(locations, "_CHUNK_NBYTES", (1 << 13,) * 3)
+    fix_read_size(monkeypatch, 1 << 13)
     monkeypatch.setattr(os, "fsync", lambda _: None)
     fsspec.register_implementation("link", Link, clobber=True)
     monkeypatch.setattr(Link, "protocol", "link")
@@ -378,7 +383,7 @@ def test_what_is_kept_outlasts_a_download_and_stays_bounded(ratio: int) -> None:
         if full is None:  # which deletes nothing
             index = replace(index, versions=(*index.versions, new))
             continue
-        index = index.extended(new, None)
+        index = index.add_version(new, None)
         replaced.setdefault(index.lasting[0], number) if len(index.lasting) == 2 else None
         stored = {each.number for each in index.versions if each.full}
         assert all(old in stored for old, at in replaced.items() if number - at < min(ratio, 1000))
