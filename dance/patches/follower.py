@@ -300,6 +300,9 @@ def _join_group(group: object, src: int) -> Peers:
     from dance.patches.peers import Peers
 
     peers = Peers(group, src)
-    if src == peers.rank or src not in peers.ranks:
-        raise ValueError(f"Follower: src={src}: expected the publisher, another of {peers.ranks}")
+    remedy = "pass the global rank that runs the Publisher as src"
+    if src == peers.rank:
+        raise ValueError(f"Follower: src={src} is this follower's own rank; {remedy}")
+    if src not in peers.ranks:
+        raise ValueError(f"Follower: src={src!r} is not among the group's ranks {peers.ranks}; {remedy}")
     return peers

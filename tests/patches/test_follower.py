@@ -491,6 +491,18 @@ def test_followers_are_sharded_in_their_own_way(tmp_path: Path) -> None:
     run_ranks(_sharded_followers, 3, tmp_path)
 
 
+def _wrong_src(rank: int, *_: Any) -> None:
+    with pytest.raises(ValueError, match="src=0 is this follower's own rank; pass the global rank"):
+        Follower(weights(0), dist.group.WORLD)
+    with pytest.raises(ValueError, match=r"src=3 is not among the group's ranks \[0\]; pass the global rank"):
+        Follower(weights(0), dist.group.WORLD, src=3)
+
+
+@pytest.mark.processes
+def test_a_wrong_src_is_explained() -> None:
+    run_ranks(_wrong_src, 1)
+
+
 def _killed(rank: int, path: Path, results: Any) -> None:
     """Rank 1 publishes. Follower 0 is killed after two versions, and the publisher after four."""
     store = dist.FileStore(str(path), 3)
