@@ -268,6 +268,12 @@ def test_summaries_that_no_node_writes_are_refused(
             use(bad)
 
 
+def test_a_range_that_no_float_holds_is_refused(house: Path, tmp_path: Path) -> None:
+    bad = forged(house / "Aachen.summary", tmp_path / "bad", lambda about: about.update(range=[0, 10**400]))
+    with pytest.raises(DanceError, match="bad is not a valid summary"):
+        by_hand.plan([bad, house / "Berlin.summary"], tmp_path / "plans")
+
+
 def test_files_in_the_wrong_place_are_named(house: Path, tmp_path: Path) -> None:
     a, b, generator = house / "Aachen.summary", house / "Berlin.summary", house / "Aachen.generator"
     node_2 = house / "data" / "node-2"

@@ -5,7 +5,7 @@ A file comes from another site. So the functions that read a field raise DanceEr
 
 from __future__ import annotations
 
-import math
+import sys
 from collections.abc import Sequence
 
 from dance.base.write_text import visible
@@ -91,7 +91,7 @@ def read_range(file: File, name: str) -> tuple[float, float] | None:
     if isinstance(bounds, list) and len(bounds) == 2:
         low, high = bounds
         are_numbers = type(low) in (int, float) and type(high) in (int, float)
-        if are_numbers and -math.inf < low < high < math.inf:
+        if are_numbers and -sys.float_info.max <= low < high <= sys.float_info.max:
             return float(low), float(high)
     raise file.make_error(f"{name} is {bounds!r}")
 
