@@ -27,7 +27,7 @@ from dance.gan.algorithms.moments.account import Account, allow
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.output import folder as run_folder
 from dance.gan.output import report
-from dance.gan.runner import engine
+from dance.gan.runner import rank as rank_module
 from dance.gan.runner.engine import train
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
@@ -155,7 +155,7 @@ def test_a_hub_that_reuses_a_name_gets_no_second_run_and_the_other_nodes_spend_n
 
 
 def without_reading() -> None:
-    engine.run_data = lambda *_: sys.exit(7)  # type: ignore[assignment]
+    rank_module.run_data = lambda *_: sys.exit(7)  # type: ignore[assignment]
 
 
 def test_a_node_with_a_limit_sends_not_even_its_count_to_a_run_without_noise() -> None:

@@ -41,12 +41,7 @@ from dance.gan.nodes.augment import augment_images, mirror_images
 from dance.gan.nodes.batches import Batches
 from dance.gan.nodes.labels import draw_labels, shown_labels
 from dance.gan.nodes.optimizers import Ema, Muon, Optimizer, Rates, decayed, make_optimizer
-from dance.gan.nodes.state import D_STATE
-from dance.gan.nodes.state import G_STATE as G_STATE
-from dance.gan.nodes.state import fits_in as fits_in
-from dance.gan.nodes.state import fits_state as fits_state
-from dance.gan.nodes.state import prefixed as prefixed
-from dance.gan.nodes.state import under as under
+from dance.gan.nodes.state import D_STATE, G_STATE, prefixed, under
 
 
 class _Node:

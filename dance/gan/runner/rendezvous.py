@@ -223,12 +223,10 @@ class Rendezvous:
             self._write_note(f"ended/{self.run_id}", "yes")
 
     def check_end(self) -> None:
-        """Raises MissedEndError if node 0 has ended the run."""
-        if (
-            self.run_id not in _ended_runs
-            and not self.members.is_cut_off()
-            and self._read_note(f"ended/{self.run_id}")
-        ):
+        """Raises MissedEndError if node 0 has ended the run without this node."""
+        if self.run_id in _ended_runs or self.members.is_cut_off():  # A cut-off node cannot read the store.
+            return
+        if self._read_note(f"ended/{self.run_id}"):
             raise MissedEndError(f"the run has ended without node {self.node}")
 
     def make_exchange(self) -> ProcessGroupExchange:

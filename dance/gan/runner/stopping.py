@@ -245,6 +245,7 @@ class Stop:
             raise KeyboardInterrupt
 
     def _handle_interrupt_signal(self, signal_number: int, frame: FrameType | None) -> None:
+        """Aborts the startup or slow work, at a peer's request or at the end of the grace period."""
         if self._phase in _INTERRUPTIBLE_PHASES:
             raise KeyboardInterrupt
 
