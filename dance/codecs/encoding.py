@@ -36,6 +36,8 @@ _FEEDBACK = 1
 _DIFFERENCE = 2
 _STATE_NAMES = {_FEEDBACK: "residual", _DIFFERENCE: "reference"}
 
+_MIN_PARALLEL_NUMEL = _native.PARALLEL_SPARSE_NUMEL  # with fewer elements no codec uses several threads
+
 
 def encode(
     x: Array, codec: Like, *, seed: int = 0, nonfinite: str = "raise", out: Packet | None = None
@@ -154,7 +156,7 @@ def _encode(
     """
     # Check the arguments, and find the memory of the arrays.
     codec = of_text(codec_like) if type(codec_like) is str else to_codec(codec_like)
-    if nonfinite != "raise" or type(seed) is not int or not 0 <= seed < 2**64:
+    if nonfinite != "raise" or type(seed) is not int or seed >> 64:  # the shift gives 0 only for a uint64
         seed = check_options(codec.name, seed, nonfinite)
     kind = KINDS.get(type(x)) or kind_of(x, codec.name)
     input_memory = kind.read(x, codec.name)
@@ -176,8 +178,9 @@ def _encode(
             payload, payload_address = _native.new_bytes(capacity)
         else:
             payload, payload_address = kind.new_payload(capacity, device)
-        payload_memory = (payload_address, capacity, device, payload, 0)
-        packet = Packet(codec, tuple(x.shape), spec, kind, payload_memory, numel)
+        packet = Packet(
+            codec, tuple(x.shape), spec, kind, (payload_address, capacity, device, payload, 0), numel
+        )
     elif isinstance(out, Packet):
         packet = out
         shape = packet.shape if x.shape == packet.shape else tuple(x.shape)  # comparing is faster
@@ -204,7 +207,7 @@ def _encode(
         stream_address, flags_address = prepare_gpu_encode(packet, nonfinite)
         scratch_nbytes = _native.cuda_scratch_nbytes(spec, dtype, numel)
         _scratch, scratch_address = new_scratch(kind, scratch_nbytes, device)
-    elif numel >= codec.parallel_numel:
+    elif numel >= _MIN_PARALLEL_NUMEL and numel >= codec.parallel_numel:  # the constant is faster to read
         _native.sync_threads_with_torch(numel)
     report = _native.encode(
         spec,

@@ -15,7 +15,7 @@ from typing import Any
 
 from dance.base.snapshot import HasRankState, check_rank, rank_and_world, restored, with_whole
 from dance.codecs import DTYPES, SPARSE, Codec, Like, codec, dtype_number
-from dance.codecs.arrays import Array, kind_of
+from dance.codecs.arrays import KINDS, Array, Kind, kind_of
 from dance.codecs.arrays.errors import describe_type
 from dance.codecs.encoding import encode_feedback_prepared
 from dance.codecs.feedback_snapshot import PLURAL, FeedbackState, check_residuals, refused, reshard, slots_of
@@ -144,16 +144,12 @@ class ErrorFeedback(HasRankState):
         """
         if key is not None and not isinstance(key, str):
             raise ValueError(f"ErrorFeedback: expected a text or None as key, got {type(key).__name__}")
-        kind = kind_of(x, "ErrorFeedback")
+        kind = KINDS.get(type(x)) or kind_of(x, "ErrorFeedback")  # reading its cache saves a call
         residual = self._residuals.get(key)
         if residual is None:
             residual = kind.zeros(x, self._dtype)
-        elif not isinstance(kind, type(kind_of(residual, "ErrorFeedback"))):
-            raise ValueError(
-                f"ErrorFeedback: {_describe_residual(key)} is a {describe_type(residual)}, the input a "
-                f"{describe_type(x)}; pass arrays of the library that the key was first seen in"
-            )
-        elif residual.shape != x.shape:
+        elif KINDS.get(type(residual)) is not kind or residual.shape != x.shape:
+            _check_library(key, residual, x, kind)
             _check_shape(key, residual, x.shape)
         step_codec = self.codec_of(key)
         step = self._steps.get(key, 0)
@@ -404,6 +400,16 @@ def _copy_arrays(slots: Mapping[str | None, Array]) -> dict[str | None, Array]:
 
 def _describe_residual(key: str | None) -> str:
     return "the unnamed residual" if key is None else f"the residual of {key!r}"
+
+
+def _check_library(key: str | None, residual: Array, x: Array, input_kind: Kind) -> None:
+    """Raises ValueError unless the adapter of the input ``x`` can also handle ``residual``."""
+    residual_kind = kind_of(residual, "ErrorFeedback")
+    if not isinstance(input_kind, type(residual_kind)):
+        raise ValueError(
+            f"ErrorFeedback: {_describe_residual(key)} is a {describe_type(residual)}, the input a "
+            f"{describe_type(x)}; pass arrays of the library that the key was first seen in"
+        )
 
 
 def _check_shape(key: str | None, residual: Array, shape: Sequence[int]) -> None:

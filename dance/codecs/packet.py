@@ -77,10 +77,12 @@ class Packet:
         self._dtype = FLOAT32  # of the encoded array
         self._spec = spec
         self._kind = kind
-        self._address, self._payload_nbytes, self._device, self._payload, _ = memory
+        self._address, nbytes, self._device, payload, _ = memory
+        self._payload = payload
+        self._payload_nbytes = nbytes
         # The payload is the start of the buffer, all of which is available when the packet is reused.
-        self._buffer = self._payload
-        self._capacity = self._payload_nbytes
+        self._buffer = payload
+        self._capacity = nbytes
         # The rest describes an encode on a GPU.
         self._flags: Array = None  # None once they are read
         self._stream: Stream | None = None
