@@ -300,8 +300,6 @@ def run_child(parent_pid: str, module: str, *arguments: str) -> None:
     try:
         runpy.run_module(module, run_name="__main__", alter_sys=True)
     except SystemExit as exit_request:
-        if (
-            isinstance(exit_request.code, int) and orphaned()
-        ):  # Python's own exit takes seconds on a busy machine
-            os._exit(exit_request.code)
+        if isinstance(exit_request.code, int) and orphaned():
+            os._exit(exit_request.code)  # Python's own exit takes seconds on a busy machine
         raise

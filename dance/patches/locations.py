@@ -90,9 +90,9 @@ class Location:
         """Returns a small file."""
         with self._translate_errors(name):
             self._fs.invalidate_cache()
-            options = (
-                {"headers": self._add_user_headers({"Cache-Control": "no-cache"})} if self.is_web else {}
-            )
+            options = {}
+            if self.is_web:
+                options["headers"] = self._add_user_headers({"Cache-Control": "no-cache"})
             return bytes(self._fs.cat_file(self._join(name), **options))
 
     def stream(self, name: str, start: int) -> Iterator[bytes]:
