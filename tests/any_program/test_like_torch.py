@@ -310,8 +310,10 @@ def extra_memory_is_bounded(api, group, rank):
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
     before_mb = resident_mb("VmRSS")
     (dist.recv if rank else dist.send)(tensor, 1 - rank, group)
+    pair_mb = resident_mb("VmHWM") - before_mb
     api.all_reduce(tensor, group=group)
-    return max(resident_mb("VmHWM") - before_mb, 128)
+    # A stream has at most three packets, in buffers of up to 16 MiB.
+    return max(pair_mb, 51), max(resident_mb("VmHWM") - before_mb, 128)
 
 
 def observe_all(rank: int, world: int) -> dict[tuple[str, str], object]:

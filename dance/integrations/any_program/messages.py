@@ -26,11 +26,13 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from dance.codecs import HEADER_NBYTES, Codec
+from dance.codecs import DTYPES, HEADER_NBYTES, Codec
 from dance.codecs.coding import decode, encode
 from dance.codecs.header import parse_header
-from dance.codecs.packet import Packet
+from dance.codecs.packet import Packet, wrap_payload
 from dance.distributed.lifetime import interrupt
+from dance.distributed.request import dtype_text
+from dance.distributed.temporaries import new_temporary
 from dance.distributed.torch_internals import timeout_of
 from dance.errors import FrameError, NonFiniteError
 from dance.integrations.any_program import tags
@@ -85,10 +87,10 @@ def send(message: Message, codec: Codec, route: Route, rules: Rules) -> Pending 
         flags = _ANSWER_PROBE
     if len(pieces) == 1:
         message.counter.add("pairs", values.nbytes, packet.nbytes)
-        return message.post(_serialize(packet, flags))
+        return message.post(packet.serialize(flags))
     stream = next(_STREAM_NUMBERS) % tags.NUM_STREAMS
     flags |= _CONTINUES | (stream << _STREAM_SHIFT)
-    first_send = dist.Work.unbox(message.post(_serialize(packet, flags)))
+    first_send = dist.Work.unbox(message.post(packet.serialize(flags)))
     send_rest = partial(_send_stream, message, codec, pieces[1:], stream, first_send, packet.nbytes)
     return _MessageWork(message, send_rest)
 
@@ -112,7 +114,7 @@ def _send_stream(
         flags = stream << _STREAM_SHIFT
         if piece is not pieces[-1]:
             flags |= _CONTINUES
-        data = _serialize(_encode(piece, codec), flags)
+        data = _encode(piece, codec).serialize(flags)
         next_work = message.group.send([data], message.peer, tags.FIRST_STREAM + stream)
         bytes_sent += data.nbytes
         wait(work)
@@ -122,19 +124,30 @@ def _send_stream(
     return message.group.rank()
 
 
-def _encode(values: torch.Tensor, codec: Codec) -> Packet:
+def _encode(values: torch.Tensor, codec: Codec) -> _EncodedPiece:
     """Encodes ``values`` with ``codec``, or losslessly if some are not finite."""
     try:
-        return encode(values, codec)
+        return _EncodedPiece(values, codec)
     except NonFiniteError:  # a mask, or an overflow that the receiver must see
-        return encode(values, LOSSLESS)
+        return _EncodedPiece(values, LOSSLESS)
 
 
-def _serialize(packet: Packet, flags: int) -> torch.Tensor:
-    """Returns the header and the payload of ``packet`` as bytes, with ``flags`` in its field ``round``."""
-    packet.round = flags
-    header = torch.frombuffer(bytearray(packet.header()), dtype=torch.uint8)
-    return torch.cat([header, packet.payload])
+class _EncodedPiece:
+    """A packet of ``nbytes`` whose payload lies behind room for its header, so that it is never copied."""
+
+    def __init__(self, values: torch.Tensor, codec: Codec) -> None:
+        dtype_index = DTYPES.index(dtype_text(values.dtype))
+        _, max_payload_nbytes, _ = codec.layout(len(values), dtype_index)
+        self._memory = new_temporary(HEADER_NBYTES + max_payload_nbytes, torch.uint8, values.device)
+        self._packet = wrap_payload(codec, len(values), dtype_index, self._memory[HEADER_NBYTES:])
+        encode(values, codec, out=self._packet)
+        self.nbytes = self._packet.nbytes
+
+    def serialize(self, flags: int) -> torch.Tensor:
+        """Returns the header and the payload as bytes, with ``flags`` in the header's field ``round``."""
+        self._packet.round = flags
+        self._memory[:HEADER_NBYTES] = torch.frombuffer(bytearray(self._packet.header()), dtype=torch.uint8)
+        return self._memory[: self.nbytes]
 
 
 def receive(message: Message, codec: Codec) -> Pending:
@@ -162,7 +175,7 @@ def _receive_packets(
     if packet.codec not in (codec, LOSSLESS):
         raise make_mismatch_error(codec, group.rank(), packet.codec, peer)
     while packet.round & _CONTINUES:
-        data = free_memory.new_empty(_LONG_NBYTES)
+        data = new_temporary(_LONG_NBYTES, torch.uint8, free_memory.device)
         stream = packet.round >> _STREAM_SHIFT
         work = group.recv([data], peer, tags.FIRST_STREAM + stream)
         free_memory = _decode_into(free_memory, packet)
