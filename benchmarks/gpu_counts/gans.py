@@ -7,6 +7,7 @@ message has the codec that "auto" chooses on a slow link. Counts begin after a f
 from __future__ import annotations
 
 import itertools
+import logging
 from collections.abc import Callable
 
 import simulated_gpu
@@ -38,6 +39,7 @@ def measure() -> list[Count]:
 
 
 def _measure_at_rank(rank: int) -> list[Count]:
+    logging.getLogger("dance.gan").setLevel(logging.ERROR)  # its progress lines would interrupt the table
     simulated_gpu.start(simulated_gpu.build())
     counts = []
     for layout in ("model-parallel", "data-parallel"):
