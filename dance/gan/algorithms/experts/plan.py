@@ -22,7 +22,6 @@ from dance.gan.models.gaussians import k_means
 Floats = NDArray[np.float64]
 
 _NUM_STARTS = 8
-_MAX_STEPS = 20
 _K_MEANS_RUNS = 5
 _FEW_CLUSTERS = 16  # up to this many clusters match well between nodes with IID data
 
@@ -57,8 +56,8 @@ def make_plan(summaries: Sequence[Summary], sizes: Sequence[int], *, min_images:
     h_c its share of all images, each expert i has a target t_i, and the plan is the shares a_c that minimise
         sum_c a_c (|x_c - t_i|^2 + |x_c - x_g|^2) + P sum_i |s_i - 1/N|,   s_i = sum of a_c at node i
         with the sum of a_c over each group unchanged, and 0 <= a_c <= r_i h_c,
-    alternating with t_i = the weighted mean of the parts of expert i. r_i is the largest oversampling factor
-    of node i, from 1 to 2 N; P is the largest distance.
+    for the best of a few choices of the targets. r_i is the largest oversampling factor of node i, from 1 to
+    2 N; P is the largest distance.
     """
     num_images = sum(sizes)
     masks = [summary.counts > 0 for summary in summaries]  # of the clusters that have images
@@ -133,39 +132,24 @@ def _find_groups(centres: Tensor, counts: Tensor, k: int, seed: int) -> Tensor:
 
 
 def _optimize_shares(problem: _Problem, num_nodes: int, seed: int) -> Floats:
-    """Returns the cheapest shares over several starting targets: the nodes' means, then distant clusters."""
+    """Returns the cheapest shares over several choices of targets: the nodes' means, then distant clusters."""
     rng = np.random.default_rng(seed)
     node_means = _expert_means(problem, problem.mass, num_nodes)
-    best_shares, best_cost = _alternate(problem, node_means)
+    best_shares, best_cost = _solve_transport(problem, node_means)
     for _ in range(_NUM_STARTS - 1):
-        shares, cost = _alternate(problem, _spread_targets(problem, node_means, rng))
+        shares, cost = _solve_transport(problem, _spread_targets(problem, node_means, rng))
         if cost < best_cost * (1 - 1e-9):  # a gain within the rounding error does not count
             best_shares = shares
             best_cost = cost
     return best_shares
 
 
-def _alternate(problem: _Problem, targets: Floats) -> tuple[Floats, float]:
-    """Solves for the shares and moves the targets in turn. Returns the last shares and their cost."""
-    previous_cost = np.inf
-    for _ in range(_MAX_STEPS):
-        shares, cost = _solve_transport(problem, targets)
-        targets = _expert_means(problem, shares, len(targets), targets)
-        # After an infinite cost both sides are infinite, so the first successful solution ends the loop.
-        if previous_cost - cost <= 1e-6 * abs(previous_cost):
-            break
-        previous_cost = cost
-    return shares, cost
-
-
-def _expert_means(
-    problem: _Problem, shares: Floats, num_nodes: int, fallback: Floats | float = 0.0
-) -> Floats:
-    """Returns each expert's weighted mean, (N, d); an expert without a share keeps its row of `fallback`."""
+def _expert_means(problem: _Problem, shares: Floats, num_nodes: int) -> Floats:
+    """Returns each expert's weighted mean, (N, d); zeros for an expert without a share."""
     sums = np.zeros((num_nodes, problem.centres.shape[1]))
     np.add.at(sums, problem.owner, problem.centres * shares[:, None])
     node_shares = np.bincount(problem.owner, shares, num_nodes)[:, None]
-    means: Floats = np.where(node_shares > 1e-12, sums / np.maximum(node_shares, 1e-12), fallback)
+    means: Floats = np.where(node_shares > 1e-12, sums / np.maximum(node_shares, 1e-12), 0.0)
     return means
 
 
