@@ -23,8 +23,7 @@ def find_local_peers(group: dist.ProcessGroup) -> frozenset[int]:
 
 def _local_world_size() -> int:
     """Returns the number of ranks on this machine; all ranks if the launcher does not tell."""
-    for variable in ("LOCAL_WORLD_SIZE", "LOCAL_SIZE"):  # of torchrun, and of DeepSpeed
-        size = os.environ.get(variable)
-        if size:
-            return int(size)
-    return dist.get_world_size()
+    size = os.environ.get("LOCAL_WORLD_SIZE")  # set by torchrun
+    if not size:
+        size = os.environ.get("LOCAL_SIZE")  # set by DeepSpeed
+    return int(size) if size else dist.get_world_size()
