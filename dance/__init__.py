@@ -99,5 +99,7 @@ if not TYPE_CHECKING:  # or type checkers would accept any name
 def __dir__() -> list[str]:
     from pkgutil import iter_modules
 
-    modules = {module.name for module in iter_modules(__path__)} | {old.split(".")[1] for old in _moved.MOVED}
+    modules = {module.name for module in iter_modules(__path__)} | {
+        old.split(".")[1] for old in _moved.MOVED_MODULES
+    }
     return sorted({*__all__, "ChocoGossip", *(name for name in modules if name[0] != "_")})

@@ -21,7 +21,7 @@ from dance.gan.algorithms.experts.summary import CLASS_SIZE, SIZE
 from dance.gan.algorithms.standalone import Standalone
 from dance.gan.config import image_block
 from dance.gan.nodes.network import Network
-from dance.gan.nodes.node import discriminator_net
+from dance.gan.nodes.node import build_discriminator_net
 from dance.gan.runner.engine import build
 
 PAGE = Path(__file__).parents[1] / "results" / "messages.md"
@@ -39,8 +39,8 @@ def packet(codec: str, numel: int) -> int:
 def rows() -> list[tuple[str, RunConfig, dict[str, tuple[str, int]]]]:
     """Name, run, and for each kind of message its formula as text and its value over all rounds."""
     shape_d = B * 28 * 28
-    theta = discriminator_net(BASE, SHAPE).theta.numel()
-    tensors = len(discriminator_net(BASE, SHAPE).sizes)
+    theta = build_discriminator_net(BASE, SHAPE).theta.numel()
+    tensors = len(build_discriminator_net(BASE, SHAPE).sizes)
     w = (
         Standalone(replace(BASE, d_nodes=1), SimulatedExchange(1), [torch.zeros((B, *SHAPE))])
         .generators[0]
@@ -62,7 +62,7 @@ def rows() -> list[tuple[str, RunConfig, dict[str, tuple[str, int]]]]:
     low_rank = replace(BASE, acgan=AcganConfig(aggregation="low-rank"))
     average = LowRankAverage(
         Network(low_rank, SimulatedExchange(1 + N), 28 * 28),
-        discriminator_net(BASE, SHAPE),
+        build_discriminator_net(BASE, SHAPE),
         low_rank.acgan.rank,
     )
     factors = {

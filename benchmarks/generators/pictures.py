@@ -37,7 +37,7 @@ import numpy as np
 import tyro
 
 from benchmarks.markdown import table
-from dance.base.write_text import digest
+from dance.base.write_text import hash_text
 from dance.data import Fit, load
 from dance.gan.compare.references import as_webp
 
@@ -91,7 +91,7 @@ def trained(config: Config, name: str, flags: Sequence[object]) -> list[Path]:
     # A flag about rounds would make a network the default.
     quiet = QUIET.replace("--evaluate-every 0", "") if name == "fashion" else QUIET
     words = [*map(str, flags), *quiet.split(), *shlex.split(config.flags)]
-    runs = [config.out / f"{name}-{digest(' '.join(words))}" / f"seed-{seed}" for seed in config.seeds]
+    runs = [config.out / f"{name}-{hash_text(' '.join(words))}" / f"seed-{seed}" for seed in config.seeds]
     for seed, run in zip(config.seeds, runs, strict=True):
         if not (run / "cost.json").exists():
             before = cpu_seconds()

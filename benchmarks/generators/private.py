@@ -27,9 +27,9 @@ from dance.data import ImageData, load
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import RunConfig
 from dance.gan.algorithms.moments import Moments
-from dance.gan.algorithms.moments.terms import settled
+from dance.gan.algorithms.moments.terms import apply_implied_settings
 from dance.gan.metrics.usefulness import membership
-from dance.gan.nodes.node_data import parts_of
+from dance.gan.nodes.node_data import divide_into_parts
 
 RESULTS = Path(__file__).parents[1] / "results"
 # After twice as many images a classifier knew 2 % fewer real ones: it learns what only drawn ones have.
@@ -115,7 +115,7 @@ def part_of(data: ImageData, count: int, seed: int) -> ImageData:
 
 def measured(config: Config, data: ImageData, epsilon: float, seed: int) -> tuple[float, float, float]:
     """Returns the accuracy of a run, kB sent by a node, and the membership test's answer."""
-    run = settled(
+    run = apply_implied_settings(
         RunConfig(
             epsilon=epsilon,
             d_nodes=8,
@@ -129,7 +129,7 @@ def measured(config: Config, data: ImageData, epsilon: float, seed: int) -> tupl
     if config.images is not None:
         data = part_of(data, 8 * config.images, seed)
     exchange = SimulatedExchange(9)
-    nodes = Moments(run, exchange, parts_of(run, data))
+    nodes = Moments(run, exchange, divide_into_parts(run, data))
     nodes.round(0)
     sent = sum(count.sent_bytes for (node, _), count in exchange.counts.items() if node)
     found = membership(nodes.sample(5000), data)

@@ -26,7 +26,7 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig, RunConfig
 from dance.gan.algorithms.acgan import DataParallel
 from dance.gan.algorithms.acgan.adaptive import WINDOW, decides_after
-from dance.gan.nodes.node_data import parts_of
+from dance.gan.nodes.node_data import divide_into_parts
 from dance.gan.skew import SIZE
 
 SEEDS = (0, 1)
@@ -63,7 +63,9 @@ def one(data: str, nodes: int, partition: str, seed: int) -> dict[str, Any]:
             seed=seed,
             simulate=True,
         )
-        workers = DataParallel(config, SimulatedExchange(config.num_nodes), parts_of(config, load(data)))
+        workers = DataParallel(
+            config, SimulatedExchange(config.num_nodes), divide_into_parts(config, load(data))
+        )
         assert workers.delta is not None
         average = workers.delta.average
         average.measures = True

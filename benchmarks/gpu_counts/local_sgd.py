@@ -18,7 +18,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from benchmarks.gpu_counts.count import Count
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_group_and_state
 from dance.distributed.pieces import GPU_SPAN_NUMEL
 from dance.local_sgd import LocalSGD
 
@@ -103,7 +103,7 @@ def _train(
     for _ in range(steps):
         model[0].data.add_(1e-3)
         local.step()
-    group_and_state(group)[1].worker.drain()
+    get_group_and_state(group)[1].worker.drain()
 
 
 class _OperatorLog(TorchDispatchMode):
@@ -125,7 +125,7 @@ class _OperatorLog(TorchDispatchMode):
 def _record_operations(group: dist.ProcessGroup | None) -> Iterator[list[str]]:
     """Records the operations of this thread and of the group's; with two ranks no other has any."""
     names: list[str] = []
-    worker = group_and_state(group)[1].worker
+    worker = get_group_and_state(group)[1].worker
     submit = worker.submit
 
     def submit_logged(task: Any) -> None:

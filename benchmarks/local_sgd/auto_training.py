@@ -32,8 +32,8 @@ from dance.codecs.speed import Speed
 from dance.local_sgd.choice import CANDIDATES, Choice
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
-from dance.local_sgd.outer import decay_of, rate_of
-from dance.local_sgd.tuner import Tuner, sketch
+from dance.local_sgd.outer import choose_decay, choose_outer_rate
+from dance.local_sgd.tuner import Tuner, make_sketch
 from dance.plan import adds_again, for_two_hops
 from dance.race import TASKS, Link, Network, Point, Strategy, Workers, train
 
@@ -154,7 +154,7 @@ class Local(Strategy):
 
     def after_step(self, weights: Tensor, link: Link) -> None:
         if self.tuner is not None:
-            self.tuner.entered()
+            self.tuner.count_step()
         if self.flying is not None and link.steps >= self.flying[3]:
             self.land(weights, link)
         choice, self.since = self.choice, self.since + 1
@@ -169,7 +169,7 @@ class Local(Strategy):
             if not choice.delay:
                 self.land(weights, link)
         if self.tuner is not None:
-            self.tuner.left()
+            self.tuner.start_step_timer()
 
     def send(self, weights: Tensor, link: Link, part: int) -> None:
         assert self.choice is not None
@@ -178,9 +178,9 @@ class Local(Strategy):
         sent = weights[:, where].clone()
         change, owed, rows = self.common[where] - sent, self.residual[:, where], None
         if self.tuner is not None and self.tuner.wants_row():
-            own = self.tuner.row([change[0]])
+            own = self.tuner.make_row([change[0]])
             rows = own.repeat(len(change), 1)
-            rows[:, -len(sketch([])) :] = torch.stack([sketch([each]) for each in change])
+            rows[:, -len(make_sketch([])) :] = torch.stack([make_sketch([each]) for each in change])
         codec = str(self.choice.codec)
         arrival = link.send_mean(change, codec, None if codec == "none" else owed, two_hops=True)
         at = None if rows is None else (rows, link.steps)
@@ -194,14 +194,14 @@ class Local(Strategy):
         codec, hops = self.choice.codec, 1
         if adds_again(codec, link.workers):
             codec, hops = for_two_hops(codec, link.workers), 2
-        decay = decay_of(codec)
-        self.common[where] -= rate_of(codec, decay, hops) * arrival.wait()
+        decay = choose_decay(codec)
+        self.common[where] -= choose_outer_rate(codec, decay, hops) * arrival.wait()
         self.residual[:, where] *= decay
         weights[:, where] += self.common[where] - sent
         if self.tuner is not None:
             if rows is not None:
-                self.tuner.learn(*rows)
-            self.tuner.arrived(self.choice.codec, sent.shape[1], link.latest)
+                self.tuner.merge_rows(*rows)
+            self.tuner.measure_message(self.choice.codec, sent.shape[1], link.latest)
             sent_parts = self.since * self.parts // self.choice.every if self.choice.delay else 0
             if not sent_parts or 4 * self.tuner.choice.every <= self.choice.every:
                 self.follow(self.tuner.choice, link)

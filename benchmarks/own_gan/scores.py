@@ -9,7 +9,7 @@ import torch
 from benchmarks.own_gan.networks import CLASSES, Gan
 from benchmarks.own_gan.outcome import Outcome, Snapshot
 from benchmarks.own_gan.tasks import Examples, Task, load_data
-from dance.gan.metrics.copies import copied, in_pixels
+from dance.gan.metrics.copies import isolation_in_pixels, share_of_copies
 from dance.gan.metrics.evaluator import Evaluator
 from dance.gan.metrics.judge import Judge
 
@@ -67,6 +67,8 @@ class Scorer:
             scores["accuracy"] = float((predictions == samples.labels).double().mean())
         if task.images_per_site is not None:
             train = task.gather().images
-            unseen = in_pixels(self._data.test_images[:_COPY_SAMPLES], train)
-            scores["copies"] = copied(in_pixels(samples.images[:_COPY_SAMPLES], train), unseen)
+            unseen = isolation_in_pixels(self._data.test_images[:_COPY_SAMPLES], train)
+            scores["copies"] = share_of_copies(
+                isolation_in_pixels(samples.images[:_COPY_SAMPLES], train), unseen
+            )
         return scores

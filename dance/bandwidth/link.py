@@ -16,7 +16,7 @@ from typing import TypeVar
 from dance.bandwidth.readers import read_trace
 from dance.bandwidth.trace import Trace, is_synthetic, parse_trace
 from dance.bandwidth.units import BYTES_PER_MEGABIT, parse_mbps, parse_seconds
-from dance.base.read_text import located, read_text
+from dance.base.read_text import add_error_context, read_text
 
 T = TypeVar("T")
 
@@ -92,7 +92,7 @@ def parse_link(text: str) -> Link:
     rates, delay_s = _split_off_delay(text.strip())
     if is_synthetic(rates):
         return Link(trace=parse_trace(rates), delay_s=delay_s)
-    with located(f"link {text[:200]!r}: "):
+    with add_error_context(f"link {text[:200]!r}: "):
         mbps = [parse_mbps(rate) for rate in _BETWEEN_RATES.split(rates)]
     match mbps:  # an item is None if it is no rate
         case [float(rate_mbps)]:
@@ -100,7 +100,7 @@ def parse_link(text: str) -> Link:
         case [float(up_mbps), float(down_mbps)]:
             return Link(rate_mbps=up_mbps, down_mbps=down_mbps, delay_s=delay_s)
     if isfile(expanduser(rates)):
-        with located("", f" (a file of links for nodes is given as @{rates})"):
+        with add_error_context("", f" (a file of links for nodes is given as @{rates})"):
             return Link(trace=read_trace(rates), delay_s=delay_s)
     raise ValueError(
         f"link {text[:200]!r}: expected 10mbit,5ms or 10mbit/50mbit,5ms (up/down), a trace's path, or a "
@@ -166,7 +166,7 @@ def parse_links(text: str | None, num_nodes: int | None = None) -> Links:
         return Links()
     if num_nodes is None:
         return Links(default=parse_link(text))
-    return Links(nodes=of_nodes(text, num_nodes, parse_link))
+    return Links(nodes=parse_node_values(text, num_nodes, parse_link))
 
 
 @dataclass
@@ -175,7 +175,7 @@ class _Clause:
     location: str = ""  # file and line, as a prefix for error messages
 
 
-def of_nodes(text: str, num_nodes: int, parse: Callable[[str], T]) -> dict[int, T]:
+def parse_node_values(text: str, num_nodes: int, parse: Callable[[str], T]) -> dict[int, T]:
     """Returns the value of each node in ``text``, converted by ``parse``.
 
     Clauses are separated by ``;``: ``10mbit,5ms; 0: 1gbit; 3,5-7: 1mbit; 8-: 2mbit``. A clause without nodes
@@ -191,7 +191,7 @@ def of_nodes(text: str, num_nodes: int, parse: Callable[[str], T]) -> dict[int, 
             nodes = list(range(num_nodes))
             value = clause.text
         else:
-            with located(clause.location):
+            with add_error_context(clause.location):
                 nodes = _parse_node_numbers(match["nodes"], num_nodes)
             value = match["value"].strip()
         for node in nodes:
@@ -200,7 +200,7 @@ def of_nodes(text: str, num_nodes: int, parse: Callable[[str], T]) -> dict[int, 
     value_by_text: dict[str, T] = {}
     for clause in clause_by_node.values():
         if clause.text not in value_by_text:
-            with located(clause.location):
+            with add_error_context(clause.location):
                 value_by_text[clause.text] = parse(clause.text)
     return {node: value_by_text[clause_by_node[node].text] for node in sorted(clause_by_node)}
 
@@ -220,7 +220,7 @@ def _split_clauses(text: str) -> list[_Clause]:
 
 def _read_clauses(path: str) -> list[_Clause]:
     """Returns the clauses in a file, without comments and without quotes around a line."""
-    with located("", "; expected a file of lines such as '0: 1gbit'"):
+    with add_error_context("", "; expected a file of lines such as '0: 1gbit'"):
         lines = read_text(path, _MAX_FILE_NBYTES).split("\n")
     clauses = []
     for number, line in enumerate(lines, start=1):

@@ -10,7 +10,7 @@ from typing import NoReturn
 
 from dance.bandwidth.numbers import Floats
 from dance.bandwidth.trace import Trace
-from dance.base.read_text import blocks_of_lines
+from dance.base.read_text import read_line_blocks
 
 # For error messages.
 EXPECTED_FORMATS = (
@@ -51,7 +51,7 @@ class Rows:
 def read_blocks(path: str | Path) -> Iterator[Rows]:
     """Yields the rows of a file a block at a time, so that a large one is never in memory as text."""
     first_number = 1
-    for lines in blocks_of_lines(path):
+    for lines in read_line_blocks(path):
         line_numbers = []
         texts = []
         comments = []

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dance.bandwidth.units import BYTES_PER_MEGABIT, parse_mbps, parse_seconds
-from dance.base.read_text import located
+from dance.base.read_text import add_error_context
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -309,7 +309,7 @@ def parse_trace(text: str) -> Trace:
         >>> trace = dance.bandwidth.parse_trace("steps:100,10,100@30s")
         >>> trace = dance.bandwidth.parse_trace("periodic:50,amplitude=0.8,period=60s")
     """
-    with located(f"trace {text!r}: "):
+    with add_error_context(f"trace {text!r}: "):
         kind, _, arguments = text.strip().partition(":")
         generate = _GENERATORS.get(kind.strip())
         if generate is None:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from dance.base.write_text import in_html
+from dance.base.write_text import escape_html
 
 # All lengths are in pixels, and y grows downwards.
 _WIDTH = 520
@@ -242,7 +242,9 @@ def _format_points(points: Sequence[_Point]) -> str:
 
 
 def _draw_text(css_class: str, x: float, y: float, text: str, anchor: str = "middle") -> str:
-    return f'<text class="{css_class}" x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}">{in_html(text)}</text>'
+    return (
+        f'<text class="{css_class}" x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}">{escape_html(text)}</text>'
+    )
 
 
 def _draw_line(css_class: str, start: _Point, end: _Point) -> str:
@@ -252,16 +254,16 @@ def _draw_line(css_class: str, start: _Point, end: _Point) -> str:
 
 def _draw_dot(colour: str, centre: _Point, tooltip: str) -> str:
     geometry = f'cx="{centre.x:.1f}" cy="{centre.y:.1f}" r="2.6"'
-    return f'<circle class="{colour} fill" {geometry}><title>{in_html(tooltip)}</title></circle>'
+    return f'<circle class="{colour} fill" {geometry}><title>{escape_html(tooltip)}</title></circle>'
 
 
 def _draw_box(colour: str, top_left: _Point, width: float, height: float, tooltip: str) -> str:
     geometry = f'x="{top_left.x:.1f}" y="{top_left.y:.1f}" width="{width:.1f}" height="{height:.1f}"'
-    return f'<rect class="{colour} fill" {geometry}><title>{in_html(tooltip)}</title></rect>'
+    return f'<rect class="{colour} fill" {geometry}><title>{escape_html(tooltip)}</title></rect>'
 
 
 def _wrap_in_svg(width: float, height: float, label: str, elements: Sequence[str]) -> str:
-    start_tag = f'<svg viewBox="0 0 {width} {height}" role="img" aria-label="{in_html(label)}">'
+    start_tag = f'<svg viewBox="0 0 {width} {height}" role="img" aria-label="{escape_html(label)}">'
     return f"{start_tag}{''.join(elements)}</svg>"
 
 

@@ -39,7 +39,7 @@ def write_atomic(path: Path, data: bytes) -> None:
     """Replaces the file `path` with `data`: temporary file, fsync, rename, fsync of the folder."""
     temp_path = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     try:
-        with writing(path):
+        with explain_write_errors(path):
             with open(temp_path, "wb") as file:
                 file.write(data)
                 file.flush()
@@ -57,7 +57,7 @@ def write_atomic(path: Path, data: bytes) -> None:
 
 
 def make_folder(folder: Path) -> None:
-    with writing(folder):
+    with explain_write_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
 
 
@@ -69,7 +69,7 @@ def clear_leftovers(folder: Path) -> None:
 
 
 @contextmanager
-def writing(path: Path) -> Iterator[None]:
+def explain_write_errors(path: Path) -> Iterator[None]:
     """Turns an OSError within the block into a DanceError with path and remedy."""
     try:
         yield
@@ -81,7 +81,7 @@ def writing(path: Path) -> Iterator[None]:
 
 
 @contextmanager
-def claimed(folder: Path, run: str, say: Callable[[str], None] = lambda _: None) -> Iterator[None]:
+def lock_folder(folder: Path, run: str, say: Callable[[str], None] = lambda _: None) -> Iterator[None]:
     """Locks `folder`, which is created if missing, for all processes of `run`, a unique run ID.
 
     Raises DanceError naming the other run if one has locked it. A file system without locks is reported by
@@ -111,7 +111,7 @@ def _open_lock_file(folder: Path, run: str, warn: Callable[[str], None]) -> tupl
     """Returns the descriptor of the folder's lock file, with a shared lock, and the run that came first."""
     owner = _LockOwner(run=run)
     while True:
-        with writing(folder):
+        with explain_write_errors(folder):
             fd = os.open(folder / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o666)
         try:
             owner = _lock(fd, run)
@@ -142,18 +142,18 @@ def _lock(fd: int, run: str) -> _LockOwner:
     return first_owner
 
 
-def plain(value: Any) -> Any:
+def to_json_value(value: Any) -> Any:
     """Converts a value to JSON types: arrays become lists, and NaN and infinity become None."""
     if value is None or isinstance(value, (str, bool, int)):
         return value
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, Mapping):
-        return {str(key): plain(entry) for key, entry in value.items()}
+        return {str(key): to_json_value(entry) for key, entry in value.items()}
     if isinstance(value, (list, tuple)):
-        return [plain(entry) for entry in value]
+        return [to_json_value(entry) for entry in value]
     if isinstance(value, Path):
         return str(value)
     if hasattr(value, "tolist"):  # scalars and arrays of NumPy and torch
-        return plain(value.tolist())
+        return to_json_value(value.tolist())
     raise ValueError(f"{value!r} ({type(value).__name__}) is not a JSON value; pass numbers or texts")

@@ -18,11 +18,11 @@ from typing import Any
 from dance.errors import DanceError, NonFiniteError
 
 # Exit codes. As in `subprocess`, a negative one is the signal that has killed the process.
-INTERRUPTED = 130  # Ctrl-C has stopped it
-DIVERGED = 3  # training has ended in NaN
-LOST = 4  # it has only lost its peers
+EXIT_INTERRUPTED = 130  # Ctrl-C has stopped it
+EXIT_DIVERGED = 3  # training has ended in NaN
+EXIT_PEERS_LOST = 4  # it has only lost its peers
 
-STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _ORPHAN_S = 6.0  # time for a process to save its state after its parent has died
 _REPORT_S = 5.0  # time for the other processes to report, after the first has failed
 _END_S = 10.0  # time between SIGTERM and SIGKILL
@@ -30,7 +30,7 @@ _PARENT_POLL_S = 0.25
 _POLL_S = 0.05
 # torch's store does a reverse DNS lookup for each client, and serves no other meanwhile. Without a DNS server
 # it would stall for 10 s; glibc reads its timeouts from this variable.
-SHORT_LOOKUPS = {"RES_OPTIONS": os.environ.get("RES_OPTIONS", "timeout:1 attempts:2")}
+SHORT_DNS_TIMEOUT_ENV = {"RES_OPTIONS": os.environ.get("RES_OPTIONS", "timeout:1 attempts:2")}
 _parent_pid: int | None = None
 # Imports this package, not an unbuilt one in the current folder, such as the source tree.
 _BOOTSTRAP = """import sys
@@ -41,7 +41,7 @@ from dance.base.launch import run_child
 run_child(*sys.argv[2:])"""
 
 
-def command(module: str, arguments: Sequence[str]) -> list[str]:
+def make_child_command(module: str, arguments: Sequence[str]) -> list[str]:
     """Returns the command line of `python -m module arguments` for a process that ends when this one does."""
     import_root = str(Path(__file__).resolve().parents[2])
     return [sys.executable, "-c", _BOOTSTRAP, import_root, str(os.getpid()), module, *arguments]
@@ -73,17 +73,20 @@ def launch(
         store = TCPStore(
             "127.0.0.1", port, is_master=True, wait_for_workers=False, master_listen_fd=server.detach()
         )
-    shared_environment = {**os.environ, **variables(store.port, num_processes, num_processes, threads)}
+    shared_environment = {
+        **os.environ,
+        **make_torchrun_env(store.port, num_processes, num_processes, threads),
+    }
 
     def start(rank: int) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
-            command(module, arguments),
+            make_child_command(module, arguments),
             env={**shared_environment, "RANK": str(rank), "LOCAL_RANK": str(rank), **(environment or {})},
             pass_fds=files,
             start_new_session=True,  # so that Ctrl-C arrives only once, forwarded by this process
         )
 
-    oom_kills_at_start = kills_for_memory()
+    oom_kills_at_start = read_oom_kills()
     exit_codes, received_signals = supervise(start, num_processes, poll, restarts)
     return _check_exit_codes(exit_codes, received_signals, oom_kills_at_start)
 
@@ -93,14 +96,14 @@ def _check_exit_codes(
 ) -> bool:
     """Raises for the rank that has made the run fail, if any. Returns whether the run was interrupted."""
     # Processes that were stopped, or only lost a peer, did not cause the failure.
-    blameless_codes = (0, INTERRUPTED, -signal.SIGTERM, LOST)
+    blameless_codes = (0, EXIT_INTERRUPTED, -signal.SIGTERM, EXIT_PEERS_LOST)
     failures = {rank: code for rank, code in exit_codes.items() if code not in blameless_codes}
-    if received_signals and all(-code in STOPPING for code in failures.values()):
+    if received_signals and all(-code in STOP_SIGNALS for code in failures.values()):
         return True
-    if DIVERGED in exit_codes.values():
+    if EXIT_DIVERGED in exit_codes.values():
         raise NonFiniteError("training has diverged; the message above says when, and what to do")
     if not failures:
-        if INTERRUPTED in exit_codes.values():
+        if EXIT_INTERRUPTED in exit_codes.values():
             return True
         failures = {rank: code for rank, code in exit_codes.items() if code != 0}
     if not failures:
@@ -109,11 +112,13 @@ def _check_exit_codes(
     code = failures[rank]
     text = f"failed with exit code {code}; its message is above"
     if code < 0:
-        text = ended_by(-code, oom_kills_at_start, "; use fewer --d-nodes, a smaller network or --simulate")
+        text = describe_fatal_signal(
+            -code, oom_kills_at_start, "; use fewer --d-nodes, a smaller network or --simulate"
+        )
     raise DanceError(f"node {rank} of {len(exit_codes)} {text}")
 
 
-def kills_for_memory() -> list[str]:
+def read_oom_kills() -> list[str]:
     """Returns the line of /proc/vmstat that counts out-of-memory kills; no line on other systems."""
     with suppress(OSError):
         lines = Path("/proc/vmstat").read_text().splitlines()
@@ -121,27 +126,27 @@ def kills_for_memory() -> list[str]:
     return []
 
 
-def ended_by(number: int, oom_kills_at_start: list[str], memory_advice: str = "") -> str:
+def describe_fatal_signal(number: int, oom_kills_at_start: list[str], memory_advice: str = "") -> str:
     """Describes the end of a process that a signal has killed.
 
     Args:
         number: The signal.
-        oom_kills_at_start: The result of `kills_for_memory` from before the process started.
+        oom_kills_at_start: The result of `read_oom_kills` from before the process started.
         memory_advice: Is appended if the kernel has run out of memory since then.
     """
     text = f"was ended by signal {number} ({signal.strsignal(number)})"
     if number != signal.SIGKILL:
         return f"{text}; PYTHONFAULTHANDLER=1 shows where"
-    if kills_for_memory() == oom_kills_at_start:
+    if read_oom_kills() == oom_kills_at_start:
         return text
     text += "; the kernel has run out of memory during this run, and `dmesg` says what it killed"
     return text + memory_advice
 
 
-def variables(port: int, world: int, local_world: int, threads: int = 1) -> dict[str, str]:
+def make_torchrun_env(port: int, world: int, local_world: int, threads: int = 1) -> dict[str, str]:
     """Returns torchrun's variables, except the ranks, for processes whose store is at a local port."""
     return {
-        **SHORT_LOOKUPS,
+        **SHORT_DNS_TIMEOUT_ENV,
         # Processes of one machine share its cores; by default each would start a thread per core.
         "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(threads)),
         "WORLD_SIZE": str(world),
@@ -172,12 +177,12 @@ def supervise(
         poll()
         for rank, process in enumerate(processes):
             code = process.poll()
-            has_crashed = code is not None and code < 0 and -code not in STOPPING
+            has_crashed = code is not None and code < 0 and -code not in STOP_SIGNALS
             if has_crashed and restarts_left[rank] and not received_signals:
                 restarts_left[rank] -= 1
                 processes[rank] = start(rank)
 
-    with noted_signals() as received_signals:
+    with collect_stop_signals() as received_signals:
         try:
             processes.extend(start(rank) for rank in range(count))  # if one fails, those before it are ended
             _wait_and_forward_signals(processes, received_signals, poll_and_restart)
@@ -191,15 +196,15 @@ def supervise(
 
 
 @contextmanager
-def noted_signals() -> Iterator[list[int]]:
-    """Yields a list that collects the `STOPPING` signals received within the block; main thread only."""
+def collect_stop_signals() -> Iterator[list[int]]:
+    """Yields a list that collects the `STOP_SIGNALS` signals received within the block; main thread only."""
     received_signals: list[int] = []
     with _handle_stop_signals(lambda number, _: received_signals.append(number)):
         yield received_signals
 
 
 @contextmanager
-def interruptible() -> Iterator[None]:
+def interrupt_on_stop_signals() -> Iterator[None]:
     """Turns SIGTERM and SIGHUP within the block into KeyboardInterrupt, as Ctrl-C is.
 
     The first process of a container would ignore signals without a handler.
@@ -212,7 +217,7 @@ def interruptible() -> Iterator[None]:
         yield
 
 
-def handle(handlers: Mapping[int, Any]) -> dict[int, Any]:
+def set_signal_handlers(handlers: Mapping[int, Any]) -> dict[int, Any]:
     """Sets handlers of signals, except SIGHUP under nohup; returns the former ones.
 
     It does nothing outside the main thread, which alone receives signals.
@@ -229,8 +234,8 @@ def handle(handlers: Mapping[int, Any]) -> dict[int, Any]:
 
 @contextmanager
 def _handle_stop_signals(handler: Callable[[int, object], None]) -> Iterator[None]:
-    """Lets ``handler`` take the `STOPPING` signals within the block."""
-    previous_handlers = handle(dict.fromkeys(STOPPING, handler))
+    """Lets ``handler`` take the `STOP_SIGNALS` signals within the block."""
+    previous_handlers = set_signal_handlers(dict.fromkeys(STOP_SIGNALS, handler))
     try:
         yield
     finally:
@@ -271,13 +276,13 @@ def _terminate_all(processes: Sequence[subprocess.Popen[bytes]]) -> None:
         process.wait()
 
 
-def end_with(parent_pid: int) -> None:
+def exit_with_parent(parent_pid: int) -> None:
     """Makes this process stop when the process `parent_pid` exits."""
     global _parent_pid
     _parent_pid = parent_pid
 
     def watch() -> None:
-        while not orphaned():
+        while not is_orphaned():
             time.sleep(_PARENT_POLL_S)
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(_ORPHAN_S)
@@ -286,20 +291,20 @@ def end_with(parent_pid: int) -> None:
     threading.Thread(target=watch, name="dance-parent", daemon=True).start()
 
 
-def orphaned() -> bool:
-    """Returns whether the parent given to `end_with` has exited."""
+def is_orphaned() -> bool:
+    """Returns whether the parent given to `exit_with_parent` has exited."""
     return _parent_pid is not None and os.getppid() != _parent_pid
 
 
 def run_child(parent_pid: str, module: str, *arguments: str) -> None:
-    """Runs the module of `command` in this process."""
+    """Runs the module of `make_child_command` in this process."""
     # Until the module sets its own handlers there is nothing to save, and a traceback would not help.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    end_with(int(parent_pid))
+    exit_with_parent(int(parent_pid))
     sys.argv = [module, *arguments]
     try:
         runpy.run_module(module, run_name="__main__", alter_sys=True)
     except SystemExit as exit_request:
-        if isinstance(exit_request.code, int) and orphaned():
+        if isinstance(exit_request.code, int) and is_orphaned():
             os._exit(exit_request.code)  # Python's own exit takes seconds on a busy machine
         raise

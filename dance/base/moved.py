@@ -13,7 +13,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 # An entry also covers the modules in a package; entries for single modules come before that of their package.
-MOVED = {
+MOVED_MODULES = {
     "dance._native": "dance.codecs._native",
     "dance.arrays": "dance.codecs.arrays",
     "dance.bandwidth.generators": "dance.bandwidth.trace",
@@ -92,7 +92,7 @@ class _MovedModuleFinder(MetaPathFinder, Loader):
     ) -> ModuleSpec | None:
         """Returns a spec whose ``origin`` is the module's present name, or None if it has not moved."""
         if name.startswith("dance."):
-            for old_path, new_path in MOVED.items():
+            for old_path, new_path in MOVED_MODULES.items():
                 if name == old_path or name.startswith(f"{old_path}."):
                     return ModuleSpec(name, self, origin=new_path + name.removeprefix(old_path))
         return None

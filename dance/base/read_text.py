@@ -21,7 +21,7 @@ from typing import Any
 
 from dance.errors import UnavailableError
 
-LARGEST_TABLE = 500 * 10**6
+MAX_TABLE_NBYTES = 500 * 10**6
 """Maximum size of a file that is read in blocks: over 10^7 lines of a trace."""
 _MAX_DOCUMENT_NBYTES = 50 * 10**6
 _MAX_TOML_NBYTES = 10**6  # Python's decoder takes a minute for 50 MB
@@ -52,7 +52,7 @@ _BINARY_FORMATS = (
 
 
 @contextmanager
-def located(prefix: str, suffix: str = "") -> Iterator[None]:
+def add_error_context(prefix: str, suffix: str = "") -> Iterator[None]:
     """Puts a prefix (the place) and a suffix (the remedy) on the message of a ValueError in the block."""
     try:
         yield
@@ -60,7 +60,7 @@ def located(prefix: str, suffix: str = "") -> Iterator[None]:
         raise ValueError(f"{prefix}{error}{suffix}") from None
 
 
-def blocks_of_lines(path: str | Path, max_nbytes: int = LARGEST_TABLE) -> Iterator[list[str]]:
+def read_line_blocks(path: str | Path, max_nbytes: int = MAX_TABLE_NBYTES) -> Iterator[list[str]]:
     """Yields the lines of a file in blocks of a few million characters, without their ends (LF, CRLF or CR).
 
     Bytes that are not UTF-8 become lone surrogates, for which `read_text` raises. Raises ValueError for a
@@ -102,7 +102,7 @@ def _read_blocks(path: str | Path, max_nbytes: int) -> Generator[str, None, None
 def read_text(path: str | Path, max_nbytes: int = _MAX_DOCUMENT_NBYTES) -> str:
     """Returns the text of a file; lines end with LF. Raises ValueError if it is not Unicode text."""
     lines = []
-    for block in blocks_of_lines(path, max_nbytes):
+    for block in read_line_blocks(path, max_nbytes):
         lines += block
     for number, line in enumerate(lines, start=1):
         if line.isascii():

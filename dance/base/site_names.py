@@ -16,12 +16,16 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import TypedDict
 
-FOLDER = "DANCE_SITES"  # environment variable: a private folder with the run's plan and the tunnel's socket
-INVITATION = "DANCE_INVITATION"  # environment variable: the invitation file of this site
-PLAN = "plan.json"
-SOCKET = "tunnel"
-PATH = "path.json"  # what the tunnel has measured of its connections
-FORMING: ContextVar[Sequence[int]] = ContextVar("forming")  # the ranks of the groups that this thread makes
+FOLDER_VARIABLE = (
+    "DANCE_SITES"  # environment variable: a private folder with the run's plan and the tunnel's socket
+)
+INVITATION_VARIABLE = "DANCE_INVITATION"  # environment variable: the invitation file of this site
+PLAN_FILE = "plan.json"
+SOCKET_FILE = "tunnel"
+PATH_ESTIMATE_FILE = "path.json"  # what the tunnel has measured of its connections
+NEW_GROUP_RANKS: ContextVar[Sequence[int]] = ContextVar(
+    "forming"
+)  # the ranks of the groups that this thread makes
 _LOOPBACK_START = IPv4Address("127.0.0.0")
 _LOOPBACK_SIZE = 1 << 24
 # Matches "node 2", "nodes 1, 2", "nodes [1, 2]", and "node-2" outside of paths.
@@ -35,10 +39,10 @@ class _Plan(TypedDict):
 
 def is_invited() -> bool:
     """Returns whether traffic between sites passes through a hub, which has rank 0."""
-    return FOLDER in os.environ
+    return FOLDER_VARIABLE in os.environ
 
 
-def address_of(network: int, rank: int) -> str:
+def get_rank_address(network: int, rank: int) -> str:
     """Returns the loopback address of a rank, which is the same on all machines.
 
     Addresses descend because gloo connects from the higher to the lower one: the hub connects to all others.
@@ -47,7 +51,7 @@ def address_of(network: int, rank: int) -> str:
     return str(_LOOPBACK_START + (hub_offset - rank) % _LOOPBACK_SIZE)
 
 
-def named(text: str) -> str:
+def add_site_names(text: str) -> str:
     """Returns ``text`` with the site after each node, as in "node 2 (clinic-b)"; unchanged without sites."""
     sites = _read_plan().get("ranks")
     if not sites:
@@ -66,13 +70,13 @@ def named(text: str) -> str:
     return _NODES.sub(add_sites, text)
 
 
-def sites_of(ranks: Sequence[int]) -> list[str]:
+def get_site_names(ranks: Sequence[int]) -> list[str]:
     """Returns the site of each rank, and skips ranks that the run does not have."""
     sites = _read_plan().get("ranks", [])
     return [sites[rank] for rank in ranks if rank in range(len(sites))]
 
 
-def withdrawn() -> frozenset[int]:
+def get_withdrawn_ranks() -> frozenset[int]:
     """Returns the ranks whose invitations were withdrawn; nobody waits for them."""
     plan = _read_plan()
     return frozenset(rank for rank, site in enumerate(plan.get("ranks", [])) if site in plan["withdrawn"])
@@ -81,6 +85,6 @@ def withdrawn() -> frozenset[int]:
 def _read_plan() -> _Plan:
     """Returns the plan of the run; an empty one without an invitation."""
     with suppress(KeyError, OSError):
-        plan: _Plan = json.loads(Path(os.environ[FOLDER], PLAN).read_bytes())
+        plan: _Plan = json.loads(Path(os.environ[FOLDER_VARIABLE], PLAN_FILE).read_bytes())
         return plan
     return _Plan(ranks=[], withdrawn=[])

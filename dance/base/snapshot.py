@@ -16,16 +16,18 @@ from typing import Any, ClassVar, NamedTuple
 
 from dance.errors import PeerError
 
-_COPY_PREFIX = "part of rank "  # with the rank's number, this is the key of the copy that `with_whole` adds
+_COPY_PREFIX = (
+    "part of rank "  # with the rank's number, this is the key of the copy that `wrap_snapshot` adds
+)
 _CHUNK_NBYTES = 1 << 26  # per broadcast, because NCCL groups stage data on the GPU
 
-REMEDY = (
+PER_RANK_REMEDY = (
     "every rank loads its own. Where one rank writes for all, save full_state_dict(), which all ranks call, "
     "or hand the trainer .all_ranks instead of the state"
 )
 
 
-def with_whole(state: dict[str, Any]) -> dict[str, Any]:
+def wrap_snapshot(state: dict[str, Any]) -> dict[str, Any]:
     """Returns ``state`` with a second copy of itself as one value, under the name of its rank.
 
     torch.distributed.checkpoint flattens dictionaries, saves only one rank's value for equal keys, and loads
@@ -36,8 +38,8 @@ def with_whole(state: dict[str, Any]) -> dict[str, Any]:
     return {**state, f"{_COPY_PREFIX}{rank}": (state, world)}
 
 
-def restored(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Undoes `with_whole`, and returns the plain snapshot.
+def unwrap_snapshot(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Undoes `wrap_snapshot`, and returns the plain snapshot.
 
     The outer entries are preferred, since the user may have changed them. But a format that flattens
     dictionaries rebuilds them as new objects, perhaps incomplete; then the copy is returned.
@@ -61,7 +63,7 @@ def _is_container(value: object) -> bool:
     return isinstance(value, (dict, list)) or hasattr(value, "shape")
 
 
-def check_rank(state: Mapping[str, Any], caller: str) -> None:
+def check_snapshot_rank(state: Mapping[str, Any], caller: str) -> None:
     """Raises ValueError if ``state`` was saved by another rank or with another world size.
 
     A process without a process group may load any state.
@@ -73,10 +75,10 @@ def check_rank(state: Mapping[str, Any], caller: str) -> None:
             saved_rank = int(key.removeprefix(_COPY_PREFIX))
             _copy, saved_world = value
             if saved_world > 1:
-                check_place((saved_rank, saved_world), rank_and_world(), caller)
+                check_rank_and_world((saved_rank, saved_world), rank_and_world(), caller)
 
 
-def check_place(
+def check_rank_and_world(
     saved_place: tuple[int, int], current_place: tuple[int, int], caller: str, reshard: str = ""
 ) -> None:
     """Raises ValueError if the (rank, world size) of a snapshot differ from those of this process.
@@ -89,14 +91,14 @@ def check_place(
     rank, world = current_place
     message = (
         f"{caller}: the snapshot is of rank {saved_rank} of {saved_world}, this is rank {rank} of {world}; "
-        f"{REMEDY}"
+        f"{PER_RANK_REMEDY}"
     )
     if reshard:
         message += f"; if their number has changed, load {reshard}(the snapshots of all ranks, rank, world)"
     raise ValueError(message)
 
 
-def resharded(
+def reshard_snapshots(
     states: Sequence[Mapping[str, Any]],
     rank: int,
     world: int,
@@ -108,7 +110,7 @@ def resharded(
     With an unchanged world every rank gets its own. Otherwise ``reshard`` redistributes the values of
     ``residuals_key``, if no rank's is None; everything else is equal on all ranks.
     """
-    snapshots = [restored(state) for state in states]
+    snapshots = [unwrap_snapshot(state) for state in states]
     _check_rank_order(snapshots)
     if len(states) == world:
         return dict(states[rank])
@@ -203,7 +205,7 @@ def _gather_states(state: dict[str, Any], group: Any, dst: int | None) -> tuple[
     from dance.base.packing import pack, unpack
 
     try:
-        local_data = bytearray(pack(restored(state)))
+        local_data = bytearray(pack(unwrap_snapshot(state)))
     except ValueError:
         if world > 1:  # so that no rank waits for this one
             _gather_headers(bytearray(), group)
@@ -261,7 +263,7 @@ def _choose_device(group: Any) -> str:
     return "cpu" if "cpu:" in _get_distributed().get_backend_config(group) else "cuda"
 
 
-def check_group(group: Any, caller: str) -> None:
+def check_default_group(group: Any, caller: str) -> None:
     """Raises TypeError unless ``group`` is the default process group, which every process has."""
     if group is not None:
         raise TypeError(
@@ -273,15 +275,16 @@ def check_group(group: Any, caller: str) -> None:
 class Copyable:
     """Base class of objects with locks, process groups or running work that can be copied and pickled.
 
-    Attributes in ``_recreated`` are not copied: a copy gets new ones from the factory functions given there.
+    Attributes in ``_attribute_factories`` are not copied: a copy gets new ones from the factory functions
+    given there.
     """
 
-    _recreated: ClassVar[Mapping[str, Callable[[], Any]]]
+    _attribute_factories: ClassVar[Mapping[str, Callable[[], Any]]]
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name not in self._recreated}
+        return {name: value for name, value in vars(self).items() if name not in self._attribute_factories}
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         vars(self).update(state)
-        for name, factory in self._recreated.items():
+        for name, factory in self._attribute_factories.items():
             setattr(self, name, factory())

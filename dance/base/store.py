@@ -32,30 +32,30 @@ class CheckpointStore:
     manifest_prefix: str
     rank_digits: int
 
-    def folder(self, root: Path, step: int) -> Path:
+    def folder_path(self, root: Path, step: int) -> Path:
         """Returns the folder of the checkpoint at ``step``."""
         return root / f"{self.folder_prefix}-{step:08d}"
 
-    def manifest(self, folder: Path, rank: int) -> Path:
+    def manifest_path(self, folder: Path, rank: int) -> Path:
         """Returns the path of a rank's manifest in the folder of a checkpoint."""
         return folder / f"{self.manifest_prefix}-{rank:0{self.rank_digits}d}.json"
 
-    def step_of(self, folder: Path) -> int | None:
+    def parse_step(self, folder: Path) -> int | None:
         """Returns the step in a folder's name; None if it is not that of a checkpoint."""
         match = re.fullmatch(rf"{self.folder_prefix}-(\d{{8,}})", folder.name)
         return int(match[1]) if match else None
 
-    def folders(self, root: Path) -> dict[int, Path]:
+    def list_folders(self, root: Path) -> dict[int, Path]:
         """Returns the checkpoints below `root` by step, complete or not, oldest first."""
         checkpoints = []
         for name in _list_names(root):
             folder = root / name
-            step = self.step_of(folder)
+            step = self.parse_step(folder)
             if step is not None and folder.is_dir():
                 checkpoints.append((step, folder))
         return dict(sorted(checkpoints))
 
-    def ranks(self, folder: Path) -> set[int]:
+    def list_ranks(self, folder: Path) -> set[int]:
         """Returns the ranks that have finished writing their part of a checkpoint."""
         pattern = rf"{self.manifest_prefix}-(\d{{{self.rank_digits},}})\.json"
         matches = [re.fullmatch(pattern, name) for name in _list_names(folder)]
@@ -66,13 +66,13 @@ class CheckpointStore:
         make_folder(folder)
         for name, data in files.items():
             write_atomic(folder / name, data)
-        write_atomic(self.manifest(folder, rank), manifest.encode())
+        write_atomic(self.manifest_path(folder, rank), manifest.encode())
 
     def remove(self, folder: Path, rank: int | None = None, *, only_temporary: bool = False) -> None:
         """Removes the files of one rank, or of all; never other files. Several ranks may call it at once."""
         stem = rf"{self.manifest_prefix}-\d+|.+-[0-9a-f]{{16}}"  # named after a rank, or after a digest
         if rank is not None:
-            stem = self.manifest(folder, rank).stem
+            stem = self.manifest_path(folder, rank).stem
         # While it is written, a file has the name .NAME.PID.tmp.
         pattern = rf"\.?({stem})\.(json|safetensors)(?P<temporary>\.\d+\.tmp)?"
         with suppress(OSError):
@@ -85,17 +85,17 @@ class CheckpointStore:
                 folder.rmdir()  # fails while other files are left
 
 
-def digest_of(data: bytes | bytearray | memoryview) -> str:
+def hash_bytes(data: bytes | bytearray | memoryview) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
 def read_verified(file: Path, digest: str) -> bytes | None:
     """Returns a file's content; None if it has another SHA-256. Raises OSError if it cannot be read."""
     data = file.read_bytes()
-    return data if digest_of(data) == digest else None
+    return data if hash_bytes(data) == digest else None
 
 
-def all_parts(
+def gather_checkpoint_parts(
     local_parts: Sequence[_PartT], all_gather: Callable[[dict[str, Any]], Sequence[Mapping[str, Any]]]
 ) -> dict[tuple[int, str], dict[int, _PartT]]:
     """Returns the parts that any rank can read, by (step, run) and rank, newest first and equal at all ranks.

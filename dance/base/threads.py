@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from importlib import import_module
 
 
-def usable_cores() -> int:
+def count_usable_cores() -> int:
     """Returns the number of cores that this process may run on."""
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
@@ -14,7 +14,7 @@ def usable_cores() -> int:
 
 
 @contextmanager
-def torch_threads(count: int) -> Iterator[None]:
+def use_torch_threads(count: int) -> Iterator[None]:
     """Lets torch compute with ``count`` threads within the block."""
     torch = import_module("torch")
     previous_count = torch.get_num_threads()

@@ -31,13 +31,13 @@ _MAX_NAME_NBYTES = 100
 _DEVICES = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)", re.IGNORECASE)
 
 
-def print_anything() -> None:
+def make_stdout_lenient() -> None:
     """Makes stdout escape characters that its encoding lacks, so that printing a name never raises."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
-def visible(text: object, *, lines: bool = False) -> str:
+def escape_invisible(text: object, *, lines: bool = False) -> str:
     """Returns the text with invisible characters escaped as in Python; ``lines`` keeps line breaks."""
 
     def escape(match: re.Match[str]) -> str:
@@ -49,14 +49,14 @@ def visible(text: object, *, lines: bool = False) -> str:
     return _INVISIBLE_CHARACTER.sub(escape, str(text))
 
 
-def in_terminal(text: object, style: str = "", *, lines: bool = False) -> Text:
+def to_rich_text(text: object, style: str = "", *, lines: bool = False) -> Text:
     """Returns the text for rich's tables and progress bars, without markup, emoji codes and highlighting."""
     from rich.text import Text
 
-    return Text(visible(text, lines=lines), style=style)
+    return Text(escape_invisible(text, lines=lines), style=style)
 
 
-def print_whole(table: Table) -> None:
+def print_full_width(table: Table) -> None:
     """Prints a table at full width; in a narrow terminal rich would truncate numbers and drop names."""
     from rich.console import Console
 
@@ -72,54 +72,54 @@ def print_rows(columns: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> 
     for position, column in enumerate(columns):
         table.add_column(column, justify="left" if position == 0 else "right", no_wrap=True)
     for row in rows:
-        cells = [in_terminal(cell) if isinstance(cell, str) else cell for cell in row]
+        cells = [to_rich_text(cell) if isinstance(cell, str) else cell for cell in row]
         table.add_row(*cells)
-    print_whole(table)
+    print_full_width(table)
 
 
-def in_shell(path: object) -> str:
+def quote_for_shell(path: object) -> str:
     """Returns a path quoted as an argument for a shell."""
     text = str(path)
     return shlex.quote(f"./{text}" if text.startswith("-") else text)
 
 
-def in_html(text: object) -> str:
+def escape_html(text: object) -> str:
     """Returns the text escaped for elements and quoted attributes of HTML and SVG."""
-    return html.escape(visible(text))
+    return html.escape(escape_invisible(text))
 
 
-def in_markdown(text: object) -> str:
+def escape_markdown(text: object) -> str:
     """Returns the text escaped for paragraphs and table cells of GitHub's Markdown."""
-    return _MARKDOWN.sub(r"\\\g<0>", visible(text))
+    return _MARKDOWN.sub(r"\\\g<0>", escape_invisible(text))
 
 
-def markdown_code(text: object) -> str:
+def format_code_block(text: object) -> str:
     """Returns a code block, fenced by more backticks than the text has in a row."""
-    code = visible(text, lines=True)
+    code = escape_invisible(text, lines=True)
     longest_run = max((len(run) for run in re.findall("`+", code)), default=0)
     fence = "`" * max(3, longest_run + 1)
     return f"{fence}\n{code}\n{fence}"
 
 
-def address(path: str) -> str:
+def path_to_url(path: str) -> str:
     """Returns a relative path as a URL for Markdown or HTML."""
     return quote(Path(path).as_posix(), errors="surrogateescape")
 
 
-def file_name(text: str, *, fallback: str) -> str:
+def make_file_name(text: str, *, fallback: str) -> str:
     """Returns a name for a file that every system allows: lower-case letters and digits, joined by -.
 
-    Different texts may give the same name; add `digest` to distinguish them.
+    Different texts may give the same name; add `hash_text` to distinguish them.
     """
     words = re.findall(r"[^\W_]+", text.lower())  # runs of letters and digits
     name = "-".join(words) if words else fallback
     if len(name.encode()) > _MAX_NAME_NBYTES or _DEVICES.fullmatch(name):
-        suffix = f"-{digest(text)}"
+        suffix = f"-{hash_text(text)}"
         stem = name.encode()[: _MAX_NAME_NBYTES - len(suffix)].decode(errors="ignore")
         return stem + suffix
     return name
 
 
-def digest(text: str) -> str:
+def hash_text(text: str) -> str:
     """Returns a hash of the text: eight letters and digits."""
     return hashlib.blake2b(text.encode(errors="surrogatepass"), digest_size=4).hexdigest()

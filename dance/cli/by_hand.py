@@ -10,12 +10,12 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Literal
 
-from dance.base.launch import INTERRUPTED
-from dance.base.write_text import file_name, in_shell, visible
+from dance.base.launch import EXIT_INTERRUPTED
+from dance.base.write_text import escape_invisible, make_file_name, quote_for_shell
 from dance.cli.dispatch import Command
 from dance.cli.parsing import find_explicit_settings, merge_repeats, parse
 from dance.gan.config import RunConfig
-from dance.gan.config.settings import BY_HAND
+from dance.gan.config.settings import OFFLINE_PLAN_FIELDS
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,7 +67,7 @@ class PlanConfig:
     """The settings of the run."""
 
     # Help and completion omit the settings that a plan does not hold.
-    unused = tuple({field.name for field in fields(RunConfig)} - {*BY_HAND, "out"})
+    unused = tuple({field.name for field in fields(RunConfig)} - {*OFFLINE_PLAN_FIELDS, "out"})
 
 
 def _write_plans(arguments: list[str]) -> int:
@@ -83,7 +83,7 @@ example:
         config.files, config.run.out or "plans", config.run, named=find_explicit_settings(arguments)
     )
     for name, path in plans.items():
-        print(f"{_describe_file(path)}: send it to {visible(name)}")
+        print(f"{_describe_file(path)}: send it to {escape_invisible(name)}")
     return 0
 
 
@@ -120,8 +120,8 @@ example:
     result = by_hand.train(config.plan, config.data, out, threads=config.threads, device=config.device)
     mute()  # If the terminal was closed meanwhile, further output is discarded.
     if result.interrupted:
-        print(visible(f"stopped after {result.rounds} rounds; the same command resumes"))
-        return INTERRUPTED
+        print(escape_invisible(f"stopped after {result.rounds} rounds; the same command resumes"))
+        return EXIT_INTERRUPTED
     _print_next_step(out)
     return 0
 
@@ -205,18 +205,18 @@ example:
     from dance.gan import by_hand
 
     result = by_hand.join(config.files, config.out, data=config.data)
-    print(visible(f"joined: {', '.join(result.names)}"))
+    print(escape_invisible(f"joined: {', '.join(result.names)}"))
     if result.missing:
         print(
-            visible(
+            escape_invisible(
                 f"missing: {', '.join(result.missing)}, for {result.share:.1%} of all images; once here, add "
-                f"with `dance by-hand join FILE --out {in_shell(config.out)}`"
+                f"with `dance by-hand join FILE --out {quote_for_shell(config.out)}`"
             )
         )
     if result.evaluation is not None:
         score = "" if result.evaluation.score is None else f", score {result.evaluation.score:.2f}"
         print(f"FID {result.evaluation.fid:.3g}{score}")
-    print(visible(f"draw images with `dance sample {in_shell(config.out)} -n 1000`"))
+    print(escape_invisible(f"draw images with `dance sample {quote_for_shell(config.out)} -n 1000`"))
     return 0
 
 
@@ -252,7 +252,7 @@ def _choose_output(config: NodeConfig, suffix: str) -> str:
     """Returns --out, or by default the node's name, made safe for a file, with `suffix`."""
     if config.out:
         return config.out
-    return f"{file_name(config.name, fallback='node')}.{suffix}"
+    return f"{make_file_name(config.name, fallback='node')}.{suffix}"
 
 
 def _make_run_config(config: NodeConfig) -> RunConfig:
@@ -262,12 +262,12 @@ def _make_run_config(config: NodeConfig) -> RunConfig:
 
 
 def _print_next_step(path: Path) -> None:
-    show_command = f"dance by-hand show {in_shell(path)}"
+    show_command = f"dance by-hand show {quote_for_shell(path)}"
     print(f"{_describe_file(path)}: look at it with `{show_command}`, then send it to the hub")
 
 
 def _describe_file(path: Path) -> str:
-    return visible(f"{path} ({path.stat().st_size / 1e3:.1f} kB)")
+    return escape_invisible(f"{path} ({path.stat().st_size / 1e3:.1f} kB)")
 
 
 COMMANDS = {

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 import dance
 from dance.bandwidth import Trace, cellular
-from dance.base.write_text import print_rows, visible
+from dance.base.write_text import escape_invisible, print_rows
 from dance.cli.bench import codec_of, elements, sized
 from dance.cli.roofline import torch_with_gpu
 from dance.codecs import Codec, Uncompressed
@@ -127,7 +127,7 @@ def _choose_codecs(config: CalibrateConfig) -> tuple[Codec, ...]:
     if config.codec:
         return tuple(dict.fromkeys(codec_of(text, "calibrate") for text in config.codec))
     send = Send(kind=config.collective, round=1, numel=1, world=2, feedback=config.feedback)
-    return CandidateCodecs(None, None).of(send)
+    return CandidateCodecs(None, None).list_for(send)
 
 
 def _describe_conditions(config: CalibrateConfig) -> dict[str, object]:
@@ -190,7 +190,7 @@ def print_links(
     title: str, mbps: Sequence[float], deviations: Sequence[float], cells: Sequence[Sequence[str]]
 ) -> None:
     """Prints a table with a row for each rate and a column for each deviation."""
-    print(visible(title))
+    print(escape_invisible(title))
     columns = ["Mbit/s", *(f"dev. {deviation:.0%}" for deviation in deviations)]
     print_rows(columns, [[f"{rate:g}", *row] for rate, row in zip(mbps, cells, strict=True)])
 

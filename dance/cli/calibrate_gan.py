@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 
 import dance
 from dance.bandwidth import Trace
-from dance.base.threads import torch_threads
+from dance.base.threads import use_torch_threads
 from dance.cli.calibrate import make_trace, print_links, validate_links
 from dance.codecs.speed import measure_speed
 from dance.data import load
@@ -197,7 +197,7 @@ def _time_round(run: RunConfig, shape: tuple[int, ...]) -> tuple[float, int]:
     from dance.gan.nodes.batches import Batches
     from dance.gan.nodes.node import build_discriminator, build_generator
 
-    with torch_threads(run.threads):
+    with use_torch_threads(run.threads):
         images = torch.zeros((run.batch_size, *shape))
         generator = build_generator(run, shape, 0)
         batches = Batches(images=images, size=run.batch_size, seed=run.seed, node=1)

@@ -13,9 +13,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from dance.base.launch import INTERRUPTED, interruptible
-from dance.base.site_names import named
-from dance.base.write_text import print_anything, visible
+from dance.base.launch import EXIT_INTERRUPTED, interrupt_on_stop_signals
+from dance.base.site_names import add_site_names
+from dance.base.write_text import escape_invisible, make_stdout_lenient
 from dance.cli import evaluate, gans, measuring, patches, run, sites
 from dance.cli.dispatch import EXIT_BAD_ARGUMENTS, EXIT_FAILURE, Command, NoConfig, dispatch
 from dance.cli.parsing import merge_repeats, parse
@@ -31,12 +31,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     Errors are one line on stderr; DANCE_TRACEBACK=1 shows where they were raised.
     """
     words = list(sys.argv[1:] if arguments is None else arguments)
-    print_anything()  # escapes characters that the terminal cannot encode, instead of raising
+    make_stdout_lenient()  # escapes characters that the terminal cannot encode, instead of raising
     try:
-        with interruptible():
+        with interrupt_on_stop_signals():
             return _run_command(words)
     except KeyboardInterrupt:
-        return _fail("stopped by Ctrl-C", INTERRUPTED)
+        return _fail("stopped by Ctrl-C", EXIT_INTERRUPTED)
     except BrokenPipeError:  # as in `dance info | head -1`; the flush at exit must not fail again
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_FAILURE
@@ -82,9 +82,9 @@ def _fail(message: str, exit_code: int) -> int:
     rank = os.environ.get("RANK")
     if rank is not None:
         message = f"node {rank}: {message}"
-    message = named(f"dance: {message}")  # adds the names of sites to the numbers of nodes
+    message = add_site_names(f"dance: {message}")  # adds the names of sites to the numbers of nodes
     with suppress(OSError):  # The terminal may have been closed.
-        print(visible(message, lines=True), file=sys.stderr)
+        print(escape_invisible(message, lines=True), file=sys.stderr)
     return exit_code
 
 

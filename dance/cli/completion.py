@@ -11,7 +11,7 @@ import shtab
 from dance.cli.flags import Flag, add_flag
 from dance.cli.help import UNEXPLAINED, describe_flag, group_by_heading
 from dance.codecs import CODECS
-from dance.data.sources import SOURCES, names
+from dance.data.sources import SOURCES, list_dataset_names
 from dance.gan.config.specs import CODEC_KINDS, Algorithm
 
 # The values of flags whose type does not list them.
@@ -23,7 +23,7 @@ _CHOICES_BY_FIELD = {
     "name": list(SOURCES),
 }
 # How shtab completes --data: with names of data sets and with files.
-_NAMES = " ".join(names())
+_NAMES = " ".join(list_dataset_names())
 _NAMES_OR_FILES = {
     "bash": "_dance_names_or_files",
     "zsh": f"{{compadd {_NAMES}; _files}}",

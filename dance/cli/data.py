@@ -10,7 +10,7 @@ import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.cli.dispatch import Command, NoConfig
 from dance.cli.parsing import parse
 from dance.data import available, fetch
@@ -70,25 +70,27 @@ examples:
   dance data spent photos
   dance data spent photos --limit 3"""
     config = parse(SpentConfig, "dance data spent", description, arguments)
-    from dance.gan.algorithms.moments.account import Account, allow
+    from dance.gan.algorithms.moments.account import Account, set_limit
     from dance.gan.algorithms.moments.terms import checked_delta
 
     delta = checked_delta(config.delta)
     path = os.path.expanduser(config.data)
     remedy = "give the folder or file of the images"
     if not os.path.exists(path):
-        raise ValueError(f"{visible(config.data)} does not exist; {remedy}")
+        raise ValueError(f"{escape_invisible(config.data)} does not exist; {remedy}")
     if os.path.isfile(path) and path.endswith(LEDGER):
-        raise ValueError(f"{visible(config.data)} is a ledger; {remedy}")
+        raise ValueError(f"{escape_invisible(config.data)} is a ledger; {remedy}")
     if config.limit is not None:
         if not config.limit >= 0:  # also refuses NaN
             raise ValueError(f"--limit: expected an epsilon of 0 or more, for example 3, got {config.limit}")
-        allow(path, (config.limit, delta))
+        set_limit(path, (config.limit, delta))
     account = Account(path)
     _print_account(account, delta)
-    if config.limit is not None and account.linked:
-        link_target = min(account.linked)
-        print(visible(f"links lead to {link_target}; to bind runs that name it, set a limit there too"))
+    if config.limit is not None and account.link_targets:
+        link_target = min(account.link_targets)
+        print(
+            escape_invisible(f"links lead to {link_target}; to bind runs that name it, set a limit there too")
+        )
     return 0
 
 
@@ -96,13 +98,13 @@ def _print_account(account: Account, delta: float) -> None:
     """Prints the recorded runs, their total epsilon at `delta`, the limits, and the epsilon that is left."""
     for run in account.runs():
         path = next(path for path, ledger in account.ledgers.items() if run in ledger.runs)
-        print(visible(f"{run.date}  epsilon {run.epsilon:.3g}, delta {run.delta:g}  in {path}"))
+        print(escape_invisible(f"{run.date}  epsilon {run.epsilon:.3g}, delta {run.delta:g}  in {path}"))
     print(f"together: epsilon {account.total(delta):.3g}, delta {delta:g}, for the most used image")
     limits = {path: ledger.limit for path, ledger in account.ledgers.items() if ledger.limit is not None}
     for path, (limit_epsilon, limit_delta) in limits.items():
-        print(visible(f"allowed: epsilon {limit_epsilon:g}, delta {limit_delta:g} in {path}"))
+        print(escape_invisible(f"allowed: epsilon {limit_epsilon:g}, delta {limit_delta:g} in {path}"))
     if limits:
-        print(f"{account.left(delta):g} is left for one more run on all of these images")
+        print(f"{account.remaining_epsilon(delta):g} is left for one more run on all of these images")
 
 
 COMMANDS = {

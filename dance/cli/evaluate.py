@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from dance.base.write_text import print_rows, visible
+from dance.base.write_text import escape_invisible, print_rows
 from dance.cli.parsing import parse
 
 if TYPE_CHECKING:
@@ -100,8 +100,8 @@ def evaluate_finished_run(folder: Path, device: str) -> None:
 def _print_table(evaluation: Judged) -> None:
     """Prints the scores of the real images and of each generator, one per row, and then any notes."""
     title = "{network} at {side} pixels, against {count:,} real images of {data}"
-    print(visible(title.format(**evaluation.settings)))
+    print(escape_invisible(title.format(**evaluation.settings)))
     rows = [("real images", evaluation.real), *evaluation.rows.items()]
     print_rows(("", *evaluation.real.COLUMNS), ([name, *row.cells()] for name, row in rows))
     for note in evaluation.notes:
-        print(visible(f"note: {note}"))
+        print(escape_invisible(f"note: {note}"))

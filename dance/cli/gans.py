@@ -13,12 +13,12 @@ from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from pathlib import Path
 
-from dance.base.launch import INTERRUPTED
-from dance.base.write_text import visible
+from dance.base.launch import EXIT_INTERRUPTED
+from dance.base.write_text import escape_invisible
 from dance.cli.evaluate import evaluate_finished_run
 from dance.cli.parsing import find_explicit_settings, merge_repeats, parse
 from dance.gan.config import RunConfig, under_torchrun
-from dance.gan.config.named_settings import config_file, named_in
+from dance.gan.config.named_settings import read_config_file, read_setting_names
 
 _REPEATABLE_FLAGS = ("--codecs", "--lose")  # flags that may be given several times
 _MAX_CLASSES_IN_ERROR = 20
@@ -66,8 +66,8 @@ def _parse_train_flags(arguments: list[str], description: str) -> tuple[TrainCon
     if file is None:
         return parse(TrainConfig, "dance train", description, arguments), explicit_settings
     path = Path(file).expanduser()
-    defaults = TrainConfig(config=file, run=config_file(path))
-    explicit_settings |= named_in(path)
+    defaults = TrainConfig(config=file, run=read_config_file(path))
+    explicit_settings |= read_setting_names(path)
     flags = parse(TrainConfig, "dance train", description, arguments, defaults)
     # --codecs changes the codecs that it names, and keeps the file's others.
     run_config = replace(flags.run, codecs={**defaults.run.codecs, **flags.run.codecs})
@@ -92,18 +92,18 @@ def _run_training(config: RunConfig, explicit_settings: Collection[str], *, judg
             evaluate_finished_run(result.folder, config.device)
     elif result.interrupted and os.environ.get("LOCAL_RANK", "0") == "0":  # once per machine
         print_interruption(result.rounds, result.folder)
-    return INTERRUPTED if result.interrupted else 0
+    return EXIT_INTERRUPTED if result.interrupted else 0
 
 
 def _train_invited(file: Path, config: RunConfig, explicit_settings: Collection[str]) -> int:
     """Connects the hub or site whose invitation is `file`, and trains there; returns the exit code."""
     if under_torchrun():
         raise ValueError("--invitation starts its own processes; run it without torchrun")
-    from dance.gan.runner.invited import job_of
+    from dance.gan.runner.invited import make_job
     from dance.sites import invitation, running
 
     running.before_torch()
-    job = job_of(config, explicit_settings, invitation.read(file))
+    job = make_job(config, explicit_settings, invitation.read(file))
     return running.run(file, job, wait_s=config.timeout)
 
 
@@ -169,8 +169,8 @@ examples:
         content = f"{result.count:,} images"
     else:
         content = "the generator"
-    print(visible(f"{content}, after {generator.round} rounds of training: {out}"))
-    return INTERRUPTED if result.stopped else 0
+    print(escape_invisible(f"{content}, after {generator.round} rounds of training: {out}"))
+    return EXIT_INTERRUPTED if result.stopped else 0
 
 
 def _parse_class(text: str, names: Sequence[str]) -> int:
@@ -202,4 +202,4 @@ def compare(arguments: list[str]) -> int:
         merge_repeats(arguments, _REPEATABLE_FLAGS),
     )
     was_interrupted = command.compare(config, arguments, find_explicit_settings(arguments))
-    return INTERRUPTED if was_interrupted else 0
+    return EXIT_INTERRUPTED if was_interrupted else 0

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import dance
 from dance.base.files import write_atomic
-from dance.base.launch import INTERRUPTED
-from dance.base.write_text import in_shell, visible
+from dance.base.launch import EXIT_INTERRUPTED
+from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.cli.parsing import merge_repeats, parse
 
 
@@ -149,7 +149,7 @@ then, at all ranks with the same file:
     if is_partial:
         print(f"stopped {calibration.about['stopped']}")
     print(f"{out} is written; use it: dance.policy.Table({str(out)!r})")
-    return INTERRUPTED if is_partial else 0
+    return EXIT_INTERRUPTED if is_partial else 0
 
 
 def _calibrate_gan(arguments: list[str]) -> int:
@@ -171,8 +171,8 @@ examples:
         table = calibrate_gan.calibrate_gan(config, on_step)
     write_atomic(out, (table.to_json() + "\n").encode())
     calibrate_gan.print_recipes(table)
-    command = f"dance train --layout model-parallel --codec auto --table {in_shell(out)}"
-    print(visible(f"{out} is written; use it: {command}"))
+    command = f"dance train --layout model-parallel --codec auto --table {quote_for_shell(out)}"
+    print(escape_invisible(f"{out} is written; use it: {command}"))
     return 0
 
 

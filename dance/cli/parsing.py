@@ -12,7 +12,7 @@ from dataclasses import fields, is_dataclass, replace
 from itertools import pairwise
 from typing import Any, NoReturn, TypeVar
 
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.cli.flags import Flag, add_flag, get_default, get_nested_prefix, iterate_flags, suggest_closest
 from dance.cli.help import format_help
 
@@ -29,7 +29,7 @@ class _Parser(ArgumentParser):
         self._negative_number_matcher = re.compile(r"-(\.?\d|inf)")  # before Python 3.14, -1e3 was a flag
 
     def error(self, message: str) -> NoReturn:
-        self.exit(2, visible(f"{self.prog}: {message.removeprefix('argument ')}") + "\n")
+        self.exit(2, escape_invisible(f"{self.prog}: {message.removeprefix('argument ')}") + "\n")
 
 
 def parse(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.cli.parsing import parse
 
 
@@ -48,7 +48,11 @@ examples:
     with _show_progress("comparing") as on_progress:
         new_nbytes = diff_files(config.old, config.new, config.out, force=config.force, progress=on_progress)
     patch_nbytes = os.path.getsize(config.out)
-    print(visible(f"{config.out}: {patch_nbytes:,} bytes, {patch_nbytes / new_nbytes:.2%} of {config.new}"))
+    print(
+        escape_invisible(
+            f"{config.out}: {patch_nbytes:,} bytes, {patch_nbytes / new_nbytes:.2%} of {config.new}"
+        )
+    )
     return 0
 
 
@@ -66,7 +70,7 @@ examples:
 
     with _show_progress("patching") as on_progress:
         nbytes = patch_files(config.old, config.patch, config.out, force=config.force, progress=on_progress)
-    print(visible(f"{config.out}: {nbytes:,} bytes, checked"))
+    print(escape_invisible(f"{config.out}: {nbytes:,} bytes, checked"))
     return 0
 
 

@@ -17,9 +17,9 @@ from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from dance.base.files import plain, write_atomic
-from dance.base.threads import torch_threads
-from dance.base.write_text import in_terminal, print_rows, visible
+from dance.base.files import to_json_value, write_atomic
+from dance.base.threads import use_torch_threads
+from dance.base.write_text import escape_invisible, print_rows, to_rich_text
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -123,7 +123,9 @@ def run_race(config: RaceConfig) -> list[Outcome]:
     setting = f"{config.workers} workers, {config.optimizer}, {config.mbps:g} Mbit/s"
     title = f"Simulated test error in %: {data}, {setting}"
     write_atomic(config.out, svg_of(curves, title).encode())
-    report = plain({"simulated": True, "config": asdict(config), "results": list(map(asdict, results))})
+    report = to_json_value(
+        {"simulated": True, "config": asdict(config), "results": list(map(asdict, results))}
+    )
     write_atomic(config.out.with_suffix(".json"), (json.dumps(report, indent=1) + "\n").encode())
     return results
 
@@ -144,7 +146,7 @@ def _train_strategies(
     groups = [strategies[start : start + group_size] for start in range(0, len(strategies), group_size)]
     curves: dict[str, list[list[Point]]] = {strategy.title(): [] for strategy in strategies}
     with (
-        torch_threads(1),
+        use_torch_threads(1),
         _show_live_curves(curves) as redraw,
     ):  # The operations are too small for more threads.
         for seed, group in product(range(config.seeds), groups):
@@ -174,7 +176,7 @@ def print_table(config: RaceConfig, results: Sequence[Outcome]) -> None:
     if has_target:
         notes.append("as accurate as DDP: within one point of its final accuracy, at some time")
     notes += [f"{config.out} shows the curves", last_line(results)]
-    print(visible("\n".join(notes), lines=True))
+    print(escape_invisible("\n".join(notes), lines=True))
 
 
 def _check_flags(config: RaceConfig) -> None:
@@ -291,5 +293,5 @@ def _draw_curves(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Table:
     table.add_column("now", justify="right")
     for title, points in newest_curves.items():
         sparkline = strip(points, (start_s, end_s), (min_accuracy, max_accuracy), _SPARKLINE_WIDTH)
-        table.add_row(in_terminal(title), sparkline, f"{points[-1].accuracy:.1%}")
+        table.add_row(to_rich_text(title), sparkline, f"{points[-1].accuracy:.1%}")
     return table

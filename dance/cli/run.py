@@ -58,9 +58,9 @@ def parse_rules(
     exit_with_help(config_class, command, description, flags)
     rules: RulesConfig = parse(RulesConfig, command, description, flags)
     if replace(rules, always=False) != RulesConfig():
-        from dance.integrations.any_program.rules import rules_of  # imports torch, which takes seconds
+        from dance.integrations.any_program.rules import make_rules  # imports torch, which takes seconds
 
-        rules_of(**asdict(rules))
+        make_rules(**asdict(rules))
     return rules
 
 

@@ -1,7 +1,8 @@
 """Prints the lines with which `dance train` ends: quality, traffic, lost nodes and the next commands.
 
 `summary` is the content of the run's summary.json; which keys it has depends on the data and the algorithm.
-`visible` escapes control characters for the terminal, and `in_shell` quotes a path for a command.
+`escape_invisible` escapes control characters for the terminal, and `quote_for_shell` quotes a path for a
+command.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from dance.base import site_names
-from dance.base.write_text import in_shell, visible
+from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.gan.config import under_torchrun
 from dance.gan.output.collapse import remedy
 from dance.gan.output.progress import megabytes
@@ -33,8 +34,8 @@ def print_summary(summary: Mapping[str, Any], folder: Path, interrupted: bool) -
     _print_lost_nodes(summary)
     if "switched" in summary:
         print(f"  layout    {_describe_adaptive_layout(summary)}")
-    print(visible(f"  images    {folder / 'samples.png'}  {folder / 'curves.png'}"))
-    print(visible(f"  sample    dance sample {in_shell(folder)} -n 1000 --out samples"))
+    print(escape_invisible(f"  images    {folder / 'samples.png'}  {folder / 'curves.png'}"))
+    print(escape_invisible(f"  sample    dance sample {quote_for_shell(folder)} -n 1000 --out samples"))
     if interrupted:
         _print_resume_command(folder)
 
@@ -59,10 +60,14 @@ def _print_quality(summary: Mapping[str, Any], folder: Path) -> None:
         print(f"  quality   {_format_fid(summary)}")
     if "fid_doubt" in summary:
         print(f"  caution   do not trust this FID: {summary['fid_doubt']}")
-        print(visible(f"            `dance evaluate {in_shell(folder)}` judges by a pretrained network"))
+        print(
+            escape_invisible(
+                f"            `dance evaluate {quote_for_shell(folder)}` judges by a pretrained network"
+            )
+        )
     if "collapsed" in summary:
         print(f"  collapsed {summary['collapsed']}")
-        print(visible(f"            {remedy(folder)}"))
+        print(escape_invisible(f"            {remedy(folder)}"))
     if summary.get("accuracy") is not None:
         print(
             f"  accuracy  {summary['accuracy']:.1%} of a classifier trained on generated images "
@@ -103,7 +108,7 @@ def _print_lost_nodes(summary: Mapping[str, Any]) -> None:
     for node, last_round in summary.get("outdated_experts", {}).items():
         consequence_by_node[node] = f"its generator is that of round {last_round}"
     for node, consequence in consequence_by_node.items():
-        print(site_names.named(f"  lost      node {node}: {consequence}"))
+        print(site_names.add_site_names(f"  lost      node {node}: {consequence}"))
 
 
 def _describe_adaptive_layout(summary: Mapping[str, Any]) -> str:
@@ -117,11 +122,11 @@ def _describe_adaptive_layout(summary: Mapping[str, Any]) -> str:
 
 def _print_resume_command(folder: Path) -> None:
     """Prints how to resume. Under `--invitation` only the hub, which is rank 0, names the folder."""
-    flag = f"--resume {in_shell(folder)}"
+    flag = f"--resume {quote_for_shell(folder)}"
     if site_names.is_invited():
         command = f"the same command with {flag}" if os.environ["RANK"] == "0" else "the same command"
     elif under_torchrun():
         command = f"every machine's command with {flag}"
     else:
         command = f"dance train {flag}"
-    print(visible(f"  resume    {command}"))
+    print(escape_invisible(f"  resume    {command}"))

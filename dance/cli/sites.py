@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dance.base.program import resolve_command
-from dance.base.write_text import in_shell, visible
+from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.cli.parsing import merge_repeats, parse
 from dance.cli.run import RulesConfig, add_rules, parse_rules, split_leading_flags
 
@@ -73,10 +73,10 @@ examples:
         folder = Path(config.out or path.parent)
         files = invitation.change(path, invitation.read(path), names, ranks, config.withdraw, folder)
     for name in config.withdraw:
-        print(visible(f"withdrew the invitation of {name}"))
+        print(escape_invisible(f"withdrew the invitation of {name}"))
     for name, file in files.items():
         advice = "keep it on the hub" if name == invitation.HUB else f"send it to {name}, then delete it here"
-        print(visible(f"{in_shell(file)}: {advice}"))
+        print(escape_invisible(f"{quote_for_shell(file)}: {advice}"))
     return 0
 
 

@@ -13,7 +13,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from operator import is_
 from typing import Any
 
-from dance.base.snapshot import HasRankState, check_rank, rank_and_world, restored, with_whole
+from dance.base.snapshot import (
+    HasRankState,
+    check_snapshot_rank,
+    rank_and_world,
+    unwrap_snapshot,
+    wrap_snapshot,
+)
 from dance.codecs import DTYPES, SPARSE, Codec, Like, codec, dtype_number
 from dance.codecs.arrays import KINDS, Array, Kind, kind_of
 from dance.codecs.arrays.errors import describe_type
@@ -358,7 +364,7 @@ class ErrorFeedback(HasRankState):
         state = FeedbackState(_copy_arrays(self._residuals), _copy_arrays(self._velocities), self._steps)
         snapshot = state.to_snapshot(str(self.codec))
         snapshot["owed"] = tuple(snapshot["residuals"])  # to detect residuals that were lost while saving
-        return with_whole(dict(snapshot))  # packed for torch.distributed.checkpoint
+        return wrap_snapshot(dict(snapshot))  # packed for torch.distributed.checkpoint
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores a snapshot; arrays are copied. The codec is not restored, because residuals fit any codec.
@@ -371,9 +377,9 @@ class ErrorFeedback(HasRankState):
             raise refused(f"expected what state_dict gave, got {type(state).__name__}")
         if "ranks" in state:  # from `full_state_dict`
             state = reshard(state["ranks"], *rank_and_world())
-        check_rank(state, "ErrorFeedback")
+        check_snapshot_rank(state, "ErrorFeedback")
         new_state = FeedbackState.from_snapshot(
-            restored(state), self._dtype, has_momentum=self.momentum > 0.0
+            unwrap_snapshot(state), self._dtype, has_momentum=self.momentum > 0.0
         )
         self._residuals = new_state.residuals
         self._velocities = new_state.velocities

@@ -1,7 +1,7 @@
 """Snapshots of error feedback: their format, their validation, and resharding them for another world size.
 
 Each key, usually the name of a parameter, has a residual, a count of its encodes, and with momentum a
-velocity. `restored` removes the packing that ``state_dict`` adds for checkpoint libraries.
+velocity. `unwrap_snapshot` removes the packing that ``state_dict`` adds for checkpoint libraries.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypedDict, TypeVar
 
-from dance.base.snapshot import REMEDY, restored
+from dance.base.snapshot import PER_RANK_REMEDY, unwrap_snapshot
 from dance.codecs import DTYPES
 from dance.codecs import codec as to_codec
 from dance.codecs.arrays import Array, kind_of
@@ -137,7 +137,7 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
             f"reshard: expected states of former ranks and a rank in [0, world), got {len(states)} states, "
             f"rank {rank}, world {world}"
         )
-    snapshots = [restored(state) for state in states]
+    snapshots = [unwrap_snapshot(state) for state in states]
     codecs = sorted({str(snapshot["codec"]) for snapshot in snapshots})
     if len(codecs) > 1:
         raise ValueError(f"reshard: expected the snapshots of one run, got codecs {', '.join(codecs)}")
@@ -185,7 +185,7 @@ def check_residuals(state: Mapping[str, Any], who: str) -> None:
     if lost_keys:
         raise ValueError(
             f"{who}: the snapshot has lost {len(lost_keys)} of its residuals on its way, that of "
-            f"{lost_keys[0]!r} the first; {REMEDY}. To continue without them, drop state['owed']"
+            f"{lost_keys[0]!r} the first; {PER_RANK_REMEDY}. To continue without them, drop state['owed']"
         )
 
 

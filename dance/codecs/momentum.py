@@ -26,7 +26,7 @@ class MomentumCorrection:
     def prepare(self) -> Array:
         """Returns v + momentum * u as a new array, which the encode updates instead of the residual."""
         # v + u = (v + momentum * u) + x, so x is encoded in its own dtype.
-        self._new_residual, self._new_velocity = self._kind.corrected(
+        self._new_residual, self._new_velocity = self._kind.apply_momentum(
             self._residual, self.velocity, self._momentum, self._input
         )
         return self._new_residual

@@ -155,10 +155,10 @@ class Packet:
 
     def to_bytes(self) -> bytes:
         """Returns header and payload as they go over the wire; waits for a GPU."""
-        header, payload = self._on_host()
+        header, payload = self._to_host_parts()
         return b"".join((header, payload.data))
 
-    def _on_host(self) -> tuple[bytes, HostBytes]:
+    def _to_host_parts(self) -> tuple[bytes, HostBytes]:
         """Returns the two parts of `to_bytes`; a payload on the CPU is not copied."""
         self.check_finite()
         host_payload = self._to_host()

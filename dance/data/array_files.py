@@ -18,7 +18,7 @@ from typing import IO, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dance.base.read_text import blocks_of_lines
+from dance.base.read_text import read_line_blocks
 from dance.data.arrays import collect_arrays
 from dance.data.key_names import find_label_key
 from dance.data.pickled import load_pickled
@@ -250,7 +250,7 @@ def _read_table(path: Path) -> tuple[list[str], NDArray[Any]]:
     """Returns the cells of the first line, and all numbers: as uint8 if they fit, otherwise as float32."""
     first_cells: list[str] = []
     blocks: list[NDArray[Any]] = []
-    for lines in blocks_of_lines(path):
+    for lines in read_line_blocks(path):
         rows = [line for line in lines if line.strip()]
         if rows and not blocks:
             delimiter = max(_DELIMITERS, key=rows[0].count)

@@ -20,7 +20,7 @@ from dance.data.images import ImageData
 from dance.data.key_names import SPLITS, find_image_key, find_label_key, find_split
 from dance.data.picture import Fit, as_array, fit_image, import_pillow
 from dance.data.pixels import MIN_SIDE, ImageCollector
-from dance.data.reading import with_bar
+from dance.data.reading import track_progress
 
 _LOG = logging.getLogger("dance.data")
 _ATTACH = "dance.gan.attach (docs/own_gan.md)"
@@ -94,7 +94,7 @@ def _read_items(name: str, splits: Mapping[str, Any], fit: Fit, left_out: list[s
         positions.extend((split_name, index) for index in range(len(split)))
 
     first_images = []
-    for split_name, index in with_bar(positions, len(positions), "reading the dataset"):
+    for split_name, index in track_progress(positions, len(positions), "reading the dataset"):
         origin = f"{split_name}, item {index}"
         try:
             item = splits[split_name][index]

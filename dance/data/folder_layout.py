@@ -88,7 +88,7 @@ def _list_labels(split: Folder, label_by_class: dict[str, int]) -> list[int] | N
     return labels if labels else None
 
 
-def test_folder(path: Path) -> Path | None:
+def find_test_folder(path: Path) -> Path | None:
     """Returns PATH/test or a usual synonym, such as PATH/val; None if there is none."""
     subfolders = [Folder(str(entry)) for entry in sorted(path.iterdir()) if entry.is_dir()]
     folder = _find_by_name(subfolders, _TEST_NAMES)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from dance.data.images import counted, short_name
+from dance.data.images import format_count, shorten_name
 from dance.data.pages import is_heic
 from dance.data.picture import import_pillow
 from dance.data.reading import reading
@@ -123,13 +123,13 @@ def describe_left_out(counts: Counter[str]) -> tuple[str, ...]:
     file_types = sorted(counts, key=lambda key: (key not in _REMEDY_BY_SUFFIX, -counts[key], key))
     texts = []
     for file_type in file_types[:_MAX_TYPES_IN_MESSAGE]:
-        text = f"{counts[file_type]:,} {short_name(file_type)}"
+        text = f"{counts[file_type]:,} {shorten_name(file_type)}"
         if file_type in _REMEDY_BY_SUFFIX:
             text += f" ({_REMEDY_BY_SUFFIX[file_type]})"
         texts.append(text)
     num_others = sum(counts[file_type] for file_type in file_types[_MAX_TYPES_IN_MESSAGE:])
     if num_others:
-        texts.append(counted(num_others, "other"))
+        texts.append(format_count(num_others, "other"))
     return tuple(texts)
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 
 if TYPE_CHECKING:
     import torch
@@ -56,32 +56,32 @@ class ImageData:
         return int(channels), int(height), int(width)
 
 
-def in_a_line(data: ImageData) -> str:
+def describe_dataset(data: ImageData) -> str:
     """Returns a one-line summary, such as "1,240 images, 64 x 64 colour, classes cat 620, dog 620"."""
     if data.centres is not None:
         return f"{len(data.images):,} points of {len(data.centres)} modes"
-    text = counted(len(data.images), "image")
+    text = format_count(len(data.images), "image")
     if data.test_images is not data.images:
         text += f" and {len(data.test_images):,} to compare with"
-    text += f", {shape_text(data.shape)}, {_describe_classes(data)}"
+    text += f", {format_shape(data.shape)}, {_describe_classes(data)}"
     if data.value_range is not None:
         text += "; black at {:,g} and white at {:,g}".format(*data.value_range)
-    return text + left_out_text(data.left_out)
+    return text + format_left_out(data.left_out)
 
 
-def names_of_classes(data: ImageData) -> tuple[str, ...]:
+def get_class_names(data: ImageData) -> tuple[str, ...]:
     """Returns the names of the classes; their numbers, as text, if they have none."""
     return data.class_names or tuple(map(str, range(data.num_classes)))
 
 
-def renumbered(data: ImageData, classes: tuple[str, ...]) -> ImageData:
+def renumber_classes(data: ImageData, classes: tuple[str, ...]) -> ImageData:
     """Returns the data with labels that index `classes`.
 
     If the class of a test image is not among them, all test labels are dropped.
     """
     assert data.labels is not None
     new_labels = [
-        classes.index(name) if name in classes else _UNKNOWN_LABEL for name in names_of_classes(data)
+        classes.index(name) if name in classes else _UNKNOWN_LABEL for name in get_class_names(data)
     ]
     lookup = data.labels.new_tensor(new_labels)
     test_labels = None
@@ -98,34 +98,34 @@ def renumbered(data: ImageData, classes: tuple[str, ...]) -> ImageData:
     )
 
 
-def counted(number: int, noun: str) -> str:
+def format_count(number: int, noun: str) -> str:
     """Returns a number with its noun, such as "1 image" or "1,240 images"."""
     plural = "" if number == 1 else "s"
     return f"{number:,} {noun}{plural}"
 
 
-def shape_text(shape: Sequence[int]) -> str:
+def format_shape(shape: Sequence[int]) -> str:
     """Returns an image's (channels, height, width) as "64 x 48 colour", width first."""
     channels, height, width = shape[:3]
     return f"{width} x {height} {'grey' if channels == 1 else 'colour'}"
 
 
-def size_to_try(sides: Iterable[int]) -> int:
+def suggest_image_size(sides: Iterable[int]) -> int:
     """Returns an --image-size for images with these sides: the smallest, or 32 if that is too slow."""
     min_side = min(sides)
     return min_side if min_side <= _MAX_CPU_SIDE else _SUGGESTED_SIDE
 
 
-def left_out_text(left_out: Sequence[str]) -> str:
+def format_left_out(left_out: Sequence[str]) -> str:
     """Returns the end of a summary line that lists the skipped files; empty if there are none."""
     if not left_out:
         return ""
-    return "; left out: " + ", ".join(visible(text) for text in left_out)
+    return "; left out: " + ", ".join(escape_invisible(text) for text in left_out)
 
 
-def short_name(name: str) -> str:
+def shorten_name(name: str) -> str:
     """Returns the name of a class or file for a terminal: control characters escaped, and cut if long."""
-    text = visible(name)
+    text = escape_invisible(name)
     if len(text) <= _MAX_NAME_LENGTH:
         return text
     return text[: _MAX_NAME_LENGTH - len("...")] + "..."
@@ -137,7 +137,7 @@ def _describe_classes(data: ImageData) -> str:
         return "without classes"
     counts = data.labels.bincount(minlength=data.num_classes).tolist()
     if data.class_names:
-        names = [short_name(name) for name in data.class_names]
+        names = [shorten_name(name) for name in data.class_names]
     else:
         names = [str(label) for label in range(len(counts))]
     if len(counts) <= _MAX_CLASSES_IN_SUMMARY:

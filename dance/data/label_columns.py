@@ -10,7 +10,7 @@ import os
 import re
 from collections.abc import Collection, Sequence
 
-from dance.base.read_text import LARGEST_TABLE, read_text
+from dance.base.read_text import MAX_TABLE_NBYTES, read_text
 from dance.data.key_names import keep_letters
 from dance.data.table_files import LABEL_HEADINGS, Row
 from dance.data.tables import ROW_NUMBER_HEADINGS, Table, UnclearTableError
@@ -84,7 +84,7 @@ def _check_classes(path: str, labels: Collection[str]) -> None:
     """Raises an error if a label is wrongly encoded, a measurement, or a combination of several labels."""
     for label in labels:
         if _UNDECODED_BYTE.search(label):
-            read_text(path, LARGEST_TABLE)  # Strict decoding raises an error with the line and the remedy.
+            read_text(path, MAX_TABLE_NBYTES)  # Strict decoding raises an error with the line and the remedy.
         if _FRACTION.fullmatch(label):
             raise UnclearTableError(f"the label {label} is a measurement, not a class")
         parts = [part.strip() for part in re.split("[,;+]", label)]

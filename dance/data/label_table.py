@@ -19,9 +19,9 @@ from typing import NamedTuple
 
 from dance.data.folder_layout import ImageFiles
 from dance.data.folder_tree import LEDGER
-from dance.data.images import counted
+from dance.data.images import format_count
 from dance.data.label_columns import has_label_heading, is_one_to_one, read_labels
-from dance.data.labels import classes_of
+from dance.data.labels import index_classes
 from dance.data.table_files import PAIR_HEADER, UNSUPPORTED_SUFFIXES, Row, read_parsings
 from dance.data.tables import PathIndex, Table, UnclearTableError, match_table
 from dance.errors import DanceError
@@ -69,7 +69,7 @@ def apply_label_tables(root: Path, files: ImageFiles) -> ImageFiles:
             left_out.append(f"the labels of a table that has only {num_labelled:,} images")
         return replace(files, left_out=(*files.left_out, *left_out))
     if num_unlabelled:
-        left_out.append(f"{counted(num_unlabelled, 'image')} without a label")
+        left_out.append(f"{format_count(num_unlabelled, 'image')} without a label")
     earlier_notes = [note for note in files.left_out if not _counts_few_tables(note)]
     return _label_splits(files.splits, label_by_file, (*earlier_notes, *left_out))
 
@@ -103,10 +103,10 @@ def _label_splits(
         else:
             files_by_split.append(split)
             labels_by_split.append(None)
-    classes = classes_of(labels_by_split)
+    classes = index_classes(labels_by_split)
     return ImageFiles(
         splits=files_by_split,
-        labels=[None if indices is None else indices.tolist() for indices in classes.parts],
+        labels=[None if indices is None else indices.tolist() for indices in classes.labels_by_split],
         class_names=classes.names or tuple(map(str, range(classes.count))),
         left_out=left_out,
     )
@@ -193,7 +193,7 @@ class _LabelReader:
             self.left_out.append(f"sub-folders as classes ({name} has the labels)")
         num_unmatched_rows = table_file.table.num_unmatched_rows
         if num_unmatched_rows:
-            self.left_out.append(f"{counted(num_unmatched_rows, 'line')} of {name} without an image")
+            self.left_out.append(f"{format_count(num_unmatched_rows, 'line')} of {name} without an image")
         return label_by_file
 
     def _read_labels(self, table_file: _TableFile) -> dict[str, str] | None:

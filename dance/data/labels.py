@@ -24,7 +24,7 @@ class Classes:
         problem: The reason why the labels are not classes, if they are not.
     """
 
-    parts: tuple[NDArray[np.int64] | None, ...]
+    labels_by_split: tuple[NDArray[np.int64] | None, ...]
     count: int = 0
     names: tuple[str, ...] = ()
     problem: str = ""
@@ -34,7 +34,7 @@ class _NoClassesError(ValueError):
     """The labels are not classes, but for example boxes or measurements."""
 
 
-def classes_of(splits: Sequence[Any], names: Sequence[str] = ()) -> Classes:
+def index_classes(splits: Sequence[Any], names: Sequence[str] = ()) -> Classes:
     """Maps the labels of all splits to the indices of the classes that occur.
 
     Numeric labels become the class names, unless they are 0, 1, ... without gaps.
@@ -48,13 +48,13 @@ def classes_of(splits: Sequence[Any], names: Sequence[str] = ()) -> Classes:
     try:
         vectors = [_to_vector(labels, has_names=bool(names)) for labels in splits]
     except _NoClassesError as error:
-        return Classes(parts=no_labels, problem=str(error))
+        return Classes(labels_by_split=no_labels, problem=str(error))
     nonempty_vectors = [vector for vector in vectors if vector is not None and len(vector)]
     if not nonempty_vectors:
-        return Classes(parts=no_labels)
+        return Classes(labels_by_split=no_labels)
     are_texts = [vector.dtype.kind == "U" for vector in nonempty_vectors]
     if any(are_texts) and not all(are_texts):
-        return Classes(parts=no_labels, problem="texts in one part and numbers in another")
+        return Classes(labels_by_split=no_labels, problem="texts in one part and numbers in another")
 
     classes = _order_classes(np.unique(np.concatenate(nonempty_vectors)), names)
     indices = tuple(None if vector is None else _find_indices(vector, classes) for vector in vectors)
@@ -63,7 +63,7 @@ def classes_of(splits: Sequence[Any], names: Sequence[str] = ()) -> Classes:
         names = [str(label) for label in classes]
     elif len(names) != len(classes):
         names = ()
-    return Classes(parts=indices, count=len(classes), names=tuple(names))
+    return Classes(labels_by_split=indices, count=len(classes), names=tuple(names))
 
 
 def decode_label(label: object) -> str:

@@ -18,13 +18,13 @@ from dance.data.array_files import open_arrays
 from dance.data.arrays import from_arrays
 from dance.data.folder_layout import list_image_files
 from dance.data.folder_tree import Folder, scan_folder
-from dance.data.images import ImageData, counted
+from dance.data.images import ImageData, format_count
 from dance.data.label_table import apply_label_tables
 from dance.data.pages import Page, PageFailure, allow_large_images, list_pages, read_page
 from dance.data.picture import Fit
 from dance.data.pixels import ImageCollector
-from dance.data.reading import map_in_threads, with_bar
-from dance.data.sources import BUILT_IN, SOURCES, find_folder, names
+from dance.data.reading import map_in_threads, track_progress
+from dance.data.sources import BUILT_IN, SOURCES, find_folder, list_dataset_names
 from dance.errors import DanceError, needed_by
 
 FORMATS = (
@@ -69,7 +69,8 @@ def load(name_or_path: str | Path, fit: Fit | None = None) -> ImageData:
     if path.exists():
         return load_path(path, fit)
     raise ValueError(
-        f"unknown data {text!r}: no such path or dataset; known: {', '.join(names())}. Paths: {FORMATS}"
+        f"unknown data {text!r}: no such path or dataset; known: {', '.join(list_dataset_names())}. Paths: "
+        f"{FORMATS}"
     )
 
 
@@ -152,7 +153,7 @@ def _load_images(tree: Folder, fit: Fit) -> ImageData:
         num_animations = _read_pages(pages, fit, collector)
     left_out = list(files.left_out)
     if num_animations:
-        left_out.append(f"the later frames of {counted(num_animations, 'animation')}")
+        left_out.append(f"the later frames of {format_count(num_animations, 'animation')}")
     return collector.build_dataset(
         path.resolve().name, labels, class_names=files.class_names, left_out=left_out
     )
@@ -166,7 +167,7 @@ def _read_pages(pages: Sequence[Page], fit: Fit, collector: ImageCollector) -> i
     failures = []
     num_animations = 0
     results = map_in_threads(partial(read_page, fit=fit), pages)
-    for page, result in with_bar(zip(pages, results, strict=True), len(pages), "reading images"):
+    for page, result in track_progress(zip(pages, results, strict=True), len(pages), "reading images"):
         if isinstance(result, PageFailure):
             failures.append(result.message)
             continue

@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dance.data.images import ImageData, counted, size_to_try
-from dance.data.labels import Classes, classes_of
+from dance.data.images import ImageData, format_count, suggest_image_size
+from dance.data.labels import Classes, index_classes
 from dance.data.picture import NOT_FINITE, NOT_IMAGES, Fit, FittedImage, as_array, fit_array
 from dance.data.reading import check_memory
 from dance.data.value_range import BYTES, PixelStats, infer_range, normalize
@@ -117,7 +117,7 @@ class ImageCollector:
         if (height, width) == (first_height, first_width):
             return
         first_name = os.path.relpath(self._first_origin, os.path.dirname(origin))
-        size = size_to_try((first_height, first_width, height, width))
+        size = suggest_image_size((first_height, first_width, height, width))
         raise PictureError(
             f"{origin}: {width} x {height} pixels, but {first_name} has {first_width} x {first_height}; add "
             f"--image-size {size} to resize and centre-crop all images to one square size, or "
@@ -156,7 +156,7 @@ class ImageCollector:
         """
         import torch
 
-        classes = classes_of(labels, class_names)
+        classes = index_classes(labels, class_names)
         self._check_split_sizes(classes)
         infer_range(self._byte_stats, self._origin)  # raises if the 8-bit images are nearly black
         if self._buffer.dtype == np.uint8:
@@ -166,10 +166,14 @@ class ImageCollector:
             value_range = self._normalize_deep_images()
             pixels = torch.from_numpy(self._buffer)
         images_by_split = torch.split(pixels, self._split_sizes)
-        labels_by_split = [None if part is None else torch.from_numpy(part) for part in classes.parts]
+        labels_by_split = [
+            None if part is None else torch.from_numpy(part) for part in classes.labels_by_split
+        ]
 
         notes = list(left_out)
-        notes += [f"in {counted(count, 'image')} {channels}" for channels, count in self._left_out.items()]
+        notes += [
+            f"in {format_count(count, 'image')} {channels}" for channels, count in self._left_out.items()
+        ]
         if classes.problem:
             notes.append(f"labels ({classes.problem})")
         return ImageData(
@@ -186,7 +190,9 @@ class ImageCollector:
 
     def _check_split_sizes(self, classes: Classes) -> None:
         """Raises DanceError if a split is empty, or has labels but not one per image."""
-        for split, size, labels in zip(("train", "test"), self._split_sizes, classes.parts, strict=False):
+        for split, size, labels in zip(
+            ("train", "test"), self._split_sizes, classes.labels_by_split, strict=False
+        ):
             if size == 0 or self._num_images == 0:
                 raise DanceError(f"{self._origin}: the {split} images are empty; get the files again")
             if labels is not None and size != len(labels):

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from dance import errors
-from dance.base.threads import usable_cores
+from dance.base.threads import count_usable_cores
 from dance.errors import DanceError, PictureError, UnavailableError
 
 Item = TypeVar("Item")
@@ -59,7 +59,7 @@ def map_in_threads(function: Callable[[Item], Result], items: Iterable[Item]) ->
 
     Ctrl-C ends it at once, because items that have not begun are dropped.
     """
-    threads = min(_MAX_THREADS, usable_cores())
+    threads = min(_MAX_THREADS, count_usable_cores())
     pool = ThreadPoolExecutor(threads, thread_name_prefix="dance-pictures")
     futures: deque[Future[Result]] = deque()
     try:
@@ -73,7 +73,7 @@ def map_in_threads(function: Callable[[Item], Result], items: Iterable[Item]) ->
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def with_bar(items: Iterable[Item], total: int, title: str) -> Iterable[Item]:
+def track_progress(items: Iterable[Item], total: int, title: str) -> Iterable[Item]:
     """Returns the items; while they are used, a terminal shows a progress bar on its error stream.
 
     Of several processes on a machine, only the first shows it.

@@ -222,7 +222,7 @@ def find_folder(source: Source) -> Path:
     )
 
 
-def names() -> tuple[str, ...]:
+def list_dataset_names() -> tuple[str, ...]:
     """Returns the names of all datasets that can be loaded by name."""
     return (*BUILT_IN, *SOURCES)
 

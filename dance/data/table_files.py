@@ -15,7 +15,7 @@ from itertools import chain, zip_longest
 from pathlib import Path
 from typing import Any
 
-from dance.base.read_text import blocks_of_lines
+from dance.base.read_text import read_line_blocks
 from dance.data.key_names import keep_letters
 
 Row = list[str]
@@ -51,7 +51,7 @@ def read_parsings(path: str) -> Sequence[Iterable[Row]]:
             return _list_json_parsings(_load_json(path))
         except (OSError, ValueError, RecursionError) as error:
             raise ValueError(f"{path}: cannot be read as JSON ({error}); save the labels as CSV") from None
-    lines = [f"{line}\n" for line in chain.from_iterable(blocks_of_lines(path))]
+    lines = [f"{line}\n" for line in chain.from_iterable(read_line_blocks(path))]
     return [_DelimitedRows(lines, delimiter) for delimiter in _DELIMITERS]
 
 

@@ -21,11 +21,11 @@ from dance.codecs import DTYPES
 from dance.ddp.algorithm import Algorithm
 from dance.ddp.buckets import Batch, Bucket, strides_in_bucket
 from dance.ddp.futures import run_after
-from dance.ddp.parameters import ddp_in
+from dance.ddp.parameters import find_ddp_module
 from dance.ddp.reduction import reduce_batch
 from dance.ddp.state import CompressionState
 from dance.distributed.bypass import bypass
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_group_and_state
 from dance.distributed.settings_check import check_same, common_seed
 
 GradBucket: TypeAlias = dist.GradBucket  # type: ignore[attr-defined,name-defined,unused-ignore]
@@ -61,7 +61,7 @@ def attach(
         >>> ddp = DistributedDataParallel(model)
         >>> state = dance.ddp.attach(ddp, codec="int8", rules={"*.bias": "none"})
     """
-    ddp = ddp_in(ddp)
+    ddp = find_ddp_module(ddp)
     copied_state = _find_copied_state(ddp, codec)
     if getattr(ddp, "skip_all_reduce_unused_params", False):
         raise ValueError("attach: skip_all_reduce_unused_params hides the end of a step; leave it False")
@@ -136,8 +136,8 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
     """
     parameters = bucket.parameters()
     description = _describe_bucket(state, bucket, parameters)
-    _, group_state = group_and_state(state.module.group)
-    with group_state.beside(parameters[0].device):  # on a GPU, in the group's side stream
+    _, group_state = get_group_and_state(state.module.group)
+    with group_state.use_side_stream(parameters[0].device):  # on a GPU, in the group's side stream
         state.begin(parameters[0])
         if description is None:
             future = _reduce_uncompressed(state.module.group, bucket)

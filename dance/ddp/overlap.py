@@ -15,11 +15,11 @@ import torch.distributed as dist
 
 from dance.distributed import Work
 from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.connections import path_of
+from dance.distributed.connections import estimate_path
 from dance.distributed.execution import Body, Execution, submit
 from dance.distributed.gloo.transport import Gloo
-from dance.distributed.group import group_and_state
-from dance.distributed.hierarchy import Sites, hierarchy_of
+from dance.distributed.group import get_group_and_state
+from dance.distributed.hierarchy import Sites, get_hierarchy
 from dance.distributed.pieces import FlatBuffer
 from dance.distributed.request import Request
 from dance.distributed.staging import is_staged
@@ -32,13 +32,13 @@ _RESIDUALS_LOCK = threading.Lock()
 
 def submit_bucket(request: Request, group: dist.ProcessGroup | None, sites: Sites | None) -> Work:
     """Starts the asynchronous all-reduce ``request``, which shares no residual with a call in flight."""
-    group, state = group_and_state(group)
+    group, state = get_group_and_state(group)
     if sites is not None or not _may_overlap(request, group):
         work = submit(request, group, sites=sites)
         assert work is not None
         return work
     request.check()
-    with state.beside(request.first.device):  # on a GPU, in the group's side stream
+    with state.use_side_stream(request.first_tensor.device):  # on a GPU, in the group's side stream
         execution = _OverlappingExecution(request, state)
         execution.run(group)
         execution.sync_policy_stats(group)
@@ -50,16 +50,16 @@ def _may_overlap(request: Request, group: dist.ProcessGroup) -> bool:
 
     Tensors of a device without kernels, which are staged through the CPU, never overlap.
     """
-    _, state = group_and_state(group)
-    device = request.first.device
-    if not state.over_host or not state.wire.is_distant or is_staged(device):
+    _, state = get_group_and_state(group)
+    device = request.first_tensor.device
+    if not state.has_gloo or not state.wire.is_distant or is_staged(device):
         return False
-    return not request.hierarchical or hierarchy_of(group, device) is None  # a site runs one call at a time
+    return not request.hierarchical or get_hierarchy(group, device) is None  # a site runs one call at a time
 
 
 def _estimate_latency_s(group: dist.ProcessGroup, world: int) -> float:
     """Returns the time of the round trips of one all-reduce; 0 if TCP has not measured them."""
-    path = path_of(group)
+    path = estimate_path(group)
     if path is None:
         return 0.0
     num_round_trips = _TWO_HOP_ROUND_TRIPS if world > 2 else 1.0

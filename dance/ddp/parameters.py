@@ -30,7 +30,7 @@ def named_parameters(ddp: DistributedDataParallel) -> dict[str, torch.Tensor]:
     return {name.replace(_COMPILED_PREFIX, ""): param for name, param in ddp.module.named_parameters()}
 
 
-def ddp_in(module: object) -> DistributedDataParallel:
+def find_ddp_module(module: object) -> DistributedDataParallel:
     """Returns ``module``, or the one DDP module in it: compilers and trainers wrap it again."""
     if isinstance(module, DistributedDataParallel):
         return module
@@ -111,7 +111,7 @@ class ModuleRef:
 
     def owns(self, module: object) -> bool:
         """Returns whether the DDP module that this refers to is ``module``, or is in it."""
-        return self._get_ddp() is ddp_in(module)
+        return self._get_ddp() is find_ddp_module(module)
 
     def has(self, parameters: Sequence[torch.Tensor]) -> bool:
         """Returns whether the module still exists and all ``parameters`` are its own."""

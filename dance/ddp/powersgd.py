@@ -42,9 +42,9 @@ from dance.ddp.powersgd_settings import PowerSGD
 from dance.ddp.stacks import Stacks
 from dance.distributed.bypass import bypass
 from dance.distributed.execution import submit
-from dance.distributed.group import group_and_state
-from dance.distributed.hierarchy import SitePlace, Sites, place_between_sites
-from dance.distributed.request import Request, one_bundle
+from dance.distributed.group import get_group_and_state
+from dance.distributed.hierarchy import SitePlace, Sites, find_site_place
+from dance.distributed.request import Request, make_bundle
 from dance.distributed.spikes import Spikes
 from dance.distributed.streams import Download
 from dance.distributed.work import Work
@@ -121,7 +121,12 @@ class LowRank(Copyable):
     (`dance.distributed.spikes.Spikes`).
     """
 
-    _recreated: ClassVar = {"_lock": threading.Lock, "_group": GroupRef, "_underway": list, "_finite": list}
+    _attribute_factories: ClassVar = {
+        "_lock": threading.Lock,
+        "_group": GroupRef,
+        "_underway": list,
+        "_finite": list,
+    }
     hierarchical = True
     sites: Sites | None = None  # None: the machines of torchrun
 
@@ -262,7 +267,7 @@ class LowRank(Copyable):
         scale = _left_scale(factors.matrices.rows)
         magnitudes = torch.linalg.vector_norm(factors.right, ord=math.inf, dim=(1, 2))  # NaN if any is
         is_finite: torch.Tensor = magnitudes <= _LARGEST * scale
-        is_ordinary = is_finite & self._spikes.ordinary(names, magnitudes)
+        is_ordinary = is_finite & self._spikes.accept_size(names, magnitudes)
         factors.left *= scale**-2  # `finish` has put the scale into both factors
         _decode(factors, self._share, is_finite, is_ordinary)
 
@@ -275,13 +280,13 @@ class LowRank(Copyable):
         """Starts an exact sum: torch's own, unless the ranks form sites or are distant."""
         num_bytes = self.ring_nbytes(message.numel())
         self._count(bytes_sent=num_bytes, bytes_received=num_bytes)
-        _, state = group_and_state(self.group)
+        _, state = get_group_and_state(self.group)
         work: dist.Work | Work | None
-        if self._find_site_place() is None and not (state.over_host and state.wire.is_distant):
+        if self._find_site_place() is None and not (state.has_gloo and state.wire.is_distant):
             with bypass():
                 work = dist.all_reduce(message, group=self.group, async_op=True)
         else:
-            inputs = [one_bundle(message, "none", None)]
+            inputs = [make_bundle(message, "none", None)]
             request = Request(
                 collective="all_reduce",
                 inputs=inputs,
@@ -295,7 +300,7 @@ class LowRank(Copyable):
 
     def _find_site_place(self) -> SitePlace | None:
         """Returns this rank's role between the sites; None if the ranks reduce in one level."""
-        return place_between_sites(self.group, self._device, self.sites) if self.hierarchical else None
+        return find_site_place(self.group, self._device, self.sites) if self.hierarchical else None
 
     def ring_nbytes(self, numel: int, dtype: str = "float32") -> int:
         """Returns the bytes this rank sends in an uncompressed all-reduce; with sites, to other sites."""

@@ -27,7 +27,7 @@ from dance.ddp.overlap import submit_bucket
 from dance.ddp.powersgd import LowRank, Matrices
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.ddp.state import CompressionState
-from dance.distributed.request import Bundle, Request, dtype_text
+from dance.distributed.request import Bundle, Request, format_dtype
 from dance.distributed.residuals import Residual, add_keeping_rounding_error, is_used_up
 from dance.policy import Policy
 
@@ -166,7 +166,7 @@ def _reduce_low_rank(state: CompressionState, batch: Batch, settings: PowerSGD) 
 
     all_grads = [stack.gradient for stack in matrices] + dense_grads
     futures.append(run_after([future], store_results, all_grads[0]))
-    state.count_factored(sum(grad.numel() for grad in all_grads), dtype_text(all_grads[0].dtype))
+    state.count_factored(sum(grad.numel() for grad in all_grads), format_dtype(all_grads[0].dtype))
     return futures
 
 

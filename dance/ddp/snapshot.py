@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias, TypedDict, cast
 
-from dance.base.snapshot import check_place, resharded, restored
+from dance.base.snapshot import check_rank_and_world, reshard_snapshots, unwrap_snapshot
 from dance.codecs import feedback as error_feedback
 from dance.codecs.feedback_snapshot import FeedbackSnapshot
 from dance.ddp.powersgd import LowRankSnapshot
@@ -20,7 +20,7 @@ RankStates: TypeAlias = Sequence[Mapping[str, Any]]  # the results of `state_dic
 class RankSnapshot(TypedDict):
     """The entries of `CompressionState.state_dict`.
 
-    `with_whole` packs them for checkpoint libraries, and `restored` unpacks them.
+    `wrap_snapshot` packs them for checkpoint libraries, and `unwrap_snapshot` unpacks them.
     """
 
     step: int
@@ -36,7 +36,7 @@ class RankSnapshot(TypedDict):
 def unpack_snapshot(state: object) -> RankSnapshot:
     """Returns the entries of a result of ``state_dict`` or `reshard`; ValueError for anything else."""
     if isinstance(state, Mapping):
-        entries = restored(state)
+        entries = unwrap_snapshot(state)
         if "residuals" in entries:
             return cast(RankSnapshot, entries)
     raise ValueError("CompressionState: expected what state_dict or reshard gave")
@@ -67,7 +67,7 @@ class SnapshotOrigin:
     def check(self, rank_and_world: tuple[int, int], model_sizes: Mapping[str, int]) -> None:
         """Raises ValueError if the rank, the world size or the parameters differ from the saved ones."""
         if self.rank_and_world is not None:
-            check_place(self.rank_and_world, rank_and_world, "CompressionState", "dance.ddp.reshard")
+            check_rank_and_world(self.rank_and_world, rank_and_world, "CompressionState", "dance.ddp.reshard")
         for name, saved_numel in self.sizes.items():
             if name not in model_sizes:
                 raise _make_model_error(name, "is no parameter here")
@@ -97,4 +97,4 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
     Example:
         >>> state.load_state_dict(dance.ddp.reshard(states, dist.get_rank(), dist.get_world_size()))
     """
-    return resharded(states, rank, world, "residuals", error_feedback.reshard)
+    return reshard_snapshots(states, rank, world, "residuals", error_feedback.reshard)

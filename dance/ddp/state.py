@@ -23,7 +23,7 @@ import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from dance.base.snapshot import HasRankState, rank_and_world, restored, with_whole
+from dance.base.snapshot import HasRankState, rank_and_world, unwrap_snapshot, wrap_snapshot
 from dance.codecs import Codec, Like
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.feedback_snapshot import FeedbackSnapshot
@@ -38,8 +38,8 @@ from dance.ddp.snapshot import RankSnapshot, RankStates, SnapshotOrigin, reshard
 from dance.distributed import CallStats, Work
 from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.connections import link_stats
-from dance.distributed.hierarchy import GroupLike, sites_of
-from dance.distributed.settings_check import codec_in_words
+from dance.distributed.hierarchy import GroupLike, parse_sites
+from dance.distributed.settings_check import describe_codec
 from dance.distributed.totals import Totals
 from dance.policy import Auto, Policy
 
@@ -83,7 +83,7 @@ class CompressionState(HasRankState):
         group: GroupLike = None,
     ) -> None:
         self.hierarchical = hierarchical
-        self.sites = sites_of(group)
+        self.sites = parse_sites(group)
         if group is not None and self.sites is None:
             raise ValueError(
                 "CompressionState: expected as group a 2-D DeviceMesh or a list of the ranks of each site, "
@@ -120,7 +120,7 @@ class CompressionState(HasRankState):
         """Returns the settings that must be equal at all ranks, as texts."""
         codec = str(self._codec) if isinstance(self._codec, PowerSGD) else self._codec
         return {
-            "codec": codec_in_words(codec),
+            "codec": describe_codec(codec),
             "start_step": str(self.start_step),
             "min_bytes": str(self.min_bytes),
             "hierarchical": str(self.hierarchical),
@@ -368,13 +368,13 @@ class CompressionState(HasRankState):
             "step": self.step,
             "rank": self._rank,
             "world": self._world,
-            "residuals": cast(FeedbackSnapshot, restored(self.residuals.state_dict())),
+            "residuals": cast(FeedbackSnapshot, unwrap_snapshot(self.residuals.state_dict())),
             "by_shape": self._by_shape,
             "factors": cast(LowRankSnapshot, self.factors.state_dict()),
             "layout": self.layout.buckets,
             "policy": policy_state,
         }
-        return with_whole(dict(snapshot))  # packed for torch.distributed.checkpoint
+        return wrap_snapshot(dict(snapshot))  # packed for torch.distributed.checkpoint
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot of this rank, or of all ranks (`full_state_dict`), and copies its tensors.

@@ -34,8 +34,9 @@ class EncodeBuffer:
     ``key``) and ``rank`` (the sender). ``nonfinite_at``: index of the first NaN or infinite element that was
     found, or -1. ``encode_s``: seconds spent so far.
 
-    An all-reduce over the host touches the vector only through `read`, `room`, `store`, `residual_of` and
-    `keep`. A subclass that overrides them can produce and consume its elements one span at a time.
+    An all-reduce over the host touches the vector only through `read`, `get_output`, `store`, `get_residual`
+    and `store_residual`. A subclass that overrides them can produce and consume its elements one span at a
+    time.
     """
 
     codec: Codec
@@ -49,17 +50,17 @@ class EncodeBuffer:
     encode_s: float = 0.0
     dtype: int = field(init=False)
     is_one_chunk = False  # whether each shard is sent as one packet, however large
-    gathers: ClassVar[bool] = False  # whether the vectors of all ranks go to `store_each`, not added up
+    gathers: ClassVar[bool] = False  # whether the vectors of all ranks go to `store_gathered`, not added up
 
     def __post_init__(self) -> None:
         self.dtype = _DTYPES.get(self.values.dtype, -1)  # others are sent directly
 
     @property
-    def streams(self) -> bool:
-        """Whether the elements exist only in spans, so that ``values`` is a `placeholder`."""
+    def is_streamed(self) -> bool:
+        """Whether the elements exist only in spans, so that ``values`` is a placeholder."""
         return type(self).read is not EncodeBuffer.read
 
-    def sent_as(self, share: EncodeBuffer) -> EncodeBuffer:
+    def wrap_share(self, share: EncodeBuffer) -> EncodeBuffer:
         """Returns the buffer to send for ``share``, a part of this one that a wrapping transport has made."""
         return share
 
@@ -67,7 +68,7 @@ class EncodeBuffer:
         """Returns the input of ``span``; called once for each."""
         return self._slice(span)
 
-    def room(self, span: Span) -> torch.Tensor:
+    def get_output(self, span: Span) -> torch.Tensor:
         """Returns the vector that the result of ``span`` is written to."""
         return self._slice(span)
 
@@ -76,18 +77,18 @@ class EncodeBuffer:
         return values if span[1] - span[0] == values.numel() else values[span[0] : span[1]]
 
     def store(self, span: Span, result: torch.Tensor) -> None:
-        """Takes the result of ``span`` from its `room`; may be called on any thread."""
+        """Takes the result of ``span`` in the vector of `get_output`; may be called on any thread."""
 
     def store_copy(self, span: Span, values: torch.Tensor) -> None:
         """Takes ``values`` as the result of ``span``. Like the kernels, it is invisible to autograd."""
-        result = self.room(span)
+        result = self.get_output(span)
         with torch.inference_mode():
             result.data.copy_(values)
         self.store(span, result)
 
     def store_sum(self, span: Span, packets: Sequence[Packet], divisor: int) -> None:
         """Takes the sum of ``packets`` as the result of ``span``; ``divisor`` is 1 or the number of ranks."""
-        out = self.room(span)
+        out = self.get_output(span)
         if len(packets) == 1:
             coding.decode(packets[0], out=out, weight=1.0 / divisor)
         else:
@@ -110,19 +111,19 @@ class EncodeBuffer:
                 divide_exactly(total, len(packets))
             return out.copy_(total)
 
-    def store_each(self, vectors: Sequence[torch.Tensor]) -> None:
+    def store_gathered(self, vectors: Sequence[torch.Tensor]) -> None:
         """Takes the decoded vectors of all ranks, in order, if this buffer `gathers` its single span."""
 
-    def residual_of(self, span: Span) -> torch.Tensor | None:
+    def get_residual(self, span: Span) -> torch.Tensor | None:
         """Returns the residual of ``span`` for an encode to update; None without feedback."""
         return None if self.residual is None else self.residual.values[span[0] : span[1]]
 
-    def keep(self, span: Span, residual: torch.Tensor, sent: Packet | None) -> None:
+    def store_residual(self, span: Span, residual: torch.Tensor, sent: Packet | None) -> None:
         """Takes the updated residual of ``span``. ``sent``: the packet, unless it holds a sum."""
         if self.residual is not None and sent is not None:
             self.residual.mask_momentum(span, sent if isinstance(sent.codec, SPARSE) else None)
 
-    def begin(self) -> None:
+    def correct_momentum(self) -> None:
         """Corrects momentum, before the first encode."""
         if self.residual is not None:
             self.residual.correct_momentum(self.values)
@@ -135,7 +136,7 @@ class EncodeBuffer:
             seed = self.packet_seed("send", span[0])
         self._encode(span, packet, self.codec, seed)
 
-    def encode_own(self, span: Span, packet: Packet, *, feedback: bool) -> None:
+    def encode_local_part(self, span: Span, packet: Packet, *, feedback: bool) -> None:
         """Writes this rank's own part of a sum to ``packet`` uncompressed, because it is never sent.
 
         With ``feedback`` the residual is added. Non-finite elements are written as zeros, unless the codec
@@ -148,11 +149,11 @@ class EncodeBuffer:
 
     def keeps_all_bits(self) -> bool:
         """Returns whether a packet decodes to exactly its input, NaN and infinity included."""
-        return type(self.codec) is Lossless and not self.streams and self.residual_of((0, 0)) is None
+        return type(self.codec) is Lossless and not self.is_streamed and self.get_residual((0, 0)) is None
 
     def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
         x = self.read(span)
-        residual = self.residual_of(span) if feedback else None
+        residual = self.get_residual(span) if feedback else None
         start_s = time.perf_counter()
         try:
             if residual is None:
@@ -162,7 +163,7 @@ class EncodeBuffer:
         except NonFiniteError as error:
             self._note_nonfinite(span[0] + error.index)
         if residual is not None:
-            self.keep(span, residual, packet)
+            self.store_residual(span, residual, packet)
         self.encode_s += time.perf_counter() - start_s
 
     def encode_sum(self, packets: Sequence[Packet], span: Span, packet: Packet, seed: int) -> None:
@@ -173,13 +174,13 @@ class EncodeBuffer:
             total = self.add(packets, self.values.new_empty(span[1] - span[0]))
             coding.encode(total, self.codec, out=packet)
             return
-        residual = self.residual_of(span)
+        residual = self.get_residual(span)
         try:
             coding.reduce(packets, codec=self.codec, out=packet, seed=seed, residual=residual)
         except NonFiniteError as error:
             self._note_nonfinite(span[0] + error.index)
         if residual is not None:
-            self.keep(span, residual, None)
+            self.store_residual(span, residual, None)
 
     def read_kernel_report(self, span: Span, packet: Packet) -> None:
         """Records a non-finite element that a GPU found when it encoded ``span``; waits for that GPU."""
@@ -215,7 +216,7 @@ class ScatteredBuffer(EncodeBuffer):
 
     def __init__(self, codec: Codec, tensors: Sequence[torch.Tensor]) -> None:
         self.pieces = Pieces(tensor.detach() for tensor in tensors)
-        super().__init__(codec, placeholder(self.pieces.numel, tensors[0].dtype, tensors[0].device))
+        super().__init__(codec, make_placeholder(self.pieces.numel, tensors[0].dtype, tensors[0].device))
 
     def keeps_all_bits(self) -> bool:
         return type(self.codec) is Lossless and self.residual is None
@@ -223,13 +224,13 @@ class ScatteredBuffer(EncodeBuffer):
     def read(self, span: Span) -> torch.Tensor:
         return self.pieces.gather(span)
 
-    def room(self, span: Span) -> torch.Tensor:
+    def get_output(self, span: Span) -> torch.Tensor:
         return self.pieces.gather(span, read=False)
 
     def store(self, span: Span, result: torch.Tensor) -> None:
         self.pieces.scatter(span, result)
 
 
-def placeholder(numel: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+def make_placeholder(numel: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Returns a vector that has a size, a dtype and a device, but takes no memory."""
     return torch.empty(1, dtype=dtype, device=device).expand(numel)

@@ -13,7 +13,7 @@ from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.distributed.buffers import EXACT
 from dance.distributed.group import GroupState
-from dance.distributed.request import FLOATS, Bundle, CodecLike, Request, is_policy, join
+from dance.distributed.request import FLOATS, Bundle, CodecLike, Request, is_policy, join_bundles
 
 if TYPE_CHECKING:
     from dance.distributed.policies import Choice
@@ -35,7 +35,7 @@ def choose_codecs(
         codec = _resolve_codec(bundle, request, state)
         assert codec is not None
         if hasattr(codec, "choose"):
-            with_policy.append(join([bundle], codec))
+            with_policy.append(join_bundles([bundle], codec))
         else:
             by_codec.setdefault(to_codec(codec), []).append(bundle)
 
@@ -53,7 +53,7 @@ def choose_codecs(
     if reason and with_policy:
         by_codec.setdefault(EXACT, []).extend(with_policy)
 
-    joined = [join(bundles, codec) for codec, bundles in by_codec.items()]
+    joined = [join_bundles(bundles, codec) for codec, bundles in by_codec.items()]
     if reason or not with_policy:
         return joined, reason, []
     from dance.distributed import policies  # here, so that calls without a policy do not load them
@@ -79,13 +79,13 @@ def _explain_uncompressed(
 ) -> str:
     """Returns why the bundles go uncompressed whatever their codecs are, or an empty string."""
     bundles = [*compressed, *with_policy]
-    if not bundles or not request.has_direct:
+    if not bundles or not request.allows_direct:
         return ""
     if world == 1:
         return "one rank"
     if not request.compressible and not compressed:  # with a named codec that is an error instead
         return "op"
-    if request.first.dtype not in FLOATS:
+    if request.first_tensor.dtype not in FLOATS:
         return "dtype"
-    num_bytes = sum([bundle.numel for bundle in bundles]) * request.first.element_size()
+    num_bytes = sum([bundle.numel for bundle in bundles]) * request.first_tensor.element_size()
     return "under min_bytes" if num_bytes < request.min_bytes else ""

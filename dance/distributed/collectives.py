@@ -14,7 +14,7 @@ from dance.distributed.execution import submit
 from dance.distributed.group import get_state
 from dance.distributed.hierarchy import GroupLike, process_group
 from dance.distributed.repeats import remember, repeat
-from dance.distributed.request import MIN_BYTES, CodecLike, Request, one_bundle
+from dance.distributed.request import MIN_BYTES, CodecLike, Request, make_bundle
 from dance.distributed.work import Work
 
 ReduceOp = dist.ReduceOp
@@ -73,7 +73,7 @@ def all_reduce(
     check_op("all_reduce", op)
     request = Request(
         collective="all_reduce",
-        inputs=[one_bundle(tensor, codec, key)],
+        inputs=[make_bundle(tensor, codec, key)],
         op=op,
         async_op=async_op,
         feedback=feedback,
@@ -127,7 +127,7 @@ def all_reduce_coalesced(
     check_tensors("all_reduce_coalesced", *tensors)
     names = [None] * len(tensors) if keys is None else keys
     bundles = [
-        one_bundle(tensor, tensor_codec, name)
+        make_bundle(tensor, tensor_codec, name)
         for tensor, tensor_codec, name in zip(tensors, codecs, names, strict=True)
     ]
     check_op("all_reduce", op)
@@ -179,7 +179,7 @@ def reduce_scatter_tensor(
         )
     request = Request(
         collective="reduce_scatter",
-        inputs=[one_bundle(input, codec, key)],
+        inputs=[make_bundle(input, codec, key)],
         outputs=[output],
         op=op,
         async_op=async_op,

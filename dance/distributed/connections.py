@@ -17,7 +17,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from dance.base.tcp.connection import Address, Connection, remote_connections
-from dance.base.tcp.meter import DISTANT_S, PathEstimate
+from dance.base.tcp.meter import DISTANT_ROUND_TRIP_S, PathEstimate
 from dance.base.tcp.monitor import Monitor
 from dance.distributed.sockets import NETWORK
 from dance.distributed.torch_internals import gloo_listeners, is_registered
@@ -51,7 +51,7 @@ def watch_connections(group: dist.ProcessGroup | None) -> None:
     _SEEN.add(group)
 
 
-def path_of(group: dist.ProcessGroup | None) -> PathEstimate | None:
+def estimate_path(group: dist.ProcessGroup | None) -> PathEstimate | None:
     """Returns the measured rate, round trip and loss to the ranks of ``group``, or with None to any rank.
 
     Training methods may send in subgroups. Among those with long round trips, the one that has sent most is
@@ -78,13 +78,13 @@ def path_of(group: dist.ProcessGroup | None) -> PathEstimate | None:
 def round_trip(group: dist.ProcessGroup) -> float:
     """Returns the seconds from this rank to the farthest one and back, or 0 if they are not known."""
     watch_connections(group)
-    path = path_of(group)
+    path = estimate_path(group)
     return 0.0 if path is None else path.round_trip_s
 
 
 def link_stats(group: dist.ProcessGroup | None) -> dict[str, float | None]:
-    """Returns `path_of` as the entries that every ``stats()`` has."""
-    path = path_of(group)
+    """Returns `estimate_path` as the entries that every ``stats()`` has."""
+    path = estimate_path(group)
     if path is None:
         return dict.fromkeys(("link_mbps", "link_is_lower_bound", "round_trip_s", "packet_loss"))
     return {
@@ -105,7 +105,7 @@ def _add_connections(monitor: Monitor, *, listeners: set[Address], with_nccl: bo
 def _may_be_distant_rank(connection: Connection) -> bool:
     """Ranks listen on ports that the system chooses, unlike stores, trackers and other services."""
     counters = connection.read()
-    if counters is None or counters.min_round_trip_s < DISTANT_S or not _PORT_RANGE.exists():
+    if counters is None or counters.min_round_trip_s < DISTANT_ROUND_TRIP_S or not _PORT_RANGE.exists():
         return False
     first_port = int(_PORT_RANGE.read_text().split()[0])
     return min(connection.local[1], connection.peer[1]) >= first_port

@@ -13,7 +13,7 @@ import torch
 from dance.codecs import _native
 from dance.codecs.coding import encode
 from dance.codecs.packet import Packet, is_on_gpu, kernel_flags, order_after_encode, with_payload
-from dance.distributed.streams import reach, record_event, start_download, upload
+from dance.distributed.streams import record_event, start_download, upload, wait_for_event
 from dance.errors import UnavailableError
 
 _CPU = torch.device("cpu")
@@ -67,7 +67,7 @@ class PacketDownload:
     def wait(self) -> list[Packet]:
         """Returns the packets on the host. Their `Packet.check_finite` reports what the kernels found."""
         for event in self._events:
-            reach(event)
+            wait_for_event(event)
         host_packets = list(self._packets)
         for index, payload in self._payloads.items():
             host_packets[index] = with_payload(self._packets[index], payload, self._flags.get(index))

@@ -41,9 +41,9 @@ class Direct(Transport):
         self._group = group
         self.stats = stats
         if device.type == "cuda":
-            self.watch = Stopwatch(device)
+            self.stopwatch = Stopwatch(device)
 
-    def over(self, group: dist.ProcessGroup) -> Direct:
+    def with_group(self, group: dist.ProcessGroup) -> Direct:
         transport = copy(self)
         transport._group = group
         return transport
@@ -89,7 +89,7 @@ class Direct(Transport):
     def _find_distant_wire(self, x: torch.Tensor) -> Wire | None:
         """Returns the wire of the group if gloo would carry ``x`` between distant ranks."""
         state = get_state(self._group)
-        over_gloo = state.over_host and (x.is_cpu or not has_nccl(self._group))
+        over_gloo = state.has_gloo and (x.is_cpu or not has_nccl(self._group))
         return state.wire if over_gloo and state.wire.is_distant else None
 
     def _count_bytes(self, request: Request, x: torch.Tensor) -> tuple[int, int]:

@@ -25,18 +25,18 @@ from dance.distributed.buffers import EXACT, EncodeBuffer, ScatteredBuffer
 from dance.distributed.bypass import bypass
 from dance.distributed.call_stats import describe
 from dance.distributed.codec_choice import choose_codecs
-from dance.distributed.group import GroupState, group_and_state
-from dance.distributed.hierarchy import GroupLike, Hierarchy, Sites, SitesOver, hierarchy_of, process_group
-from dance.distributed.lifetime import may_end
+from dance.distributed.group import GroupState, get_group_and_state
+from dance.distributed.hierarchy import GroupLike, Hierarchy, Sites, SitesOver, get_hierarchy, process_group
+from dance.distributed.lifetime import is_interruptible
 from dance.distributed.pieces import FlatBuffer
 from dance.distributed.profiling import begin_event, is_profiling
-from dance.distributed.request import CallId, Request, join
+from dance.distributed.request import CallId, Request, join_bundles
 from dance.distributed.residuals import CallFeedback
 from dance.distributed.route import Route
 from dance.distributed.sliced import Sliced, should_slice
 from dance.distributed.staging import is_staged
-from dance.distributed.streams import Download, Enqueued, reach, record_event
-from dance.distributed.timeouts import add_reason
+from dance.distributed.streams import Download, Enqueued, record_event, wait_for_event
+from dance.distributed.timeouts import add_likely_causes
 from dance.distributed.transport import Transport
 from dance.distributed.unawaited import keep_group, release_group
 from dance.distributed.work import CallStats, Pending, Waitable, Work, capture_exception
@@ -51,14 +51,14 @@ def submit(request: Request, group: GroupLike = None, *, sites: Sites | None = N
     """Executes a collective in ``group``, or in its ``sites``; returns the `Work` if it is asynchronous."""
     if sites is not None:
         group = SitesOver(sites, process_group(group))
-    torch_group, state = group_and_state(process_group(group))
+    torch_group, state = get_group_and_state(process_group(group))
     request.check()
-    levels = levels_of(request, group)
+    levels = find_call_hierarchy(request, group)
     if levels is not None:
         state = levels.state
     work = None
     try:
-        with state.beside(request.first.device):
+        with state.use_side_stream(request.first_tensor.device):
             execution = Execution(request, state, levels)
             execution.run(torch_group)
             work = execution.work
@@ -69,13 +69,15 @@ def submit(request: Request, group: GroupLike = None, *, sites: Sites | None = N
     return work if request.async_op else None
 
 
-def levels_of(request: Request, group: GroupLike) -> Hierarchy | None:
+def find_call_hierarchy(request: Request, group: GroupLike) -> Hierarchy | None:
     """Returns the sites between which ``request`` runs; None if it has a single level."""
-    return hierarchy_of(group, request.first.device) if request.may_have_levels() else None
+    return get_hierarchy(group, request.first_tensor.device) if request.may_have_levels() else None
 
 
 class Execution:
-    """One call, from the choice of its codecs to its statistics. Create and start it in `GroupState.beside`.
+    """One call, from the choice of its codecs to its statistics.
+
+    Create and start it in `GroupState.use_side_stream`.
 
     It holds no reference to the group: callbacks on gloo's threads may be the last to hold this object, and a
     thread that destroys its own group waits for itself.
@@ -96,13 +98,13 @@ class Execution:
         num_sent_shares = 1
         num_shares = 1
         if levels is not None:
-            num_sent_shares, num_shares = levels.shares(request.collective, request.source)
+            num_sent_shares, num_shares = levels.count_shares(request.collective, request.source)
         self.bundles, reason, self._choices = choose_codecs(request, state, num_shares)
         self._has_synced_policies = False
         self._outlives_group = False  # whether the call ends although the program destroys the group
         self.is_typical = True
         is_uncompressed = bool(reason) or all(bundle.uncompressed for bundle in self.bundles)
-        self.is_direct = request.has_direct and is_uncompressed
+        self.is_direct = request.allows_direct and is_uncompressed
         self.route = Route(request, state, levels, self.bundles, is_direct=self.is_direct)
         self.device = self.route.device
         self.stats = self._make_stats(reason)
@@ -118,7 +120,7 @@ class Execution:
         request = self.request
         world = self.state.world
         sizes = tuple([(bundle.codec, bundle.numel) for bundle in self.bundles])
-        description = describe(request.collective, sizes, world, request.first.dtype, request.two_hops)
+        description = describe(request.collective, sizes, world, request.first_tensor.dtype, request.two_hops)
         stats = CallStats(collective=request.collective, world=world, numel=description.numel, reason=reason)
         if self.is_direct:  # that transport counts its own bytes
             stats.algorithm = "direct"
@@ -162,7 +164,9 @@ class Execution:
         keys = [key for bundle in self.bundles for key in bundle.keys]
         call = self.state.next_call(request, keys)
         if request.num_targets is not None:
-            self.stats.raw_bytes = request.num_targets * self.stats.numel * request.first.element_size()
+            self.stats.raw_bytes = (
+                request.num_targets * self.stats.numel * request.first_tensor.element_size()
+            )
         transport = self._make_transport(group, call)
         if should_slice(request, self.bundles, transport):
             transport = Sliced(transport, is_read_only=self._is_lossless_source())
@@ -185,11 +189,13 @@ class Execution:
         if is_enqueued and request.nonfinite == "raise":
             self.work.check = self.stats.check_finite
         if not is_enqueued and request.feedback is not None:
-            self.state.encoding[self] = request.feedback, keys
+            self.state.residuals_in_use[self] = request.feedback, keys
         if is_enqueued:
             for flat_input in inputs:
                 flat_input.wait_for_copy()
-        self._outlives_group = not may_end(group)  # groups of fault-tolerant runs must stay interruptible
+        self._outlives_group = not is_interruptible(
+            group
+        )  # groups of fault-tolerant runs must stay interruptible
         self._start(group, transport, run_transport, held=(inputs, results))
 
     def _flatten_tensors(self, transport: Transport) -> tuple[list[FlatBuffer], list[FlatBuffer]]:
@@ -199,10 +205,10 @@ class Execution:
             copies = [tensor.detach().clone() for tensor in request.input_tensors()]
             flat_input = FlatBuffer(copies, self.device)
             return [flat_input], [FlatBuffer(request.results(), self.device, read=False)]
-        saves_memory = request.window_nbytes is not None and request.first.is_cpu
+        saves_memory = request.window_nbytes is not None and request.first_tensor.is_cpu
         if transport.works_in_spans and (saves_memory or request.largest_numel() > _MAX_COPY_NUMEL):
             has_momentum = request.feedback is not None and request.feedback.momentum
-            if request.first.device == self.device and not has_momentum:
+            if request.first_tensor.device == self.device and not has_momentum:
                 return [], []
         inputs = [FlatBuffer(bundle.tensors, self.device) for bundle in self.bundles]
         if request.outputs is not None:
@@ -241,11 +247,11 @@ class Execution:
     def _run_direct(self, group: dist.ProcessGroup) -> None:
         """Executes torch's own collective, with the residuals added to its input."""
         request = self.request
-        bundle = join(self.bundles, EXACT)
+        bundle = join_bundles(self.bundles, EXACT)
         if self._feedback is None:
             flat_input = FlatBuffer(bundle.tensors, self.device)
         else:
-            flat_input = self._feedback.added(bundle)
+            flat_input = self._feedback.add_to_input(bundle)
         result = flat_input
         if request.outputs is not None:
             result = FlatBuffer(request.outputs, self.device, read=False)
@@ -266,7 +272,7 @@ class Execution:
             if self._caller_waits():
                 pending.wait()
         except BaseException as error:
-            add_reason(error)
+            add_likely_causes(error)
             raise
         if not self._caller_waits():
             with suppress(RuntimeError):  # gloo's reduce_scatter has no future
@@ -284,7 +290,7 @@ class Execution:
         """Waits for torch's collective, stores its result, and ends the call."""
         error = capture_exception(partial(self._store_direct_result, pending, result))
         if error is not None:
-            add_reason(error)
+            add_likely_causes(error)
             error.__traceback__ = None  # its frames may lead back to the caller's, which hold the group
         timer = self.state.direct_timer
         self.stats.seconds = timer.duration_s(start_s, time.monotonic(), self.stats.raw_bytes)
@@ -292,7 +298,7 @@ class Execution:
 
     def _caller_waits(self) -> bool:
         """Returns whether a call on the host ends before it returns."""
-        return not self.request.async_op or is_staged(self.request.first.device)
+        return not self.request.async_op or is_staged(self.request.first_tensor.device)
 
     def _start(self, group: dist.ProcessGroup, transport: Transport, body: Body, held: object) -> None:
         """Enqueues ``body`` on the GPU, or runs it on the host once the GPU has computed the inputs."""
@@ -301,7 +307,7 @@ class Execution:
         if transport.is_enqueued:
             self._enqueue(transport, body, held)
             return
-        first = self.request.first
+        first = self.request.first_tensor
         inputs_ready = record_event(first.device) if first.is_cuda else None
         self._dispatch(group, transport, partial(self._run_timed, body, inputs_ready))
 
@@ -321,11 +327,11 @@ class Execution:
 
     def _run_timed(self, body: Body, inputs_ready: torch.cuda.Event | None, transport: Transport) -> None:
         """Runs ``body`` to its end, its kernels included. Earlier GPU work is not timed as this call."""
-        reach(inputs_ready)
+        wait_for_event(inputs_ready)
         start_s = time.monotonic()
         try:
             if self.device.type == "cuda":
-                with self.state.worker_side.completed(self.device):
+                with self.state.worker_stream.run_to_completion(self.device):
                     body(transport)
             else:
                 body(transport)
@@ -335,29 +341,29 @@ class Execution:
     def _enqueue(self, transport: Transport, body: Body, held: object) -> None:
         """Runs ``body`` without waiting for a GPU; the statistics are completed when that is done."""
         stats = self.stats
-        watch = transport.watch
+        watch = transport.stopwatch
         assert watch is not None
         on_gpu = self.device.type == "cuda"
         try:
             with bypass():
                 error_flags = body(transport)
         except BaseException as error:
-            add_reason(error)
+            add_likely_causes(error)
             self.is_typical = False
-            self._end(error, self.state.side.enqueued(self.device, held) if on_gpu else None)
+            self._end(error, self.state.side_stream.mark_end(self.device, held) if on_gpu else None)
             return
         watch.lap()
         download = None if error_flags is None else Download(error_flags)
         if on_gpu:
             if error_flags is not None:
                 stats.nonfinite_flag = error_flags.any().reshape(1)
-            stats.enqueued = self.state.side.enqueued(self.device, held)
+            stats.enqueued = self.state.side_stream.mark_end(self.device, held)
         stats.then(partial(stats.complete, watch, download))
         self._end(None, stats.enqueued)
 
     def _end(self, error: BaseException | None, enqueued: Enqueued | None = None) -> None:
         """Adds the call to the totals, reports its cost to the policies and completes its `Work`."""
-        self.state.encoding.pop(self, None)
+        self.state.residuals_in_use.pop(self, None)
         self.state.totals.add(self.stats, failed=error is not None)
         if error is None and self._choices and self.is_typical:
             error = capture_exception(self._report_cost)
@@ -373,7 +379,7 @@ class Execution:
 
 def _may_overwrite_input(request: Request) -> bool:
     """Returns whether a collective between pairs could store a result where it has yet to read."""
-    if not request.recv_spans or is_staged(request.first.device):  # the latter works on copies
+    if not request.recv_spans or is_staged(request.first_tensor.device):  # the latter works on copies
         return False
     inputs = [_find_addresses(tensor) for tensor in request.input_tensors() if tensor.numel()]
     outputs = [_find_addresses(tensor) for tensor in request.results() if tensor.numel()]

@@ -10,9 +10,9 @@ import torch.distributed as dist
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_tensors
 from dance.distributed.execution import submit
-from dance.distributed.group import get_state, group_and_state
+from dance.distributed.group import get_group_and_state, get_state
 from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.request import MIN_BYTES, CodecLike, Request, one_bundle
+from dance.distributed.request import MIN_BYTES, CodecLike, Request, make_bundle
 from dance.distributed.work import Work
 
 
@@ -52,7 +52,7 @@ def all_gather_into_tensor(
         )
     request = Request(
         collective="all_gather",
-        inputs=[one_bundle(input, codec, key)],
+        inputs=[make_bundle(input, codec, key)],
         outputs=[output],
         async_op=async_op,
         feedback=feedback,
@@ -106,7 +106,7 @@ def all_gather(
         )
     request = Request(
         collective="all_gather",
-        inputs=[one_bundle(tensor, codec, key)],
+        inputs=[make_bundle(tensor, codec, key)],
         outputs=tensor_list,
         async_op=async_op,
         feedback=feedback,
@@ -144,7 +144,7 @@ def broadcast(
         >>> dd.broadcast(weights, src=0, codec="bf16")
     """
     check_tensors("broadcast", tensor)
-    torch_group, state = group_and_state(process_group(group))
+    torch_group, state = get_group_and_state(process_group(group))
     if (src is None) == (group_src is None):
         raise ValueError(f"broadcast: expected either src or group_src, got {src} and {group_src}")
     if src is None:
@@ -153,7 +153,7 @@ def broadcast(
         source = _find_source("src", src, dist.get_process_group_ranks(torch_group))
     request = Request(
         collective="broadcast",
-        inputs=[one_bundle(tensor, codec, key)],
+        inputs=[make_bundle(tensor, codec, key)],
         source=source,
         num_targets=None if state.rank == source else 0,
         async_op=async_op,

@@ -20,11 +20,11 @@ from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Lossless
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.call_stats import DirectCallTimer
-from dance.distributed.connections import path_of, watch_connections
+from dance.distributed.connections import estimate_path, watch_connections
 from dance.distributed.device_packets import find_kernel_problem
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.request import CallId, Request
-from dance.distributed.settings_check import gather_over, gather_settings, has_gloo, has_nccl
+from dance.distributed.settings_check import GroupGather, gather_settings, has_gloo, has_nccl
 from dance.distributed.sockets import keep_alive
 from dance.distributed.streams import SideStream
 from dance.distributed.threads import Worker
@@ -52,10 +52,10 @@ class GroupState:
         self.rank = group.rank()
         self.world = group.size()
         self._group = weakref.ref(group)
-        self.over_host = has_gloo(group)
+        self.has_gloo = has_gloo(group)
         self._has_nccl = has_nccl(group)
         self.device = _CPU  # for small tensors that torch's own collectives reduce
-        if not self.over_host:
+        if not self.has_gloo:
             if not torch.cuda.is_available():
                 raise ValueError(
                     f"dance.distributed: the group's backends are {dist.get_backend_config(group)!r}, none "
@@ -64,18 +64,18 @@ class GroupState:
                 )
             self.device = torch.device("cuda", torch.cuda.current_device())
         self._has_kernels: bool | None = None  # at all ranks; None until they have agreed on it
-        self.side = SideStream()
+        self.side_stream = SideStream()
         # For calls in the group's thread, whose kernels must not queue behind the inputs of later calls.
-        self.worker_side = SideStream()
+        self.worker_stream = SideStream()
         watch_connections(group)
-        self._wire = Wire(group) if self.over_host else None
+        self._wire = Wire(group) if self.has_gloo else None
         keep_alive()
         self.worker = Worker("dance-collectives")
         self.totals = Totals()
         self.direct_timer = DirectCallTimer()
         self.calls = 0  # compressed ones; equal at all ranks
         # For each call in flight, the feedback and the keys whose residuals it may still change.
-        self.encoding: dict[object, tuple[ErrorFeedback, Sequence[str | None]]] = {}
+        self.residuals_in_use: dict[object, tuple[ErrorFeedback, Sequence[str | None]]] = {}
         self.repeats: dict[Hashable, Any] = {}  # see `repeats`
         self.auto: dict[bool, Any] = {}  # the policy of codec="auto", without and with feedback
         self.agreements: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()  # by policy
@@ -90,7 +90,7 @@ class GroupState:
         return self._wire
 
     def path(self) -> PathEstimate | None:
-        return path_of(self._group())
+        return estimate_path(self._group())
 
     def for_sites(self, rank: int, world: int) -> GroupState:
         """Returns the state of calls between ``world`` sites; it shares all but the order of its calls."""
@@ -100,22 +100,22 @@ class GroupState:
         state.calls = 0
         return state
 
-    def beside(self, device: torch.device) -> AbstractContextManager[None]:
+    def use_side_stream(self, device: torch.device) -> AbstractContextManager[None]:
         """Returns a context that enqueues its block in the group's stream if ``device`` is a GPU."""
         if device.type != "cuda":
             return nullcontext()
-        if not self.over_host:
+        if not self.has_gloo:
             self.device = device  # NCCL uses one GPU per rank
-        return self.side.entered(device)
+        return self.side_stream.run_after_current(device)
 
-    def route(self, device: torch.device, codecs: Iterable[Codec] = ()) -> Backend:
+    def choose_backend(self, device: torch.device, codecs: Iterable[Codec] = ()) -> Backend:
         """Returns the backend for tensors of ``device``. All ranks call it alike.
 
         Raises ValueError for ``codecs`` that the group cannot move.
         """
         on_gpu = device.type == "cuda" and self._has_nccl and self._kernels_work(device)
         unsized = [codec for codec in codecs if not codec.fixed_size and not isinstance(codec, Lossless)]
-        if self.over_host and (unsized or not on_gpu):
+        if self.has_gloo and (unsized or not on_gpu):
             return Backend(_CPU, is_gloo=True)
         if unsized:
             raise ValueError(
@@ -130,7 +130,7 @@ class GroupState:
         if self._has_kernels is None:
             group = self._group()
             local_report = {"problem": find_kernel_problem(device)}
-            reports = gather_settings(local_report, gather_over(group, device)) or [local_report]
+            reports = gather_settings(local_report, GroupGather(group, device)) or [local_report]
             problems = []
             for rank, report in enumerate(reports):
                 if report["problem"]:
@@ -155,7 +155,7 @@ class GroupState:
 
     def wait_for_residuals(self, feedback: ErrorFeedback, keys: Sequence[str | None]) -> None:
         """Waits for the calls in the group's thread if any of them still encodes one of ``keys``."""
-        for pending_feedback, pending_keys in list(self.encoding.values()):
+        for pending_feedback, pending_keys in list(self.residuals_in_use.values()):
             if pending_feedback is feedback and not set(keys).isdisjoint(pending_keys):
                 self.worker.drain()
                 return
@@ -171,11 +171,11 @@ _STATES: weakref.WeakKeyDictionary[dist.ProcessGroup, GroupState] = weakref.Weak
 
 def get_state(group: dist.ProcessGroup | None) -> GroupState:
     """Returns the state of ``group``; None is the default group."""
-    _, state = group_and_state(group)
+    _, state = get_group_and_state(group)
     return state
 
 
-def group_and_state(group: dist.ProcessGroup | None) -> tuple[dist.ProcessGroup, GroupState]:
+def get_group_and_state(group: dist.ProcessGroup | None) -> tuple[dist.ProcessGroup, GroupState]:
     """Returns the group (None: the default group) and its state, which the first call creates."""
     if group is None:
         group = dist.group.WORLD

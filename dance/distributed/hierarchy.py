@@ -19,10 +19,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
-from dance.distributed.group import get_state, group_and_state
-from dance.distributed.lifetime import may_end
-from dance.distributed.settings_check import gather_over
-from dance.distributed.torch_internals import new_group, store_of, timeout_of
+from dance.distributed.group import get_group_and_state, get_state
+from dance.distributed.lifetime import is_interruptible
+from dance.distributed.settings_check import GroupGather
+from dance.distributed.torch_internals import get_store, get_timeout, new_group
 
 Sites: TypeAlias = tuple[tuple[int, ...], ...]
 """The global ranks of each site."""
@@ -58,7 +58,7 @@ class Hierarchy:
 
     Attributes:
         sites: The group ranks of each site; this ``rank`` is ``sites[site][index]``.
-        within: The process group of this rank's site.
+        site_group: The process group of this rank's site.
         lanes: The process groups of the lanes that this rank serves, whose ranks are the numbers of sites.
         state: Replaces the group's state in two-level calls, with a site as one rank.
         in_call: Whether a call has begun that the site's ranks have not finished together.
@@ -67,14 +67,14 @@ class Hierarchy:
     def __init__(self, group: dist.ProcessGroup, sites: Sites) -> None:
         self.sites = [[dist.get_group_rank(group, rank) for rank in site] for site in sites]
         self.rank = group.rank()
-        self.site, self.index = self.place(self.rank)
+        self.site, self.index = self.locate_rank(self.rank)
         self.world = group.size()
         site_sizes = [len(site) for site in sites]
         self.size = site_sizes[self.site]
         self.num_lanes = max(site_sizes)
 
         prefix = f"{group.group_name} {sites}"
-        self.within = _new_subgroup(group, sites[self.site], f"{prefix} within")
+        self.site_group = _new_subgroup(group, sites[self.site], f"{prefix} within")
         self.lanes: dict[int, dist.ProcessGroup] = {}
         for lane in range(self.index, self.num_lanes, self.size):
             lane_ranks = [site[lane % len(site)] for site in sites]
@@ -88,21 +88,21 @@ class Hierarchy:
         self.state = group_state.for_sites(self.site, len(sites))
         self.in_call = False
 
-    def place(self, rank: int) -> tuple[int, int]:
+    def locate_rank(self, rank: int) -> tuple[int, int]:
         """Returns the site of a group rank, and its index there."""
         return next((site, ranks.index(rank)) for site, ranks in enumerate(self.sites) if rank in ranks)
 
-    def shares(self, collective: str, source: int | None = None) -> tuple[int, int]:
+    def count_shares(self, collective: str, source: int | None = None) -> tuple[int, int]:
         """Returns (k, n): this rank sends k / n times its input to other sites."""
         if source is not None:  # only the lane of the source crosses between sites
-            _, source_lane = self.place(source)
+            _, source_lane = self.locate_rank(source)
             return int(source_lane in self.lanes), 1
         if collective == "all_gather":
             return len(self.lanes), 1
         return len(self.lanes), self.num_lanes
 
 
-def sites_of(group: GroupLike) -> Sites | None:
+def parse_sites(group: GroupLike) -> Sites | None:
     """Returns the rows of a 2-D mesh or of a list of lists; None for anything else."""
     if isinstance(group, SitesOver):
         return group.sites
@@ -136,7 +136,7 @@ def process_group(group: GroupLike) -> dist.ProcessGroup | None:
     """Returns the process group of all ranks of ``group``; those of a mesh are in the order of its rows."""
     if group is None or isinstance(group, dist.ProcessGroup):
         return group
-    sites = sites_of(group)
+    sites = parse_sites(group)
     parent = None  # the group whose backends and timeout count
     if isinstance(group, DeviceMesh):
         parent = group.get_group(0)
@@ -148,7 +148,7 @@ def process_group(group: GroupLike) -> dist.ProcessGroup | None:
         return parent
 
     ranks = tuple(chain.from_iterable(sites))
-    world, _ = group_and_state(None)
+    world, _ = get_group_and_state(None)
     backends = dist.get_backend_config(parent)
     if ranks == tuple(range(world.size())) and backends == dist.get_backend_config(world):
         return None
@@ -163,16 +163,16 @@ def process_group(group: GroupLike) -> dist.ProcessGroup | None:
     return cache[ranks, backends]
 
 
-def hierarchy_of(group: GroupLike, device: torch.device) -> Hierarchy | None:
+def get_hierarchy(group: GroupLike, device: torch.device) -> Hierarchy | None:
     """Returns the hierarchy of a mesh, or of the machines that torchrun started a group on.
 
     None for a single machine, and for one rank on each. The first call for a group is a collective on
     ``device``.
     """
-    requested_sites = sites_of(group)
+    requested_sites = parse_sites(group)
     if requested_sites is None and not _may_have_sites():
         return None
-    flat_group, _ = group_and_state(process_group(group))
+    flat_group, _ = get_group_and_state(process_group(group))
     cache = _HIERARCHIES.setdefault(flat_group, {})
     if requested_sites not in cache:
         sites = requested_sites or _gather_machines(flat_group, device)
@@ -182,13 +182,11 @@ def hierarchy_of(group: GroupLike, device: torch.device) -> Hierarchy | None:
     return cache[requested_sites]
 
 
-def place_between_sites(
-    group: GroupLike, device: torch.device, sites: Sites | None = None
-) -> SitePlace | None:
+def find_site_place(group: GroupLike, device: torch.device, sites: Sites | None = None) -> SitePlace | None:
     """Returns this rank's place; None if calls in ``group``, or in its ``sites``, have a single level."""
     if sites is not None:
         group = SitesOver(sites, process_group(group))
-    hierarchy = hierarchy_of(group, device)
+    hierarchy = get_hierarchy(group, device)
     if hierarchy is None:
         return None
     lanes = range(hierarchy.index, hierarchy.num_lanes, hierarchy.size)
@@ -212,12 +210,12 @@ def _may_have_sites() -> bool:
 
 def _gather_machines(group: dist.ProcessGroup, device: torch.device) -> Sites | None:
     """Returns the ranks of each of torchrun's machines; None if two levels do not apply. A collective."""
-    if group.size() < 3 or may_end(group):
+    if group.size() < 3 or is_interruptible(group):
         return None
     rank = dist.get_rank()
     local_rank = int(os.environ.get("LOCAL_RANK", rank % int(os.environ["LOCAL_WORLD_SIZE"])))
     machine = int(os.environ.get("GROUP_RANK", rank - local_rank))
-    gather = gather_over(group, device)
+    gather = GroupGather(group, device)
     rows = gather(torch.tensor([machine], dtype=torch.int64, device="cpu")).tolist()
 
     ranks_by_machine: dict[int, list[int]] = {}
@@ -239,8 +237,8 @@ def _new_subgroup(parent: dist.ProcessGroup, ranks: Sequence[int], purpose: str)
         name,
         {global_rank: group_rank for group_rank, global_rank in enumerate(ranks)},
         backend=dist.get_backend(parent),
-        store=store_of(),
-        timeout=timeout_of(parent),
+        store=get_store(),
+        timeout=get_timeout(parent),
         members=ranks,
         device_id=parent.bound_device_id,
     )

@@ -18,11 +18,11 @@ from dance.distributed.torch_internals import PrefixStore, Store
 
 _UNUSED_TAG = (1 << 31) - 1  # no message ever has it
 _AT_ONCE = timedelta(milliseconds=1)  # gloo reads 0 as no timeout
-LOOK_S = 0.2  # between checks whether a group has ended
+POLL_S = 0.2  # between checks whether a group has ended
 _ENDED_AT_S: WeakKeyDictionary[dist.ProcessGroup, float] = WeakKeyDictionary()  # of the groups made here
 
 
-def make(
+def make_group(
     store: Store, name: str, nodes: Sequence[int], node: int, *, connect_s: float, timeout: timedelta
 ) -> dist.ProcessGroup:
     """Returns a gloo group of ``nodes``, whose ranks are their positions. All of them call it.
@@ -59,14 +59,14 @@ def make(
     return group
 
 
-def may_end(group: dist.ProcessGroup) -> bool:
+def is_interruptible(group: dist.ProcessGroup) -> bool:
     """Returns whether ``group`` may be destroyed while this process keeps running."""
     return group in _ENDED_AT_S
 
 
 def is_gone(group: dist.ProcessGroup | None) -> bool:
     """Returns whether ``group`` was interrupted long enough ago for gloo to have failed all that it can."""
-    return group is None or time.monotonic() > _ENDED_AT_S.get(group, math.inf) + LOOK_S
+    return group is None or time.monotonic() > _ENDED_AT_S.get(group, math.inf) + POLL_S
 
 
 def _global_ranks(nodes: Sequence[int], node: int, default_rank: int) -> dict[int, int]:

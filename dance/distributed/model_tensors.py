@@ -17,9 +17,9 @@ from dance.codecs import DTYPES, _native
 from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet
 from dance.distributed.gathers import broadcast
-from dance.distributed.hierarchy import GroupLike, place_between_sites, process_group
+from dance.distributed.hierarchy import GroupLike, find_site_place, process_group
 from dance.distributed.pieces import Pieces
-from dance.distributed.settings_check import Gather, by_value, gather_over, gather_settings
+from dance.distributed.settings_check import Gather, GroupGather, describe_differences, gather_settings
 from dance.distributed.staging import working_device
 from dance.plan import broadcast_sends
 
@@ -43,7 +43,7 @@ class ModelTensors:
     buffers: dict[str, torch.Tensor]
 
     @classmethod
-    def of(cls, caller: str, parameters: Parameters) -> ModelTensors:
+    def from_parameters(cls, caller: str, parameters: Parameters) -> ModelTensors:
         """Classifies ``parameters``. Raises ValueError if none is trained.
 
         If all are frozen and were not given as a module, all count as trained: the caller changes them
@@ -59,14 +59,14 @@ class ModelTensors:
             raise ValueError(
                 f"{caller}: expected names with tensors; pass module.named_parameters(), or the module"
             )
-        tensors = distinct(items)
+        tensors = drop_tied(items)
         trained = {name: tensor for name, tensor in tensors.items() if not is_frozen(tensor)}
         if not trained and not is_module:
             trained = tensors
         if not trained:
             raise ValueError(f"{caller}: expected at least one parameter that requires a gradient, got none")
         frozen = {name: tensor for name, tensor in tensors.items() if name not in trained}
-        return cls(caller=caller, trained=trained, frozen=frozen, buffers=distinct(buffers.items()))
+        return cls(caller=caller, trained=trained, frozen=frozen, buffers=drop_tied(buffers.items()))
 
     def without(self, names: Container[str]) -> ModelTensors:
         """Returns these tensors except for ``names``."""
@@ -112,8 +112,8 @@ class ModelTensors:
         shapes or which parameters are trained.
         """
         torch_group = process_group(group)
-        site_place = place_between_sites(group, self.device) if hierarchical else None
-        gather = gather_over(torch_group, self.device)
+        site_place = find_site_place(group, self.device) if hierarchical else None
+        gather = GroupGather(torch_group, self.device)
         check_layouts(self.caller, gather_settings(self._describe_layout(), gather) or [])
         rank = dist.get_rank(torch_group)
         world = dist.get_world_size(torch_group)
@@ -128,9 +128,9 @@ class ModelTensors:
             send = partial(broadcast, group=group, group_src=0, codec="none")
             num_copies = broadcast_sends(site, num_sites) if 0 in lanes else 0
 
-        tensors = [values_of(tensor) for kind in kinds for tensor in kind.values()]
+        tensors = [get_local_values(tensor) for kind in kinds for tensor in kind.values()]
         num_bytes = 0
-        for same_dtype in _group_by_dtype(differing(tensors, gather)):
+        for same_dtype in _group_by_dtype(find_differing(tensors, gather)):
             pieces = Pieces(same_dtype)
             for span in pieces.spans(_BROADCAST_NBYTES // same_dtype[0].element_size()):
                 values = pieces.gather(span).to(working_device(self.device))
@@ -150,7 +150,7 @@ class ModelTensors:
 def check_layouts(caller: str, layouts: Sequence[Mapping[str, Any]]) -> None:
     """Raises ValueError if the ranks' descriptions of their tensors, by name, differ."""
     for name in dict.fromkeys(name for layout in layouts for name in layout):
-        if values := by_value(layouts, name, "rank"):
+        if values := describe_differences(layouts, name, "rank"):
             raise ValueError(
                 f"{caller}: ranks differ in {name!r}: {values}; pass the same model at all ranks"
             )
@@ -168,7 +168,7 @@ def digest(tensor: torch.Tensor) -> int:
     return int.from_bytes(checksums.digest()[:7], "little")
 
 
-def differing(tensors: Sequence[torch.Tensor], gather: Gather) -> list[torch.Tensor]:
+def find_differing(tensors: Sequence[torch.Tensor], gather: Gather) -> list[torch.Tensor]:
     """Returns those of ``tensors`` that are not equal at all ranks."""
     digests = [digest(tensor) for tensor in tensors]
     summary = hashlib.sha256(repr(digests).encode()).hexdigest()
@@ -179,16 +179,16 @@ def differing(tensors: Sequence[torch.Tensor], gather: Gather) -> list[torch.Ten
     return list(compress(tensors, differs.tolist()))
 
 
-def values_of(tensor: torch.Tensor) -> torch.Tensor:
+def get_local_values(tensor: torch.Tensor) -> torch.Tensor:
     """Returns ``tensor`` without autograd; of a sharded one (FSDP2), this rank's shard."""
     detached: Any = tensor.detach()
     values: torch.Tensor = detached.to_local() if hasattr(detached, "device_mesh") else detached
     return values
 
 
-def real_values_of(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns `values_of`, with complex numbers viewed as pairs of reals; a lazy conjugate has no view."""
-    values = values_of(tensor)
+def get_real_values(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns `get_local_values`, with complex numbers as pairs of reals; a lazy conjugate has no view."""
+    values = get_local_values(tensor)
     if values.is_complex() and not values.is_conj():
         return values.unsqueeze(-1).view(values.dtype.to_real())
     return values
@@ -228,7 +228,7 @@ def is_frozen(tensor: torch.Tensor) -> bool:
     return isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
 
 
-def in_groups(tensors: Iterable[torch.Tensor], max_nbytes: int) -> Iterator[list[torch.Tensor]]:
+def group_by_size(tensors: Iterable[torch.Tensor], max_nbytes: int) -> Iterator[list[torch.Tensor]]:
     """Yields small tensors in groups of up to ``max_nbytes``, because a call for each would take longer, and
     larger ones alone.
     """
@@ -245,12 +245,12 @@ def in_groups(tensors: Iterable[torch.Tensor], max_nbytes: int) -> Iterator[list
         yield group
 
 
-def distinct(named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+def drop_tied(named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
     """Sorts tensors by name, without tied weights that ``state_dict()`` has under a second name."""
     seen = set()
     tensors = {}
     for name, tensor in sorted(dict(named).items(), key=lambda item: item[0]):
-        values = values_of(tensor)
+        values = get_local_values(tensor)
         place = values.device, values.data_ptr(), values.shape, values.stride(), values.dtype
         if values.numel() == 0 or place not in seen:
             tensors[name] = tensor

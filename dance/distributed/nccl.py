@@ -48,11 +48,11 @@ class _InMemory(EncodeBuffer):
         super().__init__(source.codec, values, None, source.key, source.seed, source.step, source.rank)
         self._source = source
 
-    def residual_of(self, span: Span) -> torch.Tensor | None:
-        return self._source.residual_of(span)
+    def get_residual(self, span: Span) -> torch.Tensor | None:
+        return self._source.get_residual(span)
 
-    def keep(self, span: Span, residual: torch.Tensor, sent: Packet | None) -> None:
-        self._source.keep(span, residual, sent)
+    def store_residual(self, span: Span, residual: torch.Tensor, sent: Packet | None) -> None:
+        self._source.store_residual(span, residual, sent)
 
 
 @dataclass(frozen=True)
@@ -78,7 +78,7 @@ class Nccl(Transport):
     The group communicates on ``comm_device``. ``watch`` times coding and communication in turn.
     """
 
-    watch: Stopwatch
+    stopwatch: Stopwatch
 
     def __init__(
         self,
@@ -93,12 +93,12 @@ class Nccl(Transport):
         self.world = group.size()
         self.stats = stats
         self.comm_device = comm_device
-        self.watch = watch
+        self.stopwatch = watch
         self._call = call
         self._flags: list[torch.Tensor | None] = []  # the `kernel_flags` of each packet encoded here
         self._has_compared_calls = False  # in an exchange of sizes within `group`
 
-    def over(self, group: dist.ProcessGroup) -> Nccl:
+    def with_group(self, group: dist.ProcessGroup) -> Nccl:
         transport = copy(self)
         transport.group = group
         transport.rank = group.rank()
@@ -158,12 +158,12 @@ class Nccl(Transport):
 
     def _all_reduce_buffer(self, buffer: EncodeBuffer, request: Request) -> None:
         """All-reduces a buffer of any kind; one that streams is read and stored as a whole."""
-        in_memory = _InMemory(buffer) if buffer.streams else buffer
+        in_memory = _InMemory(buffer) if buffer.is_streamed else buffer
         numel = len(in_memory.values)
         if buffer.gathers:  # it combines the vectors of all ranks by itself
             vectors = in_memory.values.new_empty(self.world, numel)
             self._all_gather(in_memory, vectors)
-            buffer.store_each(vectors.unbind())
+            buffer.store_gathered(vectors.unbind())
             return
         if self.world > 1:
             self._all_reduce(in_memory, request.mean, request.two_hops)
@@ -172,7 +172,7 @@ class Nccl(Transport):
     def _all_reduce(self, buffer: EncodeBuffer, mean: bool, two_hops: bool) -> None:
         numel = buffer.values.numel()
         dtype = str(buffer.values.dtype).removeprefix("torch.")
-        buffer.begin()
+        buffer.correct_momentum()
         if numel and two_shot(buffer.codec, numel, self.world, dtype, two_hops=two_hops):
             self._all_reduce_in_shards(buffer, mean)
         else:
@@ -201,7 +201,7 @@ class Nccl(Transport):
                 decode(packet, out=buffer.values[start:stop], weight=weight)
 
     def _reduce_scatter(self, buffer: EncodeBuffer, output: torch.Tensor, mean: bool) -> None:
-        buffer.begin()
+        buffer.correct_momentum()
         shard_numel = output.numel()
         spans = [(rank * shard_numel, (rank + 1) * shard_numel) for rank in range(self.world)]
         packets = self._collect_shard(buffer, spans, feedback=True)
@@ -209,7 +209,7 @@ class Nccl(Transport):
             buffer.add(packets, output, mean=mean)
 
     def _all_gather(self, buffer: EncodeBuffer, output: torch.Tensor) -> None:
-        buffer.begin()
+        buffer.correct_momentum()
         packets = dict(enumerate(self._gather_packets(buffer)))
         rows = output.view(self.world, buffer.values.numel())
         if buffer.keeps_all_bits() and output.dtype == buffer.values.dtype:
@@ -222,7 +222,7 @@ class Nccl(Transport):
         numel = buffer.values.numel()
         messages = {}
         if self.rank == root:
-            buffer.begin()
+            buffer.correct_momentum()
             message = self._encode_for_all(buffer)
             messages = dict.fromkeys(range(self.world), message)
             payload = message.memory
@@ -245,7 +245,7 @@ class Nccl(Transport):
     def _all_to_all(
         self, buffer: EncodeBuffer, send_spans: Mapping[int, Span], outputs: Mapping[int, torch.Tensor]
     ) -> None:
-        buffer.begin()
+        buffer.correct_momentum()
         recv_numels = {sender: output.numel() for sender, output in outputs.items()}
         for sender, packet in self._exchange_spans(buffer, send_spans, recv_numels).items():
             decode(packet, out=outputs[sender])
@@ -255,7 +255,7 @@ class Nccl(Transport):
     def _neighbor_exchange(
         self, buffer: EncodeBuffer, targets: Sequence[int], outputs: Mapping[int, torch.Tensor]
     ) -> None:
-        buffer.begin()
+        buffer.correct_momentum()
         messages = {}
         if targets:
             messages = dict.fromkeys(targets, self._encode_for_all(buffer))
@@ -304,7 +304,7 @@ class Nccl(Transport):
         numel = _count_elements(spans[self.rank])
         payload = buffer.values.new_empty(numel * buffer.values.element_size(), dtype=torch.uint8)
         exact_packet = wrap_payload(EXACT, numel, buffer.dtype, payload)
-        buffer.encode_own(spans[self.rank], exact_packet, feedback=feedback)
+        buffer.encode_local_part(spans[self.rank], exact_packet, feedback=feedback)
         self._flags.append(kernel_flags(exact_packet))
         recv_numels = dict.fromkeys(range(self.world), numel)
         packets = self._exchange_spans(buffer, dict(enumerate(spans)), recv_numels)
@@ -389,14 +389,14 @@ class Nccl(Transport):
 
     def _communicate(self, collective: partial[Any], out: torch.Tensor, *inputs: torch.Tensor) -> None:
         """Calls ``collective(out, *inputs)``, one of torch's, with tensors on `comm_device`."""
-        self.watch.lap()
+        self.stopwatch.lap()
         tensors = [tensor.to(self.comm_device) for tensor in (out, *inputs)]
         if self.observer is not None:
             self.observer(collective, tensors)
         collective(*tensors, async_op=True).wait()  # with NCCL the stream waits, not the host
         if tensors[0] is not out:
             out.copy_(tensors[0])
-        self.watch.lap()
+        self.stopwatch.lap()
 
     def _count_per_peer(self, nbytes: int) -> None:
         self.stats.bytes_sent += (self.world - 1) * nbytes

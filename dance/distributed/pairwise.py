@@ -9,9 +9,9 @@ import torch
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_tensors
 from dance.distributed.execution import submit
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.request import MIN_BYTES, CodecLike, Request, is_policy, one_bundle
+from dance.distributed.request import MIN_BYTES, CodecLike, Request, is_policy, make_bundle
 from dance.distributed.work import Work
 
 
@@ -44,7 +44,7 @@ def all_to_all_single(
         >>> dd.all_to_all_single(received, tokens, codec="fp8")
     """
     check_tensors("all_to_all_single", output, input)
-    group, state = group_and_state(process_group(group))
+    group, state = get_group_and_state(process_group(group))
     # Equal parts are an empty list, as in torch.
     input_sizes = [] if input_split_sizes is None else list(input_split_sizes)
     output_sizes = [] if output_split_sizes is None else list(output_split_sizes)
@@ -57,7 +57,7 @@ def all_to_all_single(
             )
     request = Request(
         collective="all_to_all",
-        inputs=[one_bundle(input, codec, None)],
+        inputs=[make_bundle(input, codec, None)],
         outputs=[output],
         send_spans=dict(enumerate(_split_into_spans("input", input, input_sizes, state.world))),
         recv_spans=dict(enumerate(_split_into_spans("output", output, output_sizes, state.world))),
@@ -123,7 +123,7 @@ def neighbor_exchange(
         >>> dd.neighbor_exchange([received], x, [(rank + 1) % world], sources=[(rank - 1) % world])
     """
     check_tensors("neighbor_exchange", tensor, *tensor_list)
-    group, state = group_and_state(process_group(group))
+    group, state = get_group_and_state(process_group(group))
     senders = list(neighbors) if sources is None else list(sources)
     for rank in (*neighbors, *senders):
         if not 0 <= rank < state.world or rank == state.rank:
@@ -140,7 +140,7 @@ def neighbor_exchange(
         )
     request = Request(
         collective="neighbor_exchange",
-        inputs=[one_bundle(tensor, codec, key)],
+        inputs=[make_bundle(tensor, codec, key)],
         outputs=list(tensor_list) or [tensor.new_empty(0)],
         send_spans=dict.fromkeys(neighbors, (0, numel)),
         recv_spans={rank: (k * numel, (k + 1) * numel) for k, rank in enumerate(senders)},
@@ -150,6 +150,6 @@ def neighbor_exchange(
         seed=seed,
         nonfinite=nonfinite,
         hierarchical=False,
-        has_direct=False,
+        allows_direct=False,
     )
     return submit(request, group)

@@ -26,12 +26,16 @@ class Downloads:
     """
 
     def __init__(self, packets: Iterable[Packet] = (), tensors: Iterable[torch.Tensor] = ()) -> None:
-        gpu_packets = [packet for packet in dict.fromkeys(packets) if device_of(packet).type == "cuda"]
+        gpu_packets = [
+            packet for packet in dict.fromkeys(packets) if get_packet_device(packet).type == "cuda"
+        ]
         gpu_tensors = [tensor for tensor in tensors if tensor.is_cuda]
-        devices = {device_of(packet) for packet in gpu_packets} | {tensor.device for tensor in gpu_tensors}
+        devices = {get_packet_device(packet) for packet in gpu_packets} | {
+            tensor.device for tensor in gpu_tensors
+        }
         with ExitStack() as stack:
             for device in devices:
-                stack.enter_context(_SIDE_STREAM.entered(device))
+                stack.enter_context(_SIDE_STREAM.run_after_current(device))
             tensor_downloads = {tensor: Download(tensor) for tensor in gpu_tensors}
             packet_download = PacketDownload(gpu_packets)
         # Last to first: once the last copy has arrived, all have.
@@ -52,7 +56,7 @@ class Downloads:
         return self._tensors.get(tensor, tensor)
 
 
-def device_of(packet: Packet) -> torch.device:
+def get_packet_device(packet: Packet) -> torch.device:
     """Returns the GPU of a packet that was encoded from a CUDA tensor or moved there, and else the CPU."""
     if is_on_gpu(packet) and isinstance(packet.payload, torch.Tensor):
         return packet.payload.device
@@ -61,7 +65,7 @@ def device_of(packet: Packet) -> torch.device:
 
 def move_packet(packet: Packet, device: torch.device) -> Packet:
     """Returns ``packet`` on ``device``, for use in the current stream. An upload does not wait."""
-    if device_of(packet) == device:
+    if get_packet_device(packet) == device:
         return packet
     packet = Downloads([packet]).get_packet(packet)
     if device.type != "cuda" or is_on_gpu(packet):  # the latter if it is of CuPy
@@ -85,7 +89,7 @@ def upload_tensor(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
 @contextmanager
 def _uploading(device: torch.device) -> Iterator[None]:
     """Runs its block beside the work in the current stream, whose later work waits for it."""
-    side_stream = _SIDE_STREAM.stream_of(device)
+    side_stream = _SIDE_STREAM.get_stream(device)
     with use_stream(side_stream):
         yield
     torch.cuda.current_stream(device).wait_stream(side_stream)

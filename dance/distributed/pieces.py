@@ -126,7 +126,7 @@ class Pieces:
         self._ends = list(accumulate(tensor.numel() for tensor in self.tensors))
         self.numel = self._ends[-1] if self._ends else 0
 
-    def is_plain(self) -> bool:
+    def is_flat_cpu_float32(self) -> bool:
         """Returns whether all tensors are contiguous float32 in the CPU's memory."""
         return all(
             tensor.dtype is torch.float32 and tensor.is_cpu and tensor.is_contiguous() and not tensor.is_neg()
@@ -147,7 +147,7 @@ class Pieces:
             tensor = self.tensors[index]
             end = self._ends[index]
             offset = end - tensor.numel()
-            views += blocks(tensor, start - offset, min(stop, end) - offset)
+            views += slice_elements(tensor, start - offset, min(stop, end) - offset)
             start = end
             index += 1
         return views
@@ -163,12 +163,12 @@ class Pieces:
             return first if first.dim() == 1 else first.view(-1)
         values = first.new_empty(span[1] - span[0], dtype=dtype)
         if read:
-            torch._foreach_copy_(shaped(values, views), views)
+            torch._foreach_copy_(unflatten_like(values, views), views)
         return values
 
     def copy_to(self, vector: torch.Tensor) -> None:
         """Copies all elements to ``vector``."""
-        torch._foreach_copy_(shaped(vector, self.tensors), self.tensors)
+        torch._foreach_copy_(unflatten_like(vector, self.tensors), self.tensors)
 
     def scatter(self, span: Span, values: torch.Tensor) -> None:
         """Writes the vector ``values`` to the elements of ``span``, unless it is a view of them."""
@@ -180,10 +180,10 @@ class Pieces:
         views = self.views(span)
         if views[0].data_ptr() != values.data_ptr():
             with torch.inference_mode(views[0].is_inference()):
-                torch._foreach_copy_(views, shaped(values, views))
+                torch._foreach_copy_(views, unflatten_like(values, views))
 
 
-def blocks(tensor: torch.Tensor, start: int, stop: int) -> list[torch.Tensor]:
+def slice_elements(tensor: torch.Tensor, start: int, stop: int) -> list[torch.Tensor]:
     """Returns views of ``tensor`` that hold its elements ``start`` to ``stop``, in the order of its shape."""
     if stop - start == tensor.numel():
         return [tensor]
@@ -196,18 +196,18 @@ def blocks(tensor: torch.Tensor, start: int, stop: int) -> list[torch.Tensor]:
     start_row, start_column = divmod(start, row_numel)
     stop_row, stop_column = divmod(stop, row_numel)
     if start_column and start_row == stop_row:
-        return blocks(tensor[start_row], start_column, stop_column)
+        return slice_elements(tensor[start_row], start_column, stop_column)
     views = []
     if start_column:
-        views += blocks(tensor[start_row], start_column, row_numel)
+        views += slice_elements(tensor[start_row], start_column, row_numel)
         start_row += 1
     if stop_row > start_row:
         views.append(tensor[start_row:stop_row])
     if stop_column:
-        views += blocks(tensor[stop_row], 0, stop_column)
+        views += slice_elements(tensor[stop_row], 0, stop_column)
     return views
 
 
-def shaped(vector: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+def unflatten_like(vector: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     """Returns consecutive views of ``vector`` with the shapes of ``like``."""
     return list(torch._utils._unflatten_dense_tensors(vector, like))  # type: ignore[no-untyped-call]

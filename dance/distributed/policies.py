@@ -20,9 +20,9 @@ from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Uncompressed
 from dance.distributed.direct import gather_at_once
 from dance.distributed.group import GroupState, get_state
-from dance.distributed.request import NONE, Bundle, Request, dtype_text, join
+from dance.distributed.request import NONE, Bundle, Request, format_dtype, join_bundles
 from dance.distributed.streams import Download, upload
-from dance.distributed.timeouts import lost
+from dance.distributed.timeouts import describe_failure
 from dance.distributed.work import CallStats
 from dance.errors import PeerError
 from dance.plan import plan
@@ -82,12 +82,12 @@ def ask(
     direct_reason = ""
     for policy_bundles in bundles_by_policy.values():
         policy = policy_bundles[0].codec
-        bundle = join(policy_bundles, None)
+        bundle = join_bundles(policy_bundles, None)
         choice = _choose_codec(policy, bundle, request, state, num_shares)
         bundle.codec = choice.codec
         bundles.append(bundle)
         choices.append(choice)
-        if bundle.uncompressed and request.has_direct:
+        if bundle.uncompressed and request.allows_direct:
             # For all bundles: if large ones gain nothing, a second message won't pay.
             direct_reason = "policy"
 
@@ -105,14 +105,14 @@ def _choose_codec(
     if policy not in state.agreements:
         state.agreements[policy] = Agreement(policy)
     call_number = state.agreements[policy].begin()
-    common_device = state.route(request.first.device).common_device
+    common_device = state.choose_backend(request.first_tensor.device).common_device
     send = Send(
         kind=request.collective,
         target=bundle.keys[0] or "",
         round=call_number,
         numel=math.ceil(bundle.numel / num_shares),
         world=state.world,
-        dtype=dtype_text(request.first.dtype),
+        dtype=format_dtype(request.first_tensor.dtype),
         feedback=request.feedback is not None,
         device=common_device.type,
         two_hops=request.two_hops,
@@ -126,7 +126,7 @@ def _compute_byte_shares(
     request: Request, bundles: Sequence[Bundle], world: int, *, is_direct: bool
 ) -> list[float]:
     """Returns the fraction of the call's bytes that each bundle causes."""
-    dtype = dtype_text(request.first.dtype)
+    dtype = format_dtype(request.first_tensor.dtype)
     sizes = []
     for bundle in bundles:
         codec = NONE if is_direct else bundle.codec
@@ -235,7 +235,7 @@ class Agreement:
 def _start_exchange(measurements: torch.Tensor, group: dist.ProcessGroup) -> tuple[dist.Work, torch.Tensor]:
     """Returns torch's work, and rows that then have the same maximum as all ranks' ``measurements``."""
     state = get_state(group)
-    if state.over_host and state.wire.is_distant:
+    if state.has_gloo and state.wire.is_distant:
         rows = measurements.new_empty(state.world, *measurements.shape)
         return gather_at_once(rows.view(-1), measurements.view(-1), group), rows
     work = dist.all_reduce(measurements, dist.ReduceOp.MAX, group=group, async_op=True)
@@ -248,4 +248,4 @@ def _as_peer_error() -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        raise PeerError(lost("policy: the exchange of measurements", error)) from error
+        raise PeerError(describe_failure("policy: the exchange of measurements", error)) from error

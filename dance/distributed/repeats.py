@@ -14,15 +14,15 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import Codec
-from dance.distributed.buffers import EncodeBuffer, placeholder
+from dance.distributed.buffers import EncodeBuffer, make_placeholder
 from dance.distributed.direct import Direct
-from dance.distributed.execution import Execution, levels_of
+from dance.distributed.execution import Execution, find_call_hierarchy
 from dance.distributed.gloo.transport import Gloo
-from dance.distributed.group import GroupState, get_state, group_and_state
+from dance.distributed.group import GroupState, get_group_and_state, get_state
 from dance.distributed.hierarchy import GroupLike, process_group
 from dance.distributed.profiling import is_profiling
-from dance.distributed.request import Request, is_policy, one_bundle
-from dance.distributed.timeouts import add_reason
+from dance.distributed.request import Request, is_policy, make_bundle
+from dance.distributed.timeouts import add_likely_causes
 from dance.distributed.work import CallStats
 
 _MAX_REPEATS = 1024  # of a group
@@ -32,12 +32,12 @@ def repeat(tensor: torch.Tensor, group: GroupLike, arguments: Hashable) -> bool:
     """All-reduces ``tensor`` if a call with these ``arguments`` was remembered; returns whether it did."""
     if not _is_plain(tensor, group) or is_profiling():
         return False
-    torch_group, state = group_and_state(process_group(group))
+    torch_group, state = get_group_and_state(process_group(group))
     try:
         remembered = state.repeats.get((arguments, tensor.numel(), tensor.dtype))
     except TypeError:  # an argument cannot be hashed
         return False
-    if remembered is None or not state.over_host:
+    if remembered is None or not state.has_gloo:
         return False
     remembered.run(tensor if tensor.dim() == 1 else tensor.view(-1), torch_group, state)
     return True
@@ -46,17 +46,21 @@ def repeat(tensor: torch.Tensor, group: GroupLike, arguments: Hashable) -> bool:
 def remember(request: Request, group: GroupLike, arguments: Hashable) -> None:
     """Prepares `repeat` for a synchronous all-reduce without feedback that has just succeeded."""
     [bundle] = request.inputs
-    tensor = request.first
+    tensor = request.first_tensor
     if is_policy(bundle.codec) or not isinstance(bundle.codec, str | Codec | None):
         return
-    if not request.compressible or not _is_plain(tensor, group) or levels_of(request, group) is not None:
+    if (
+        not request.compressible
+        or not _is_plain(tensor, group)
+        or find_call_hierarchy(request, group) is not None
+    ):
         return
     state = get_state(process_group(group))
-    if state.over_host:
+    if state.has_gloo:
         if len(state.repeats) >= _MAX_REPEATS:
             state.repeats.clear()
-        vector = placeholder(tensor.numel(), tensor.dtype, tensor.device)
-        request = replace(request, inputs=[one_bundle(vector, bundle.codec, bundle.keys[0])])
+        vector = make_placeholder(tensor.numel(), tensor.dtype, tensor.device)
+        request = replace(request, inputs=[make_bundle(vector, bundle.codec, bundle.keys[0])])
         state.repeats[arguments, tensor.numel(), tensor.dtype] = _Repeat(Execution(request, state))
 
 
@@ -106,7 +110,7 @@ class _Repeat:
         try:
             Direct(group, stats, x.device).run(self._request, [buffer], x).wait()
         except BaseException as error:
-            add_reason(error)
+            add_likely_causes(error)
             raise
         if self._request.mean:
             with torch.inference_mode(x.is_inference()):

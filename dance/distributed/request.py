@@ -47,12 +47,12 @@ class Bundle:
         return isinstance(self.codec, Uncompressed)
 
 
-def one_bundle(tensor: torch.Tensor, codec: CodecLike, key: str | None) -> Bundle:
+def make_bundle(tensor: torch.Tensor, codec: CodecLike, key: str | None) -> Bundle:
     """Returns the bundle of a single tensor."""
     return Bundle(codec, (tensor,), (key,), (tensor.shape,))
 
 
-def join(bundles: Sequence[Bundle], codec: CodecLike) -> Bundle:
+def join_bundles(bundles: Sequence[Bundle], codec: CodecLike) -> Bundle:
     """Returns the tensors of all bundles in one."""
     if len(bundles) == 1:  # keeps the tuples, by which `residuals` finds residuals again
         return Bundle(codec, bundles[0].tensors, bundles[0].keys, bundles[0].shapes)
@@ -76,7 +76,7 @@ class Request:
         send_spans: The span of the input for each rank, in a collective between pairs.
         recv_spans: The span of the output from each rank, likewise.
         num_targets: How many ranks receive this rank's input, if the collective does not determine it.
-        has_direct: Whether torch's own collective may send uncompressed data. Otherwise packets do.
+        allows_direct: Whether torch's own collective may send uncompressed data. Otherwise packets do.
         two_hops: Owners of shards add up sparse packets (`dance.plan.for_two_hops`) and small ones, too, and
             encode the sum again, so that a rank's traffic does not grow with the world size.
         window_nbytes: Asks an all-reduce for smaller windows than usual, which it sends one after
@@ -99,7 +99,7 @@ class Request:
     seed: int | None = None
     nonfinite: str = "raise"
     hierarchical: bool = True
-    has_direct: bool = True
+    allows_direct: bool = True
     two_hops: bool = False
     window_nbytes: int | None = None
     star: bool = False
@@ -107,7 +107,7 @@ class Request:
 
     def __post_init__(self) -> None:
         op = self.op
-        self.first = self.inputs[0].tensors[0]  # all tensors have its dtype and device
+        self.first_tensor = self.inputs[0].tensors[0]  # all tensors have its dtype and device
         self.mean = op is not None and op is not _SUM and bool(op == _AVG)
         # Sums, and collectives that only move data; other reductions cannot be compressed.
         self.compressible = op is None or op is _SUM or self.mean or bool(op == _SUM)
@@ -129,7 +129,7 @@ class Request:
 
     def may_have_levels(self) -> bool:
         """Returns whether the call runs in two levels if its group has sites."""
-        dtype = self.first.dtype
+        dtype = self.first_tensor.dtype
         if not (self.hierarchical and self.compressible):
             return False
         # A sum that gloo refuses has to fail in one level: within a site it would leave the site unusable.
@@ -144,7 +144,7 @@ class Request:
         """Raises ValueError for invalid arguments."""
         name = self.collective
         feedback = self.feedback
-        first = self.first
+        first = self.first_tensor
         if self.nonfinite not in ("raise", "zero"):
             raise ValueError(f"{name}: expected nonfinite 'raise' or 'zero', got {self.nonfinite!r}")
         if feedback is not None and not isinstance(feedback, ErrorFeedback):
@@ -163,7 +163,7 @@ class Request:
                 )
         if self.mean and not (first.is_floating_point() or first.is_complex()):
             raise ValueError(
-                f"{name}: AVG needs a floating-point dtype, got {dtype_text(first.dtype)}; cast first, or "
+                f"{name}: AVG needs a floating-point dtype, got {format_dtype(first.dtype)}; cast first, or "
                 "pass op=ReduceOp.SUM"
             )
         if feedback is not None and not self.compressible:
@@ -173,11 +173,11 @@ class Request:
         """Raises ValueError if ``codec`` cannot encode the tensors or cannot be used with the feedback."""
         if isinstance(codec, Uncompressed):
             return
-        dtype = self.first.dtype
-        if dtype not in FLOATS and not (isinstance(codec, Lossless) and self.has_direct):
+        dtype = self.first_tensor.dtype
+        if dtype not in FLOATS and not (isinstance(codec, Lossless) and self.allows_direct):
             raise ValueError(
                 f"{self.collective}: {codec} takes float32, float16 or bfloat16, got "
-                f"{dtype_text(dtype)}; cast first or pass codec='none'"
+                f"{format_dtype(dtype)}; cast first or pass codec='none'"
             )
         if self.feedback is not None and not codec.bounded:
             raise ValueError(
@@ -215,6 +215,6 @@ def _is_count(value: Any) -> bool:
         return False
 
 
-def dtype_text(dtype: torch.dtype) -> str:
+def format_dtype(dtype: torch.dtype) -> str:
     """Returns the dtype without "torch."."""
     return str(dtype).removeprefix("torch.")

@@ -65,7 +65,7 @@ class CallFeedback:
         """Returns the residual to encode ``bundle`` with; None at a rank that sends nothing."""
         return Residual(self.residuals, bundle.keys, bundle.shapes, self._device) if self._sends else None
 
-    def added(self, bundle: Bundle) -> FlatBuffer:
+    def add_to_input(self, bundle: Bundle) -> FlatBuffer:
         """Counts an uncompressed call, and returns its input plus the residuals."""
         self._state.wait_for_residuals(self.residuals, bundle.keys)
         tensors = bundle.tensors
@@ -121,7 +121,7 @@ class Residual:
         """Corrects the momentum of ``x`` (Lin et al. 2018), before it is encoded."""
         if self.momentum:
             kind = kind_of(self.values, "residual")
-            values, velocity = kind.corrected(self.values, self.velocity, self.momentum, x)
+            values, velocity = kind.apply_momentum(self.values, self.velocity, self.momentum, x)
             kind.assign(self.values, values)
             kind.assign(self.velocity, velocity)
 
@@ -142,7 +142,7 @@ class Residual:
         change = _take_sample(self.values).float() - self._start_sample
         # Per codec, because a coarser one leaves a larger residual.
         key = (self._keys[0], self.values.numel(), codec)
-        is_ordinary = spikes.ordinary(key, torch.linalg.vector_norm(change))
+        is_ordinary = spikes.accept_size(key, torch.linalg.vector_norm(change))
         if not is_ordinary.is_cuda and is_ordinary:
             return
 

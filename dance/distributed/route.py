@@ -45,12 +45,12 @@ class Route:
         self._request = request
         self._state = state
         self._hierarchy = hierarchy
-        tensor_device = request.first.device
+        tensor_device = request.first_tensor.device
         if is_direct:
             self.device = working_device(tensor_device)
             self.over_gloo = False
             return
-        backend = state.route(tensor_device, [bundle.codec for bundle in bundles])
+        backend = state.choose_backend(tensor_device, [bundle.codec for bundle in bundles])
         self.device = backend.common_device
         self.over_gloo = backend.is_gloo
         # With two levels gloo needs the floats on the host anyway, for the exact sum within a site.
@@ -82,4 +82,4 @@ class Route:
             return Gloo(self._state.wire, call, stats, must_measure=must_measure)
         from dance.distributed.nccl import Nccl
 
-        return Nccl(group, call, stats, self._request.first.device, Stopwatch(self.device))
+        return Nccl(group, call, stats, self._request.first_tensor.device, Stopwatch(self.device))

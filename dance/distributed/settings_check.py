@@ -38,7 +38,9 @@ def gather_settings(settings: Mapping[str, object], gather: Gather) -> list[dict
     return [json.loads(row.numpy().tobytes()) for row in rows]
 
 
-def by_value(settings_by_rank: Sequence[Mapping[str, object]], name: str, noun: str) -> str | None:
+def describe_differences(
+    settings_by_rank: Sequence[Mapping[str, object]], name: str, noun: str
+) -> str | None:
     """Returns the values of a setting with their ranks, such as "0 at nodes 0, 1, 7 at node 2".
 
     None if they are equal. ``noun`` is "rank" or "node".
@@ -96,9 +98,6 @@ class GroupGather:
         return torch.stack(rows).to(values.device)
 
 
-gather_over = GroupGather
-
-
 def gather_nbytes(num_bytes: int, world: int) -> int:
     """Returns the bytes a rank sends in torch's all-gather of ``num_bytes``, a ring of two framed halves."""
     return (world - 1) * (num_bytes + 2 * (SEND_FRAMING_NBYTES + RECEIVE_FRAMING_NBYTES))
@@ -113,10 +112,10 @@ def check_same(
     """
     if dist.get_world_size(group) == 1:
         return 0
-    gather = gather_over(group, device)
+    gather = GroupGather(group, device)
     settings_by_rank = gather_settings(settings, gather) or []
     for name in settings:
-        if values := by_value(settings_by_rank, name, "rank"):
+        if values := describe_differences(settings_by_rank, name, "rank"):
             raise ValueError(f"{caller}: ranks differ in {name}: {values}; pass the same at all ranks")
     return gather.bytes_sent
 
@@ -128,10 +127,10 @@ def common_seed(seed: int, group: dist.ProcessGroup | None, device: torch.device
     """
     if device.type != "cuda" or not has_nccl(group):
         return seed
-    settings_by_rank = gather_settings({"seed": int(seed)}, gather_over(group, device))
+    settings_by_rank = gather_settings({"seed": int(seed)}, GroupGather(group, device))
     return seed if settings_by_rank is None else int(settings_by_rank[0]["seed"])
 
 
-def codec_in_words(codec: object) -> str:
+def describe_codec(codec: object) -> str:
     """Returns a codec as text, or the class name of a policy, for `check_same`."""
     return str(codec) if isinstance(codec, (str, Codec)) else type(codec).__name__

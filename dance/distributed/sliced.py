@@ -38,7 +38,7 @@ class Sliced(Transport):
         self._is_read_only = is_read_only
         self._inner = inner
         self.stats = inner.stats
-        self.watch = inner.watch
+        self.stopwatch = inner.stopwatch
         self._has_nonfinite = False
         self._nonfinite_errors: list[NonFiniteError] = []
 
@@ -71,7 +71,7 @@ class Sliced(Transport):
         offsets = range(0, buffer.values.numel(), shard_numel)
         for span in self._slice_shard(shard_numel, len(offsets)):
             parts = [buffer.read(_shift(span, offset)) for offset in offsets]
-            result = output.room(span)
+            result = output.get_output(span)
             self._run_slice(request, buffer, span, concatenate(parts), result)
             output.store(span, result)
 

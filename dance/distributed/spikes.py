@@ -23,7 +23,7 @@ class Spikes:
     def __init__(self) -> None:
         self._usual: dict[Hashable, tuple[torch.Tensor, torch.Tensor]] = {}  # and its largest next growth
 
-    def ordinary(self, key: Hashable, size: torch.Tensor) -> torch.Tensor:
+    def accept_size(self, key: Hashable, size: torch.Tensor) -> torch.Tensor:
         """Returns whether ``size`` is at most 30 times the usual one, and updates that; elementwise.
 
         The first size above zero is ordinary. A non-finite size changes nothing. One spike raises the usual

@@ -26,13 +26,13 @@ def working_device(device: torch.device) -> torch.device:
     return _CPU if is_staged(device) else device
 
 
-def in_turn(device: torch.device) -> AbstractContextManager[object]:
+def lock_if_staged(device: torch.device) -> AbstractContextManager[object]:
     """Returns a context that admits one thread at a time if ``device`` is staged."""
     return _TURN if is_staged(device) else nullcontext()
 
 
 @contextmanager
-def lent_to_threads(device: torch.device) -> Iterator[None]:
+def synchronize_if_staged(device: torch.device) -> Iterator[None]:
     """Waits for a staged ``device`` before and after the block, whose threads may use other streams."""
     if is_staged(device):
         torch.accelerator.synchronize(device)

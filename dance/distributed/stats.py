@@ -9,9 +9,9 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.bypass import bypass
-from dance.distributed.connections import link_stats, path_of
+from dance.distributed.connections import estimate_path, link_stats
 from dance.distributed.gloo.wire import Wire
-from dance.distributed.group import get_state, group_and_state
+from dance.distributed.group import get_group_and_state, get_state
 from dance.distributed.hierarchy import GroupLike, hierarchies, process_group
 from dance.distributed.pairwise import neighbor_exchange
 
@@ -34,7 +34,7 @@ def stats(group: GroupLike = None) -> dict[str, Any]:
     The kernel's measurements of this rank's link are ``link_mbps``, ``link_is_lower_bound``, ``round_trip_s``
     and ``packet_loss``. They are None if all ranks are on one machine.
     """
-    torch_group, state = group_and_state(process_group(group))
+    torch_group, state = get_group_and_state(process_group(group))
     return state.totals.read() | link_stats(torch_group)
 
 
@@ -56,7 +56,7 @@ def links(group: GroupLike = None) -> dict[int, LinkMeter]:
     Compressed collectives record the bytes and durations of payloads. A link over which nothing has arrived
     yet is missing. Raises ValueError in a group without gloo, whose messages are not measured.
     """
-    torch_group, _ = group_and_state(process_group(group))
+    torch_group, _ = get_group_and_state(process_group(group))
     subgroups = [torch_group]
     for levels in hierarchies(torch_group):
         subgroups.extend(levels.lanes.values())
@@ -64,7 +64,7 @@ def links(group: GroupLike = None) -> dict[int, LinkMeter]:
     for subgroup in subgroups:
         state = get_state(subgroup)
         for source, meter in _update_meters(state.wire).items():
-            meter.path = path_of(subgroup)
+            meter.path = estimate_path(subgroup)
             global_rank = dist.get_global_rank(subgroup, source)
             meters[dist.get_group_rank(torch_group, global_rank)] = meter
     return dict(sorted(meters.items()))
@@ -91,7 +91,7 @@ def probe(group: GroupLike = None) -> None:
     neighbor_exchange. A small all-reduce then finds the slowest link, which ``codec="auto"`` assumes until it
     has measured a call.
     """
-    torch_group, state = group_and_state(process_group(group))
+    torch_group, state = get_group_and_state(process_group(group))
     if state.world == 1:
         return
     next_rank = (state.rank + 1) % state.world

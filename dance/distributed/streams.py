@@ -20,7 +20,7 @@ def record_event(device: torch.device, *, timed: bool = False) -> torch.cuda.Eve
     return event
 
 
-def reach(event: torch.cuda.Event | None) -> None:
+def wait_for_event(event: torch.cuda.Event | None) -> None:
     """Returns when the GPU has passed ``event``."""
     if event is not None and not event.query():  # type: ignore[no-untyped-call]
         event.synchronize()
@@ -29,7 +29,7 @@ def reach(event: torch.cuda.Event | None) -> None:
 def keep_pace(device: torch.device) -> None:
     """Waits until ``device``, if it is a GPU, has finished the work enqueued before the previous call."""
     if device.type == "cuda":
-        reach(_PACE.get(device))
+        wait_for_event(_PACE.get(device))
         _PACE[device] = record_event(device)
 
 
@@ -66,7 +66,7 @@ class Download:
 
     def wait(self) -> torch.Tensor:
         """Returns the tensor on the CPU; waits only if it has not arrived yet."""
-        reach(self._event)
+        wait_for_event(self._event)
         return self._values
 
 
@@ -119,7 +119,7 @@ class Enqueued:
 
     def synchronize(self) -> None:
         """Waits until the GPU is done with it, and calls the callbacks."""
-        reach(self._event)
+        wait_for_event(self._event)
         self._held = None
         while self.callbacks:
             self.callbacks.popleft()()
@@ -133,30 +133,30 @@ class SideStream:
         self._underway: deque[Enqueued] = deque()
 
     @contextmanager
-    def entered(self, device: torch.device) -> Iterator[None]:
+    def run_after_current(self, device: torch.device) -> Iterator[None]:
         """Enqueues its block in the stream of ``device``, after all work in the current stream."""
         self.collect()
-        stream = self.stream_of(device)
+        stream = self.get_stream(device)
         stream.wait_stream(torch.cuda.current_stream(device))
         with use_stream(stream):
             yield
 
     @contextmanager
-    def completed(self, device: torch.device) -> Iterator[None]:
+    def run_to_completion(self, device: torch.device) -> Iterator[None]:
         """Enqueues its block in the stream of ``device``, after nothing else, and waits until it is done."""
-        with use_stream(self.stream_of(device)):
+        with use_stream(self.get_stream(device)):
             try:
                 yield
             finally:
-                reach(record_event(device))
+                wait_for_event(record_event(device))
 
-    def stream_of(self, device: torch.device) -> torch.cuda.Stream:
+    def get_stream(self, device: torch.device) -> torch.cuda.Stream:
         if device not in self._streams:
             # A high priority, because the network waits for its short kernels.
             self._streams[device] = torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
         return self._streams[device]
 
-    def enqueued(self, device: torch.device, held: object) -> Enqueued:
+    def mark_end(self, device: torch.device, held: object) -> Enqueued:
         """Returns a marker of the end of a call, which `collect` completes unless it is awaited first."""
         enqueued = Enqueued(device, held)
         self._underway.append(enqueued)

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import _native
-from dance.distributed.lifetime import LOOK_S, is_gone, may_end
+from dance.distributed.lifetime import POLL_S, is_gone, is_interruptible
 
 
 class Worker:
@@ -116,13 +116,13 @@ class Waiters:
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
-        self.may_end = may_end(group)
+        self.is_interruptible = is_interruptible(group)
         self._group = weakref.ref(group)
         self._workers: dict[int, Worker] = {}
 
     def is_gone(self) -> bool:
         """Returns whether the group has ended, so that operations still waiting in gloo are stuck."""
-        return self.may_end and is_gone(self._group())
+        return self.is_interruptible and is_gone(self._group())
 
     def submit(self, peer: int, task: Callable[[], None]) -> None:
         if peer not in self._workers:
@@ -134,7 +134,7 @@ class Waiters:
 
         Returns False if the group is gone and a task will not end before its timeout.
         """
-        if len(tasks) == 1 and not self.may_end:
+        if len(tasks) == 1 and not self.is_interruptible:
             next(iter(tasks.values()))()
             return True
         done: SimpleQueue[None] = SimpleQueue()
@@ -146,7 +146,7 @@ class Waiters:
         """Waits for the end of one more task; returns False if the group is gone first."""
         while True:
             with suppress(Empty):
-                done.get(timeout=LOOK_S if self.may_end else None)
+                done.get(timeout=POLL_S if self.is_interruptible else None)
                 return True
             if self.is_gone():
                 return False

@@ -2,20 +2,20 @@
 
 from dance.errors import PeerError
 
-_DRAIN_SLACK = 1 << 16  # bytes; see `drains`
+_DRAIN_SLACK = 1 << 16  # bytes; see `should_drain`
 
 
 class LostPeerError(PeerError, RuntimeError):
     """A peer is dead or silent. Programs written for torch catch that as a RuntimeError."""
 
 
-def lost(operation: str, error: BaseException) -> str:
+def describe_failure(operation: str, error: BaseException) -> str:
     """Returns the message for an operation that ``error`` ended; gloo then closes all connections."""
     reason = (str(error) or type(error).__name__).splitlines()[0]
     return f"{operation} did not get through ({reason}); the process group is now unusable"
 
 
-def why_lost(error: BaseException) -> str:
+def guess_causes(error: BaseException) -> str:
     """Returns likely causes of a timeout or a lost connection, "" for other errors.
 
     A peer that runs into a timeout closes its connections.
@@ -29,16 +29,16 @@ def why_lost(error: BaseException) -> str:
     )
 
 
-def add_reason(error: BaseException | None) -> None:
+def add_likely_causes(error: BaseException | None) -> None:
     """Adds the likely reason of a lost peer to torch's error, as a note (Python 3.11 or later)."""
     if error is None or not hasattr(error, "add_note"):
         return
-    causes = why_lost(error)
+    causes = guess_causes(error)
     if causes:
         error.add_note(f"dance.distributed: {causes}")
 
 
-def drains(payload_nbytes: int, numel: int) -> bool:
+def should_drain(payload_nbytes: int, numel: int) -> bool:
     """Returns whether to receive and drop a rejected payload, so that its sender is not blocked.
 
     The limit is 64 KiB more than the ``numel`` floats that were expected.

@@ -26,7 +26,7 @@ from torch._C._distributed_c10d import TCPStore as TCPStore
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from dance.base.tcp.connection import Address, plain_address
+from dance.base.tcp.connection import Address, normalize_address
 
 
 def default_group() -> dist.ProcessGroup:
@@ -34,7 +34,7 @@ def default_group() -> dist.ProcessGroup:
     return c10d._get_default_group()
 
 
-def store_of(group: dist.ProcessGroup | None = None) -> Store:
+def get_store(group: dist.ProcessGroup | None = None) -> Store:
     """Returns the store of ``group``; None is the default group."""
     if group is None:
         return c10d._get_default_store()
@@ -43,7 +43,7 @@ def store_of(group: dist.ProcessGroup | None = None) -> Store:
     return c10d._get_process_group_store(group)
 
 
-def name_of(group: dist.ProcessGroup) -> str:
+def get_group_name(group: dist.ProcessGroup) -> str:
     return c10d._world.pg_names[group]
 
 
@@ -57,7 +57,7 @@ def reset_group_count() -> None:
     c10d._world.group_count = 0
 
 
-def timeout_of(group: dist.ProcessGroup) -> timedelta:
+def get_timeout(group: dist.ProcessGroup) -> timedelta:
     """Returns the timeout of the group's operations on the CPU, or else of those on a GPU."""
     for device_type in ("cpu", "cuda"):
         with suppress(RuntimeError, AttributeError):  # no such backend, or one without options
@@ -126,7 +126,7 @@ def gloo_options(timeout: Any, hostname: str) -> tuple[Any, timedelta]:
 
 def gloo_listeners(group: dist.ProcessGroup) -> set[Address]:
     """Returns the addresses at which gloo listens for the ranks of ``group``, if its store has them."""
-    store = store_of(group)
+    store = get_store(group)
     listeners: set[Address] = set()
     with suppress(RuntimeError, ValueError, struct.error):  # the store is gone, or has another format
         for device in itertools.count():
@@ -144,7 +144,7 @@ def _parse_listener(record: bytes) -> Address:
     (family,) = struct.unpack_from("H", sockaddr)
     (port,) = struct.unpack_from("!H", sockaddr, 2)
     host = sockaddr[4:8] if family == socket.AF_INET else sockaddr[8:24]
-    return plain_address(socket.inet_ntop(family, host), port)
+    return normalize_address(socket.inet_ntop(family, host), port)
 
 
 def intercept_new_groups(around: Callable[..., Any]) -> None:
@@ -209,7 +209,7 @@ def all_ddp_modules() -> Iterator[DistributedDataParallel]:
             yield referrer
 
 
-def collectives_so_far() -> int:
+def count_collectives() -> int:
     """Returns a number that grows with every operation of the default group; 0 if its backend has none."""
     group: Any = default_group()
     try:

@@ -26,20 +26,20 @@ class Transport:
         stats: The statistics of the call, to which the transport adds its bytes and times.
         encodes: Whether buffers are encoded. Otherwise their values are sent as they are.
         works_in_spans: Whether it touches inputs and outputs a span at a time, in bounded memory.
-        watch: Times the stages of a call that is enqueued. None if the call waits for its messages.
+        stopwatch: Times the stages of a call that is enqueued. None if the call waits for its messages.
         observer: Is told each of torch's collectives that an enqueued call makes, with its tensors.
     """
 
     stats: CallStats
     encodes = True
     works_in_spans = False
-    watch: Stopwatch | None = None
+    stopwatch: Stopwatch | None = None
     observer: Callable[[partial[Any], Sequence[torch.Tensor]], None] | None = None
 
     @property
     def is_enqueued(self) -> bool:
         """Whether the call is only enqueued on a device, so that the host cannot read its results."""
-        return self.watch is not None
+        return self.stopwatch is not None
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Pending | None:
         """Executes ``request`` on ``buffers``, which hold its inputs.
@@ -49,7 +49,7 @@ class Transport:
         """
         raise NotImplementedError
 
-    def over(self, group: dist.ProcessGroup) -> Transport:
+    def with_group(self, group: dist.ProcessGroup) -> Transport:
         """Returns the transport of the same call, with the same statistics, in another group."""
         raise NotImplementedError
 
@@ -79,6 +79,6 @@ def make_output(request: Request, buffer: EncodeBuffer, out: torch.Tensor) -> En
     """
     if request.outputs is None:
         return None
-    if buffer.streams:
+    if buffer.is_streamed:
         return ScatteredBuffer(buffer.codec, request.outputs)
     return EncodeBuffer(buffer.codec, out)

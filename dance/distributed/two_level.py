@@ -24,7 +24,7 @@ from dance.distributed.buffers import EXACT, EncodeBuffer
 from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.request import Request
 from dance.distributed.temporaries import concatenate, convert, new_temporary
-from dance.distributed.timeouts import LostPeerError, lost
+from dance.distributed.timeouts import LostPeerError, describe_failure
 from dance.distributed.transport import PlainCall, Transport
 from dance.distributed.work import Work, capture_exception
 from dance.errors import NonFiniteError, PeerError
@@ -44,7 +44,7 @@ class TwoLevel(Transport):
         self.inner = inner
         self.stats = inner.stats
         self.encodes = inner.encodes
-        self.watch = inner.watch
+        self.stopwatch = inner.stopwatch
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Work | None:
         worker = self.levels.state.worker
@@ -56,7 +56,7 @@ class TwoLevel(Transport):
             return None
 
         # The group's thread must not hold the whole group, which a direct transport does.
-        site_transport = self.inner.over(self.levels.within)
+        site_transport = self.inner.with_group(self.levels.site_group)
         call = TwoLevelCall(self.levels, request, site_transport, vectors)
         run_call = partial(call.run, out)
         work = Work(self.stats, [out])
@@ -80,7 +80,7 @@ class Share(EncodeBuffer):
     whole: EncodeBuffer
     errors: torch.Tensor | None
 
-    def residual_of(self, span: Span) -> torch.Tensor | None:
+    def get_residual(self, span: Span) -> torch.Tensor | None:
         return None if self.errors is None else self.errors[span[0] : span[1]]
 
 
@@ -142,7 +142,7 @@ class TwoLevelCall:
         spans_by_vector = self.lane_spans()
         one_span_per_lane = [[[span] for span in spans] for spans in spans_by_vector]
         totals = self._reduce(one_span_per_lane, out_numel=None)
-        self.settle(totals, spans_by_vector)
+        self.finish_within_site(totals, spans_by_vector)
         for vector, total in zip(self.vectors, totals, strict=True):
             if self.request.mean:
                 total.div_(self.levels.world)
@@ -169,7 +169,7 @@ class TwoLevelCall:
             receivers = [site[lane] if lane < len(site) else levels.world for site in levels.sites]
             spans_by_lane.append([(rank * numel, (rank + 1) * numel) for rank in receivers])
         [total] = self._reduce([spans_by_lane], out_numel=numel)
-        self.settle((), ())
+        self.finish_within_site((), ())
         if self.request.mean:
             total.div_(levels.world)
         out.copy_(total)
@@ -190,7 +190,7 @@ class TwoLevelCall:
 
         lane_numel = gathered[0].numel()
         spans = [(lane * lane_numel, (lane + 1) * lane_numel) for lane in range(levels.num_lanes)]
-        self.settle([gathered.view(-1)], [spans])
+        self.finish_within_site([gathered.view(-1)], [spans])
         for site, ranks in enumerate(levels.sites):
             for lane, rank in enumerate(ranks):
                 out[rank * numel : (rank + 1) * numel] = gathered[lane, site]
@@ -198,12 +198,12 @@ class TwoLevelCall:
     def _broadcast(self, out: torch.Tensor) -> None:
         """The source encodes everything, for its own lane."""
         assert self.request.source is not None
-        _, lane = self.levels.place(self.request.source)
+        _, lane = self.levels.locate_rank(self.request.source)
         if lane in self.levels.lanes:
             self._run_on_lane(lane, self.vectors[0], self.buffers, out)
         spans = [(0, 0)] * self.levels.num_lanes
         spans[lane] = (0, len(out))
-        self.settle([out], [spans])
+        self.finish_within_site([out], [spans])
 
     def _reduce(self, spans: Sequence[SpansByLane], out_numel: int | None) -> Tensors:
         """Adds up each vector within the site, then its ``spans`` of each lane between the sites.
@@ -242,7 +242,7 @@ class TwoLevelCall:
         for index, buffer in enumerate(self.buffers):
             if len(parts[index]) > 0:
                 shares[index] = _make_share(buffer, parts[index], spans[index][lane], lane)
-        send_buffers = [share.whole.sent_as(share) for share in shares.values()]
+        send_buffers = [share.whole.wrap_share(share) for share in shares.values()]
         self._run_on_lane(lane, parts[0], send_buffers, out)
         for index, share in shares.items():
             _store_share_state(share, spans[index][lane])
@@ -276,7 +276,7 @@ class TwoLevelCall:
                     state[start:stop] = 0.0
             return
 
-        residual = buffer.residual_of((0, len(total)))
+        residual = buffer.get_residual((0, len(total)))
         if residual is not None:
             for start, stop in foreign_spans:
                 total[start:stop] += residual[start:stop]
@@ -287,15 +287,15 @@ class TwoLevelCall:
     ) -> None:
         """Executes the collective between the ranks of one lane, where a site is one rank.
 
-        `settle` raises its error, so that other lanes and the site do not wait.
+        `finish_within_site` raises its error, so that other lanes and the site do not wait.
         """
         source_site = None
         if self.request.source is not None:
-            source_site, _ = self.levels.place(self.request.source)
+            source_site, _ = self.levels.locate_rank(self.request.source)
         op = dist.ReduceOp.SUM if self.request.mean else self.request.op
         request = replace(self.request, op=op, source=source_site, nonfinite="zero")
         try:
-            transport = self.inner.over(self.levels.lanes[lane])
+            transport = self.inner.with_group(self.levels.lanes[lane])
             work = transport.run(request, buffers or [EncodeBuffer(EXACT, vector)], out)
             if work is not None:
                 work.wait()
@@ -319,7 +319,7 @@ class TwoLevelCall:
                 )
             )
 
-    def settle(self, vectors: Tensors, spans: Sequence[Sequence[Span]]) -> None:
+    def finish_within_site(self, vectors: Tensors, spans: Sequence[Sequence[Span]]) -> None:
         """Broadcasts the span of each lane of each vector within the site, and raises the lanes' errors."""
         broadcasts: list[PlainCall] = []
         for vector, lane_spans in zip(vectors, spans, strict=True):
@@ -352,9 +352,11 @@ class TwoLevelCall:
     def _run_within_site(self, calls: Sequence[PlainCall]) -> None:
         """Executes collectives of torch within the site."""
         try:
-            self.inner.run_plain(self.levels.within, calls)
+            self.inner.run_plain(self.levels.site_group, calls)
         except RuntimeError as error:
-            raise LostPeerError(lost(f"{self.request.collective} within the site", error)) from error
+            raise LostPeerError(
+                describe_failure(f"{self.request.collective} within the site", error)
+            ) from error
 
 
 class _EndedTogetherError(Exception):
@@ -390,7 +392,7 @@ def _make_share(whole: EncodeBuffer, values: torch.Tensor, spans: Sequence[Span]
     """Returns a buffer that encodes ``values`` with the residual that ``whole`` has in ``spans``."""
     if whole.residual is None:
         residual = None
-        errors = whole.residual_of(spans[0])
+        errors = whole.get_residual(spans[0])
     else:
         residual = whole.residual.part(partial(_select_spans, spans=spans))
         errors = residual.values

@@ -60,7 +60,7 @@ class Work:
             raise WaitTimeoutError(f"{collective}: not done within {timeout}; wait again, or longer")
         self._make_stream_wait()
         if (error := self._find_error()) is not None:
-            raise copy_of(error)
+            raise copy_error(error)
         return True
 
     def _has_ended(self) -> bool:
@@ -163,7 +163,7 @@ class Work:
         future.set_result(self._tensors)
 
 
-def copy_of(error: BaseException) -> BaseException:
+def copy_error(error: BaseException) -> BaseException:
     """Returns a copy of a stored error, to be raised in its place.
 
     The traceback of a raised error refers to its frames, and these to the process group. Storing it would
@@ -184,7 +184,7 @@ def capture_exception(body: Callable[[], object]) -> BaseException | None:
 
 
 def _raise_copy(error: BaseException) -> None:
-    raise copy_of(error)
+    raise copy_error(error)
 
 
 def _forget_frames(error: BaseException | None) -> None:

@@ -18,12 +18,12 @@ from typing import Any, TypedDict, TypeVar, cast
 
 import torch
 
-from dance.base.files import make_folder, writing
+from dance.base.files import explain_write_errors, make_folder
 from dance.base.packing import pack, unpack
-from dance.base.snapshot import AllRanks, HasRankState, rank_and_world, restored
-from dance.base.store import all_parts, digest_of
-from dance.distributed.group import group_and_state
-from dance.distributed.settings_check import gather_over, gather_settings
+from dance.base.snapshot import AllRanks, HasRankState, rank_and_world, unwrap_snapshot
+from dance.base.store import gather_checkpoint_parts, hash_bytes
+from dance.distributed.group import get_group_and_state
+from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.elastic.files import STORE, Manifest, StateFile, fetch_states, read_manifests, write_states
 from dance.elastic.shards import extract_shards, has_pieces, reshard_states, restore_container_types
 from dance.errors import DanceError
@@ -105,7 +105,7 @@ class Checkpoints:
         rank, world = self._get_rank_and_world()
         states = {name: _extract_state(part) for name, part in self._parts.items()}
         contents = {name: pack(state, f"Checkpoints: {name}") for name, state in states.items()}
-        digests = {name: digest_of(data) for name, data in contents.items()}
+        digests = {name: hash_bytes(data) for name, data in contents.items()}
         notices = self._announce_save(step, digests)
         self._run_id = notices[0]["run"]
         self._update_complete_steps(notices)
@@ -155,12 +155,12 @@ class Checkpoints:
         self._managed_steps.add(new_step)
         outdated_steps = self._managed_steps - {*self._complete_steps, new_step}
         for step in outdated_steps:
-            STORE.remove(STORE.folder(self._folder, step))
+            STORE.remove(STORE.folder_path(self._folder, step))
         self._managed_steps -= outdated_steps
 
     def _claim_folder(self) -> None:
         """Moves the checkpoints that this run does not continue into a sub-folder. All ranks call it."""
-        folders = STORE.folders(self._folder)
+        folders = STORE.list_folders(self._folder)
         foreign_steps = [step for step in folders if step not in self._managed_steps]
         self._all_gather({})  # all ranks have listed it before one changes the folder
         failure = None
@@ -236,7 +236,9 @@ class Checkpoints:
         """
         complete_checkpoints = []
         partial_checkpoints = []
-        for manifests_by_rank in all_parts(local_manifests, self._all_gather).values():  # newest first
+        for manifests_by_rank in gather_checkpoint_parts(
+            local_manifests, self._all_gather
+        ).values():  # newest first
             manifests = list(manifests_by_rank.values())
             if _is_complete(manifests):
                 complete_checkpoints.append(manifests)
@@ -249,8 +251,8 @@ class Checkpoints:
         complete_steps = {manifests[0]["step"] for manifests in checkpoints if _is_complete(manifests)}
         earlier_steps = sorted(step for step in complete_steps if step <= last_step)
         self._complete_steps = earlier_steps[-self._keep :]
-        for step, folder in STORE.folders(self._folder).items():
-            if step <= last_step or not STORE.ranks(folder):
+        for step, folder in STORE.list_folders(self._folder).items():
+            if step <= last_step or not STORE.list_ranks(folder):
                 self._managed_steps.add(step)
 
     def _try_to_load(self, root: Path, manifests: Sequence[Manifest]) -> bool:
@@ -265,7 +267,7 @@ class Checkpoints:
             files.update(StateFile(name, source["files"][name]) for source in sources)
 
         step = manifest["step"]
-        contents = fetch_states(STORE.folder(root, step), files, rank, self._all_gather)
+        contents = fetch_states(STORE.folder_path(root, step), files, rank, self._all_gather)
         if contents is None:
             if rank == 0:
                 warnings.warn(f"Checkpoints: step {step} is damaged; trying another", stacklevel=3)
@@ -340,8 +342,8 @@ class Checkpoints:
         _, world = self._get_rank_and_world()
         if world == 1:
             return [message]
-        _, group_state = group_and_state(None)
-        messages = gather_settings(message, gather_over(None, group_state.device))
+        _, group_state = get_group_and_state(None)
+        messages = gather_settings(message, GroupGather(None, group_state.device))
         if messages is None:  # all are equal
             return [message] * world
         return cast("list[_Message]", messages)
@@ -400,7 +402,7 @@ def _select_parts_to_write(notices: Sequence[_SaveNotice], rank: int) -> list[st
 
 def _move_folders(folders: Sequence[Path], destination: Path) -> None:
     """Moves folders into ``destination``. Raises DanceError if that fails."""
-    with writing(destination):
+    with explain_write_errors(destination):
         destination.mkdir(exist_ok=True)
         for folder in folders:
             with suppress(FileNotFoundError):  # another rank has moved it
@@ -434,7 +436,9 @@ def _extract_state(part: Any) -> object:
     if isinstance(part, (_GlobalGenerators, torch.Generator)):
         return part.get_state()
     if isinstance(part, HasRankState):
-        return restored(part.state_dict())  # without the second copy that other checkpoint formats need
+        return unwrap_snapshot(
+            part.state_dict()
+        )  # without the second copy that other checkpoint formats need
     return extract_shards(part.state_dict())
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 
 from dance.base.snapshot import broadcast_bytes
-from dance.base.store import CheckpointStore, digest_of, read_verified
+from dance.base.store import CheckpointStore, hash_bytes, read_verified
 from dance.errors import DanceError
 
 STORE = CheckpointStore(folder_prefix="step", manifest_prefix="rank", rank_digits=4)
@@ -50,18 +50,18 @@ def write_states(root: Path, manifest: Manifest, states: Mapping[str, bytes]) ->
     """Writes serialized states, given by the names of their parts, and then the manifest with a checksum."""
     contents = {StateFile(name, manifest["files"][name]).file_name: data for name, data in states.items()}
     text = json.dumps(manifest, sort_keys=True)
-    envelope = json.dumps({"check": digest_of(text.encode()), "part": text})
-    STORE.write(STORE.folder(root, manifest["step"]), manifest["rank"], contents, envelope)
+    envelope = json.dumps({"check": hash_bytes(text.encode()), "part": text})
+    STORE.write(STORE.folder_path(root, manifest["step"]), manifest["rank"], contents, envelope)
 
 
 def read_manifests(root: Path) -> list[Manifest]:
     """Returns the intact manifests of all steps and ranks below ``root``."""
     manifests = []
-    for folder in STORE.folders(root).values():
-        for rank in sorted(STORE.ranks(folder)):
+    for folder in STORE.list_folders(root).values():
+        for rank in sorted(STORE.list_ranks(folder)):
             with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
-                envelope = json.loads(STORE.manifest(folder, rank).read_bytes())
-                if digest_of(envelope["part"].encode()) == envelope["check"]:
+                envelope = json.loads(STORE.manifest_path(folder, rank).read_bytes())
+                if hash_bytes(envelope["part"].encode()) == envelope["check"]:
                     manifests.append(json.loads(envelope["part"]))
     return manifests
 
@@ -99,7 +99,7 @@ def fetch_states(
         data = local_contents[file] if source == rank else bytearray(size)
         broadcast_bytes(data, source)
         if file in files:
-            if digest_of(data) != file.digest:
+            if hash_bytes(data) != file.digest:
                 raise DanceError(f"Checkpoints: rank {source} sent other bytes than it saved; start again")
             contents[file] = data
     return contents

@@ -16,7 +16,13 @@ import torch
 import torch.distributed as dist
 
 import dance.distributed as dd
-from dance.base.snapshot import HasRankState, check_rank, rank_and_world, restored, with_whole
+from dance.base.snapshot import (
+    HasRankState,
+    check_snapshot_rank,
+    rank_and_world,
+    unwrap_snapshot,
+    wrap_snapshot,
+)
 from dance.codecs import SPARSE, Codec
 from dance.codecs import codec as to_codec
 from dance.codecs import feedback as error_feedback
@@ -25,9 +31,9 @@ from dance.codecs.feedback_snapshot import check_residuals
 from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.direct import torch_all_gather, torch_reduce_scatter
 from dance.distributed.request import MIN_BYTES
-from dance.distributed.settings_check import check_same, codec_in_words, common_seed
+from dance.distributed.settings_check import check_same, common_seed, describe_codec
 from dance.errors import UnavailableError
-from dance.fsdp.message import GradientMessage, messages_of
+from dance.fsdp.message import GradientMessage, find_gradient_messages
 from dance.fsdp.replicas import ReplicaGroup, get_replica_group
 
 # Results of attach, by id of the FSDP module. Each keeps its modules alive, so that no id is reused.
@@ -89,8 +95,8 @@ def attach(
         module, codec, feedback=feedback, min_bytes=min_bytes, seed=seed, undo=undo, hierarchical=hierarchical
     )
     settings = {
-        "codec": codec_in_words(compression.codec),
-        "gather_codec": None if gather_codec is None else codec_in_words(gather_codec),
+        "codec": describe_codec(compression.codec),
+        "gather_codec": None if gather_codec is None else describe_codec(gather_codec),
         "min_bytes": min_bytes,
         "hierarchical": hierarchical,
     }
@@ -141,7 +147,7 @@ class Compression(HasRankState):
         hierarchical: bool = True,
     ) -> None:
         self.codec = to_codec(codec) if isinstance(codec, str) and codec != "auto" else codec
-        self.messages = messages_of(module)
+        self.messages = find_gradient_messages(module)
         self.attached = True
         module_ids = []
         for message in self.messages:
@@ -276,7 +282,7 @@ class Compression(HasRankState):
             return {}
         if self._nonfinite_calls:
             self.forget_step()
-        state = restored(self.feedback.state_dict())
+        state = unwrap_snapshot(self.feedback.state_dict())
         residuals: dict[str, torch.Tensor] = {}
         steps: dict[str, int] = {}
         for message in self.messages:
@@ -289,7 +295,7 @@ class Compression(HasRankState):
                 residual = self.replicas[message.key].unshard_residual(residual)
             residuals.update(message.split(residual))
         # "owed" lists the residuals, so that loading notices if a checkpoint format has dropped any.
-        return with_whole({**state, "residuals": residuals, "steps": steps, "owed": tuple(residuals)})
+        return wrap_snapshot({**state, "residuals": residuals, "steps": steps, "owed": tuple(residuals)})
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot of this rank or of all ranks.
@@ -302,8 +308,8 @@ class Compression(HasRankState):
                 return
             rank, world = rank_and_world()
             state = error_feedback.reshard(rank_states, rank, world)
-        check_rank(state, "fsdp")
-        state = restored(state)
+        check_snapshot_rank(state, "fsdp")
+        state = unwrap_snapshot(state)
         if not state:
             return
         if self.feedback is None:

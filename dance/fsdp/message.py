@@ -113,7 +113,7 @@ class GradientMessage:
 Message = GradientMessage  # name of version 0.1
 
 
-def messages_of(module: torch.nn.Module) -> tuple[GradientMessage, ...]:
+def find_gradient_messages(module: torch.nn.Module) -> tuple[GradientMessage, ...]:
     """Returns the messages of all FSDP modules in ``module``; ValueError if there are none.
 
     FSDP has no public interface for which parameters share a message, and in which order. This reads

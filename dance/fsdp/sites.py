@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch.distributed.device_mesh import DeviceMesh
 
-from dance.fsdp.message import messages_of
+from dance.fsdp.message import find_gradient_messages
 
 
 def separate_replicas(module: torch.nn.Module) -> None:
@@ -19,7 +19,7 @@ def separate_replicas(module: torch.nn.Module) -> None:
     from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo  # private, and slow to import
 
     row_infos: dict[DeviceMesh, FSDPMeshInfo] = {}
-    for message in messages_of(module):  # one for each of FSDP's parameter groups
+    for message in find_gradient_messages(module):  # one for each of FSDP's parameter groups
         mesh = message.param_group.mesh_info.mesh
         if mesh.ndim == 1:
             continue

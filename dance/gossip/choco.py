@@ -17,14 +17,20 @@ from weakref import finalize
 import torch
 import torch.distributed as dist
 
-from dance.base.snapshot import HasRankState, check_rank, rank_and_world, restored, with_whole
+from dance.base.snapshot import (
+    HasRankState,
+    check_snapshot_rank,
+    rank_and_world,
+    unwrap_snapshot,
+    wrap_snapshot,
+)
 from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.distributed.device_packets import coding_device
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
-from dance.distributed.settings_check import check_same, gather_over, gather_settings
+from dance.distributed.settings_check import GroupGather, check_same, gather_settings
 from dance.gossip.node import GossipNode
 from dance.gossip.replica import GossipReplica, agree_on_halving, can_survive_losses, make_replica
 from dance.gossip.step_size import GossipOptions
@@ -73,7 +79,7 @@ class ChocoGossip(HasRankState):
         members: Members | None = None,
         elastic: bool = True,
     ) -> None:
-        self._model = ModelTensors.of("gossip", parameters)
+        self._model = ModelTensors.from_parameters("gossip", parameters)
         self._parameters = self._model.trained
         _check_float32(self._parameters)
         if options is None:
@@ -233,7 +239,7 @@ class ChocoGossip(HasRankState):
             raise ValueError("gossip: rejoin needs members; call load_state_dict at all ranks instead")
         with self._model.inference_mode():
             is_usable = self._read_parameters(self._node.options)
-            saved_round = int(restored(state)["round"]) if is_usable else 0
+            saved_round = int(unwrap_snapshot(state)["round"]) if is_usable else 0
             self._replica.rejoin(saved_round)
             self._adopt_replica_state(self._replica)
 
@@ -247,7 +253,7 @@ class ChocoGossip(HasRankState):
         for key, value in state.items():
             if isinstance(value, torch.Tensor):  # the guards' samples
                 state[key] = value.cpu()
-        return with_whole(state)
+        return wrap_snapshot(state)
 
     def _state_group(self) -> dist.ProcessGroup | None:
         """Returns the group over which `full_state_dict` gathers the snapshots of all ranks."""
@@ -263,8 +269,8 @@ class ChocoGossip(HasRankState):
                     "neighbours differ; load the parameters only, and gossip starts from them"
                 )
             state = state["ranks"][rank]
-        check_rank(state, "gossip")
-        state = restored(state)
+        check_snapshot_rank(state, "gossip")
+        state = unwrap_snapshot(state)
         node_state = {key: value for key, value in state.items() if "/" not in key}
         # A snapshot of the current node supplies vectors of the right names and sizes to fill.
         for key, vector in _select_vectors(self._node.state_dict()).items():
@@ -318,7 +324,7 @@ def _check_float32(parameters: Mapping[str, torch.Tensor]) -> None:
 def _is_equal_at_all_ranks(host_theta: torch.Tensor, group: dist.ProcessGroup) -> bool:
     """Returns whether all ranks have the same weights, by comparing hashes. All ranks call it."""
     digest = blake2b(host_theta.numpy().data, digest_size=16).hexdigest()
-    differing_digests = gather_settings({"theta": digest}, gather_over(group, host_theta.device))
+    differing_digests = gather_settings({"theta": digest}, GroupGather(group, host_theta.device))
     return differing_digests is None
 
 

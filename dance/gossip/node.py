@@ -68,7 +68,7 @@ class NodeBase(Copyable):
     "auto". ``keys`` name the public copies that get a `DivergenceGuard`.
     """
 
-    _recreated: ClassVar = {"_packets": dict}  # a copy or a pickle starts without these buffers
+    _attribute_factories: ClassVar = {"_packets": dict}  # a copy or a pickle starts without these buffers
 
     alarm = False
     """True if a guard asks for a smaller step: call `halve` at all nodes."""

@@ -31,7 +31,7 @@ from dance.distributed.model_tensors import ModelTensors
 from dance.distributed.pcie import are_finite
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
 from dance.distributed.sockets import NETWORK
-from dance.distributed.torch_internals import PrefixStore, TCPStore, default_group, store_of
+from dance.distributed.torch_internals import PrefixStore, TCPStore, default_group, get_store
 from dance.errors import NonFiniteError, PeerError
 from dance.gossip.node import GossipNode
 from dance.gossip.repair import KEPT_PACKETS, EdgeCounters, GossipStatus, Repair, list_neighbors
@@ -301,7 +301,7 @@ def can_survive_losses(topology: Topology, group: dist.ProcessGroup | None) -> b
         return False
     if NETWORK.is_star:  # all connections lead through one host, so spare stores are out of reach
         return False
-    store = store_of()
+    store = get_store()
     while isinstance(store, PrefixStore):
         store = store.underlying_store
     return isinstance(store, TCPStore)
@@ -311,7 +311,7 @@ def make_replica(topology: Topology, model: ModelTensors, settings: Mapping[str,
     """Returns a replica whose members are the ranks of the default group. All of them call it."""
     number = _REPLICA_COUNTS.get(default_group(), 0) + 1
     _REPLICA_COUNTS[default_group()] = number
-    store = PrefixStore(f"gossip/{number}", store_of())  # every instance of gossip has its own keys
+    store = PrefixStore(f"gossip/{number}", get_store())  # every instance of gossip has its own keys
     ranks = range(dist.get_world_size())
     members = Members(store, dist.get_rank(), ranks)
     spares = SpareStores(store, dist.get_rank(), ranks, host=0)

@@ -74,7 +74,7 @@ def _add_stats_to_logs(accelerator: Accelerator, run: Run) -> None:
         original: Callable[..., None], values: Mapping[str, object], *args: object, **kwargs: object
     ) -> None:
         takes_texts = all(tracker.name in report.TEXT_TRACKERS for tracker in accelerator.trackers)
-        figures = report.logged(run.stats(), texts=takes_texts)
+        figures = report.make_log_entries(run.stats(), texts=takes_texts)
         original({**values, **figures}, *args, **kwargs)
 
 

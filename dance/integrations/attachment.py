@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dance.integrations.options import check_options
-from dance.integrations.report import figures_of
+from dance.integrations.report import collect_figures
 from dance.local_sgd import LocalSGD
 
 _SUMMED_FIGURES = ("bytes_sent", "ddp_bytes", "wait_s", "wait_share")
@@ -56,9 +56,9 @@ class Attachment:
         """
         if not self.states:
             return {}
-        totals = figures_of(self.states[0])
+        totals = collect_figures(self.states[0])
         for state in self.states[1:]:
-            figures = figures_of(state)
+            figures = collect_figures(state)
             for name in _SUMMED_FIGURES:
                 if name in totals:
                     totals[name] += figures[name]

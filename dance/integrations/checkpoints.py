@@ -20,8 +20,8 @@ import torch
 from torch.amp.grad_scaler import GradScaler
 
 from dance.base.files import write_atomic
-from dance.base.snapshot import rank_and_world, restored
-from dance.distributed.model_tensors import values_of
+from dance.base.snapshot import rank_and_world, unwrap_snapshot
+from dance.distributed.model_tensors import get_local_values
 from dance.integrations import sharded
 from dance.integrations.patching import warn
 from dance.integrations.run import Run
@@ -70,12 +70,12 @@ def collect_rank_state(run: Run, parts: TrainerParts, *, timeout_s: float | None
     if run.is_local or not parts.trainer_saves_optimizers:
         rank_state["optimizers"] = [sharded.save_optimizer_state(optimizer) for optimizer in parts.optimizers]
     if not run.is_local:
-        rank_state["states"] = [restored(state.state_dict()) for state in run.states]
+        rank_state["states"] = [unwrap_snapshot(state.state_dict()) for state in run.states]
         return rank_state
 
     if timeout_s is None:
         timeout_s = run.averaging.message_timeout_s()
-    rank_state["states"] = [restored(local.state_dict(timeout_s=timeout_s)) for local in run.states]
+    rank_state["states"] = [unwrap_snapshot(local.state_dict(timeout_s=timeout_s)) for local in run.states]
     rank_state["scaler"] = None if parts.scaler is None else parts.scaler.state_dict()
     rank_state["others"] = [_save_to_bytes(stateful) for stateful in parts.others]
     rank_state["tensors"] = {}
@@ -195,7 +195,7 @@ def _list_tensors(
     tensors_by_key = {}
     for name, tensor in tensors.items():
         key = f"{index}.{name}".replace("_orig_mod.", "")  # the same with and without torch.compile
-        tensors_by_key[key] = values_of(tensor)
+        tensors_by_key[key] = get_local_values(tensor)
     return tensors_by_key
 
 

@@ -168,7 +168,7 @@ class _Hooks:
         self._global_step = trainer.global_step
         self._end_step(trainer)
         if trainer._logger_connector.should_update_logs:
-            figures = report.logged(self._run.stats(), texts=False)
+            figures = report.make_log_entries(self._run.stats(), texts=False)
             for logger in trainer.loggers:
                 logger.log_metrics(figures, step=trainer.fit_loop.epoch_loop._batches_that_stepped)
 

@@ -10,7 +10,7 @@ from accelerate import Accelerator
 from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType
 
-from dance.distributed.torch_internals import Store, store_of
+from dance.distributed.torch_internals import Store, get_store
 
 _STORES: list[Store] = []  # of default groups that were left: `Members` may use the same server
 
@@ -23,7 +23,7 @@ def leave_default_group(accelerator: Accelerator) -> None:
             "; leave members out, and restart with torchrun --max-restarts from the last checkpoint"
         )
     if dist.is_initialized() and dist.get_world_size() > 1:
-        _STORES.append(store_of())
+        _STORES.append(get_store())
         dist.barrier()
         dist.destroy_process_group()
     if not dist.is_initialized():  # else that of the members becomes the default, and only its rank 0 saves

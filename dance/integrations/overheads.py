@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from dance.base.tcp.connection import tcp_connections
-from dance.distributed.torch_internals import collectives_so_far, gloo_listeners
+from dance.distributed.torch_internals import count_collectives, gloo_listeners
 from dance.integrations.patching import warn
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.overheads import NEGLIGIBLE_NBYTES
@@ -39,7 +39,7 @@ class CollectiveWatch:
             last_step_s = time.monotonic() - self._step_began_s
             timeout_s = _MIN_MESSAGE_WAIT_S + last_step_s * max(local.delay for local in local_sgds)
         is_quiet = all(local.wait_for_message(timeout_s) for local in local_sgds)
-        self._count_before_step = collectives_so_far() if is_quiet else None
+        self._count_before_step = count_collectives() if is_quiet else None
         self._step_began_s = time.monotonic()
 
     def end_step(self, num_models: int) -> bool:
@@ -47,7 +47,7 @@ class CollectiveWatch:
 
         With several models, each of which ends its own steps, it is enough that those of one model had them.
         """
-        if self._count_before_step is None or self._count_before_step == collectives_so_far():
+        if self._count_before_step is None or self._count_before_step == count_collectives():
             self._steps_without += 1
         else:
             self._steps_without = 0

@@ -13,7 +13,7 @@ import torch
 from dance.base.snapshot import rank_and_world
 from dance.ddp import CompressionState
 from dance.distributed.connections import link_stats
-from dance.distributed.settings_check import codec_in_words
+from dance.distributed.settings_check import describe_codec
 from dance.fsdp import Compression
 from dance.integrations.patching import warn
 from dance.local_sgd import LocalSGD
@@ -79,13 +79,13 @@ class Notices:
             warn(text)
 
 
-def figures_of(state: State) -> dict[str, Any]:
+def collect_figures(state: State) -> dict[str, Any]:
     """Returns the known figures of one model's state."""
     figures: dict[str, Any]
     if isinstance(state, LocalSGD):
         figures = state.stats()
     else:
-        figures = {"codec": codec_in_words(state.codec), **link_stats(None)}
+        figures = {"codec": describe_codec(state.codec), **link_stats(None)}
         if isinstance(state, Compression):
             figures["bytes_sent"] = int(sum(state.bytes_sent.values()))
             figures["ddp_bytes"] = int(sum(state.raw_bytes.values()))
@@ -96,7 +96,7 @@ def figures_of(state: State) -> dict[str, Any]:
     return {name: value for name, value in figures.items() if value is not None}
 
 
-def logged(figures: Mapping[str, object], *, texts: bool) -> dict[str, object]:
+def make_log_entries(figures: Mapping[str, object], *, texts: bool) -> dict[str, object]:
     """Returns the entries for a trainer's log; only the numbers unless it takes ``texts``."""
     entries = {}
     for name in _LOGGED_FIGURES:
@@ -114,7 +114,7 @@ def format_first_line(
     numel = sum(param.numel() for param in model.parameters() if param.requires_grad)
     codec = options.get("codec")
     if not isinstance(codec, str):
-        codec = codec_in_words(state.codec)
+        codec = describe_codec(state.codec)
     if not isinstance(state, LocalSGD):
         return (
             f"{num_ranks} ranks send the gradients of {numel:,} parameters in every step, with codec {codec}"

@@ -20,12 +20,12 @@ from torch.amp.grad_scaler import GradScaler
 import dance.ddp
 import dance.fsdp
 from dance.base.snapshot import rank_and_world
-from dance.ddp.parameters import ddp_in
+from dance.ddp.parameters import find_ddp_module
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors
-from dance.distributed.settings_check import gather_over, gather_settings
-from dance.distributed.timeouts import LostPeerError, lost
-from dance.distributed.torch_internals import PrefixStore, Store, store_of
+from dance.distributed.settings_check import GroupGather, gather_settings
+from dance.distributed.timeouts import LostPeerError, describe_failure
+from dance.distributed.torch_internals import PrefixStore, Store, get_store
 from dance.integrations import report, sharded
 from dance.integrations.agreement import Interruptions, Meetings
 from dance.integrations.attachment import Attachment
@@ -86,9 +86,9 @@ class Run(Attachment):
         if world == 1:
             return [value]
         try:
-            rows = gather_settings({"value": value}, gather_over(None, self.device))
+            rows = gather_settings({"value": value}, GroupGather(None, self.device))
         except RuntimeError as error:
-            raise LostPeerError(lost("attach: a comparison of the ranks", error)) from error
+            raise LostPeerError(describe_failure("attach: a comparison of the ranks", error)) from error
         if rows is None:  # all are equal
             return [value] * world
         return [row["value"] for row in rows]
@@ -151,9 +151,9 @@ class Run(Attachment):
             sharded.check_spans_all(model)
             options = {"codec": "auto"} | self._options
             return dance.fsdp.attach(model, **options)
-        ddp = ddp_in(model)
+        ddp = find_ddp_module(model)
         warn_of_broadcast_buffers(ddp)
-        tensors = ModelTensors.of("attach", ddp.module).without(ddp.parameters_to_ignore)
+        tensors = ModelTensors.from_parameters("attach", ddp.module).without(ddp.parameters_to_ignore)
         byte_counts = tensors.synchronize(
             tensors.trained,
             tensors.frozen,
@@ -166,7 +166,7 @@ class Run(Attachment):
 
     def _open_store(self, purpose: str) -> Store:
         """Returns a part of the default group's store that only this run uses, for this ``purpose``."""
-        return PrefixStore(f"{self._store_prefix}/{purpose}", store_of())
+        return PrefixStore(f"{self._store_prefix}/{purpose}", get_store())
 
     def check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Refuses under local SGD, and else warns of, an optimizer that is sharded over all ranks."""

@@ -75,7 +75,7 @@ def install(trainer: Trainer, run: Run) -> None:
         """Adds the statistics of the run to the logs of training, but not to those of evaluations."""
         if "loss" in logs or "train_loss" in logs:
             takes_texts = all(tracker in report.TEXT_TRACKERS for tracker in trainer.args.report_to or ())
-            logs = logs | report.logged(run.stats(), texts=takes_texts)
+            logs = logs | report.make_log_entries(run.stats(), texts=takes_texts)
         original(logs, *args, **kwargs)
 
     if run.members is None:

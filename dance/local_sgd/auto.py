@@ -22,7 +22,7 @@ from dance.codecs import SPARSE, Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import CodecSpeeds
 from dance.distributed.device_packets import coding_device
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_group_and_state
 from dance.distributed.settings_check import gather_nbytes
 from dance.distributed.streams import keep_pace
 from dance.local_sgd.checks import Checks
@@ -69,8 +69,8 @@ def make_tuner(
 def _find_coding_device(shared: SharedModel) -> torch.device:
     """Returns the device on which this rank encodes its messages."""
     placement = shared.placement
-    _, group_state = group_and_state(placement.whole_group())
-    device, over_gloo = group_state.route(shared.model.device)
+    _, group_state = get_group_and_state(placement.whole_group())
+    device, over_gloo = group_state.choose_backend(shared.model.device)
     adds_within_site = placement.sites is not None and not placement.sharded  # over gloo, on the host
     if over_gloo and not adds_within_site:
         return coding_device(shared.model.device)
@@ -93,27 +93,27 @@ class TunedRounds(Rounds):
     def step(self) -> bool:
         """Takes a step of `Rounds`; the tuner times the training between two of them."""
         keep_pace(self.shared.model.device)  # or the clock would measure only kernel launches
-        self.tuner.entered()
+        self.tuner.count_step()
         if self.tuner.limits_are_new:
             self.receive()
             self.tuner.agree_on_limits(self.shared.placement.max_over_ranks)
             self.apply_choice()
         has_round_ended = super().step()
-        self.tuner.left()
+        self.tuner.start_step_timer()
         return has_round_ended
 
     def average(self, codec: Codec | None = None) -> None:
         """Averages the whole model, and restarts the timer of the next training step."""
         super().average(codec)
-        self.tuner.left()  # a sync does not count as training
+        self.tuner.start_step_timer()  # a sync does not count as training
 
     def send(self, part: Spans, *, buffers: bool, delay: int = 0, codec: Codec | None = None) -> Message:
         """Starts a message, and gathers the ranks' measurements with it when they are due."""
         if not part or not self.tuner.wants_row():
             return super().send(part, buffers=buffers, delay=delay, codec=codec)
-        group, group_state = group_and_state(self.shared.placement.whole_group())
+        group, group_state = get_group_and_state(self.shared.placement.whole_group())
         world = group.size()
-        row = self.tuner.row([self._sample_change(part)]).to(group_state.device)
+        row = self.tuner.make_row([self._sample_change(part)]).to(group_state.device)
         rows = row.new_empty(world, len(row))
         gather_work = dd.all_gather_into_tensor(rows, row, group, async_op=True, hierarchical=False)
         assert gather_work is not None
@@ -140,12 +140,12 @@ class TunedRounds(Rounds):
             levels = placement.levels()
             if levels is not None:
                 rows = average_sketches_by_site(rows, levels.sites)
-            self.tuner.learn(rows, message.rows_step)
+            self.tuner.merge_rows(rows, message.rows_step)
         # A message in another codec is not timed; the tuner only counts its bytes.
         numel = count_elements(message.spans) if has_usual_codec else 0
         if not placement.sharded:
             numel = math.ceil(numel * placement.sent_fraction())
-        self.tuner.arrived(to_codec(self.shared.options.codec), numel, message)
+        self.tuner.measure_message(to_codec(self.shared.options.codec), numel, message)
         # Finish the round so that all parts are sent equally often, unless the new interval is far shorter.
         is_far_shorter = _FAR_SHORTER * self.tuner.choice.every <= self.schedule.every
         if is_far_shorter or not self._is_between_parts(message):

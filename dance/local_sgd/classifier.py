@@ -17,7 +17,7 @@ import dance
 from dance.codecs import Codec
 from dance.distributed.bypass import bypass
 from dance.distributed.execution import submit
-from dance.distributed.request import Request, one_bundle
+from dance.distributed.request import Request, make_bundle
 from dance.distributed.staging import working_device
 
 _RIDGE = 1e-3  # added to the eigenvalues of the correlations, whose mean is 1
@@ -53,7 +53,7 @@ def fit_classifier(
     def average_over_ranks(rows: Tensor, row_codec: str | Codec) -> Tensor:
         """Returns the mean over all ranks; ``rows`` has one row, since this process is one worker."""
         vector = rows[0].clone()
-        bundles = [one_bundle(vector, row_codec, None)]
+        bundles = [make_bundle(vector, row_codec, None)]
         submit(Request(collective="all_reduce", inputs=bundles, op=dist.ReduceOp.AVG, two_hops=True), group)
         return vector
 
@@ -63,7 +63,7 @@ def fit_classifier(
         if layer.bias is not None:  # the weight of a constant input
             weight = torch.cat([weight, layer.bias[:, None].float()], 1)
             inputs = torch.cat([inputs, inputs.new_ones(len(inputs), 1)], 1)
-        weight = fitted(weight, [(inputs, labels.long())], average_over_ranks, steps, codec)
+        weight = fit_weight(weight, [(inputs, labels.long())], average_over_ranks, steps, codec)
         weight = weight.to(working_device(weight.device)).contiguous()
         # Eigenvectors are rounded differently on different machines.
         with bypass():
@@ -73,7 +73,7 @@ def fit_classifier(
             layer.bias.copy_(weight[:, -1])
 
 
-def fitted(
+def fit_weight(
     weight: Tensor,
     examples: Sequence[tuple[Tensor, Tensor]],
     mean: Callable[[Tensor, str | Codec], Tensor],

@@ -21,7 +21,7 @@ import torch.distributed as dist
 
 import dance.distributed as dd
 from dance.codecs import Codec
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_group_and_state
 from dance.distributed.settings_check import gather_nbytes
 from dance.distributed.staging import working_device
 from dance.distributed.streams import keep_pace, upload
@@ -120,7 +120,7 @@ class ExtraStepRounds(Rounds):
         """Returns how many compressed collectives the group has started."""
         placement = self.shared.placement
         levels = placement.levels()
-        _, group_state = group_and_state(placement.whole_group())
+        _, group_state = get_group_and_state(placement.whole_group())
         if levels is None:
             return group_state.calls
         return group_state.calls + levels.state.calls  # those between sites are counted separately
@@ -159,7 +159,7 @@ class ExtraStepRounds(Rounds):
     def _gather_rows(self, *, wants_sync: bool) -> dd.Work:
         """Starts to gather the `_Row` of every rank."""
         placement = self.shared.placement
-        group, state = group_and_state(placement.whole_group())
+        group, state = get_group_and_state(placement.whole_group())
         row = _Row(self._pace, wants_sync, self.schedule.steps_in_round, self.schedule.steps)
         numbers = upload(torch.tensor(row, dtype=torch.float64, device="cpu"), state.device)
         self._rows = numbers.new_empty(state.world, len(row))

@@ -24,10 +24,10 @@ from dance.base.snapshot import HasRankState
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.hierarchy import GroupLike, sites_of
+from dance.distributed.hierarchy import GroupLike, parse_sites
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
-from dance.distributed.settings_check import codec_in_words
+from dance.distributed.settings_check import describe_codec
 from dance.errors import PeerError
 from dance.local_sgd import arguments, pickles, replica, snapshot
 from dance.local_sgd.auto import TunedRounds, make_tuner
@@ -192,7 +192,7 @@ class LocalSGD(HasRankState):
             arguments.check_low_rank(low_rank, every, arguments.as_codec(codec))
         arguments.check_nodes(group, members, min_nodes)
 
-        model = TrackedModel(parameters, ModelTensors.of("local_sgd", parameters))
+        model = TrackedModel(parameters, ModelTensors.from_parameters("local_sgd", parameters))
         options = Options(
             codec=arguments.as_codec(codec),
             make_outer=outer_optimizer or averaging,
@@ -216,7 +216,7 @@ class LocalSGD(HasRankState):
         settings = {
             "every": every,
             "delay": delay,
-            "codec": codec_in_words(options.codec),
+            "codec": describe_codec(options.codec),
             "decay": decay,
             "outer_optimizer": "given" if outer_optimizer else "left out",
             "feedback": str(bool(feedback)),
@@ -236,7 +236,7 @@ class LocalSGD(HasRankState):
         with model.inference_mode():
             if members is None:
                 settings["hierarchical"] = str(hierarchical)
-                settings["group"] = str(sites_of(group))
+                settings["group"] = str(parse_sites(group))
                 placement, site_shares_model = find_placement(
                     model, settings, group, hierarchical=hierarchical
                 )

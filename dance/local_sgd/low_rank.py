@@ -17,7 +17,7 @@ from itertools import pairwise
 
 import torch
 
-from dance.distributed.buffers import EncodeBuffer, placeholder
+from dance.distributed.buffers import EncodeBuffer, make_placeholder
 from dance.distributed.streams import upload
 from dance.local_sgd.update import DerivedBuffer, Segment
 from dance.local_sgd.vectors import Spans, split_spans
@@ -94,7 +94,7 @@ class Factors(DerivedBuffer):
         self._matrix_rank = matrix_rank
         self._is_between_sites = False
         factors_numel = matrix_rank * (self._num_rows + num_columns)
-        values = placeholder(factors_numel, torch.float32, segment.values.device)
+        values = make_placeholder(factors_numel, torch.float32, segment.values.device)
         super().__init__(
             segment.codec, values, key=segment.key, seed=segment.seed, step=segment.step, rank=segment.rank
         )
@@ -109,7 +109,7 @@ class Factors(DerivedBuffer):
     def _read_matrix(self) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Returns the pseudo-gradient plus the residual, and the residual."""
         grad = self.source.read(self._span)
-        residual = self.source.residual_of(self._span)
+        residual = self.source.get_residual(self._span)
         with self._update.computing():
             if residual is not None:
                 grad = grad + residual
@@ -131,7 +131,7 @@ class Factors(DerivedBuffer):
             scale = torch.linalg.vector_norm(right, dim=1, keepdim=True).sqrt().clamp(min=_MIN_SCALE)
             return torch.cat([(left * scale).flatten(), (right / scale).flatten()])
 
-    def store_each(self, vectors: Sequence[torch.Tensor]) -> None:
+    def store_gathered(self, vectors: Sequence[torch.Tensor]) -> None:
         """Stores the mean product of all ranks' factors; what this rank's product misses is its residual."""
         matrix, residual = self._read_matrix()
         with self._update.computing():
@@ -147,7 +147,7 @@ class Factors(DerivedBuffer):
                 return
             mean = total.mul_(1.0 / len(vectors))
         if residual is not None:
-            self.source.keep(self._span, residual, None)
+            self.source.store_residual(self._span, residual, None)
         self.source.store(self._span, mean.view(-1))
 
     def _multiply(self, factors: torch.Tensor) -> torch.Tensor:

@@ -22,10 +22,10 @@ from dance.distributed.model_tensors import (
     ModelTensors,
     Parameters,
     digest,
-    distinct,
+    drop_tied,
+    get_local_values,
+    get_real_values,
     is_frozen,
-    real_values_of,
-    values_of,
 )
 from dance.local_sgd.loads import LoadWatcher
 from dance.local_sgd.probes import ProbeWatcher, read_probes, read_stamp
@@ -106,7 +106,7 @@ class TrackedModel:
         """Tracks these parameters from now on. Raises ValueError if they cannot be averaged."""
         device = next(iter(trained.values())).device
         for name, param in trained.items():
-            if not is_encodable(real_values_of(param)) or param.device != device:
+            if not is_encodable(get_real_values(param)) or param.device != device:
                 raise ValueError(
                     "local_sgd: expected float32, float16, bfloat16 or complex64 on one device, got "
                     f"{param.dtype} on {param.device} for {name!r}; cast or move it first"
@@ -134,7 +134,7 @@ class TrackedModel:
 
     def weights(self) -> Tensors:
         """Returns the trained parameters, without autograd."""
-        return {name: real_values_of(param) for name, param in self.trained.items()}
+        return {name: get_real_values(param) for name, param in self.trained.items()}
 
     def sample(self) -> torch.Tensor:
         """Returns a few thousand of the weights."""
@@ -148,7 +148,7 @@ class TrackedModel:
     def tensors(self) -> ModelTensors:
         """Returns the parameters, and all buffers as they are now."""
         source = self._source
-        buffers = distinct(source.named_buffers()) if isinstance(source, torch.nn.Module) else {}
+        buffers = drop_tied(source.named_buffers()) if isinstance(source, torch.nn.Module) else {}
         return ModelTensors(caller="local_sgd", trained=self.trained, frozen=self.frozen, buffers=buffers)
 
     def averaged_buffers(self) -> Tensors:
@@ -161,7 +161,7 @@ class TrackedModel:
                 if buffer.is_floating_point() or buffer.is_complex():
                     buffers.append((f"{prefix}.{name}".lstrip("."), buffer))
         buffers += self._statistics.items()
-        return {strip_wrappers(name): real_values_of(buffer) for name, buffer in distinct(buffers).items()}
+        return {strip_wrappers(name): get_real_values(buffer) for name, buffer in drop_tied(buffers).items()}
 
     def modules(self) -> Iterable[tuple[str, torch.nn.Module]]:
         """Returns the modules by name; none if only tensors were given."""
@@ -181,7 +181,7 @@ class TrackedModel:
         params = {name: self.frozen[name] for name in frozen}
         for name, probes in read_probes(params).items():
             param = params[name]
-            self._marks[name] = (read_stamp(param), probes, digest(real_values_of(param)))
+            self._marks[name] = (read_stamp(param), probes, digest(get_real_values(param)))
         if params:
             self._probe_watcher = None
         for name, buffer in buffers.items():
@@ -234,7 +234,7 @@ class TrackedModel:
             if name not in tracked_params:
                 name = tracked_names.get(strip_wrappers(name), name)
             named_params.append((name, param))
-        return distinct(named_params)
+        return drop_tied(named_params)
 
     def _match_parameters(self, parameters: Tensors) -> dict[str, str]:
         """Maps the names of those ``parameters`` that are tracked to the names under which they are.
@@ -288,7 +288,7 @@ class TrackedModel:
             stamp = read_stamp(param)
             if stamp == agreed_stamp and probes[name] == agreed_probes:
                 continue
-            new_digest = digest(real_values_of(param))
+            new_digest = digest(get_real_values(param))
             if new_digest == agreed_digest:
                 self._marks[name] = (stamp, probes[name], agreed_digest)
             else:
@@ -316,8 +316,8 @@ class TrackedModel:
             name = self._watcher.find_name(param, self.trained)
             value = state.get(prefix + key)
             if name is not None and isinstance(value, torch.Tensor) and value.shape == self._shapes[name]:
-                weight = values_of(value).to(self.device, self.trained[name].dtype, copy=True)
-                self.loaded[name] = real_values_of(weight)
+                weight = get_local_values(value).to(self.device, self.trained[name].dtype, copy=True)
+                self.loaded[name] = get_real_values(weight)
 
 
 def _differs(buffer: torch.Tensor, agreed_copy: torch.Tensor | None) -> torch.Tensor:

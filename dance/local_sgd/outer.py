@@ -15,7 +15,7 @@ import torch
 
 from dance.codecs import Codec
 from dance.codecs.sparse import Dgc, TopK
-from dance.distributed.model_tensors import in_groups
+from dance.distributed.model_tensors import group_by_size
 
 GROUP_NBYTES = 1 << 18  # bytes of tensors in one foreach call; intermediate results take as much memory
 _DECAY = 0.95
@@ -49,7 +49,7 @@ class OuterSGD(torch.optim.Optimizer):
         assert closure is None
         for group in self.param_groups:
             params_with_grads = [param for param in group["params"] if param.grad is not None]
-            for params in in_groups(params_with_grads, GROUP_NBYTES):
+            for params in group_by_size(params_with_grads, GROUP_NBYTES):
                 grads = [param.grad for param in params if param.grad is not None]
                 buffers = [self.momentum_buffer(param) for param in params] if group["momentum"] else []
                 torch._foreach_sub_(params, compute_steps(grads, buffers, group))
@@ -107,12 +107,12 @@ def rebind(
         group["params"].append(param)
 
 
-def decay_of(codec: Codec) -> float:
+def choose_decay(codec: Codec) -> float:
     """Returns the part of a residual that the next round adds to its input."""
     return _DECAY if isinstance(codec, (TopK, Dgc)) else 1.0
 
 
-def rate_of(codec: Codec, decay: float, hops: int = 1) -> float:
+def choose_outer_rate(codec: Codec, decay: float, hops: int = 1) -> float:
     """Returns the outer learning rate at which a constant update is applied in full despite the decay.
 
     With the decay of 0.95 that is 1 + 1 / (128 ratio), and as much more for the second of two ``hops``, in

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from copy import deepcopy
 from typing import Any
 
-from dance.base.snapshot import check_group
+from dance.base.snapshot import check_default_group
 from dance.distributed.model_tensors import ModelTensors
 from dance.local_sgd.auto import TunedRounds
 from dance.local_sgd.checks import Checks
@@ -78,7 +78,7 @@ def flatten(rounds: Rounds) -> dict[str, Any]:
     """Returns the state of all parts. Raises TypeError unless they use the default process group."""
     shared = rounds.shared
     placement = shared.placement
-    check_group(placement.user_group or placement.group, "local_sgd")
+    check_default_group(placement.user_group or placement.group, "local_sgd")
     state: dict[str, object] = {
         "_message": save_message(rounds.pending),  # comes first: a message changes the start as it arrives
         "_model": shared.model,

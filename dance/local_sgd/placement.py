@@ -16,9 +16,9 @@ from dance.distributed.hierarchy import (
     GroupLike,
     Hierarchy,
     SitesOver,
-    hierarchy_of,
+    get_hierarchy,
+    parse_sites,
     process_group,
-    sites_of,
 )
 from dance.distributed.settings_check import GroupGather
 from dance.local_sgd.model import TrackedModel
@@ -50,8 +50,8 @@ class Placement:
 
     def divide(self, sites: GroupLike) -> None:
         """Divides the ranks into ``sites``, or else into machines, unless all or none share a site."""
-        sites_in_group = SitesOver(sites_of(sites), self.group)
-        levels = hierarchy_of(sites_in_group, self.model.device)
+        sites_in_group = SitesOver(parse_sites(sites), self.group)
+        levels = get_hierarchy(sites_in_group, self.model.device)
         if levels is None or not 1 < len(levels.sites) < levels.world:
             return
         self.sites = sites_in_group
@@ -63,7 +63,7 @@ class Placement:
 
     def levels(self) -> Hierarchy | None:
         """Returns the groups of the sites and of their lanes; a lane has one rank of each site."""
-        return None if self.sites is None else hierarchy_of(self.sites, self.model.device)
+        return None if self.sites is None else get_hierarchy(self.sites, self.model.device)
 
     def whole_group(self) -> dist.ProcessGroup | None:
         """Returns the group of all ranks that send together."""

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 import torch
 
-from dance.distributed.model_tensors import real_values_of
+from dance.distributed.model_tensors import get_real_values
 from dance.distributed.streams import Download
 
 _NUM_PROBES = 64
@@ -19,7 +19,7 @@ _NUM_PROBES = 64
 def read_stamp(param: torch.Tensor) -> int:
     """Returns a number that changes with the address and the version of ``param``."""
     version = 0 if param.is_inference() else param._version
-    return real_values_of(param).data_ptr() + version
+    return get_real_values(param).data_ptr() + version
 
 
 def read_probes(params: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
@@ -68,7 +68,7 @@ def _view_probes(params: Mapping[str, torch.Tensor]) -> Iterable[dict[str, torch
     """Returns views of the probes by name, grouped by device and dtype."""
     groups: dict[tuple[torch.device, torch.dtype], dict[str, torch.Tensor]] = {}
     for name, param in params.items():
-        values = real_values_of(param)
+        values = get_real_values(param)
         if values.is_contiguous():
             values = values.view(-1)
         while values.dim() > 1:  # otherwise the first row must do

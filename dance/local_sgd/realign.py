@@ -18,13 +18,13 @@ from itertools import chain
 import torch
 import torch.distributed as dist
 
-from dance.base.snapshot import restored
+from dance.base.snapshot import unwrap_snapshot
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.bypass import bypass
-from dance.distributed.group import group_and_state
-from dance.distributed.model_tensors import check_layouts, differing, digest, is_frozen, real_values_of
+from dance.distributed.group import get_group_and_state
+from dance.distributed.model_tensors import check_layouts, digest, find_differing, get_real_values, is_frozen
 from dance.distributed.pieces import Pieces
-from dance.distributed.settings_check import GroupGather, by_value, gather_settings
+from dance.distributed.settings_check import GroupGather, describe_differences, gather_settings
 from dance.local_sgd.model import Survey, Tensors, TrackedModel
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
@@ -90,7 +90,7 @@ def realign(shared: SharedModel, schedule: Schedule) -> None:
             former_names[name] = former_name
 
     if any(report.is_replaced for report in reports):
-        new_starts = {name: real_values_of(survey.parameters[name]) for name in former_names}
+        new_starts = {name: get_real_values(survey.parameters[name]) for name in former_names}
         peers.average_unequal(list(new_starts.values()), contributes=model.is_replaced)
         model.touched = set()
         start_digests = {report.position["start"] for report in reports}
@@ -155,7 +155,7 @@ def _check_reports(reports: list[_Report]) -> None:
     for key in ("round", "steps into the round", "start", "step at the resume"):
         if key not in positions[0] or (key == "start" and gets_new_start):
             continue
-        values_by_rank = by_value(positions, key, "rank")
+        values_by_rank = describe_differences(positions, key, "rank")
         if values_by_rank:
             raise ValueError(f"local_sgd: ranks differ in their {key}: {values_by_rank}; {_REMEDIES[key]}")
     check_layouts("local_sgd", [report.layout for report in reports])
@@ -176,7 +176,7 @@ def _average_fresh_tensors(
         as a moving average is.
     """
     fresh_names = sorted(_union(report.fresh for report in reports))
-    fresh_weights = {name: real_values_of(survey.parameters[name]) for name in fresh_names}
+    fresh_weights = {name: get_real_values(survey.parameters[name]) for name in fresh_names}
     buffers = model.averaged_buffers()
     changed_buffers = [buffers[name] for name in sorted(_union(report.buffers for report in reports))]
     unequal_tensors = peers.average_unequal([*fresh_weights.values(), *changed_buffers])
@@ -233,7 +233,7 @@ def _rebuild_start(shared: SharedModel, former_names: Mapping[str, str], new_sta
 
 def _keep_residuals(feedback: ErrorFeedback, former_names: Mapping[str, str]) -> None:
     """Keeps only the residuals of ``former_names``, which maps their new names to the old ones."""
-    state = restored(feedback.state_dict())
+    state = unwrap_snapshot(feedback.state_dict())
     for kind in ("residuals", "velocities", "steps"):
         entries = state[kind]
         state[kind] = {}
@@ -250,7 +250,7 @@ class _Peers:
     def __init__(self, group: dist.ProcessGroup | None) -> None:
         self._group = group
         self._world = dist.get_world_size(group)
-        _, group_state = group_and_state(group)
+        _, group_state = get_group_and_state(group)
         self._device = group_state.device  # the CPU, unless the group has no gloo
         self._gather = GroupGather(group, self._device)
         self._reduced_nbytes = 0
@@ -269,7 +269,7 @@ class _Peers:
 
     def average_unequal(self, tensors: list[torch.Tensor], *, contributes: bool = True) -> list[torch.Tensor]:
         """Averages those floating-point ``tensors`` that differ between ranks, and returns them."""
-        unequal_tensors = differing(
+        unequal_tensors = find_differing(
             [tensor for tensor in tensors if tensor.is_floating_point()], self._gather
         )
         for tensor in unequal_tensors:

@@ -21,8 +21,8 @@ from typing import Any, TypedDict, cast
 
 import torch
 
-from dance.base.snapshot import rank_and_world, restored
-from dance.distributed.group import group_and_state
+from dance.base.snapshot import rank_and_world, unwrap_snapshot
+from dance.distributed.group import get_group_and_state
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import digest
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
@@ -133,7 +133,7 @@ class LocalReplica:
         self._has_loaded = True
         if "ranks" not in state:  # a single snapshot, not a result of full_state_dict
             rank, world = rank_and_world(self._placement.group)
-            state = {**restored(state), "rank": rank, "world": world}
+            state = {**unwrap_snapshot(state), "rank": rank, "world": world}
         snapshot.load(self._rounds, state)
         self._shared.has_unapplied = False
 
@@ -166,7 +166,7 @@ class LocalReplica:
             self._reset_weights()
             return True
         except (PeerError, RuntimeError, ValueError) as error:
-            _, group_state = group_and_state(self._placement.group)
+            _, group_state = get_group_and_state(self._placement.group)
             group_state.worker.drain()  # nothing may change residuals any more
             # A ValueError may mean that nodes differ in their start, which regrouping repairs.
             failure = None if isinstance(error, ValueError) else error
@@ -210,7 +210,7 @@ class LocalReplica:
     def _apply_timeout(self) -> None:
         """Sets the timeout of a message: gloo aborts a half-received one only when it times out."""
         if self._applied_timeout != (self._placement.group, self._timeout_s):
-            group, state = group_and_state(self._placement.group)
+            group, state = get_group_and_state(self._placement.group)
             state.wire.timeout_s = self._timeout_s
             set_timeout(group, timedelta(seconds=self._timeout_s))
             self._applied_timeout = self._placement.group, self._timeout_s
@@ -310,7 +310,7 @@ class LocalReplica:
 
     def _export_state(self, untrained_tensors: Mapping[str, torch.Tensor | None]) -> _DonorState:
         """Returns the state that another node needs to resume from the last outer step."""
-        state = restored(snapshot.save(self._rounds))
+        state = unwrap_snapshot(snapshot.save(self._rounds))
         state.pop("learning", None)  # the tuner's state travels in the status
         state["feedback"] = None  # every node keeps its own residuals
         return _DonorState(local=state, others=untrained_tensors)
@@ -357,7 +357,7 @@ class LocalReplica:
         self._rounds.on_regroup(world)
         feedback = self._shared.options.feedback
         if feedback is not None and world != self._world:
-            state = restored(feedback.state_dict())
+            state = unwrap_snapshot(feedback.state_dict())
             for tensor in (*state["residuals"].values(), *state["velocities"].values()):
                 tensor.mul_(world / self._world)
             feedback.load_state_dict(state)

@@ -28,7 +28,7 @@ from dance.local_sgd.low_rank import make_low_rank_buffers
 from dance.local_sgd.message import Message, Note
 from dance.local_sgd.model import Survey
 from dance.local_sgd.model_buffers import add_buffers, apply_buffer_means
-from dance.local_sgd.outer import OuterSGD, decay_of, rate_of, rebind
+from dance.local_sgd.outer import OuterSGD, choose_decay, choose_outer_rate, rebind
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shards import group_by_sharding
@@ -401,13 +401,13 @@ class SharedModel:
         )
         decay = self.options.decay
         if decay is None:
-            decay = decay_of(codec) if compensates else 1.0
+            decay = choose_decay(codec) if compensates else 1.0
         if not compensates:
             return 1.0, decay
         world = self.placement.num_senders()
         if adds_again(codec, world):  # the sum is encoded a second time
-            return rate_of(for_two_hops(codec, world), decay, hops=2), decay
-        return rate_of(codec, decay, hops=1), decay
+            return choose_outer_rate(for_two_hops(codec, world), decay, hops=2), decay
+        return choose_outer_rate(codec, decay, hops=1), decay
 
     def _step_depends_on_codec(self) -> bool:
         """Returns whether rate and decay depend on the codec; not if an old snapshot has set a momentum."""

@@ -16,10 +16,10 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
 from dance.distributed.device_packets import coding_device
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_group_and_state
 from dance.distributed.hierarchy import GroupLike, Sites, process_group
 from dance.distributed.settings_check import GroupGather, check_same, gather_settings
-from dance.distributed.torch_internals import PrefixStore, all_ddp_modules, store_of
+from dance.distributed.torch_internals import PrefixStore, all_ddp_modules, get_store
 from dance.local_sgd import checks
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.placement import Placement
@@ -47,7 +47,7 @@ def find_placement(
     """
     torch_group = process_group(group)
     placement = Placement(model=model, group=torch_group)
-    resolved_group, _ = group_and_state(torch_group)
+    resolved_group, _ = get_group_and_state(torch_group)
     ranks = dist.get_process_group_ranks(resolved_group)
     gather = GroupGather(torch_group, model.device)
     site = _find_model_site(model) if hierarchical else None
@@ -129,7 +129,7 @@ def _all_take_part(sites: Sites) -> bool:
     A program may average at one rank of each site only, and copy the result within the site by itself.
     """
     _NUM_MEETINGS[sites] += 1
-    store = PrefixStore(f"dance/local_sgd/{sites}/{_NUM_MEETINGS[sites]}", store_of())
+    store = PrefixStore(f"dance/local_sgd/{sites}/{_NUM_MEETINGS[sites]}", get_store())
     store.set(str(dist.get_rank()), "")
     keys = [str(rank) for rank in chain(*sites)]
     deadline_s = time.monotonic() + _PATIENCE_S

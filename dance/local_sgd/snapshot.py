@@ -3,8 +3,8 @@
 The *start* holds the weights that all ranks shared after the last outer step. A *residual* is the part of an
 update that a codec has not sent yet; it is added to the next update. A *message* is one all-reduce of the
 ranks' updates; with a ``delay`` it travels while they train on. Weights are *swapped* if the program has
-replaced the trained ones, for example by a moving average. `with_whole` adds a copy of a snapshot that
-survives torch.distributed.checkpoint, and `restored` reverses that.
+replaced the trained ones, for example by a moving average. `wrap_snapshot` adds a copy of a snapshot that
+survives torch.distributed.checkpoint, and `unwrap_snapshot` reverses that.
 """
 
 from __future__ import annotations
@@ -15,10 +15,16 @@ from typing import Any, TypedDict, cast
 
 import torch
 
-from dance.base.snapshot import check_place, rank_and_world, resharded, restored, with_whole
+from dance.base.snapshot import (
+    check_rank_and_world,
+    rank_and_world,
+    reshard_snapshots,
+    unwrap_snapshot,
+    wrap_snapshot,
+)
 from dance.codecs import feedback as error_feedback
 from dance.distributed.device_packets import coding_device
-from dance.distributed.model_tensors import digest, real_values_of
+from dance.distributed.model_tensors import digest, get_real_values
 from dance.local_sgd.checks import Resumed
 from dance.local_sgd.message_state import MessageState, load_message, save_message
 from dance.local_sgd.model import Tensors, TrackedModel, strip_wrappers
@@ -96,11 +102,11 @@ def save(rounds: Rounds, *, with_message: bool = True) -> dict[str, Any]:
         "rank": rank,
         "world": world,
         "shard": placement.describe_shard(),
-        "feedback": None if feedback is None else restored(feedback.state_dict()),
+        "feedback": None if feedback is None else unwrap_snapshot(feedback.state_dict()),
     }
     if model.is_replaced or not with_message:
         state["replaced"] = True
-    return with_whole({**state, **rounds.progress()})
+    return wrap_snapshot({**state, **rounds.progress()})
 
 
 def _describe_weights(rounds: Rounds) -> _WeightsSummary:
@@ -128,7 +134,9 @@ def load(rounds: Rounds, state_dict: Mapping[str, Any]) -> None:
     if rounds.pending is not None:
         rounds.pending.wait()  # its residuals must not change any more
     if feedback is not None and state["feedback"] is not None:
-        check_place((state["rank"], state["world"]), (rank, world), "local_sgd", "dance.local_sgd.reshard")
+        check_rank_and_world(
+            (state["rank"], state["world"]), (rank, world), "local_sgd", "dance.local_sgd.reshard"
+        )
         feedback.load_state_dict(_move_to_coding_device(state["feedback"]))
     with model.inference_mode():
         if trained_params.keys() != model.trained.keys():  # layers were unfrozen, before or after saving
@@ -162,7 +170,7 @@ def _prepare_resume_check(rounds: Rounds, summary: _WeightsSummary | None) -> No
 
 def _move_to_coding_device(feedback_state: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a snapshot of error feedback without tensors on a GPU for which this build has no kernels."""
-    state = dict(restored(feedback_state))
+    state = dict(unwrap_snapshot(feedback_state))
     for kind in state.keys() & {"residuals", "velocities"}:
         state[kind] = dict(state[kind])
         for name, tensor in state[kind].items():
@@ -218,9 +226,9 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
     model of former rank r % len(states); call `LocalSGD.sync` before saving to have one model for all. Raises
     ValueError unless ``states`` holds the snapshot of every former rank.
     """
-    state = resharded(states, rank, world, "feedback", _reshard_feedback)
+    state = reshard_snapshots(states, rank, world, "feedback", _reshard_feedback)
     if len(states) != world:  # like the model, these entries belong to one former rank
-        former_state = restored(states[rank % len(states)])
+        former_state = unwrap_snapshot(states[rank % len(states)])
         for key in ("message", "weights", "replaced", "shard", "start", "origin", "outer_optimizer"):
             if key in former_state:
                 state[key] = former_state[key]
@@ -229,7 +237,7 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
 
 def _reshard_feedback(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
     """Divides residuals among ``world`` ranks so that their mean stays the same, instead of their sum."""
-    state = restored(error_feedback.reshard(states, rank, world))
+    state = unwrap_snapshot(error_feedback.reshard(states, rank, world))
     factor = world / len(states)
     for kind in ("residuals", "velocities"):
         state[kind] = {name: tensor * factor for name, tensor in state[kind].items()}
@@ -240,9 +248,9 @@ def _select_rank(state: object, rank: int, world: int) -> _Snapshot:
     """Returns the snapshot of ``rank``, from its own or those of all ranks. Raises ValueError for others."""
     entries: Mapping[str, Any] = {}
     if isinstance(state, Mapping) and "ranks" in state:  # a result of full_state_dict
-        entries = restored(reshard(state["ranks"], rank, world))
+        entries = unwrap_snapshot(reshard(state["ranks"], rank, world))
     elif isinstance(state, Mapping):
-        entries = restored(state)
+        entries = unwrap_snapshot(state)
     for key in ("start", "rank", "world", "feedback"):
         if key not in entries:
             raise ValueError(
@@ -269,7 +277,7 @@ def _match_parameters(state: _Snapshot, model: TrackedModel) -> tuple[_Snapshot,
     for saved_name, start in state["start"].items():
         name = saved_name if saved_name in params else names_by_plain_name.get(strip_wrappers(saved_name), "")
         current_names[saved_name] = name
-        if name not in params or real_values_of(params[name]).shape != start.shape:
+        if name not in params or get_real_values(params[name]).shape != start.shape:
             mismatches.append(saved_name)
     frozen_names = {strip_wrappers(name) for name in state.get("frozen", ())}
     names_without_start = model.trained.keys() - current_names.values()

@@ -14,8 +14,8 @@ from typing import Any
 import torch
 
 from dance.codecs import Codec
-from dance.distributed.connections import link_stats, path_of
-from dance.distributed.settings_check import codec_in_words
+from dance.distributed.connections import estimate_path, link_stats
+from dance.distributed.settings_check import describe_codec
 from dance.local_sgd.message import Costs, Message
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.schedule import Schedule
@@ -36,7 +36,7 @@ def collect_stats(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict
     ddp_step_bytes = direct_nbytes(
         "all_reduce", round(nbytes * placement.sent_fraction()), placement.num_senders()
     )
-    codec_name = codec_in_words(codec)
+    codec_name = describe_codec(codec)
     if recent_messages and not isinstance(codec, Codec):
         codec_name = recent_messages[-1].codec  # the latest choice of a policy
     return {
@@ -61,7 +61,7 @@ def _estimate_link(messages: Sequence[Message], placement: Placement) -> dict[st
     with a short round trip.
     """
     link = link_stats(placement.whole_group())
-    path = path_of(placement.whole_group())
+    path = estimate_path(placement.whole_group())
     if path is not None and (path.is_distant or not path.is_lower_bound):
         return link
     sent_bytes = sum(message.bytes_sent for message in messages)

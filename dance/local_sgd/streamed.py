@@ -24,14 +24,14 @@ import torch.distributed as dist
 from dance.codecs import Codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed import Work
-from dance.distributed.buffers import EncodeBuffer, placeholder
+from dance.distributed.buffers import EncodeBuffer, make_placeholder
 from dance.distributed.device_packets import coding_device
 from dance.distributed.execution import Execution
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_group_and_state
 from dance.distributed.pieces import GPU_SPAN_NUMEL
 from dance.distributed.request import Bundle, CodecLike, Request
 from dance.distributed.sockets import NETWORK
-from dance.distributed.staging import lent_to_threads
+from dance.distributed.staging import synchronize_if_staged
 from dance.distributed.transport import Transport
 from dance.errors import NonFiniteError
 from dance.local_sgd import two_level
@@ -85,12 +85,12 @@ class StreamedMean:
         self._levels = placement.levels()  # the groups of the sites and lanes; None without sites
         self._is_sharded = placement.sharded
         self._adds_within_site = self._levels is not None and not placement.sharded
-        self._group, self._state = group_and_state(placement.whole_group())
+        self._group, self._state = get_group_and_state(placement.whole_group())
         self._num_served_lanes = 1  # the lanes to which this rank belongs
         self._num_lanes = 1
         if self._levels is not None:
             self._state = self._levels.state  # in which a site counts as one rank
-            self._num_served_lanes, self._num_lanes = self._levels.shares("all_reduce")
+            self._num_served_lanes, self._num_lanes = self._levels.count_shares("all_reduce")
 
         is_star = NETWORK.is_star and self._state.world > 2
         self._request = Request(
@@ -99,16 +99,16 @@ class StreamedMean:
             op=dist.ReduceOp.AVG,
             feedback=feedback,
             nonfinite="zero",
-            has_direct=False,
+            allows_direct=False,
             two_hops=two_hops,
             window_nbytes=_STAR_WINDOW_NBYTES if is_star else _WINDOW_NBYTES,
             star=is_star,
         )
-        with self._state.beside(device):
+        with self._state.use_side_stream(device):
             self._execution = Execution(self._request, self._state, self._levels)
         self.stream = None
         if self._execution.route.over_gloo and device.type == "cuda":
-            self.stream = self._state.worker_side.stream_of(device)
+            self.stream = self._state.worker_stream.get_stream(device)
             if self._is_sharded:  # no sum within the site needs the floats on the host
                 self._execution.device = coding_device(device)
 
@@ -132,7 +132,7 @@ class StreamedMean:
             codec = "none"
         bundles = []
         for keys, numel in numel_by_keys.items():
-            vector = placeholder(numel, torch.float32, self._model_device)
+            vector = make_placeholder(numel, torch.float32, self._model_device)
             bundles.append(Bundle(codec, [vector], keys, shapes=()))
         return bundles
 
@@ -183,7 +183,7 @@ class StreamedMean:
                 average=partial(self._average, buffers=buffers),
             )
             body = partial(device_call.run, note)
-        with self._state.beside(self.device), lent_to_threads(self._model_device):
+        with self._state.use_side_stream(self.device), synchronize_if_staged(self._model_device):
             execution.start(group, call, body, held=buffers)
             execution.sync_policy_stats(group)
         return execution.work
@@ -205,7 +205,7 @@ class StreamedMean:
 
     def _run_staged(self, buffers: Sequence[EncodeBuffer], note: Note, transport: Transport) -> None:
         """Runs the call of a GPU model that the CPU encodes; its copies must not hold up the training."""
-        with self._state.worker_side.completed(self._model_device):
+        with self._state.worker_stream.run_to_completion(self._model_device):
             self._run_over_gloo(buffers, note, transport)
 
     def _run_over_gloo(self, buffers: Sequence[EncodeBuffer], note: Note, transport: Transport) -> None:

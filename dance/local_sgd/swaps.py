@@ -16,7 +16,7 @@ from weakref import WeakSet
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from dance.distributed.model_tensors import real_values_of
+from dance.distributed.model_tensors import get_real_values
 from dance.local_sgd.model import Tensors, TrackedModel
 from dance.local_sgd.overheads import warn_if_sharded
 from dance.local_sgd.warning import warn
@@ -197,7 +197,7 @@ class SwapWatcher:
         for name in names:
             if name not in self._model.trained:
                 return None
-            weight = real_values_of(self._model.trained[name])
+            weight = get_real_values(self._model.trained[name])
             version = 0 if weight.is_inference() else weight._version
             stamp += weight.data_ptr() + version
             while weight.numel() and not weight.is_contiguous():

@@ -74,8 +74,8 @@ class Tuner:
 
     ``clock`` returns seconds since 1970. ``copied_s`` is the duration of the initial broadcast of the
     parameters (None: the first message measures the link), and ``sent`` the bytes sent at startup.
-    ``speed_of`` returns a codec's time per element at this rank. Call `entered` and `left` when a training
-    step enters and leaves `LocalSGD`.
+    ``speed_of`` returns a codec's time per element at this rank. Call `count_step` and `start_step_timer`
+    when a training step enters and leaves `LocalSGD`.
     """
 
     # Defaults, also for pickles of earlier versions.
@@ -147,14 +147,14 @@ class Tuner:
                 f"the last one take; give at least {min_nbytes:,}, or a sparser codec"
             )
 
-    def entered(self) -> None:
-        """Counts an inner step, and records the time since `left` as its duration."""
+    def count_step(self) -> None:
+        """Counts an inner step, and records the time since `start_step_timer` as its duration."""
         self.steps += 1
         step_s = self._clock() - self._left_s
         self._steps_s.append(step_s)
         self._computed_s += step_s
 
-    def left(self) -> None:
+    def start_step_timer(self) -> None:
         """Starts to time the next inner step."""
         self._left_s = self._clock()
 
@@ -170,7 +170,7 @@ class Tuner:
         is_near_end = self.last is not None and _END_GAPS * (self.steps - row_step) >= self.last - self.steps
         return self._rows < _FIRST_ROWS or self._rounds >= self._gap or is_near_end
 
-    def row(self, changes: Sequence[torch.Tensor]) -> torch.Tensor:
+    def make_row(self, changes: Sequence[torch.Tensor]) -> torch.Tensor:
         """Returns this rank's measurements, followed by a sketch of the ``changes`` that it sends."""
         now_s = self._clock()
         previous_step, previous_s = self._row_at
@@ -193,12 +193,12 @@ class Tuner:
         for codec in self._codecs:
             speed = self._speed_of(codec)
             numbers += [speed.encode_s, speed.decode_s]
-        return torch.cat([torch.tensor(numbers, dtype=torch.float32, device="cpu"), sketch(changes)])
+        return torch.cat([torch.tensor(numbers, dtype=torch.float32, device="cpu"), make_sketch(changes)])
 
-    def arrived(self, codec: Codec, numel: int, message: Message) -> None:
+    def measure_message(self, codec: Codec, numel: int, message: Message) -> None:
         """Divides the duration of a message of ``numel`` elements into coding, latency and transfer.
 
-        The next row reports the result. If the message had rows, call `learn` first.
+        The next row reports the result. If the message had rows, call `merge_rows` first.
         """
         self.sent += message.bytes_sent
         traffic = plan("all_reduce", codec, numel, self._world, two_hops=True)
@@ -221,7 +221,7 @@ class Tuner:
         """The median latency of one phase in the latest messages; 0 before the first."""
         return median(self._calls_s) if self._calls_s else 0.0
 
-    def learn(self, rows: torch.Tensor, at: int) -> None:
+    def merge_rows(self, rows: torch.Tensor, at: int) -> None:
         """Merges the rows of all ranks, which were sent after step ``at``, and makes the next choice.
 
         Raises ValueError, at all ranks, if they have chosen differently.
@@ -463,7 +463,7 @@ def average_sketches_by_site(rows: torch.Tensor, sites: Sequence[Sequence[int]])
     return rows
 
 
-def sketch(changes: Sequence[torch.Tensor]) -> torch.Tensor:
+def make_sketch(changes: Sequence[torch.Tensor]) -> torch.Tensor:
     """Returns sums of the elements of ``changes`` with random signs, which are the same at all ranks."""
     stride = max(1, sum(change.numel() for change in changes) // SKETCH_NUMEL)
     samples = [change.detach().flatten()[::stride].float().cpu() for change in changes]

@@ -40,7 +40,7 @@ def average_shards(transport: Transport, request: Request, buffers: Sequence[Enc
     """Averages ``buffers`` along this rank's lane, whose ranks hold the same shard of the model."""
     assert isinstance(transport, TwoLevel)
     lane = transport.levels.lanes[transport.levels.index]
-    transport.inner.over(lane).run(request, buffers, buffers[0].values)
+    transport.inner.with_group(lane).run(request, buffers, buffers[0].values)
 
 
 def average_replicas(
@@ -59,7 +59,7 @@ def average_replicas(
 class _LoadedBuffer(Share):
     """The pseudo-gradients of the buffer ``whole``, read into memory to be added up within a site."""
 
-    def sent_as(self, share: EncodeBuffer) -> EncodeBuffer:
+    def wrap_share(self, share: EncodeBuffer) -> EncodeBuffer:
         """Returns the buffer that a lane sends for ``share``: that itself, or its low-rank factors."""
         return self.whole.with_source(share) if isinstance(self.whole, DerivedBuffer) else share
 
@@ -78,9 +78,9 @@ class _NoteTransport(Transport):
         self._note = note
         self.stats = inner.stats
 
-    def over(self, group: dist.ProcessGroup) -> _NoteTransport:
+    def with_group(self, group: dist.ProcessGroup) -> _NoteTransport:
         """Returns this transport for the lane ``group``."""
-        return _NoteTransport(self._inner.over(group), self._note)
+        return _NoteTransport(self._inner.with_group(group), self._note)
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
         """Writes the notes of all ranks of the lane into ``out``; it ignores ``buffers``."""
@@ -120,7 +120,7 @@ def _read_whole(buffer: EncodeBuffer) -> Share:
         step=source.step,
         rank=source.rank,
         whole=buffer,
-        errors=source.residual_of(span),
+        errors=source.get_residual(span),
     )
 
 
@@ -130,6 +130,8 @@ def _store_results(call: TwoLevelCall, loaded_buffers: Sequence[Share]) -> None:
         source = _find_source(buffer.whole)
         span = (0, len(buffer.values))
         if buffer.errors is not None:
-            call.settle([buffer.errors], [lane_spans])  # broadcasts each lane's errors within the site
-            source.keep(span, buffer.errors / call.levels.size, None)
+            call.finish_within_site(
+                [buffer.errors], [lane_spans]
+            )  # broadcasts each lane's errors within the site
+            source.store_residual(span, buffer.errors / call.levels.size, None)
         source.store(span, buffer.values)

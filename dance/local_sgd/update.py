@@ -29,9 +29,9 @@ from dance.codecs.arrays import kind_of
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.outer_step import encode_update, outer_step
 from dance.codecs.packet import Packet
-from dance.distributed.buffers import EncodeBuffer, placeholder
-from dance.distributed.pieces import GPU_SPAN_NUMEL, Pieces, shaped, span_numel_for
-from dance.distributed.staging import in_turn
+from dance.distributed.buffers import EncodeBuffer, make_placeholder
+from dance.distributed.pieces import GPU_SPAN_NUMEL, Pieces, span_numel_for, unflatten_like
+from dance.distributed.staging import lock_if_staged
 from dance.distributed.streams import use_stream
 from dance.local_sgd.outer import compute_steps
 from dance.local_sgd.vectors import Spans, Vector, count_elements, split_spans, view_spans
@@ -82,7 +82,7 @@ class Update:
     def computing(self) -> Iterator[None]:
         """Times the block, and runs it in the start's inference mode; in other threads, in ``stream``."""
         start_s = time.perf_counter()
-        with in_turn(self.start.values.device), ExitStack() as contexts:
+        with lock_if_staged(self.start.values.device), ExitStack() as contexts:
             if self._is_inference != torch.is_inference_mode_enabled():
                 contexts.enter_context(torch.inference_mode(self._is_inference))
             if self.stream is not None and threading.get_ident() != self._training_thread:
@@ -198,8 +198,8 @@ class DerivedBuffer(EncodeBuffer):
 class Segment(EncodeBuffer):
     """Spans of an `Update` that are encoded as one vector, on ``device``.
 
-    The all-reduce calls `read` and `residual_of` for the input of a span, `keep` with its encoding error, and
-    `store` with the mean of all ranks.
+    The all-reduce calls `read` and `get_residual` for the input of a span, `store_residual` with its encoding
+    error, and `store` with the mean of all ranks.
 
     Args:
         keeps_errors: Whether encoding errors are kept. Otherwise earlier residuals are dropped, too.
@@ -222,7 +222,7 @@ class Segment(EncodeBuffer):
             """Returns this segment's spans of ``vector``, if there is one."""
             return None if vector is None else vector.pieces(spans)
 
-        super().__init__(codec, placeholder(count_elements(spans), torch.float32, device))
+        super().__init__(codec, make_placeholder(count_elements(spans), torch.float32, device))
         self.update = update
         self.is_one_chunk = update.is_float32(spans)
         self._rate = rate
@@ -251,9 +251,13 @@ class Segment(EncodeBuffer):
         """Returns whether the CPU's kernels can subtract and encode, or add and apply, in one pass."""
         if isinstance(self.codec, (*SPARSE, Lossless)) or self._folds_errors or self._velocities is not None:
             return False
-        if self._residuals is not None and not self._residuals.is_plain():
+        if self._residuals is not None and not self._residuals.is_flat_cpu_float32():
             return False
-        return self._sent_weights.is_plain() and self._start.is_plain() and len(self._start.tensors) == 1
+        return (
+            self._sent_weights.is_flat_cpu_float32()
+            and self._start.is_flat_cpu_float32()
+            and len(self._start.tensors) == 1
+        )
 
     def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
         """Encodes the pseudo-gradient of ``span`` into ``packet``, in one pass if possible."""
@@ -261,7 +265,7 @@ class Segment(EncodeBuffer):
         if not self._is_fused or rounds_start or self.update.has_infinities or self.update.factor != 1.0:
             super()._encode(span, packet, codec, seed, feedback=feedback)
             return
-        residual = self.residual_of(span) if feedback else None
+        residual = self.get_residual(span) if feedback else None
         start_s = time.perf_counter()
         nonfinite_at = encode_update(
             self._start.gather(span), self._sent_weights.views(span), residual, seed, packet
@@ -270,7 +274,7 @@ class Segment(EncodeBuffer):
             self._note_nonfinite(span[0] + nonfinite_at)
         self.encode_s += time.perf_counter() - start_s
         if residual is not None:
-            self.keep(span, residual, packet)
+            self.store_residual(span, residual, packet)
 
     def store_sum(self, span: Span, packets: Sequence[Packet], divisor: int) -> None:
         """Does `store` with the sum of ``packets`` over ``divisor``, in one pass if possible."""
@@ -307,7 +311,7 @@ class Segment(EncodeBuffer):
             return start.to(dtype)
         start = start.to(torch.float32, copy=True)
         weights = self._weights.views(span)
-        for start_part, weight in zip(shaped(start, weights), weights, strict=True):
+        for start_part, weight in zip(unflatten_like(start, weights), weights, strict=True):
             if weight.dtype != torch.float32:
                 start_part.copy_(start_part.to(weight.dtype))
         return start
@@ -320,18 +324,18 @@ class Segment(EncodeBuffer):
         residual = self._residuals.gather(span)
         velocity = self._velocities.gather(span)
         array_kind = kind_of(grad, "residual")
-        residual, velocity = array_kind.corrected(residual, velocity, feedback.momentum, grad)
+        residual, velocity = array_kind.apply_momentum(residual, velocity, feedback.momentum, grad)
         self._residuals.scatter(span, residual)
         self._velocities.scatter(span, velocity)
 
-    def residual_of(self, span: Span) -> torch.Tensor | None:
+    def get_residual(self, span: Span) -> torch.Tensor | None:
         """Returns the vector that an encode adds to its input, and then fills with its error."""
         with self.update.computing():
             if self._folds_errors:  # the weights hold the earlier errors
-                return self.room(span).zero_()
+                return self.get_output(span).zero_()
             return None if self._residuals is None else self._residuals.gather(span)
 
-    def keep(self, span: Span, residual: torch.Tensor, sent: Packet | None) -> None:
+    def store_residual(self, span: Span, residual: torch.Tensor, sent: Packet | None) -> None:
         """Keeps the encoding error ``residual`` for the next message."""
         with self.update.computing():
             if self._residuals is None:
@@ -365,7 +369,7 @@ class Segment(EncodeBuffer):
             velocity.zero_()
         self._velocities.scatter(span, velocity)
 
-    def room(self, span: Span) -> torch.Tensor:
+    def get_output(self, span: Span) -> torch.Tensor:
         """Returns an uninitialized vector for the mean of ``span``."""
         start, stop = span
         with torch.inference_mode(False):  # so that any thread may change it

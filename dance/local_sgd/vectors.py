@@ -12,7 +12,7 @@ from itertools import compress
 import torch
 
 from dance.codecs import DTYPES
-from dance.distributed.pieces import Pieces, blocks
+from dance.distributed.pieces import Pieces, slice_elements
 from dance.distributed.streams import Download
 from dance.plan import Span
 
@@ -52,7 +52,7 @@ def view_spans(tensors: Mapping[str, torch.Tensor], spans: Spans) -> Pieces:
     """Returns ``spans`` of ``tensors`` as one vector."""
     views: list[torch.Tensor] = []
     for name, (start, stop) in spans.items():
-        views.extend(blocks(tensors[name], start, stop))
+        views.extend(slice_elements(tensors[name], start, stop))
     return Pieces(views)
 
 

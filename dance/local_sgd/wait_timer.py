@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 import torch
 
-from dance.distributed.streams import reach, record_event
+from dance.distributed.streams import record_event, wait_for_event
 
 
 class WaitTimer:
@@ -44,7 +44,7 @@ class WaitTimer:
     def synchronize(self) -> None:
         """Returns when the GPU has passed all waits."""
         for _, end in self._events:
-            reach(end)
+            wait_for_event(end)
 
     @property
     def seconds(self) -> float:

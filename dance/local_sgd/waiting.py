@@ -16,12 +16,12 @@ from statistics import mean
 
 import torch.distributed as dist
 
-from dance.base.site_names import sites_of
+from dance.base.site_names import get_site_names
 from dance.base.tcp.meter import PathEstimate
 from dance.base.tcp.monitor import describe_loss, remedy_for_loss
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
-from dance.distributed.connections import path_of
+from dance.distributed.connections import estimate_path
 from dance.local_sgd.message import Costs, Message
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.schedule import Schedule
@@ -74,7 +74,7 @@ def check_waiting(schedule: Schedule, shared: SharedModel, costs: Costs) -> bool
     recent_round_s = recent_wait_s + trained_s * schedule.every / steps
     if recent_wait_s <= _WAIT_SHARE * recent_round_s:
         return False  # it has waited once, and no longer does
-    path = path_of(shared.placement.whole_group())
+    path = estimate_path(shared.placement.whole_group())
     delays = _measure_delays(costs.recent_messages, shared.placement, path)
     step_s = max(trained_s / (steps + schedule.extra_steps_taken), 1e-6)
     advice = advise(delays, path, schedule, shared.options.codec, step_s)
@@ -177,5 +177,5 @@ def _name_straggler(messages: Sequence[Message], placement: Placement) -> str:
     if levels is not None:
         site_ranks = levels.sites[index]
         return f"the site of rank {ranks[site_ranks[0]]}"
-    site_names = sites_of([ranks[index]])
+    site_names = get_site_names([ranks[index]])
     return f"rank {ranks[index]}" + "".join(f" ({name})" for name in site_names)

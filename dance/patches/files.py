@@ -20,7 +20,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.errors import DanceError
 from dance.patches.bases import explain_large_patch, find_bases
 from dance.patches.elements import ByteArray, itemsize
@@ -116,7 +116,7 @@ def diff_files(
 
     explanation = explain_large_patch(patch_nbytes, bases)
     if explanation is not None:
-        LOG.warning("%s", visible(explanation))
+        LOG.warning("%s", escape_invisible(explanation))
     return counter.total_nbytes
 
 

@@ -7,7 +7,7 @@ import sys
 import time
 from contextlib import suppress
 
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 
 LOG = logging.getLogger("dance.patches")
 _EVERY_S = 10.0
@@ -44,4 +44,4 @@ def _report(text: str) -> None:
         LOG.info("%s", text)
     else:
         with suppress(OSError):
-            print(visible(text), file=sys.stderr, flush=True)
+            print(escape_invisible(text), file=sys.stderr, flush=True)

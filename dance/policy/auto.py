@@ -129,7 +129,7 @@ class Auto(ConsensusPolicy):
             self._record_choice(send, cached_codec, changed=False)
             return cached_codec
 
-        self._history.add_codecs(self.candidates.of(send), send)
+        self._history.add_codecs(self.candidates.list_for(send), send)
         state.at = num_calls
         state.agreed = num_agreed
         previous_codec = state.codec
@@ -150,7 +150,7 @@ class Auto(ConsensusPolicy):
         self, send: Send, state: DecisionState, *, explaining: bool = False
     ) -> tuple[Selection, dict[Codec, Cost | None]]:
         """Returns the selected codec, and the cost of each candidate, None if the link is not measured."""
-        codecs = self.candidates.of(send)
+        codecs = self.candidates.list_for(send)
         costs = {codec: self._cost(send, codec, explaining=explaining) for codec in codecs}
         budget_s = self._get_budget_s(send)
         objective = self.objective

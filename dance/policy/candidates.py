@@ -53,10 +53,10 @@ class CandidateCodecs:
         if max_error is not None and not max_error >= 0.0:
             raise ValueError(f"auto: expected max_error of at least 0, got {max_error}")
         self.max_error = max_error
-        self._allowed: dict[tuple[str, bool, bool, str], tuple[Codec, ...]] = {}  # the cache of `of`
+        self._allowed: dict[tuple[str, bool, bool, str], tuple[Codec, ...]] = {}  # the cache of `list_for`
         self._lists = None if lists is None else _parse_lists(lists)
 
-    def of(self, send: Send) -> tuple[Codec, ...]:
+    def list_for(self, send: Send) -> tuple[Codec, ...]:
         """Returns the candidates of a send. Raises ValueError if there are none."""
         key = (send.kind, send.is_collective, send.feedback, send.device)
         if key not in self._allowed:

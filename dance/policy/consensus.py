@@ -95,7 +95,7 @@ class CallHistory(Copyable):
     All ranks call `begin` and `read` in the same order; `observe` may be called on any thread.
     """
 
-    _recreated: ClassVar = {"_lock": threading.Lock}
+    _attribute_factories: ClassVar = {"_lock": threading.Lock}
 
     def __init__(self, speeds: CodecSpeeds | None = None) -> None:
         self.speeds = CodecSpeeds() if speeds is None else speeds

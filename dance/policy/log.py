@@ -13,7 +13,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, ClassVar
 
-from dance.base.files import plain, writing
+from dance.base.files import explain_write_errors, to_json_value
 from dance.base.snapshot import Copyable
 from dance.codecs import Codec
 from dance.policy.base import Decision, Explanation, Figures, Outcome, Policy, Send
@@ -40,7 +40,7 @@ class CallLog(Policy, Copyable):
         >>> dd.all_reduce(grad, codec=CallLog(Auto(), "calls.jsonl"))
     """
 
-    _recreated: ClassVar = {"_lock": threading.Lock, "_nested_logs": dict}  # a copy gets new ones
+    _attribute_factories: ClassVar = {"_lock": threading.Lock, "_nested_logs": dict}  # a copy gets new ones
 
     def __init__(self, policy: Policy, path: str | Path) -> None:
         self.policy = policy
@@ -48,7 +48,7 @@ class CallLog(Policy, Copyable):
         self._predictions: dict[tuple[int, str, str], dict[str, float | None]] = {}
         self._nested_logs: dict[int, CallLog] = {}  # by id of the policy in a rule, which it keeps alive
         self._lock = threading.Lock()
-        with writing(self.path):
+        with explain_write_errors(self.path):
             self.path.touch()  # so that a wrong path fails now and not during training
 
     @property
@@ -123,8 +123,8 @@ class CallLog(Policy, Copyable):
                 **self._predictions.pop((send.round, send.kind, send.target), {}),
                 **asdict(outcome),
             }
-            line = json.dumps(plain(record), allow_nan=False) + "\n"
-            with writing(self.path), open(self.path, "a", encoding="utf-8") as file:
+            line = json.dumps(to_json_value(record), allow_nan=False) + "\n"
+            with explain_write_errors(self.path), open(self.path, "a", encoding="utf-8") as file:
                 file.write(line)
 
     def shares(self, call: int) -> bool:

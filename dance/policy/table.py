@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dance.bandwidth import LinkEstimate
-from dance.base.read_text import located, read_json
+from dance.base.read_text import add_error_context, read_json
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key, packet_nbytes, shape_of
@@ -76,7 +76,7 @@ class Calibration:
     about: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "seconds", checked_seconds(self, _AXES, self.codecs))
+        object.__setattr__(self, "seconds", validate_seconds(self, _AXES, self.codecs))
         if self.numels[0] < 1 or self.world < 2:
             raise ValueError(f"expected numels above 0 and at least 2 ranks, got {self.numels}, {self.world}")
 
@@ -99,7 +99,7 @@ class Calibration:
     def to_json(self) -> str:
         """Returns the text of the file."""
         values = {name: getattr(self, name) for name in ("collective", "world", *_AXES)}
-        return table_json(FORMAT, self, **values, codecs=[str(codec) for codec in self.codecs])
+        return format_table_json(FORMAT, self, **values, codecs=[str(codec) for codec in self.codecs])
 
 
 def interpolate(table: Array, axis: Array, value: float) -> Array:
@@ -113,7 +113,7 @@ def interpolate(table: Array, axis: Array, value: float) -> Array:
     return np.asarray((1.0 - weight) * table[high - 1] + weight * table[high])
 
 
-def checked_seconds(table: TimingTable, axes: Sequence[str], choices: Sized) -> Array:
+def validate_seconds(table: TimingTable, axes: Sequence[str], choices: Sized) -> Array:
     """Returns ``table.seconds`` as an array; ValueError unless they are positive and of the right shape.
 
     They have a dimension for each attribute named in ``axes``, and a last one for ``choices``, such as
@@ -134,7 +134,7 @@ def checked_seconds(table: TimingTable, axes: Sequence[str], choices: Sized) -> 
     return seconds
 
 
-def table_json(format_name: str, table: TimingTable, **values: object) -> str:
+def format_table_json(format_name: str, table: TimingTable, **values: object) -> str:
     """Returns the JSON text of a table with its ``format_name``, and ``values`` as further entries."""
     head = {"format": format_name, "version": VERSION, "about": dict(table.about)}
     return json.dumps({**head, **values, "seconds": table.seconds.tolist()}, indent=1)
@@ -143,15 +143,15 @@ def table_json(format_name: str, table: TimingTable, **values: object) -> str:
 def read_table(
     path: str | Path, format_name: str, make: Callable[..., T], command: str, **readers: Reader
 ) -> T:
-    """Reads a file of `table_json`, and returns ``make(**entries)``.
+    """Reads a file of `format_table_json`, and returns ``make(**entries)``.
 
-    ``readers`` convert the entries that not every table has. `located` adds the path to each ValueError, and
-    as its remedy ``command``, which writes such files.
+    ``readers`` convert the entries that not every table has. `add_error_context` adds the path to each
+    ValueError, and as its remedy ``command``, which writes such files.
     """
-    with located("", f"; no calibration can be read; make one: {command}"):
+    with add_error_context("", f"; no calibration can be read; make one: {command}"):
         values = read_json(path)
     readers |= {"about": dict, "mbps": [_read_float], "deviations": [_read_float], "seconds": np.float64}
-    with located(f"{path}: ", f"; make a new one: {command}"):
+    with add_error_context(f"{path}: ", f"; make a new one: {command}"):
         if not isinstance(values, dict) or values.pop("format", None) != format_name:
             raise ValueError(f"expected an object of format {format_name!r}")
         version = values.pop("version", None)
@@ -274,7 +274,7 @@ class Table(ConsensusPolicy):
         if send.is_alone:
             return _Lookup(Uncompressed(), {Uncompressed(): None}, ALONE)
         self._check_calibrated(send)
-        candidates = self._candidates.of(send)
+        candidates = self._candidates.list_for(send)
         link = self._estimate_link(send)
         if link is None:
             smallest_codec = min(candidates, key=lambda codec: packet_nbytes(codec, send))

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from statistics import fmean, stdev
 
 from dance.base.charts import Curve, chart
-from dance.base.write_text import in_html
+from dance.base.write_text import escape_html
 from dance.race.running import Point
 
 _SMOOTHED = 3  # consecutive evaluations whose mean must reach the target
@@ -150,7 +150,7 @@ def svg_of(curves: Curves, title: str) -> str:
     )
     names = "".join(
         f'<rect x="540" y="{50 + row * k:.0f}" width="12" height="12" fill="{palette[k]}"/>'
-        f'<text x="560" y="{61 + row * k:.0f}">{in_html(curve.label)}</text>'
+        f'<text x="560" y="{61 + row * k:.0f}">{escape_html(curve.label)}</text>'
         for k, curve in enumerate(drawn)
     )
     style = (
@@ -160,7 +160,7 @@ def svg_of(curves: Curves, title: str) -> str:
     return (
         '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 720 390" width="1080" height="585">'
         f'<style>{style}</style><rect width="720" height="390" fill="#fff"/>'
-        f'<text class="title" x="58" y="24">{in_html(title)}</text>'
+        f'<text class="title" x="58" y="24">{escape_html(title)}</text>'
         f'<svg x="0" y="36" width="520" height="340"{inner.removeprefix("<svg")}{names}</svg>\n'
     )
 

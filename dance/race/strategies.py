@@ -10,8 +10,8 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 import dance
-from dance.local_sgd.classifier import fitted
-from dance.local_sgd.outer import decay_of, rate_of
+from dance.local_sgd.classifier import fit_weight
+from dance.local_sgd.outer import choose_decay, choose_outer_rate
 from dance.plan import adds_again, for_two_hops
 from dance.race.link import Link
 from dance.race.strategy import Strategy
@@ -236,8 +236,8 @@ class DanceAdamW(_Outer):
         codec, hops = dance.codec(self.codec), 1
         if adds_again(codec, link.workers):
             codec, hops = for_two_hops(codec, link.workers), 2
-        self.decay = decay_of(codec)
-        self.outer_rate = rate_of(codec, self.decay, hops)
+        self.decay = choose_decay(codec)
+        self.outer_rate = choose_outer_rate(codec, self.decay, hops)
         super().start(workers, link)
 
     def after_step(self, weights: Tensor, link: Link) -> None:
@@ -309,7 +309,7 @@ class _Fitted(_Outer):
         def mean(rows: Tensor, codec: object) -> Tensor:
             return link.mean(rows, str(codec), two_hops=True)
 
-        found = fitted(layer, examples, mean, steps=10, codec="eden:bits=4")
+        found = fit_weight(layer, examples, mean, steps=10, codec="eden:bits=4")
         weight[:], bias[:] = found[:, :-1].flatten(), found[:, -1]
 
 

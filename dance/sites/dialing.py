@@ -12,7 +12,7 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 from urllib.request import getproxies_environment, proxy_bypass
 
-from dance.sites.invitation import host_and_port
+from dance.sites.invitation import split_address
 
 CONNECT_S = 15.0
 # After these times the next way is tried as well.
@@ -28,7 +28,7 @@ async def dial(address: str, turn: int = 0) -> socket.socket:
 
     Each ``turn`` begins with another way, since one may connect and then carry no SSH.
     """
-    host, port = host_and_port(address)
+    host, port = split_address(address)
     proxy = getproxies_environment().get("https")
     if not proxy or proxy_bypass(address):
         return await _connect_to_host(host, port, turn)
@@ -116,7 +116,7 @@ async def _label_failure(name: str, attempt: Attempt) -> socket.socket:
     try:
         return await attempt()
     except (OSError, asyncio.TimeoutError) as error:
-        raise OSError(f"{name}: {reason_of(error)}") from None
+        raise OSError(f"{name}: {describe_error(error)}") from None
 
 
 async def _race(attempts: Sequence[Attempt], stagger_s: float, turn: int) -> socket.socket:
@@ -145,7 +145,7 @@ async def _race(attempts: Sequence[Attempt], stagger_s: float, turn: int) -> soc
     return winner.result()
 
 
-def reason_of(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     number = getattr(error, "errno", None) or 0
     if number > 0:
         return os.strerror(number)

@@ -23,7 +23,7 @@ import asyncssh
 
 from dance.errors import DanceError
 from dance.sites import invitation as invitations
-from dance.sites.invitation import HUB, Invitation, host_and_port
+from dance.sites.invitation import HUB, Invitation, split_address
 from dance.sites.plan import Job, Plan
 from dance.sites.tunnel import (
     CALLBACK,
@@ -68,7 +68,7 @@ class Hub(End):
     async def open(self) -> None:
         await super().open()
         self._replan()
-        host, port = host_and_port(self.invitation.listen)
+        host, port = split_address(self.invitation.listen)
         key = asyncssh.import_private_key(self.invitation.private_key)
         try:
             self._server = await asyncssh.create_server(
@@ -91,7 +91,9 @@ class Hub(End):
             door.connection.close()
         await super().close()
 
-    async def reach(self, rank: str, port: int, factory: Callable[[], Pipe], caller: str = HUB) -> object:
+    async def connect_to_rank(
+        self, rank: str, port: int, factory: Callable[[], Pipe], caller: str = HUB
+    ) -> object:
         door = self.doors.get((self.site_of(rank), DATA))
         if door is None:
             raise ConnectionRefusedError
@@ -306,9 +308,9 @@ class Door(asyncssh.SSHServer, asyncssh.SSHListener):
         if dest_host == STORE:
             pipe = hub.to_socket("127.0.0.1", hub.store_port)
         elif hub.site_of(dest_host) in (HUB, ""):
-            pipe = hub.inward(self.name, dest_host, dest_port)
+            pipe = hub.accept_call(self.name, dest_host, dest_port)
         else:
-            pipe = Pipe(hub, partial(hub.reach, dest_host, dest_port, caller=self.name))
+            pipe = Pipe(hub, partial(hub.connect_to_rank, dest_host, dest_port, caller=self.name))
         return self.connection.create_tcp_channel(**CHANNEL), pipe
 
     async def answers(self) -> bool:

@@ -24,11 +24,19 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from dance.base.launch import end_with
-from dance.base.site_names import FOLDER, FORMING, PATH, SOCKET, address_of, named, sites_of
+from dance.base.launch import exit_with_parent
+from dance.base.site_names import (
+    FOLDER_VARIABLE,
+    NEW_GROUP_RANKS,
+    PATH_ESTIMATE_FILE,
+    SOCKET_FILE,
+    add_site_names,
+    get_rank_address,
+    get_site_names,
+)
 from dance.base.tcp.connection import Address, tcp_sockets
 from dance.base.tcp.meter import PathEstimate
-from dance.base.write_text import digest
+from dance.base.write_text import hash_text
 from dance.distributed.members import Members
 from dance.distributed.sockets import NETWORK
 from dance.distributed.torch_internals import (
@@ -49,7 +57,7 @@ def tunnel_gloo(network: int, invited_rank: int) -> None:
     """Makes each gloo group listen on the address of ``invited_rank``, and mirror its peers' ports first."""
     gloo: Any = dist.ProcessGroupGloo
     original_init = gloo.__init__
-    address = address_of(network, invited_rank)
+    address = get_rank_address(network, invited_rank)
 
     @wraps(original_init)
     def init(self: Any, store: Store, rank: int, size: int, timeout: timedelta = _TIMEOUT) -> None:
@@ -67,7 +75,7 @@ def tunnel_gloo(network: int, invited_rank: int) -> None:
             store.set(f"port/{rank}", f"{invited_rank} {port}")
             listeners = _read_listeners(store, size, timeout)
             # A default group that is made again has the same keys; it must not find this one's values.
-            fresh_store = PrefixStore(digest(str(listeners)), store)
+            fresh_store = PrefixStore(hash_text(str(listeners)), store)
             listeners[rank] = [invited_rank, port]
             _ask_tunnel(tunnel, listeners[:rank] + listeners[rank + 1 :])
             report("met")
@@ -78,9 +86,9 @@ def tunnel_gloo(network: int, invited_rank: int) -> None:
         ranks = [peer for peer, _ in listeners]
         called_addresses = {remote for _, remote in _list_connections() - earlier_connections}
         later_addresses = {
-            (address_of(network, peer), port) for peer, port in listeners if peer > invited_rank
+            (get_rank_address(network, peer), port) for peer, port in listeners if peer > invited_rank
         }
-        earlier_sites = Counter(sites_of([peer for peer in ranks if peer < invited_rank]))
+        earlier_sites = Counter(get_site_names([peer for peer in ranks if peer < invited_rank]))
         _check_ranks(self, ranks, later_addresses <= called_addresses and calling_sites <= earlier_sites)
         report("formed")
 
@@ -112,16 +120,16 @@ def note_members() -> None:
         **kwargs: object,
     ) -> object:
         if not dist.is_initialized():
-            world[:] = FORMING.get(range(size) if _is_world_size(size) else ())
-        invited_ranks = FORMING.get(world)
+            world[:] = NEW_GROUP_RANKS.get(range(size) if _is_world_size(size) else ())
+        invited_ranks = NEW_GROUP_RANKS.get(world)
         if members:
             invited_ranks = [world[member] for member in members] if world else []
-        token = FORMING.set(invited_ranks)
+        token = NEW_GROUP_RANKS.set(invited_ranks)
         try:
             _check_backend(backend, invited_ranks)
             return original(size, rank, members, backend, *args, **kwargs)
         finally:
-            FORMING.reset(token)
+            NEW_GROUP_RANKS.reset(token)
 
     intercept_new_groups(create_group)
 
@@ -166,7 +174,7 @@ def _check_ranks(group: Any, ranks: list[int], is_direct: bool) -> None:
     often than it has earlier ranks (``is_direct``). The number that a rank sends shows where gloo has put it.
     """
     rank = group.rank()
-    expected = list(FORMING.get(()) or ranks)
+    expected = list(NEW_GROUP_RANKS.get(()) or ranks)
     announced_ranks = torch.full((len(ranks), 1), ranks[rank], dtype=torch.int64, device="cpu")
     peers = [peer for peer in range(len(ranks)) if peer != rank]
     works = [group.recv([announced_ranks[peer]], peer, 0) for peer in peers]
@@ -202,7 +210,7 @@ def _list_listening_ports(address: str) -> set[int]:
 
 def _check_backend(backend: str, ranks: Sequence[int]) -> None:
     """Refuses a group of several sites that has only NCCL, and warns of one that has it beside gloo."""
-    sites = list(dict.fromkeys(sites_of(ranks)))
+    sites = list(dict.fromkeys(get_site_names(ranks)))
     if len(sites) < 2:
         return
     by_device = dist.distributed_c10d.BackendConfig(dist.Backend(backend)).get_device_backend_map()
@@ -220,7 +228,7 @@ def _check_backend(backend: str, ranks: Sequence[int]) -> None:
 
 def _connect_to_tunnel() -> socket.socket:
     tunnel = socket.socket(socket.AF_UNIX)
-    tunnel.connect(str(Path(os.environ[FOLDER], SOCKET)))
+    tunnel.connect(str(Path(os.environ[FOLDER_VARIABLE], SOCKET_FILE)))
     return tunnel
 
 
@@ -241,16 +249,16 @@ def _ask_tunnel(tunnel: socket.socket, request: object) -> bytes:
 
 def _tunnel_path(ranks: Sequence[int] | None) -> PathEstimate | None:
     """Returns what the tunnel has measured, if traffic between ``ranks`` (None: all) passes through it."""
-    if ranks is not None and len(set(sites_of(ranks))) < 2:
+    if ranks is not None and len(set(get_site_names(ranks))) < 2:
         return None
     try:
-        return PathEstimate(**json.loads(Path(os.environ[FOLDER], PATH).read_bytes()))
+        return PathEstimate(**json.loads(Path(os.environ[FOLDER_VARIABLE], PATH_ESTIMATE_FILE).read_bytes()))
     except OSError:  # all sites are on this machine
         return None
 
 
 def _name_sites(record: logging.LogRecord) -> bool:
-    record.msg = named(record.getMessage())
+    record.msg = add_site_names(record.getMessage())
     record.args = None
     return True
 
@@ -260,7 +268,7 @@ def _name_sites_in_tracebacks() -> None:
 
     def hook(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
         if isinstance(error, DanceError):
-            error.args = (named(str(error)),)
+            error.args = (add_site_names(str(error)),)
         original_hook(kind, error, traceback)
 
     sys.excepthook = hook
@@ -271,7 +279,7 @@ def install(*, network: int, rank: int, store_port: int, launcher_pid: int | Non
     if launcher_pid is not None:
         is_orphan = not os.path.exists(f"/proc/{launcher_pid}")
         if is_orphan or os.getppid() == launcher_pid:
-            end_with(launcher_pid)
+            exit_with_parent(launcher_pid)
     NETWORK.is_star = True
     NETWORK.tunnel_path = _tunnel_path
     tunnel_gloo(network, rank)

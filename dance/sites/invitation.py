@@ -17,9 +17,9 @@ import asyncssh
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.serialization import load_ssh_private_key, load_ssh_public_key
 
-from dance.base.files import writing
-from dance.base.read_text import located, read_text
-from dance.base.write_text import digest, file_name, visible
+from dance.base.files import explain_write_errors
+from dance.base.read_text import add_error_context, read_text
+from dance.base.write_text import escape_invisible, hash_text, make_file_name
 
 HUB = "hub"
 SUFFIX = ".invitation"
@@ -103,7 +103,7 @@ def read(path: Path) -> Invitation:
         ) from None
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{path}: {error}") from None
-    with located(f"{path}: "):
+    with add_error_context(f"{path}: "):
         return _parse_fields(_check_fields(values))
 
 
@@ -148,22 +148,22 @@ def _parse_fields(values: dict[str, Any]) -> Invitation:
             f"name: {site!r} is not among the keys ({', '.join(keys)}); a site cannot be renamed"
         )
     for name, key in keys.items():
-        with located(f"keys: {name!r}: "):
+        with add_error_context(f"keys: {name!r}: "):
             _check_name(name)
             _parse_key(asyncssh.import_public_key, key, "ssh-ed25519 AAAA...")
         if type(ranks.get(name)) is not int or not 1 <= ranks[name] <= _MAX_RANKS:
             got = json.dumps(ranks[name]) if name in ranks else "none"
             raise ValueError(f"ranks: {name!r}: expected a whole number from 1 to {_MAX_RANKS}, got {got}")
-    with located("private_key: "):
+    with add_error_context("private_key: "):
         private = _parse_key(
             asyncssh.import_private_key, values["private_key"], "OpenSSH's form, with \\n after each line"
         )
         if private.public_data != asyncssh.import_public_key(keys[site]).public_data:
             raise ValueError(f"it does not belong to the entry {site!r} of keys; restore name and both keys")
-    with located("address: "):
+    with add_error_context("address: "):
         _check_address(values["address"])
-    with located("listen: "):
-        host_and_port(values["listen"] if site == HUB else ":1")
+    with add_error_context("listen: "):
+        split_address(values["listen"] if site == HUB else ":1")
     if not 0 < values["network"] < 1 << 16:
         raise ValueError(f"network: expected the hub's number, from 1 to 65535, got {values['network']}")
     if not all(isinstance(name, str) for name in order):
@@ -187,7 +187,7 @@ def protect(path: Path) -> str | None:
     return f"other users can read {path}; run chmod 600 on it" if path.stat().st_mode & 0o077 else None
 
 
-def host_and_port(address: str) -> tuple[str, int]:
+def split_address(address: str) -> tuple[str, int]:
     """Returns the parts of HOST:PORT or [IPv6]:PORT. Raises ValueError for anything else."""
     with suppress(ValueError):
         parts = urlsplit(f"//{address}")
@@ -201,11 +201,11 @@ def create(
 ) -> dict[str, Path]:
     """Writes the invitations of a new hub and its sites into ``folder``; returns the files by name."""
     _check_address(address)
-    host, port = host_and_port(address)
+    host, port = split_address(address)
     if not listen:
         is_loopback = host in ("localhost", "::1") or host.startswith("127.")
         listen = address if is_loopback else f":{port}"
-    host_and_port(listen)
+    split_address(listen)
     path = folder / f"{HUB}{SUFFIX}"
     if path.exists():
         raise ValueError(f"{path} exists; add sites with `dance invite {path} NAME`, or use another --out")
@@ -246,9 +246,9 @@ def change(
         _check_site(name, ranks.get(name, 1))
         if name in keys:
             raise ValueError(f"{name!r} is taken; choose another name, or --withdraw it to replace its key")
-        stem = file_name(name, fallback="site")
+        stem = make_file_name(name, fallback="site")
         if stem != name:
-            stem = f"{stem}-{digest(name)}"
+            stem = f"{stem}-{hash_text(name)}"
         file = folder / f"{stem}{SUFFIX}"
         private_keys[name], keys[name] = _generate_keys()
         files[name] = file
@@ -264,12 +264,12 @@ def change(
 
 
 def _check_address(address: str) -> None:
-    if host_and_port(address)[0] in ("", "0.0.0.0", "::"):
+    if split_address(address)[0] in ("", "0.0.0.0", "::"):
         raise ValueError(f"{address!r} has no host; give the name or address at which sites reach the hub")
 
 
 def _check_name(name: str) -> None:
-    if not 0 < len(name) <= _MAX_NAME_LENGTH or name != visible(name).strip():
+    if not 0 < len(name) <= _MAX_NAME_LENGTH or name != escape_invisible(name).strip():
         raise ValueError(f"expected a name of 1 to {_MAX_NAME_LENGTH} visible characters, got {name!r}")
 
 
@@ -286,7 +286,7 @@ def _generate_keys() -> tuple[str, str]:
 
 def _write(path: Path, invitation: Invitation) -> None:
     """Replaces the file at once: a running hub reads it. Temporary files are private from the start."""
-    with writing(path):
+    with explain_write_errors(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.NamedTemporaryFile("w", dir=path.parent, prefix=".", delete=False) as file:
             order = {"order": [*invitation.keys]} if invitation.is_hub else {}

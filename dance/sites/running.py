@@ -22,7 +22,7 @@ from pathlib import Path
 from dance.base import launch, site_names
 from dance.base.program import add_hook
 from dance.base.startup.sitecustomize import TUNNEL
-from dance.base.write_text import in_shell
+from dance.base.write_text import quote_for_shell
 from dance.errors import DanceError, UnavailableError
 from dance.sites import invitation as invitations
 from dance.sites.hub import Hub
@@ -62,7 +62,7 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
         )
     invitation = invitations.read(path)
     if len(invitation.keys) == 1:
-        raise ValueError(f"{path} has no sites; add one with `dance invite {in_shell(path)} NAME`")
+        raise ValueError(f"{path} has no sites; add one with `dance invite {quote_for_shell(path)} NAME`")
     if warning := invitations.protect(path):
         say(f"warning: {warning}")
     with suppress(OSError, ValueError):  # each group has a socket for each peer
@@ -113,7 +113,7 @@ def _open_tunnel(end: End) -> Iterator[None]:
 
 def before_torch() -> None:
     """Keeps the hub's store from waiting for the DNS, and from warning of it. torch reads this on import."""
-    os.environ.update(launch.SHORT_LOOKUPS)
+    os.environ.update(launch.SHORT_DNS_TIMEOUT_ENV)
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 
 
@@ -179,34 +179,34 @@ def _run_ranks(end: End, plan: Plan, path: Path) -> int | None:
     ranks = plan.ranks_of(name)
     sites = list(dict.fromkeys(plan.ranks))
     variables = {
-        **launch.variables(end.store_port, len(plan.ranks), len(ranks)),
+        **launch.make_torchrun_env(end.store_port, len(plan.ranks), len(ranks)),
         "GROUP_RANK": str(sites.index(name)),
         "GROUP_WORLD_SIZE": str(len(sites)),
         "NCCL_SOCKET_IFNAME": "lo",  # NCCL would bypass the tunnel, so it stays within a site
         "TORCH_GLOO_LAZY_INIT": "0",
-        site_names.FOLDER: str(end.folder),
-        site_names.INVITATION: str(path.resolve()),
+        site_names.FOLDER_VARIABLE: str(end.folder),
+        site_names.INVITATION_VARIABLE: str(path.resolve()),
     }
     if len(ranks) == 1 and "OMP_NUM_THREADS" not in os.environ:
         del variables["OMP_NUM_THREADS"]
     command = end.job.command
     if not command:
         _, module, *arguments = end.job.begin(plan, end.folder)
-        command = launch.command(module, arguments)
+        command = launch.make_child_command(module, arguments)
 
     def start(local_rank: int) -> subprocess.Popen[bytes]:
         rank = ranks[local_rank]
         environment = {**(end.job.environment or os.environ), **variables}
         environment.update(RANK=str(rank), LOCAL_RANK=str(local_rank))
         place = {"network": end.invitation.network, "rank": rank, "store_port": end.store_port}
-        if end.job.command:  # a `launch.command` watches its parent itself
+        if end.job.command:  # a `launch.make_child_command` watches its parent itself
             place["launcher_pid"] = os.getpid()
         add_hook(environment, TUNNEL, "dance.sites.inside", place)
         return subprocess.Popen(command, env=environment, start_new_session=True)
 
     end.running = plan
     end.program.has_met = False
-    kills = launch.kills_for_memory()
+    kills = launch.read_oom_kills()
     try:
         codes, _ = launch.supervise(
             start, len(ranks), partial(_check_plan_continues, end, plan), end.job.restarts
@@ -216,9 +216,9 @@ def _run_ranks(end: End, plan: Plan, path: Path) -> int | None:
         end.running = None
         return None
     code = next(filter(None, codes.values()), 0)
-    if code < 0 and -code not in launch.STOPPING:
-        raise DanceError(f"a process of {name} {launch.ended_by(-code, kills)}")
-    return launch.INTERRUPTED if code < 0 else code
+    if code < 0 and -code not in launch.STOP_SIGNALS:
+        raise DanceError(f"a process of {name} {launch.describe_fatal_signal(-code, kills)}")
+    return launch.EXIT_INTERRUPTED if code < 0 else code
 
 
 def _check_plan_continues(end: End, plan: Plan) -> None:

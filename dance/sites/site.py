@@ -18,8 +18,8 @@ from pathlib import Path
 import asyncssh
 
 from dance.errors import DanceError
-from dance.sites.dialing import CONNECT_S, dial, reason_of
-from dance.sites.invitation import HUB, Invitation, host_and_port
+from dance.sites.dialing import CONNECT_S, describe_error, dial
+from dance.sites.invitation import HUB, Invitation, split_address
 from dance.sites.plan import Job, Plan
 from dance.sites.tunnel import (
     CALLBACK,
@@ -52,7 +52,7 @@ async def connect(invitation: Invitation, lane: str, turn: int = 0) -> asyncssh.
     except (KeyError, OSError):  # asyncssh asks for it; users of containers often have no name
         os.environ["LOGNAME"] = str(os.getuid())
     connection = await asyncssh.connect(
-        *host_and_port(invitation.address),
+        *split_address(invitation.address),
         sock=await dial(invitation.address, turn),
         username=user_name(invitation.name, lane),
         client_keys=[asyncssh.import_private_key(invitation.private_key)],
@@ -93,7 +93,7 @@ class Site(End):
                 self._writer.write(b"done\n")
         await super().close()
 
-    async def reach(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
+    async def connect_to_rank(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
         if not self._connected.is_set():
             raise ConnectionRefusedError
         return await self._lanes[DATA].create_connection(factory, rank, port, **CHANNEL)
@@ -106,7 +106,7 @@ class Site(End):
 
     def _accept_call(self, call: str, port: int) -> Pipe:
         caller, rank = json.loads(call)  # as the hub has authenticated it
-        return self.inward(caller, rank, port)
+        return self.accept_call(caller, rank, port)
 
     async def _connect_to_store(self, factory: Callable[[], Pipe]) -> object:
         await asyncio.wait_for(self._connected.wait(), CONNECT_S)
@@ -130,7 +130,7 @@ class Site(End):
                     "invitation the hub was started with"
                 ) from None
             except FAILURES as error:
-                reason = reason_of(error)
+                reason = describe_error(error)
                 self._turn += 1
             finally:
                 self._connected.clear()

@@ -24,10 +24,10 @@ from typing import Any
 
 import asyncssh
 
-from dance.base.site_names import PATH, PLAN, SOCKET, address_of
+from dance.base.site_names import PATH_ESTIMATE_FILE, PLAN_FILE, SOCKET_FILE, get_rank_address
 from dance.base.tcp.connection import Connection as TcpConnection
 from dance.base.tcp.monitor import Monitor
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.errors import DanceError
 from dance.sites.invitation import Invitation
 from dance.sites.plan import Job, Plan
@@ -63,7 +63,7 @@ Connect = Callable[[Callable[[], "Pipe"]], Awaitable[object]]
 
 def say(text: str) -> None:
     with suppress(OSError):  # the terminal may have been closed
-        print(visible(text), file=sys.stderr, flush=True)
+        print(escape_invisible(text), file=sys.stderr, flush=True)
 
 
 def keep_open(connection: Connection, patience_s: float = _DEAD_S) -> None:
@@ -170,7 +170,7 @@ class Program:
     formed_s: float = math.inf
     """When the last such group was complete; infinite while one is formed."""
 
-    def hear(self, event: str, timeout_s: float = 0.0) -> None:
+    def record_event(self, event: str, timeout_s: float = 0.0) -> None:
         self.timeout_s = max(self.timeout_s, timeout_s)
         match event:
             case "members":
@@ -206,7 +206,7 @@ class End:
 
     async def open(self) -> None:
         await asyncio.start_unix_server(
-            lambda *streams: self.spawn(self._serve(*streams)), self.folder / SOCKET
+            lambda *streams: self.spawn(self._serve(*streams)), self.folder / SOCKET_FILE
         )
         self._monitor.start()
         self.spawn(self._watch_links())
@@ -220,7 +220,7 @@ class End:
         """How long a link may be silent. Ending it ends the connections in it, which only `Members` mends."""
         return self.program.timeout_s if self.pipes and not self.program.regroups else _DEAD_S
 
-    async def reach(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
+    async def connect_to_rank(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
         """Connects to the port of a rank at another site."""
         raise NotImplementedError
 
@@ -248,17 +248,17 @@ class End:
 
     def publish(self, plan: Plan) -> None:
         """Makes ``plan`` the current one, also for the ranks (`dance.base.site_names`)."""
-        temporary = self.folder / f"{PLAN}.new"
+        temporary = self.folder / f"{PLAN_FILE}.new"
         temporary.write_bytes(plan.line())
-        temporary.replace(self.folder / PLAN)
+        temporary.replace(self.folder / PLAN_FILE)
         self.plan = plan
 
-    def inward(self, caller: str, rank: str, port: int) -> Pipe:
+    def accept_call(self, caller: str, rank: str, port: int) -> Pipe:
         """Returns a pipe to a port that a rank of this site has offered. No other port can be reached."""
         if (rank, port) not in self._offered:
             raise asyncssh.ChannelOpenError(asyncssh.OPEN_ADMINISTRATIVELY_PROHIBITED, "no port of this run")
         self._offered[rank, port].append(caller)
-        return self.to_socket(address_of(self.invitation.network, int(rank)), port)
+        return self.to_socket(get_rank_address(self.invitation.network, int(rank)), port)
 
     def to_socket(self, host: str, port: int) -> Pipe:
         return Pipe(self, partial(asyncio.get_running_loop().create_connection, host=host, port=port))
@@ -286,15 +286,15 @@ class End:
         for _, link in self.links():
             with suppress(AttributeError, OSError):  # it is closed
                 sock = link.get_extra_info("socket")
-                connection = TcpConnection.of(sock.fileno(), sock)
+                connection = TcpConnection.from_socket(sock.fileno(), sock)
                 if connection.is_remote():
                     self._monitor.add([connection])
         path = self._monitor.estimate()
         if path is not None:
             with suppress(OSError):  # a full disk must not end the run
-                temporary = self.folder / f"{PATH}.new"
+                temporary = self.folder / f"{PATH_ESTIMATE_FILE}.new"
                 temporary.write_text(json.dumps(asdict(path)))
-                temporary.replace(self.folder / PATH)
+                temporary.replace(self.folder / PATH_ESTIMATE_FILE)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serves a rank that forms a group.
@@ -309,7 +309,7 @@ class End:
             with suppress(OSError, OverflowError, ValueError):  # the rank was killed, or has given up
                 request = json.loads(await reader.readline())
                 if isinstance(request, dict):
-                    self.program.hear(**request)
+                    self.program.record_event(**request)
                     writer.write(b"\n")
                     writer.close()
                     return
@@ -330,9 +330,9 @@ class End:
                 mirror.close()
 
     async def _mirror(self, rank: int, port: int) -> list[asyncio.Server]:
-        pipe = partial(Pipe, self, partial(self.reach, str(rank), port))
+        pipe = partial(Pipe, self, partial(self.connect_to_rank, str(rank), port))
         try:
-            host = address_of(self.invitation.network, rank)
+            host = get_rank_address(self.invitation.network, rank)
             return [await asyncio.get_running_loop().create_server(pipe, host, port)]
         except OSError as error:
             if error.errno != errno.EADDRINUSE:  # else the rank, or a mirror of it, is on this machine

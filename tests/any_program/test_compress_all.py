@@ -29,7 +29,7 @@ import dance.distributed as dd
 import dance.local_sgd
 from dance.integrations import Traffic, compress_all
 from dance.integrations.any_program import agreement
-from dance.integrations.any_program.operators import reads_operations
+from dance.integrations.any_program.operators import can_read_reduce_op
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="bytes are read from Linux's tcp_info")
 N = 3 << 15
@@ -91,7 +91,7 @@ def coalesced_sums(rank: int, world: int) -> Any:
 @case("sums")
 def reduce_scatter(rank: int, world: int) -> Any:
     dist.reduce_scatter_tensor(out := empty(N), own(world * N))
-    if not reads_operations():  # the gloo of such a torch takes no lists
+    if not can_read_reduce_op():  # the gloo of such a torch takes no lists
         return (out,)
     dist.reduce_scatter(of_list := empty(N), [own(N, seed=k) for k in range(world)])
     return out, of_list
@@ -242,7 +242,7 @@ def all_cases(rank: int, world: int) -> dict[tuple[str, str], Any]:
 @pytest.mark.parametrize("name", CASES)
 def test_results_are_those_of_torch_in_fewer_bytes(name: str, world: int) -> None:
     kind, ranks = CASES[name][0], run_once(all_cases, world)
-    if kind == "sums" and not reads_operations():
+    if kind == "sums" and not can_read_reduce_op():
         kind = "others"
     for rule, share in (("lossless", 0.72), ("int8", 0.72 if kind == "copies" else 0.56)):
         for found in ranks:
@@ -480,7 +480,7 @@ SCENES = [
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(not reads_operations(), reason="this torch hides the operation of a reduction")
+@pytest.mark.skipif(not can_read_reduce_op(), reason="this torch hides the operation of a reduction")
 @pytest.mark.parametrize("scene", SCENES)
 def test_two_ranks(scene: Callable[[int], None]) -> None:
     run_ranks(scene, 2)
@@ -510,7 +510,7 @@ def on_two_machines(rank: int) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(not reads_operations(), reason="this torch hides the operation of a reduction")
+@pytest.mark.skipif(not can_read_reduce_op(), reason="this torch hides the operation of a reduction")
 def test_only_traffic_between_machines_is_rounded() -> None:
     run_ranks(on_two_machines, 3)
 
@@ -531,7 +531,7 @@ def loses_its_peer(rank: int, sums: str) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(not reads_operations(), reason="this torch hides the operation of a reduction")
+@pytest.mark.skipif(not can_read_reduce_op(), reason="this torch hides the operation of a reduction")
 @pytest.mark.parametrize("sums", ["lossless", "int8"])
 def test_a_lost_peer_raises_a_runtime_error_as_in_torch(sums: str) -> None:
     run_ranks(loses_its_peer, 2, sums)
@@ -555,7 +555,7 @@ def test_unsafe_rules_are_refused(rules: dict[str, Any], message: str) -> None:
 @pytest.mark.medium
 def test_a_warning_says_whether_this_torch_cannot_compress_sums(recwarn):
     compress_all().undo()
-    assert any("sums stay uncompressed" in str(each.message) for each in recwarn) != reads_operations()
+    assert any("sums stay uncompressed" in str(each.message) for each in recwarn) != can_read_reduce_op()
 
 
 @pytest.mark.medium

@@ -33,7 +33,7 @@ from processes import HANGS_S, run_once, wait_for
 import dance.distributed as dd
 from dance.distributed.torch_internals import set_timeout
 from dance.integrations import compress_all
-from dance.integrations.any_program.operators import reads_operations
+from dance.integrations.any_program.operators import can_read_reduce_op
 
 N = 1 << 16
 LONG = (5 << 20) + 3  # elements of a message that is sent in pieces
@@ -332,7 +332,7 @@ def observe_all(rank: int, world: int) -> dict[tuple[str, str], object]:
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(not reads_operations(), reason="this torch hides the operation of a reduction")
+@pytest.mark.skipif(not can_read_reduce_op(), reason="this torch hides the operation of a reduction")
 @pytest.mark.parametrize(
     ("name", "mode"), [(behaviour.__name__, mode) for behaviour, modes in MODES.items() for mode in modes]
 )

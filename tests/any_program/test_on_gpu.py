@@ -16,7 +16,7 @@ import torch.distributed as dist
 from processes import HANGS_S, run_ranks
 
 from dance.integrations import compress_all
-from dance.integrations.any_program.operators import reads_operations
+from dance.integrations.any_program.operators import can_read_reduce_op
 
 N = 1 << 16
 GPU = torch.device("cuda", 1)
@@ -153,7 +153,7 @@ def over_gloo(rank: int) -> list[torch.Tensor]:
 
 @pytest.mark.processes
 @pytest.mark.slow
-@pytest.mark.skipif(not reads_operations(), reason="this torch hides the operation of a reduction")
+@pytest.mark.skipif(not can_read_reduce_op(), reason="this torch hides the operation of a reduction")
 def test_ranks_with_and_without_a_gpu_get_equal_bits_over_gloo() -> None:
     simulated_gpu.require()
     on_gpu, on_cpu = run_ranks(over_gloo, 2)
@@ -165,7 +165,7 @@ def test_ranks_with_and_without_a_gpu_get_equal_bits_over_gloo() -> None:
 
 @pytest.mark.processes
 @pytest.mark.slow
-@pytest.mark.skipif(not reads_operations(), reason="this torch hides the operation of a reduction")
+@pytest.mark.skipif(not can_read_reduce_op(), reason="this torch hides the operation of a reduction")
 def test_all_rules_use_the_kernels_over_nccl() -> None:
     simulated_gpu.require()
     run_ranks(on_gpus, 2)

@@ -20,12 +20,12 @@ from tcp_bytes import counted
 from torch import nn
 
 from dance.integrations import compress_all
-from dance.integrations.any_program.operators import reads_operations
+from dance.integrations.any_program.operators import can_read_reduce_op
 
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(sys.platform != "linux", reason="bytes are read from Linux's tcp_info"),
-    pytest.mark.skipif(not reads_operations(), reason="this torch hides the operation of a reduction"),
+    pytest.mark.skipif(not can_read_reduce_op(), reason="this torch hides the operation of a reduction"),
 ]
 STEPS, WIDTH = 2, 256
 IDS = torch.randint(256, (2 * STEPS, 128), generator=torch.Generator().manual_seed(0))

@@ -16,7 +16,7 @@ import pytest
 from processes import HANGS_S
 
 from dance.cli import main
-from dance.integrations.any_program.operators import reads_operations
+from dance.integrations.any_program.operators import can_read_reduce_op
 
 PROGRAM = """
 import sys
@@ -30,7 +30,7 @@ dist.destroy_process_group()
 """
 LINE = r"dance: rank \d sent 1\.1 MB instead of 4\.2 MB \(25% of it\); the link has [\d,]+ Mbit/s\n"
 needs_sums = pytest.mark.skipif(
-    not reads_operations(), reason="this torch hides the operation of a reduction"
+    not can_read_reduce_op(), reason="this torch hides the operation of a reduction"
 )
 
 

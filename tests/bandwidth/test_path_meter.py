@@ -92,13 +92,13 @@ def test_a_connection_is_not_mistaken_for_the_next_owner_of_its_descriptor() -> 
         socket.create_connection(server.getsockname()) as first,
         socket.create_connection(server.getsockname()) as second,
     ):
-        connection = Connection.of(first.fileno(), first)
+        connection = Connection.from_socket(first.fileno(), first)
         first.sendall(bytes(1234))
         assert connection.read().sent_bytes == 1234
-        assert connection.select(b"reno")
+        assert connection.set_congestion_control(b"reno")
         os.dup2(second.fileno(), first.fileno())
         assert connection.read() is None
-        assert not connection.select(b"reno")
+        assert not connection.set_congestion_control(b"reno")
 
 
 def test_a_wrong_opt_out_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,4 +22,6 @@ def test_a_signal_is_named_and_no_cause_is_guessed(number, hint, tmp_path: Path)
 
 
 def test_memory_is_named_once_the_kernel_has_counted_a_kill() -> None:
-    assert launch.ended_by(signal.SIGKILL, ["oom_kill -1"], "; do less").endswith("what it killed; do less")
+    assert launch.describe_fatal_signal(signal.SIGKILL, ["oom_kill -1"], "; do less").endswith(
+        "what it killed; do less"
+    )

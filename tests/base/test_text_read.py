@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dance.base.read_text import blocks_of_lines, read_json, read_text, read_toml
+from dance.base.read_text import read_json, read_line_blocks, read_text, read_toml
 
 TEXT = "M\u00fcller \u20ac\nzwei\n\ndrei"
 
@@ -34,7 +34,7 @@ def test_blocks_hold_every_line_once(tmp_path: Path) -> None:
     path = tmp_path / "file"
     lines = [f"{k} {k * k}" for k in range(500_000)]  # several blocks, which end within lines
     path.write_text("\n".join(lines))
-    blocks = list(blocks_of_lines(path))
+    blocks = list(read_line_blocks(path))
     assert len(blocks) > 1
     assert [line for block in blocks for line in block] == lines
 
@@ -44,7 +44,7 @@ def test_what_is_too_large_is_refused_before_it_is_read(tmp_path: Path) -> None:
     with path.open("wb") as file:
         file.truncate(10**11)  # a hole
     with pytest.raises(ValueError, match="expected at most 500 MB, got a larger file"):
-        next(blocks_of_lines(path))
+        next(read_line_blocks(path))
     path.write_bytes(b"ab\0\0\1cd")
     with pytest.raises(ValueError, match="not a text file"):
         read_text(path)

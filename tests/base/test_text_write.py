@@ -18,7 +18,7 @@ pytest.importorskip("markdown_it")
 
 from markdown_it import MarkdownIt
 
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.gan.compare import Finished, parse_methods, report
 from dance.gan.compare.command import print_table
 from dance.gan.compare.contents import Contents, build_contents
@@ -140,9 +140,9 @@ def test_html_and_svg(contents: Contents, tmp_path: Path) -> None:
     assert not {"onload"} & page.attributes
     cells, titles = page.texts["td"], page.texts["title"]
     for name in NAMES:
-        assert visible(name) in cells, name
-        assert visible(name) in page.texts["b"], name
-        assert any(title.startswith(f"{visible(name)}: FID 99") for title in titles), name
+        assert escape_invisible(name) in cells, name
+        assert escape_invisible(name) in page.texts["b"], name
+        assert any(title.startswith(f"{escape_invisible(name)}: FID 99") for title in titles), name
     assert not re.search("[\x00-\x08\x0b-\x1f\u202e]", (tmp_path / "report.html").read_text(encoding="utf-8"))
     labels = [row["label"] for row in json.loads((tmp_path / "compare.json").read_text())]
     assert labels == list(NAMES)
@@ -163,7 +163,7 @@ def test_markdown(contents: Contents, tmp_path: Path) -> None:
             rows[-1].append("".join(child.content for child in token.children or []))
     widths = {len(row) for row in rows[: 1 + len(NAMES)]}
     assert len(widths) == 1
-    assert [row[0] for row in rows[1 : 1 + len(NAMES)]] == [visible(name) for name in NAMES]
+    assert [row[0] for row in rows[1 : 1 + len(NAMES)]] == [escape_invisible(name) for name in NAMES]
     (code,) = [token.content for token in tokens if token.type == "fence"]
     assert code == contents.command + "\n"
 
@@ -183,7 +183,7 @@ def test_tables_and_bars_in_a_terminal(
     print_table(contents, Path("x"))
     shown = capsys.readouterr().out
     for name in NAMES:
-        assert re.search(rf"^\s*{re.escape(visible(name))}\s+\d", shown, re.MULTILINE), name
+        assert re.search(rf"^\s*{re.escape(escape_invisible(name))}\s+\d", shown, re.MULTILINE), name
     monkeypatch.setenv("FORCE_COLOR", "1")  # a terminal, for rich
     monkeypatch.setenv("COLUMNS", "1000")
     runs = plan(methods, (0,), RunConfig(simulate=True), Path("x"))
@@ -196,6 +196,6 @@ def test_tables_and_bars_in_a_terminal(
         progress.line(":smile: [red]")
     shown = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", capsys.readouterr().out)
     for name in NAMES:
-        assert f"{visible(name)}, seed 0: done" in shown, name
+        assert f"{escape_invisible(name)}, seed 0: done" in shown, name
     for text in ("[red] ", "gossip [red]", ":smile: [red]"):
         assert text in shown

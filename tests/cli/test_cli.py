@@ -344,7 +344,7 @@ def test_nodes_run_the_dance_that_started_them(tmp_path: Path) -> None:
     (tmp_path / "dance" / "__init__.py").write_text("raise ImportError('not built')")
     (tmp_path / "mine.py").write_text("import sys, dance; print(dance.__file__, *sys.argv[1:])")
     done = subprocess.run(
-        launch.command("mine", ["x"]), cwd=tmp_path, capture_output=True, text=True, check=False
+        launch.make_child_command("mine", ["x"]), cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert done.stdout.split() == [dance.__file__, "x"], done.stderr
 

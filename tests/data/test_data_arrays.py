@@ -15,7 +15,7 @@ import torch
 
 from dance import data
 from dance.data import pixels
-from dance.data.labels import classes_of
+from dance.data.labels import index_classes
 from dance.data.reading import reading
 from dance.errors import DanceError
 
@@ -270,8 +270,8 @@ def test_labels_become_the_classes_that_are_there(
     labels: Any, numbers: list[int], names: tuple[str, ...]
 ) -> None:
     both = np.asarray(labels)
-    found = classes_of([both, both[:1], None])
-    first, second, third = found.parts
+    found = index_classes([both, both[:1], None])
+    first, second, third = found.labels_by_split
     assert first is not None
     assert second is not None
     assert (first.tolist(), second.tolist(), third) == (numbers, numbers[:1], None)
@@ -279,11 +279,11 @@ def test_labels_become_the_classes_that_are_there(
 
 
 def test_parts_are_numbered_alike_and_names_keep_empty_classes() -> None:
-    found = classes_of([[5, 7], [6, 5]])
-    assert [None if part is None else part.tolist() for part in found.parts] == [[0, 2], [1, 0]]
-    assert classes_of([[0, 2]], ["a", "b", "c"]).names == ("a", "b", "c")
-    assert classes_of([["c", "a"]], ["a", "b", "c"]).count == 3
-    assert classes_of([[1, 4]], ["a", "b", "c"]).names == ("1", "4")  # of other labels
+    found = index_classes([[5, 7], [6, 5]])
+    assert [None if part is None else part.tolist() for part in found.labels_by_split] == [[0, 2], [1, 0]]
+    assert index_classes([[0, 2]], ["a", "b", "c"]).names == ("a", "b", "c")
+    assert index_classes([["c", "a"]], ["a", "b", "c"]).count == 3
+    assert index_classes([[1, 4]], ["a", "b", "c"]).names == ("1", "4")  # of other labels
 
 
 @pytest.mark.parametrize("labels", [np.ones((20, 3), int), DIGITS / 3, np.zeros((20, 2, 2))])

@@ -13,7 +13,7 @@ import torch
 from PIL import Image, ImageOps
 
 from dance import data
-from dance.data.images import in_a_line
+from dance.data.images import describe_dataset
 from dance.errors import DanceError
 
 SIDE = 32
@@ -106,7 +106,7 @@ def test_leftovers_links_and_other_files(tmp_path: Path) -> None:
     found = data.load(root)
     assert found.labels is not None
     assert (found.labels.tolist(), found.class_names) == ([0, 0, 1, 1, 1], ("cat", "dog"))
-    assert in_a_line(found) == (
+    assert describe_dataset(found) == (
         "5 images, 32 x 32 grey, classes cat 2, dog 3; left out: 3 .heic (pip install pillow-heif), 1 .dcm "
         "(save them as PNG or TIFF), 5 hidden or system folders, 2 broken links, 1 .txt"
     )

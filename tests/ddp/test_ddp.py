@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance
 from dance.ddp import CompressionState, PowerSGD
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_group_and_state
 from dance.policy import Fixed, PerLayer
 from dance.policy.log import CallLog
 
@@ -265,8 +265,8 @@ def test_transport_without_gloo_noise_of_every_step_and_errors() -> None:
 
 def _transport_and_noise(rank: int) -> dict[str, bool]:
     answers = {}
-    member = group_and_state(None)[1]
-    member.over_host = False  # payloads by torch's collectives of raw bytes, as over NCCL
+    member = get_group_and_state(None)[1]
+    member.has_gloo = False  # payloads by torch's collectives of raw bytes, as over NCCL
     ddp = wrap(Terms())
     state = dance.ddp.attach(ddp, "int8", min_bytes=0)
     for step in range(2):
@@ -278,7 +278,7 @@ def _transport_and_noise(rank: int) -> dict[str, bool]:
     kept = state.state_dict()["residuals"]["residuals"].values()
     answers["residuals"] = all(bool(torch.isfinite(each).all()) for each in kept)
     answers["counted"] = state.stats()["nonfinite"] > 0
-    member.over_host = True
+    member.has_gloo = True
 
     ddp = wrap(Terms())
     dance.ddp.attach(ddp, "int2:rounding=stochastic", min_bytes=0, feedback=False)

@@ -71,7 +71,7 @@ def _left(rank: int, world: int) -> dict[str, bool]:
     left = {}
     for name, call in CALLS.items():
         store, limit = PrefixStore(name, _get_default_store()), timedelta(minutes=10)
-        group = lifetime.make(store, name, range(world), rank, connect_s=600.0, timeout=limit)
+        group = lifetime.make_group(store, name, range(world), rank, connect_s=600.0, timeout=limit)
         kept = weakref.ref(group)
         dist.barrier()  # both have connected
         if rank == 0:

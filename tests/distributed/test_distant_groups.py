@@ -16,8 +16,8 @@ from torch.nn.utils import parameters_to_vector
 import dance
 import dance.distributed as dd
 from dance.distributed.direct import torch_all_gather, torch_reduce_scatter
-from dance.distributed.group import group_and_state
-from dance.distributed.torch_internals import store_of
+from dance.distributed.group import get_group_and_state
+from dance.distributed.torch_internals import get_store
 from dance.errors import NonFiniteError, PeerError
 from dance.local_sgd import LocalSGD
 
@@ -27,13 +27,13 @@ OPS = (dist.ReduceOp.SUM, dist.ReduceOp.MAX, dist.ReduceOp.MIN, dist.ReduceOp.PR
 
 def as_distant(group: Any) -> Any:
     """Leaves the verdict that a rank with long round trips would."""
-    store_of(group).set("dance/is_distant", "True")
-    assert group_and_state(group)[1].wire.is_distant
+    get_store(group).set("dance/is_distant", "True")
+    assert get_group_and_state(group)[1].wire.is_distant
     return group
 
 
 def loopback_is_near(rank: int, group: Any) -> None:
-    assert not group_and_state(None)[1].wire.is_distant
+    assert not get_group_and_state(None)[1].wire.is_distant
 
 
 def uncompressed_sums_have_the_bits_of_gloo(rank: int, group: Any) -> None:

@@ -14,7 +14,7 @@ from processes import run_once
 import dance
 import dance.distributed as dd
 from dance.codecs import _native
-from dance.distributed.torch_internals import store_of
+from dance.distributed.torch_internals import get_store
 from dance.errors import NonFiniteError
 from dance.plan import CHUNK_NUMEL
 
@@ -95,7 +95,7 @@ def compare_with_cpus(rank, world):
     outcomes = {}
     for is_distant in (False, True):
         cpu_group, mixed_group = dist.new_group(), dist.new_group()
-        store_of(mixed_group).set("dance/is_distant", str(is_distant))
+        get_store(mixed_group).set("dance/is_distant", str(is_distant))
         for name, job in JOBS.items():
             expected, _, _ = run_job(job, CPU, cpu_group)
             results, copies, network_nbytes = run_job(job, CPU if rank == 1 else GPU, mixed_group)

@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance
 import dance.distributed as dd
-from dance.distributed.hierarchy import hierarchy_of
+from dance.distributed.hierarchy import get_hierarchy
 from dance.errors import NonFiniteError, PeerError
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -225,13 +225,13 @@ def single_level(rank: int) -> None:
     assert (x - rows.sum(0)).abs().max() > 10 * int8_bound(MACHINES)
     for sites, found in (([[0, 1, 2, 3]], False), ([[0], [1], [2], [3]], False), ([[0], [1, 2, 3]], True)):
         on_machines(rank, sites)
-        assert (hierarchy_of(dist.new_group(), cpu) is not None) == found
+        assert (get_hierarchy(dist.new_group(), cpu) is not None) == found
     on_machines(rank, MACHINES)
     some = dist.new_group([0, 1, 3])
     if rank != 2:  # which takes no part in making the groups of their sites
         dd.all_reduce(x := rows[rank].clone(), group=some, codec="none")
         assert torch.equal(x, rows[[0, 1, 3]].sum(0))
-        assert hierarchy_of(some, cpu).sites == [[0, 1], [2]]  # type: ignore[union-attr]
+        assert get_hierarchy(some, cpu).sites == [[0, 1], [2]]  # type: ignore[union-attr]
 
 
 def later_groups(rank: int) -> None:
@@ -270,7 +270,7 @@ def sites_as_an_array(rank: int) -> None:
 
 def waiting_in_a_callback(rank: int) -> None:
     x, gate = torch.ones(NUMEL), threading.Event()
-    hierarchy_of(None, x.device).state.worker.submit(gate.wait)  # type: ignore[union-attr, arg-type]
+    get_hierarchy(None, x.device).state.worker.submit(gate.wait)  # type: ignore[union-attr, arg-type]
     work = dd.all_reduce(x, async_op=True)
     assert work is not None
     ended = work.get_future().then(lambda _: dd.all_reduce(x, codec="none"))
@@ -422,8 +422,8 @@ def _devices_of_subgroups(rank: int) -> list[str]:
     world = dist.group.WORLD
     assert world is not None
     world.bound_device_id = torch.device("cuda", 1 - rank)  # as init_process_group(device_id=...) does
-    hierarchy = hierarchy_of([[0], [1]], torch.device("cpu"))
+    hierarchy = get_hierarchy([[0], [1]], torch.device("cpu"))
     assert hierarchy is not None
-    devices = [str(group.bound_device_id) for group in (world, hierarchy.within, hierarchy.lanes[0])]
+    devices = [str(group.bound_device_id) for group in (world, hierarchy.site_group, hierarchy.lanes[0])]
     world.bound_device_id = None  # the final barrier would look for that GPU
     return devices

@@ -15,7 +15,7 @@ from test_distributed import RULES, _input, _small_rules, _tensor
 
 import dance
 import dance.distributed as dd
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_group_and_state
 from dance.distributed.nccl import Nccl
 from dance.errors import NonFiniteError
 from dance.policy import Fixed, Outcome, Send
@@ -51,11 +51,11 @@ def _collectives(rank: int, world: int, codec: str, feedback: Any) -> list[torch
 
 def _both_ways(rank: int, world: int) -> None:
     _small_rules()
-    member = group_and_state(None)[1]
+    member = get_group_and_state(None)[1]
     for codec in CODECS:
         results, residuals = [], []
         for over_host in (True, False):
-            member.over_host = over_host
+            member.has_gloo = over_host
             feedback = dance.ErrorFeedback(codec)
             results.append(_collectives(rank, world, codec, feedback))
             residuals.append(feedback.state_dict()["residuals"])
@@ -103,8 +103,8 @@ def test_the_device_transport_gives_the_bits_of_the_wire(world: int) -> None:
 def _neighbors(rank: int, world: int) -> None:
     """All others get the same payload, so one residual is what all of them are owed."""
     others = [peer for peer in range(world) if peer != rank]
-    member = group_and_state(None)[1]
-    for member.over_host in (True, False):
+    member = get_group_and_state(None)[1]
+    for member.has_gloo in (True, False):
         for codec in ("topk:ratio=0.05", "int4:rounding=stochastic"):
             feedback = dance.ErrorFeedback(codec)
             x = _tensor(_input(rank, NUMEL))
@@ -115,7 +115,7 @@ def _neighbors(rank: int, world: int) -> None:
             got: list[Any] = [None] * world
             dist.all_gather_object(got, dict(zip(others, outputs, strict=True)))
             sent = [got[peer][rank] for peer in others]
-            assert all(torch.equal(sent[0], each) for each in sent), (member.over_host, codec)
+            assert all(torch.equal(sent[0], each) for each in sent), (member.has_gloo, codec)
             torch.testing.assert_close(sent[0] + feedback.residual("w"), x, atol=1e-6, rtol=0)
             stats = work.stats()
             assert stats.raw_bytes == len(others) * NUMEL * 4
@@ -124,8 +124,8 @@ def _neighbors(rank: int, world: int) -> None:
 
 def _accounts(rank: int, world: int) -> None:
     """Who sends is told from who receives, on either transport."""
-    member = group_and_state(None)[1]
-    for member.over_host in (True, False):
+    member = get_group_and_state(None)[1]
+    for member.has_gloo in (True, False):
         x = torch.ones(NUMEL)
         work = dd.broadcast(x, group_src=1, codec="int8", min_bytes=0, async_op=True)
         work.wait()
@@ -151,7 +151,7 @@ def _uneven(rank: int, world: int) -> None:
     x = _tensor(_input(rank, 2 * mine))
     expected = torch.empty(24000)
     dist.all_to_all_single(expected, x, taken, [mine, mine])
-    for group_and_state(None)[1].over_host in (True, False):
+    for get_group_and_state(None)[1].has_gloo in (True, False):
         out = torch.empty(24000)
         work = dd.all_to_all_single(out, x, taken, [mine, mine], codec="int8", async_op=True)
         work.wait()
@@ -165,7 +165,7 @@ def _uneven(rank: int, world: int) -> None:
 def _looks(rank: int, world: int) -> None:
     """What is not finite is told with "zero" as well, wherever it is; all encoded is looked at."""
     _small_rules()
-    group_and_state(None)[1].over_host = False
+    get_group_and_state(None)[1].has_gloo = False
     looked_at = []
     findings = Nccl.collect_error_flags
 
@@ -218,7 +218,7 @@ def test_one_gpu_over_nccl_and_staged_over_gloo() -> None:
             x = torch.randn(100000, device="cuda")
             expected = dance.decode(dance.encode(x, "int8"))
             out = torch.empty_like(x)
-            member = group_and_state(None)[1]
+            member = get_group_and_state(None)[1]
             member.world = 2  # past the short cut of a single rank
             dd.broadcast(out.copy_(x), group_src=0, codec="int8")
             assert torch.equal(out, expected)

@@ -14,7 +14,7 @@ from processes import run_ranks
 import dance
 import dance.distributed as dd
 from dance.distributed.gloo.messages import Outgoing
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_group_and_state
 from dance.errors import FrameError, NonFiniteError, PeerError
 from dance.policy import Policy
 
@@ -40,7 +40,7 @@ def _results(rank: int, world: int) -> None:
         for name in ("calls", "compressed", "bytes_sent", "bytes_received", "raw_bytes", "by_codec"):
             assert dd.stats(short)[name] == dd.stats(long)[name], (codec, name)
         if codec == "topk:ratio=0.1":  # one-shot: a message from each peer in each call
-            timed = [len(group_and_state(each)[1].wire.deliveries) for each in (short, long)]
+            timed = [len(get_group_and_state(each)[1].wire.deliveries) for each in (short, long)]
             assert timed == [3 * (world - 1), 20 * (world - 1)], timed  # calls 1, 2 and 18, or all
             assert 0.0 < dd.stats(short)["wire_s"] <= dd.stats(short)["seconds"]
 

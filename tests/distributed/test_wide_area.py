@@ -30,7 +30,7 @@ from benchmarks.wide_area import launch
 from dance.base.tcp.monitor import Monitor
 from dance.distributed import connections
 from dance.distributed.members import Members
-from dance.distributed.torch_internals import store_of
+from dance.distributed.torch_internals import get_store
 from dance.integrations import report
 from dance.local_sgd import LocalSGD, rounds
 
@@ -106,7 +106,7 @@ ENTRY_POINTS: dict[str, Callable[[nn.Module], object]] = {
     "powersgd": partial(_hook, "powersgd"),
     "local SGD": _local_sgd,
     "sites": partial(_local_sgd, group=[[0], [1, 2]]),
-    "members": lambda model: _local_sgd(model, members=Members(store_of(), dist.get_rank(), range(3))),
+    "members": lambda model: _local_sgd(model, members=Members(get_store(), dist.get_rank(), range(3))),
     "gossip": _gossip,
     "compress_all": partial(_any_program, torch.float32),
     "compress_all, integers": partial(_any_program, torch.int64),
@@ -169,7 +169,7 @@ def _logged(rank: int, bed: Testbed) -> list[dict[str, Any]]:
     for _ in range(6):
         model(torch.ones(1000)).sum().backward()
     local = LocalSGD(nn.Linear(2, 2), every=1)
-    return [report.logged(report.figures_of(method), texts=False) for method in (state, local)]
+    return [report.make_log_entries(report.collect_figures(method), texts=False) for method in (state, local)]
 
 
 def test_logs_tell_rate_round_trip_and_loss_apart() -> None:

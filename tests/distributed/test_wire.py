@@ -22,7 +22,7 @@ from test_distributed import RULES, _small_rules
 
 import dance.distributed as dd
 from dance.codecs import Uncompressed, coding
-from dance.distributed.gloo.messages import Arena, Outgoing, PacketSpec, layout_of
+from dance.distributed.gloo.messages import Arena, Outgoing, PacketSpec, get_layout
 from dance.errors import FrameError, NonFiniteError, PeerError
 from dance.policy import Auto, Fixed
 
@@ -347,7 +347,7 @@ def test_a_rank_that_encodes_slowly_does_not_change_what_is_measured_of_the_link
 
 
 def test_an_arena_gives_the_same_memory_again() -> None:
-    arena, small, large = Arena(Outgoing), *(layout_of(PacketSpec(Uncompressed(), n)) for n in (100, 1000))
+    arena, small, large = Arena(Outgoing), *(get_layout(PacketSpec(Uncompressed(), n)) for n in (100, 1000))
     first = [arena.take(each) for each in (small, large)]
     assert first[0].buffer.data_ptr() != first[1].buffer.data_ptr()
     arena.reset()

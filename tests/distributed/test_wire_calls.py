@@ -16,8 +16,8 @@ from test_distributed import _small_rules
 
 import dance.distributed as dd
 from dance import ErrorFeedback
-from dance.distributed.gloo.identity import FLAGS, bits_of, describe_difference, is_same_call
-from dance.distributed.group import group_and_state
+from dance.distributed.gloo.identity import FLAGS, describe_difference, encode_call_id, is_same_call
+from dance.distributed.group import get_group_and_state
 from dance.distributed.request import CallId
 from dance.errors import PeerError
 from dance.plan import CHUNK_NUMEL, COLLECTIVES
@@ -130,7 +130,7 @@ def test_sizes_that_differ_only_after_the_first_chunk_are_refused(codec, more):
 
 def _order_of_posts(rank):
     """Returns "send" and "recv" for each payload that this rank gives to gloo in an all-reduce."""
-    wire, posts = group_and_state(None)[1].wire, []
+    wire, posts = get_group_and_state(None)[1].wire, []
     post = wire.post
 
     def noted(what, buffer, peer, tag):
@@ -227,20 +227,20 @@ def test_those_with_nothing_to_say_greet_each_other_and_all_bytes_are_counted_on
 
 def test_stamps_tell_calls_apart() -> None:
     """Tags of calls repeat every 2^18; flags are nothing of the call."""
-    first = bits_of(CallId(number=5, collective="all_reduce"))
+    first = encode_call_id(CallId(number=5, collective="all_reduce"))
     assert first & FLAGS == 0
     for number in (4, 6, 5 + 512, 5 + (1 << 18), 5 + (1 << 19), 5 + 1000 * (1 << 18)):
-        assert not is_same_call(first, bits_of(CallId(number=number, collective="all_reduce")))
+        assert not is_same_call(first, encode_call_id(CallId(number=number, collective="all_reduce")))
     assert is_same_call(first, first | FLAGS)
     assert describe_difference(first, first | FLAGS) == ""
     for collective in COLLECTIVES[1:]:
-        other = bits_of(CallId(number=5, collective=collective, mean=True, source=3, keys=["w"]))
+        other = encode_call_id(CallId(number=5, collective=collective, mean=True, source=3, keys=["w"]))
         assert 0 <= other < 1 << 32
         assert is_same_call(first, other)
         assert f"it calls {collective}, this rank all_reduce" in describe_difference(first, other)
     assert "another collective" in describe_difference(first, first | 7 << 10)
     named = [
-        bits_of(CallId(number=5, collective="broadcast", source=0, keys=keys))
+        encode_call_id(CallId(number=5, collective="broadcast", source=0, keys=keys))
         for keys in (["ab"], ["a", "b"], [])
     ]
     assert all("src or key" in describe_difference(one, two) for one, two in itertools.permutations(named, 2))

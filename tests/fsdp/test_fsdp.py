@@ -99,7 +99,7 @@ def gather(rank: int, world: int) -> dict[str, Any]:
 def _all_messages(model: nn.Module) -> list[GradientMessage]:
     """Like those of gradients, but with the parameters that are not trained."""
     model.second.bias.requires_grad_(True)
-    found = dance.fsdp.message.messages_of(model)
+    found = dance.fsdp.message.find_gradient_messages(model)
     model.second.bias.requires_grad_(False)
     return list(found)
 

@@ -21,8 +21,8 @@ from dance.gan.algorithms.acgan.average import FeedbackAverage
 from dance.gan.config import RunConfig
 from dance.gan.config.settings import AcganConfig
 from dance.gan.nodes.network import Network
-from dance.gan.nodes.node import build_generator, discriminator_net
-from dance.gan.nodes.optimizers import Adam, BlockAdam, decayed
+from dance.gan.nodes.node import build_discriminator_net, build_generator
+from dance.gan.nodes.optimizers import Adam, BlockAdam, compute_lr_scale
 from dance.gan.skew import SIZE
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
@@ -64,7 +64,7 @@ def test_exact_workers_are_one_process_with_all_their_batches(optimizer: str) ->
     config = replace(TINY, d_optimizer=optimizer, g_optimizer=optimizer, acgan=EXACT)  # type: ignore[arg-type]
     config = replace(config, d_learning_rate=0.01, g_learning_rate=0.01, beta1=0.5)
     nodes = data_parallel(config)
-    g, d = build_generator(config, SHAPE, 0).net.module, discriminator_net(config, SHAPE).module
+    g, d = build_generator(config, SHAPE, 0).net.module, build_discriminator_net(config, SHAPE).module
     kinds = {
         "adam": lambda p: torch.optim.Adam(p, lr=0.01, betas=(0.5, config.beta2)),
         "sgd": lambda p: torch.optim.SGD(p, lr=0.01, momentum=0.5),
@@ -328,8 +328,8 @@ def test_averaged_gradients_keep_discriminators_equal_to_the_bit(local_steps: in
 
 
 def test_learning_rates_fall_to_zero_in_a_line() -> None:
-    assert [decayed(r, 4) for r in range(6)] == [1.0, 0.75, 0.5, 0.25, 0.0, 0.0]
-    assert decayed(7, 0) == 1.0
+    assert [compute_lr_scale(r, 4) for r in range(6)] == [1.0, 0.75, 0.5, 0.25, 0.0, 0.0]
+    assert compute_lr_scale(7, 0) == 1.0
     config = replace(TINY, acgan=AcganConfig(period=1000), g_decay_rounds=2, d_decay_rounds=3)
     nodes = model_parallel(config, rounds=2)
     w, theta = nodes.generators[0].net.theta.clone(), nodes.discriminators[1].net.theta.clone()

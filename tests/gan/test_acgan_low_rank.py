@@ -18,7 +18,7 @@ from dance.gan.algorithms.acgan.low_rank import LowRankAverage
 from dance.gan.config import RunConfig
 from dance.gan.config.settings import AcganConfig
 from dance.gan.nodes.network import Network
-from dance.gan.nodes.node import discriminator_net
+from dance.gan.nodes.node import build_discriminator_net
 
 pytestmark = pytest.mark.medium
 
@@ -32,7 +32,7 @@ MATRICES = [(16, 48), (12, 16)]
 
 def average_of(config: RunConfig) -> LowRankAverage:
     network = Network(config, SimulatedExchange(config.num_nodes), 48)
-    return LowRankAverage(network, discriminator_net(config, SHAPE), config.acgan.rank)
+    return LowRankAverage(network, build_discriminator_net(config, SHAPE), config.acgan.rank)
 
 
 def gradients(average: LowRankAverage, step: int) -> dict[int, Tensor]:

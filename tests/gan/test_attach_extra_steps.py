@@ -12,7 +12,7 @@ import torch.distributed as dist
 from processes import run_ranks, wait_for
 
 from dance.distributed.members import Members
-from dance.distributed.torch_internals import store_of
+from dance.distributed.torch_internals import get_store
 from dance.gan import attach
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -37,10 +37,10 @@ def train_beside_a_slow_site(rank):
         weights[rank] += 1.0
         stats = gan.stats()
         if rank == 1:
-            store_of().set(f"extra {stats['extra_steps']}", "")
+            get_store().set(f"extra {stats['extra_steps']}", "")
         else:  # waits until site 1 has used up this round's extra steps, or in an extra step the next round's
             rounds = min(ROUNDS, stats["extra_steps"] + 1)
-            store_of().wait([f"extra {EXTRA * rounds}"])
+            get_store().wait([f"extra {EXTRA * rounds}"])
             if (background_round := gan._role._background_round) is not None:
                 background_round.future.result()
     ends = [weights.tolist()]

@@ -202,7 +202,11 @@ def test_full_disk_keeps_the_old_checkpoint(small_disk: Path) -> None:
 @pytest.mark.processes
 def test_full_disk_error_of_any_writer() -> None:
     expected = pytest.raises(DanceError, match=r"/dev/full.*disk is full")
-    with expected, files.writing(Path("/dev/full")), open("/dev/full", "wb", buffering=0) as file:
+    with (
+        expected,
+        files.explain_write_errors(Path("/dev/full")),
+        open("/dev/full", "wb", buffering=0) as file,
+    ):
         file.write(b"x" * 10)
 
 
@@ -224,14 +228,14 @@ def test_json_is_readable_by_people(tmp_path: Path) -> None:
     "store", [checkpoint.STORE, CheckpointStore("step", "rank", 4)], ids=["run", "ranks"]
 )
 def test_the_store_removes_only_what_it_writes(store: CheckpointStore, tmp_path: Path) -> None:
-    folder = store.folder(tmp_path, 7)
+    folder = store.folder_path(tmp_path, 7)
     for rank in range(2):
-        store.write(folder, rank, {f"{store.manifest(folder, rank).stem}.safetensors": b"x"}, "{}")
+        store.write(folder, rank, {f"{store.manifest_path(folder, rank).stem}.safetensors": b"x"}, "{}")
     store.write(folder, 1, {"model-0123456789abcdef.safetensors": b"x"}, "{}")
     (folder / "generator.safetensors").write_text("a user's export")
-    assert (store.folders(tmp_path), store.ranks(folder)) == ({7: folder}, {0, 1})
+    assert (store.list_folders(tmp_path), store.list_ranks(folder)) == ({7: folder}, {0, 1})
     store.remove(folder, 0)
-    assert store.ranks(folder) == {1}
+    assert store.list_ranks(folder) == {1}
     store.remove(folder)
     assert os.listdir(folder) == ["generator.safetensors"]
 

@@ -49,7 +49,7 @@ from dance.gan.compare.references import as_webp
 from dance.gan.compare.report import find_codec_spans
 from dance.gan.compare.running import Ended, train_to_end
 from dance.gan.config import RunConfig
-from dance.gan.config.named_settings import flat
+from dance.gan.config.named_settings import flatten_settings
 from dance.gan.runner.engine import train
 from dance.gan.runner.resolving import resolve
 
@@ -77,12 +77,12 @@ def test_settings_of_a_group_leave_its_others_alone() -> None:
 
 
 def test_every_setting_can_be_given_as_text() -> None:
-    for name, value in flat(RunConfig().to_json()).items():
+    for name, value in flatten_settings(RunConfig().to_json()).items():
         if name in ("algorithm", "seed", "simulate", "resume", "out", "data"):
             continue
         text = " ".join(map(str, value)) if isinstance(value, list) else str(value)
         (method,) = parse_methods([f"ac-gan:{name}={text},label=x"])
-        assert flat(method.config(RunConfig(), seed=0, out="").to_json())[name] == value, name
+        assert flatten_settings(method.config(RunConfig(), seed=0, out="").to_json())[name] == value, name
     (method,) = parse_methods(["fl-gan:codecs.model=topk:ratio=0.1,values=int8,codecs.average=int4"])
     config = method.config(RunConfig(codecs={"average": "int8"}), seed=0, out="")
     assert config.codecs == {"model": "topk:ratio=0.1,values=int8", "average": "int4"}
@@ -157,7 +157,7 @@ def test_flags_count_at_their_defaults_and_when_repeated(monkeypatch: pytest.Mon
         planned.extend(runs)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("dance.gan.compare.command.claimed", lambda *_: nullcontext())
+    monkeypatch.setattr("dance.gan.compare.command.lock_folder", lambda *_: nullcontext())
     monkeypatch.setattr("dance.gan.compare.command.execute", stop)
     words = "compare --simulate --methods ac-gan --megabytes 3 --rounds 2000 --evaluate-every 500"
     assert cli.main([*words.split(), "--codecs", "image=int8", "--codecs", "feedback=int8"]) == 130
@@ -194,7 +194,7 @@ def test_settings_at_their_defaults_replace_those_of_the_painter(tmp_path: Path)
 def test_a_setting_without_effect_in_its_method_is_named(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("dance.gan.compare.command.claimed", lambda *_: nullcontext())
+    monkeypatch.setattr("dance.gan.compare.command.lock_folder", lambda *_: nullcontext())
     monkeypatch.setattr("dance.gan.compare.command.execute", lambda *_, **__: Ended())
     monkeypatch.setattr("dance.gan.compare.command.state_of", lambda *_: "new")
     words = "compare --simulate --mdgan.swap-epochs 2 --methods md-gan:flgan.epochs=2 fl-gan:flgan.epochs=2"

@@ -25,7 +25,7 @@ from dance.gan.algorithms.experts.plan import Plan, make_plan
 from dance.gan.algorithms.experts.rounding import quantize_delta
 from dance.gan.algorithms.experts.summary import (
     CLASS_SIZE,
-    LEAST,
+    MIN_CLUSTER_SIZE,
     SIZE,
     Summary,
     class_features,
@@ -42,7 +42,7 @@ from dance.gan.models import FlatModule, NetShape, mlp
 from dance.gan.models.build import seeded_generator
 from dance.gan.models.from_noise import FromNoise
 from dance.gan.nodes.batches import Batches
-from dance.gan.nodes.network import content
+from dance.gan.nodes.network import decode_packet
 from dance.gan.nodes.node_data import NodeData
 from dance.gan.output import checkpoint
 from dance.gan.runner.stopping import Stop
@@ -86,8 +86,8 @@ def test_a_summary_has_the_means_of_kinds() -> None:
 def test_no_mean_of_fewer_than_100_images_is_sent(images: Tensor) -> None:
     summary = summarise(thumbnails(images), KINDS, 0)
     assert summary.centres.shape == (KINDS, 32)
-    assert all(count == 0 or count >= LEAST for count in summary.counts.tolist())
-    assert summary.counts.sum() == (len(images) if len(images) >= LEAST else 0)
+    assert all(count == 0 or count >= MIN_CLUSTER_SIZE for count in summary.counts.tolist())
+    assert summary.counts.sum() == (len(images) if len(images) >= MIN_CLUSTER_SIZE else 0)
     assert bool((summary.centres[summary.counts == 0] == 0).all())
 
 
@@ -107,12 +107,12 @@ def planned_for(nodes: list[Tensor], least: int = 100) -> tuple[list[Summary], P
 def assert_sound(summaries: list[Summary], plan: Plan, sizes: list[int], least: int) -> None:
     """Shares follow from weights, and no image is drawn more often than the plan may say."""
     assert sum(plan.shares) == pytest.approx(1, abs=1e-9)
-    large = [size for size in sizes if size >= LEAST]
+    large = [size for size in sizes if size >= MIN_CLUSTER_SIZE]
     for summary, weights, share, size in zip(summaries, plan.weights, plan.shares, sizes, strict=True):
         most = min(max(1.0, min(size, sum(large) / len(large)) / least), len(large))
         assert weights.min() >= 0
         assert weights.max() <= most * (1 + 1e-6)
-        stands_for = float((weights * summary.counts).sum()) if size >= LEAST else size
+        stands_for = float((weights * summary.counts).sum()) if size >= MIN_CLUSTER_SIZE else size
         assert share == pytest.approx(stands_for / sum(sizes), abs=1e-5)
 
 
@@ -271,13 +271,13 @@ def test_weights_are_rounded_so_that_images_stay(own: str | None, name: str) -> 
     noise = torch.randn(500, config.latent, generator=torch.Generator().manual_seed(1))
     expected = nets[1].module(noise).detach()
     change = quantize_delta(nets[1], known, codec, config.latent, seed=0)
-    sent = content(dance.encode(change, codec))
+    sent = decode_packet(dance.encode(change, codec))
     if name.startswith("eden"):  # which has no steps
         assert torch.equal(change, wanted - known)
         return
     torch.testing.assert_close(sent, change, rtol=1e-5, atol=1e-7)
     errors = []
-    for each in (sent, content(dance.encode(wanted - known, codec))):
+    for each in (sent, decode_packet(dance.encode(wanted - known, codec))):
         nets[0].theta.copy_(known + each)
         errors.append((nets[0].module(noise) - expected).square().mean().item())
     assert errors[0] < 0.7 * errors[1]  # equal if columns did not make up for each other

@@ -18,10 +18,10 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
 from dance.gan.models import FlatModule
-from dance.gan.models.build import doubt
+from dance.gan.models.build import suitability_warning
 from dance.gan.nodes.augment import augment_images, mirror_images
 from dance.gan.nodes.batches import Batches
-from dance.gan.nodes.node import DNode, discriminator_optimizer
+from dance.gan.nodes.node import DNode, build_discriminator_optimizer
 from dance.gan.runner.engine import build
 
 Image = pytest.importorskip("PIL.Image")
@@ -93,7 +93,7 @@ def test_real_and_generated_images_are_changed_alike() -> None:
     config = replace(BASE, augment=("cutout",), batch_size=6, r1=0.0)
     net = FlatModule(Watching())
     batches = Batches(images=torch.ones(6, 1, 8, 8), size=6, seed=0, node=1)
-    d = DNode(1, net, discriminator_optimizer(config, "adam", net), batches, config)
+    d = DNode(1, net, build_discriminator_optimizer(config, "adam", net), batches, config)
     fakes = -torch.ones(6, 1, 8, 8)
     d.local_update(0, fakes)
     gradient = d.feedback(fakes)
@@ -155,15 +155,15 @@ def test_strips_have_the_colour_of_the_border(mode: str) -> None:
 
 
 def test_mlp_is_doubted_for_colour_photos_only() -> None:
-    assert "dcgan" in (doubt(RunConfig(), (3, 32, 32)) or "")
-    assert doubt(RunConfig(model="dcgan"), (3, 32, 32)) is None
-    assert doubt(RunConfig(), (1, 28, 28)) is None
-    assert doubt(RunConfig(algorithm="gaussians"), (3, 32, 32)) is None
+    assert "dcgan" in (suitability_warning(RunConfig(), (3, 32, 32)) or "")
+    assert suitability_warning(RunConfig(model="dcgan"), (3, 32, 32)) is None
+    assert suitability_warning(RunConfig(), (1, 28, 28)) is None
+    assert suitability_warning(RunConfig(algorithm="gaussians"), (3, 32, 32)) is None
 
 
 def test_large_photos_are_doubted_and_get_a_size_to_train_with(tmp_path: Path) -> None:
     for model in ("mlp", "dcgan"):
-        assert "--image-size" in (doubt(RunConfig(model=model), (3, 480, 640)) or "")
+        assert "--image-size" in (suitability_warning(RunConfig(model=model), (3, 480, 640)) or "")
     for name, size in (("a", (640, 480)), ("b", (480, 640))):
         Image.new("RGB", size).save(tmp_path / f"{name}.png")
     with pytest.raises(DanceError, match="--image-size 32 "):

@@ -10,7 +10,7 @@ import torch
 from tiny_gan import parts
 
 from dance.bandwidth import parse_links
-from dance.bandwidth.link import of_nodes
+from dance.bandwidth.link import parse_node_values
 from dance.bandwidth.units import BYTES_PER_MEGABIT
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import RunConfig, run
@@ -41,18 +41,18 @@ def trained(config: RunConfig, rounds: int = 6) -> tuple[Algorithm, SimulatedExc
 def test_clauses_name_groups_of_nodes(tmp_path: Path) -> None:
     text = "a; 0: b; 1,3-4 : c=1; 4- : d{node}"
     expected = {0: "b", 1: "c=1", 2: "a", 3: "c=1", 4: "d4", 5: "d5"}
-    assert of_nodes(text, 6, str) == expected
-    assert of_nodes("2: markov:20,2@10s", 4, str) == {2: "markov:20,2@10s"}
+    assert parse_node_values(text, 6, str) == expected
+    assert parse_node_values("2: markov:20,2@10s", 4, str) == {2: "markov:20,2@10s"}
     file = tmp_path / "nodes.txt"
     file.write_text("a   # everybody\n\n0: b\n1,3-4: c=1\n4-: d{node}\n")
-    assert of_nodes(f"@{file}", 6, str) == expected
-    made = of_nodes("x; 1: y", 3, lambda value: [value])
+    assert parse_node_values(f"@{file}", 6, str) == expected
+    made = parse_node_values("x; 1: y", 3, lambda value: [value])
     assert made[0] is made[2]
     for bad, match in (("6: a", "nodes 0 to 5"), ("4-2: a", "nodes 0 to 5"), (" ; ", "no value")):
         with pytest.raises(ValueError, match=match):
-            of_nodes(bad, 6, str)
+            parse_node_values(bad, 6, str)
     with pytest.raises(ValueError, match="cannot be read"):
-        of_nodes("@no-such-file", 6, str)
+        parse_node_values("@no-such-file", 6, str)
 
 
 def test_links_of_groups() -> None:

@@ -18,9 +18,9 @@ from dance.gan.config.settings import AcganConfig
 from dance.gan.config.validation import validate
 from dance.gan.models.losses import r1_penalty
 from dance.gan.nodes.batches import Batches
-from dance.gan.nodes.labels import draw_labels, shown_labels
+from dance.gan.nodes.labels import cycle_labels, draw_labels
 from dance.gan.nodes.node import build_discriminator, build_generator
-from dance.gan.nodes.node_data import NodeData, adopt_num_classes, parts_of, run_data
+from dance.gan.nodes.node_data import NodeData, adopt_num_classes, divide_into_parts, run_data
 from dance.gan.runner.engine import build
 
 CONFIG = RunConfig(
@@ -80,7 +80,7 @@ def test_labels_have_the_shares_that_were_stated() -> None:
 def test_labels_of_several_batches_and_of_a_sample() -> None:
     config = replace(CONFIG, num_classes=3)
     assert torch.equal(draw_labels(config, 4, 5, 15), draw_labels(config, 4, 5).repeat(3))
-    assert shown_labels(7, 3).tolist() == [0, 1, 2, 0, 1, 2, 0]
+    assert cycle_labels(7, 3).tolist() == [0, 1, 2, 0, 1, 2, 0]
 
 
 def test_batches_keep_images_and_labels_together() -> None:
@@ -159,7 +159,9 @@ def test_every_algorithm_gives_the_same_labels_to_both_sides(
     for net, name in ((mlp, "forward"), (manual_backward, "__call__")):  # with autograd, and without
         for kind, note in ((net.Generator, note_made), (net.Discriminator, note_told)):
             monkeypatch.setattr(kind, name, watched(getattr(kind, name), note))
-    algorithm = build(config, SimulatedExchange(config.num_nodes), parts_of(config, labelled(part(24))))
+    algorithm = build(
+        config, SimulatedExchange(config.num_nodes), divide_into_parts(config, labelled(part(24)))
+    )
     for number in range(2):
         algorithm.round(number)
     known = [(made[image], label) for image, label in told if image in made]

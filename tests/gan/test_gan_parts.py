@@ -19,7 +19,7 @@ from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, run
 from dance.gan.models import Models, NetShape
-from dance.gan.nodes.node_data import Folders, parts_of, run_data
+from dance.gan.nodes.node_data import Folders, divide_into_parts, run_data
 from dance.gan.runner.rank import _all_gather
 from dance.gan.runner.sharing import read_data_file, write_data_file
 
@@ -194,8 +194,8 @@ def test_machines_with_unlike_images_all_say_so(tmp_path: Path) -> None:
 def test_a_process_keeps_only_the_images_of_its_own_node() -> None:
     digits = load("digits")
     config = replace(CONFIG, partition="classes:3", d_nodes=4)
-    everywhere = parts_of(config, digits)
-    here = parts_of(config, digits, {2})
+    everywhere = divide_into_parts(config, digits)
+    here = divide_into_parts(config, digits, {2})
     for number, (part, whole) in enumerate(zip(here, everywhere, strict=True)):
         assert part.shape == whole.shape
         assert part.images.is_meta == (number != 1)

@@ -306,9 +306,9 @@ def test_a_sender_judges_its_way_by_what_the_receiver_measured() -> None:
         nodes.round(r)
     assert nodes.codecs(0)["image"] == "none"
     assert nodes.codecs(1)["feedback"] == "sign:block=32"
-    told = nodes.network.reported[0][1]
+    told = nodes.network.link_reports[0][1]
     assert told.rate_mbps == pytest.approx(1000.0, rel=0.1), "the way from the server to worker 1"
-    assert nodes.network.reported[1][0].rate_mbps == pytest.approx(0.05, rel=0.1)
+    assert nodes.network.link_reports[1][0].rate_mbps == pytest.approx(0.05, rel=0.1)
     # Every fifth round, there and back, eight numbers: 96 bytes.
     assert nodes.network.exchange.counts.of(kind=LINK).sent_bytes == 8 * 2 * 3 * 96
 
@@ -325,10 +325,10 @@ def test_a_resumed_node_goes_on_with_what_was_reported_to_it() -> None:
     assert isinstance(nodes, Mdgan)
     again = built(config)
     assert isinstance(again, Mdgan)
-    assert nodes.network.reported[0]
+    assert nodes.network.link_reports[0]
     for node in range(4):
         again.restore(node, *nodes.state(node))
-        assert again.network.reported[node] == nodes.network.reported[node]
+        assert again.network.link_reports[node] == nodes.network.link_reports[node]
         assert again.state(node)[1] == nodes.state(node)[1]
 
 
@@ -337,5 +337,5 @@ def test_a_network_without_auto_has_the_codecs_of_the_config() -> None:
     network = Network(config, SimulatedExchange(3), 32)
     assert not network.is_auto
     assert str(network.codec("model", 100, 0, [1], 0)) == "int4:block=256"
-    (expected,) = network.expected("model", [(0, 1)], (100,), 0)
+    (expected,) = network.describe_incoming("model", [(0, 1)], (100,), 0)
     assert expected.codec == dance.codec("int4")

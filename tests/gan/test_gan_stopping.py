@@ -17,7 +17,7 @@ import pytest
 import torch
 from processes import HANGS_S, wait_for
 
-from dance.base.files import claimed
+from dance.base.files import lock_folder
 from dance.errors import DanceError, NonFiniteError
 from dance.gan import RunConfig, run
 from dance.gan.metrics import Evaluation, Evaluator
@@ -134,7 +134,7 @@ def test_a_diverged_run_keeps_its_last_good_checkpoint_and_names_the_remedy(tmp_
 
 
 def test_one_run_a_folder(tmp_path: Path) -> None:
-    with claimed(tmp_path, "one"), claimed(tmp_path, "one"):  # two processes of one run
+    with lock_folder(tmp_path, "one"), lock_folder(tmp_path, "one"):  # two processes of one run
         with pytest.raises(DanceError, match=rf"in use by process {os.getpid()} on .*--out"):
             run(replace(TINY, out=str(tmp_path)))
         assert not (tmp_path / "config.json").exists()

@@ -65,7 +65,7 @@ def test_g_learns_the_gradient_of_the_joined_objective(scheme: str, sharpness: f
         gradients.append(torch.autograd.grad(own.sum(), points)[0])
         rows.append(own.detach().view(-1))
     weighting = Weighting(scheme=scheme, loss=non_saturating, sharpness=sharpness, shares=SHARES)
-    found = torch.autograd.grad(made, list(g.parameters()), weighting.joined(gradients, rows))
+    found = torch.autograd.grad(made, list(g.parameters()), weighting.combine_feedback(gradients, rows))
     for one, other in zip(found, expected, strict=True):
         torch.testing.assert_close(one, other, rtol=1e-10, atol=1e-13)
 
@@ -104,7 +104,7 @@ def test_sharp_f2a_forgives_first_and_sharp_gman_hears_the_harshest() -> None:
 def test_sure_discriminators_leave_everything_finite(scheme: str) -> None:
     logits = [torch.tensor([200.0, -200.0]), torch.tensor([-200.0, -200.0]), torch.tensor([0.0, 200.0])]
     weighting = Weighting(scheme=scheme, loss=non_saturating, sharpness=2.0, shares=SHARES)
-    assert bool(weighting.joined([torch.ones(2, 1, 2, 2)] * 3, logits).isfinite().all())
+    assert bool(weighting.combine_feedback([torch.ones(2, 1, 2, 2)] * 3, logits).isfinite().all())
 
 
 def test_an_unknown_scheme_is_named() -> None:

@@ -17,7 +17,7 @@ from dance.distributed.exchange import Expected, Message, SimulatedExchange
 from dance.errors import PeerError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, MdganConfig, RunConfig
 from dance.gan.algorithms.base import Algorithm
-from dance.gan.config.simulation import parse_losses
+from dance.gan.config.simulation import parse_lost_nodes
 from dance.gan.runner.engine import build, train
 from dance.gan.runner.regrouping import copy_state, rebuild_algorithm
 
@@ -176,11 +176,11 @@ def test_a_run_loses_nodes_and_gets_them_back(tmp_path: Path) -> None:
 )
 def test_losses_that_cannot_be_are_refused(lose: str, changes: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
-        parse_losses(replace(BASE, lose=(lose,), **changes))
+        parse_lost_nodes(replace(BASE, lose=(lose,), **changes))
 
 
 def test_lost_nodes_follow_from_the_round() -> None:
-    lost = parse_losses(replace(BASE, d_nodes=9, lose=("3@200", "1,5-6@300-400")))
+    lost = parse_lost_nodes(replace(BASE, d_nodes=9, lose=("3@200", "1,5-6@300-400")))
     assert [sorted(lost(done)) for done in (199, 200, 300, 399, 400)] == [
         [],
         [3],

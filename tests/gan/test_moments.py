@@ -21,8 +21,8 @@ from dance.gan.algorithms.moments import Moments
 from dance.gan.algorithms.moments.fit import estimate_classes
 from dance.gan.algorithms.moments.noise import pack, unpack
 from dance.gan.algorithms.moments.sums import Means, dct_basis
-from dance.gan.algorithms.moments.terms import settled
-from dance.gan.nodes.node_data import NodeData, parts_of
+from dance.gan.algorithms.moments.terms import apply_implied_settings
+from dance.gan.nodes.node_data import NodeData, divide_into_parts
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CONFIG = RunConfig(epsilon=30.0, d_nodes=2, simulate=True, evaluate_images=1000, evaluate_accuracy="on")
@@ -39,7 +39,9 @@ def squares(count: int, seed: int = 0) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def moments_of(nodes: int, count: int, epsilon: float, **settings: bool) -> Moments:
-    config = settled(RunConfig(epsilon=epsilon, d_nodes=nodes, simulate=True, num_classes=2, **settings))
+    config = apply_implied_settings(
+        RunConfig(epsilon=epsilon, d_nodes=nodes, simulate=True, num_classes=2, **settings)
+    )
     parts = [NodeData(images=x, labels=y) for x, y in (squares(count, node) for node in range(nodes))]
     return Moments(config, SimulatedExchange(nodes + 1), parts)
 
@@ -60,8 +62,8 @@ def test_images_are_drawn_by_their_class(epsilon: float, secure: bool) -> None:
 def test_drawn_digits_teach_real_ones() -> None:
     """By the five nearest of 2,000 drawn digits, at epsilon 3."""
     data = load("digits")
-    config = settled(RunConfig(epsilon=3.0, d_nodes=2, simulate=True, num_classes=10))
-    nodes = Moments(config, SimulatedExchange(3), parts_of(config, data))
+    config = apply_implied_settings(RunConfig(epsilon=3.0, d_nodes=2, simulate=True, num_classes=10))
+    nodes = Moments(config, SimulatedExchange(3), divide_into_parts(config, data))
     nodes.round(0)
     near = torch.cdist(data.images.flatten(1), nodes.sample(2000).flatten(1)).topk(5, largest=False).indices
     found = (near % 10).mode(1).values  # classes are drawn in turn
@@ -94,8 +96,8 @@ def test_two_runs_with_one_seed_send_different_sums() -> None:
     for _ in range(2):
         nodes = moments_of(2, 300, 10.0)
         nodes.round(0)
-        assert nodes.evaluated.fitted is not None
-        found.append(nodes.evaluated.fitted.rests)
+        assert nodes.evaluated_generator.fitted is not None
+        found.append(nodes.evaluated_generator.fitted.rests)
     assert not torch.equal(*found)
 
 
@@ -103,7 +105,7 @@ def test_further_rounds_send_nothing() -> None:
     nodes = moments_of(2, 300, 10.0)
     nodes.round(0)
     sent = nodes.network.exchange.counts.state_dict()
-    nodes.evaluated.fitted = None  # as at a node without the hub
+    nodes.evaluated_generator.fitted = None  # as at a node without the hub
     nodes.round(1)
     assert nodes.network.exchange.counts.state_dict() == sent
 
@@ -174,7 +176,7 @@ def test_an_algorithm_without_noise_that_is_named_is_refused(
     assert main(["train", *named[place], "--epsilon", "1", "--out", str(tmp_path / "run")]) == 2
     assert "--epsilon: ac-gan adds no noise" in capsys.readouterr().err
     assert not (tmp_path / "run").exists()
-    assert settled(RunConfig(epsilon=1.0)).algorithm == "moments"
+    assert apply_implied_settings(RunConfig(epsilon=1.0)).algorithm == "moments"
 
 
 @pytest.mark.parametrize("epsilon", [None, 5.0])
@@ -189,7 +191,7 @@ def test_labels_that_are_no_classes_are_refused(epsilon: float | None, tmp_path:
 
 
 def test_epsilon_is_1_where_none_is_given() -> None:
-    assert settled(RunConfig(algorithm="moments")).epsilon == 1
+    assert apply_implied_settings(RunConfig(algorithm="moments")).epsilon == 1
 
 
 # ---- parts -------------------------------------------------------------------------------------------------

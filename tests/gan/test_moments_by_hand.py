@@ -17,7 +17,7 @@ from dance.cli import main
 from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
-from dance.gan.algorithms.moments.account import Account, allow
+from dance.gan.algorithms.moments.account import Account, set_limit
 from dance.gan.by_hand import container
 from dance.gan.output import trained
 
@@ -193,7 +193,7 @@ def test_what_cannot_work_spends_nothing(tmp_path: Path, out: str, settings: dic
 
 def test_paths_may_begin_with_a_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    allow(scans(tmp_path / "a.npz"), (5.0, 1e-5))
+    set_limit(scans(tmp_path / "a.npz"), (5.0, 1e-5))
     config = RunConfig(epsilon=np.float32(5))  # type: ignore[arg-type]
     assert by_hand.private("~/a.npz", "A", "~/new/a.private", config) == tmp_path / "new" / "a.private"
     assert "epsilon 5," in by_hand.show("~/new/a.private")

@@ -16,7 +16,7 @@ from PIL import Image
 from dance.cli import main
 from dance.data import load
 from dance.errors import DanceError
-from dance.gan.algorithms.moments.account import Account, allow, check, spend
+from dance.gan.algorithms.moments.account import Account, check, set_limit, spend
 from dance.gan.algorithms.moments.budget import epsilon_of, noise_for
 from dance.gan.algorithms.moments.stages import PrivacyParams
 
@@ -78,7 +78,7 @@ def test_every_folder_shows_what_its_most_used_image_has_spent(photos: Path, see
 @pytest.mark.parametrize("limited", ["", "photos", "alias/node-1", "photos/node-2/cat/1.png", "elsewhere"])
 def test_a_limit_binds_exactly_the_runs_that_use_its_images(photos: Path, limited: str) -> None:
     home = photos.parent
-    allow(home / limited, (0.0, DELTA))
+    set_limit(home / limited, (0.0, DELTA))
     for place in below(home):
         # A link does not lead back: who names its target does not come by the limit above the link.
         if limited == "photos" and place.is_relative_to(home / "elsewhere"):
@@ -102,7 +102,7 @@ def test_runs_add_up_as_another_accountant_says(photos: Path) -> None:
 
 
 def test_nodes_share_a_limit_only_where_they_share_images(photos: Path) -> None:
-    allow(photos, (1.0, DELTA))
+    set_limit(photos, (1.0, DELTA))
     with pytest.raises(DanceError, match=r"take --epsilon 0\.68"):
         spend([photos / "node-1", photos.parent / "chosen"], terms(1.0))
     assert not Account(photos.parent).runs()  # what is refused is entered nowhere
@@ -115,7 +115,7 @@ def test_nodes_share_a_limit_only_where_they_share_images(photos: Path) -> None:
 def test_the_epsilon_that_a_refusal_advises_fits_and_leaves_little(
     photos: Path, delta: float, secure: int
 ) -> None:
-    allow(photos, (3.0, DELTA))
+    set_limit(photos, (3.0, DELTA))
     spend([photos], terms(1.0))
     with pytest.raises(DanceError, match="allows epsilon 3 for all runs together") as refusal:
         spend([photos], terms(9.0, delta, secure))
@@ -134,7 +134,7 @@ def test_secure_sums_count_by_a_nodes_own_noise(photos: Path) -> None:
 
 def test_of_runs_at_the_same_time_only_those_pass_that_fit(photos: Path) -> None:
     """Each thread opens and locks the folders by itself, as a process does."""
-    allow(photos.parent, (epsilon_of(noise_for(1.0, DELTA) / math.sqrt(3), DELTA), DELTA))
+    set_limit(photos.parent, (epsilon_of(noise_for(1.0, DELTA) / math.sqrt(3), DELTA), DELTA))
 
     def tried(place: str) -> bool:
         with suppress(DanceError):
@@ -165,14 +165,14 @@ def test_a_read_only_place_spends_nothing(photos: Path, monkeypatch: pytest.Monk
         spend([photos / "node-1", photos / "node-2"], terms(1.0))
     assert not Account(photos).runs()
     spend([photos.parent / "others"], terms(1.0))  # through links, while no limit is there
-    allow(photos, (9.0, DELTA))
+    set_limit(photos, (9.0, DELTA))
     with pytest.raises(DanceError, match="cannot be written"):
         spend([photos.parent / "others"], terms(1.0))
 
 
 def test_a_ledger_does_not_change_the_classes(photos: Path) -> None:
     (photos / "node-1" / "empty").mkdir()
-    allow(photos / "node-1" / "empty", (1.0, DELTA))
+    set_limit(photos / "node-1" / "empty", (1.0, DELTA))
     data = load(photos / "node-1")
     assert (data.class_names, data.left_out) == (("cat", "dog", "empty"), ())
 
@@ -185,7 +185,7 @@ def test_ledgers_of_0_2_0_count_as_before(photos: Path) -> None:
             found = {"version": 1, "limit": {"epsilon": limit[0], "delta": limit[1]}, "runs": [run]}
             (place / "privacy.json").write_text(json.dumps(found))
         assert Account(photos).total(DELTA) == pytest.approx(2)
-        assert Account(photos).left(DELTA) == left
+        assert Account(photos).remaining_epsilon(DELTA) == left
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"version": 2}', '{"version": 1, "limit": 3, "runs": []}'])
@@ -220,6 +220,6 @@ def test_the_command_refuses_what_protects_nothing(
     photos: Path, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(photos.parent)
-    allow(photos, (1.0, DELTA))
+    set_limit(photos, (1.0, DELTA))
     assert main(["data", "spent", *words.split()]) == 2
     assert [each.limit for each in Account(".").ledgers.values()] == [(1.0, DELTA)]

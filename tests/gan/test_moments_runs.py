@@ -23,7 +23,7 @@ from processes import HANGS_S, forkserver
 from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
-from dance.gan.algorithms.moments.account import Account, allow
+from dance.gan.algorithms.moments.account import Account, set_limit
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.output import folder as run_folder
 from dance.gan.output import report
@@ -104,7 +104,7 @@ def test_each_way_to_run_is_entered_once_or_refused(way: str, secure: bool) -> N
     if secure:
         pytest.importorskip("cryptography")
     config, expected = replace(CONFIG, secure_sums=secure), [1, 1, 1]
-    allow("photos", (13.0 if secure else 8.0, 1e-5))  # one run; with secure sums it counts as 12.3
+    set_limit("photos", (13.0 if secure else 8.0, 1e-5))  # one run; with secure sums it counts as 12.3
     if way == "resumed":
         first = train(config).summary
         assert ("key_fingerprint" in first) == secure
@@ -146,7 +146,7 @@ def test_each_way_to_run_is_entered_once_or_refused(way: str, secure: bool) -> N
 
 
 def test_a_hub_that_reuses_a_name_gets_no_second_run_and_the_other_nodes_spend_nothing() -> None:
-    allow("photos/node-2", (8.0, 1e-5))
+    set_limit("photos/node-2", (8.0, 1e-5))
     config = replace(CONFIG, d_nodes=2)
     assert at_sites(config) == [0, 0, 0]
     assert at_sites(config) == [1, 1, 1]
@@ -159,7 +159,7 @@ def without_reading() -> None:
 
 
 def test_a_node_with_a_limit_sends_not_even_its_count_to_a_run_without_noise() -> None:
-    allow("photos/node-1", (8.0, 1e-5))
+    set_limit("photos/node-1", (8.0, 1e-5))
     config = replace(CONFIG, epsilon=None, algorithm="fl-gan", d_nodes=1)
     assert at_sites(config, {1: without_reading}) == [1, 1]
     assert "this one adds no noise" in Path("error-1").read_text()
@@ -184,7 +184,7 @@ def test_a_limit_refuses_runs_without_noise_also_resumed_ones() -> None:
     config = replace(CONFIG, epsilon=None, algorithm="fl-gan", rounds=1, g_widths=(4,), d_widths=(4,))
     shutil.rmtree("photos/test")
     train(config)
-    allow("photos", (3.0, 1e-5))
+    set_limit("photos", (3.0, 1e-5))
     for refused in (
         lambda: train(config),
         lambda: train(RunConfig(resume="run", rounds=2)),

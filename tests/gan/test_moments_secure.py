@@ -19,7 +19,7 @@ from dance.gan.algorithms.moments import Moments
 from dance.gan.algorithms.moments.budget import noise_for
 from dance.gan.algorithms.moments.masks import MAX_MAGNITUDE, Masks, sum_masked
 from dance.gan.algorithms.moments.stages import SECURE_STEPS, PrivacyParams
-from dance.gan.algorithms.moments.terms import settled
+from dance.gan.algorithms.moments.terms import apply_implied_settings
 from dance.gan.nodes.node_data import NodeData
 
 pytestmark = pytest.mark.medium
@@ -51,7 +51,9 @@ def test_masks_cancel_and_hide_each_message() -> None:
 def test_a_key_that_the_hub_replaces_shows_in_the_fingerprints(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    config = settled(RunConfig(epsilon=1.0, d_nodes=3, secure_sums=True, simulate=True, num_classes=1))
+    config = apply_implied_settings(
+        RunConfig(epsilon=1.0, d_nodes=3, secure_sums=True, simulate=True, num_classes=1)
+    )
     run = Moments(config, SimulatedExchange(4), [NodeData(images=torch.zeros(1, 1, 2, 2))] * 3)
     transfer, forged = run.network.transfer, torch.tensor([*Masks().public_key]).float()
 

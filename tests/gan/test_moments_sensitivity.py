@@ -25,7 +25,7 @@ from dance.gan.algorithms.moments import node as node_module
 from dance.gan.algorithms.moments.budget import noise_for
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.stages import PrivacyParams
-from dance.gan.algorithms.moments.terms import settled
+from dance.gan.algorithms.moments.terms import apply_implied_settings
 from dance.gan.nodes.node_data import NodeData, run_data
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
@@ -116,7 +116,9 @@ def test_one_image_moves_the_sums_of_all_nodes_by_at_most_1(
     said = list(answers("tied", random))
     images = torch.randint(256, (302, 8, 8), generator=random, dtype=torch.uint8).numpy()
     data = tmp_path if partition == "folders" else tmp_path / "node-1"
-    config = settled(RunConfig(epsilon=1.0, data=str(data), partition=partition, simulate=True))
+    config = apply_implied_settings(
+        RunConfig(epsilon=1.0, data=str(data), partition=partition, simulate=True)
+    )
     config = replace(config, d_nodes=nodes, num_classes=CLASSES)  # as under torchrun, which fixes the nodes
 
     def sums(labels: np.ndarray) -> list[Tensor]:

@@ -16,7 +16,7 @@ import torch
 from processes import wait_for
 from torch import Tensor, nn
 
-from dance.base.launch import INTERRUPTED
+from dance.base.launch import EXIT_INTERRUPTED
 from dance.errors import DanceError
 from dance.gan import RunConfig
 from dance.gan.models import NetShape
@@ -97,7 +97,7 @@ def _stopped(process: subprocess.Popen[str]) -> None:
     """Ends a run as Ctrl-C does."""
     process.send_signal(signal.SIGINT)
     said = process.communicate()[0]
-    assert process.returncode == INTERRUPTED, said
+    assert process.returncode == EXIT_INTERRUPTED, said
 
 
 def _saved_after(folder: Path, done: int) -> tuple[int, list[dict[str, Tensor]]]:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from tiny_gan import BASE
 
-from dance.base.files import writing
+from dance.base.files import explain_write_errors
 from dance.cli.gans import train as command
 from dance.data import load
 from dance.gan import RunConfig
@@ -60,7 +60,7 @@ def test_a_full_disk_ends_no_training(
     save = checkpoint.save
 
     def saved(folder: Path, *values: Any, round: int, **others: Any) -> Path:
-        with writing(folder):
+        with explain_write_errors(folder):
             if round == 2:
                 raise OSError(errno.ENOSPC, "No space left on device")
         return save(folder, *values, round=round, **others)

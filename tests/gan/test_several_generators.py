@@ -14,7 +14,7 @@ from dance.gan import AcganConfig, RunConfig, load_generator, run
 from dance.gan.config.validation import validate
 from dance.gan.models.build import generator
 from dance.gan.models.checks import check_models
-from dance.gan.models.losses import loss_named, r1_penalty, told_apart
+from dance.gan.models.losses import loss_named, r1_penalty, with_generator_classifier
 from dance.gan.nodes.batches import Batches
 from dance.gan.nodes.labels import draw_labels
 from dance.gan.nodes.node import build_discriminator
@@ -27,7 +27,7 @@ CONFIG = RunConfig(mixture=3, latent=5, g_widths=(7,), d_widths=(6,), channels=4
 def test_best_classifier_gives_each_generator_its_share_of_an_image() -> None:
     """C_k(x) = p_k(x) / sum_j p_j(x); G's term there is log K less K-fold Jensen-Shannon divergence."""
     counts = torch.tensor([[4, 1, 0, 3], [2, 2, 2, 2], [1, 5, 1, 1]])  # of four images, by generator
-    game = told_apart(loss_named("hinge"), 0.5)
+    game = with_generator_classifier(loss_named("hinge"), 0.5)
     p = counts.double() / 8
     best = (p / p.sum(0)).clamp_min(1e-300)
     scores = best.log().T.contiguous().requires_grad_()  # (image, generator)

@@ -10,29 +10,31 @@ from pathlib import Path
 import pytest
 
 import dance
-from dance.base.moved import MOVED
+from dance.base.moved import MOVED_MODULES
 
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.parametrize("old", MOVED)
+@pytest.mark.parametrize("old", MOVED_MODULES)
 def test_an_old_path_imports_the_same_module(old: str) -> None:
-    assert import_module(old) is import_module(MOVED[old])
+    assert import_module(old) is import_module(MOVED_MODULES[old])
 
 
 def test_stubs_show_type_checkers_the_same_modules() -> None:
     """A type checker reads `dance-stubs` for `import dance.old`, and dance/__init__.py for `dance.old`."""
     stubs = {path.stem: path.read_text() for path in (ROOT / "dance-stubs").glob("*.pyi")}
-    assert stubs == {old: f"from {MOVED[f'dance.{old}']} import *\n" for old in stubs}
+    assert stubs == {old: f"from {MOVED_MODULES[f'dance.{old}']} import *\n" for old in stubs}
     listed = re.findall(
         r"^    from (\S+) import (\S+) as (\S+)$", Path(dance.__file__).read_text(), re.MULTILINE
     )
-    moved = {name: f"{package}.{module}" for package, module, name in listed if f"dance.{name}" in MOVED}
-    assert moved == {old: MOVED[f"dance.{old}"] for old in stubs}
+    moved = {
+        name: f"{package}.{module}" for package, module, name in listed if f"dance.{name}" in MOVED_MODULES
+    }
+    assert moved == {old: MOVED_MODULES[f"dance.{old}"] for old in stubs}
 
 
 def test_released_modules_that_have_moved_have_a_stub() -> None:
     for surface in (ROOT / "tests" / "released").glob("*/surface.json"):
         modules = {name.partition(":")[0] for name in json.loads(surface.read_text())["names"]}
-        for old in modules & MOVED.keys():
+        for old in modules & MOVED_MODULES.keys():
             assert (ROOT / "dance-stubs" / f"{old.removeprefix('dance.')}.pyi").exists(), old

@@ -77,7 +77,7 @@ def test_the_loopback_interface_has_the_name_that_the_system_gives_it(monkeypatc
     monkeypatch.setattr(os, "environ", {})
     monkeypatch.setattr(interface, "_chosen", None)
     interface.choose_interface(["127.0.0.1"])
-    assert os.environ["GLOO_SOCKET_IFNAME"] == launch.variables(1, 2, 2)["GLOO_SOCKET_IFNAME"] == name
+    assert os.environ["GLOO_SOCKET_IFNAME"] == launch.make_torchrun_env(1, 2, 2)["GLOO_SOCKET_IFNAME"] == name
 
 
 def test_rocm_is_not_told_to_install_cuda(monkeypatch):

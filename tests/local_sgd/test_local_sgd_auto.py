@@ -248,16 +248,16 @@ def choices_of(changes: torch.Tensor, rounds: int) -> Choice:
     ranks = [Tuner(sizes, len(changes), CODECS, None, Limits(), clock, 1e-3) for _ in changes]
     for step in range(rounds):
         for each in ranks:
-            each.left()
+            each.start_step_timer()
         clock.now_s += 0.1
         for each in ranks:
-            each.entered()
-        rows = torch.stack([each.row([change]) for each, change in zip(ranks, changes, strict=True)])
+            each.count_step()
+        rows = torch.stack([each.make_row([change]) for each, change in zip(ranks, changes, strict=True)])
         for each in ranks:
-            each.learn(rows, step)
+            each.merge_rows(rows, step)
             # The busiest rank has sent more than float32 can tell from what the others have.
             nbytes = (1 << 26) + (each is ranks[0])
-            each.arrived(each.choice.codec, sizes[0], Message((), seconds=0.05, bytes_sent=nbytes))
+            each.measure_message(each.choice.codec, sizes[0], Message((), seconds=0.05, bytes_sent=nbytes))
     assert len({each.choice for each in ranks}) == 1
     assert pickle.loads(pickle.dumps(ranks[0])).choice == ranks[0].choice
     return ranks[0].choice

@@ -19,7 +19,7 @@ from torch import nn
 
 import dance.distributed as dd
 from dance.distributed.members import Members
-from dance.distributed.torch_internals import store_of
+from dance.distributed.torch_internals import get_store
 from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD
 
@@ -45,7 +45,7 @@ def take_step(model: nn.Linear, local: LocalSGD) -> None:
 
 def train(model: nn.Linear, local: LocalSGD, steps: int) -> None:
     """The slow rank sends each message only when the others have taken all their extra steps for it."""
-    store = dist.PrefixStore(f"run {next(_RUNS)}", store_of())
+    store = dist.PrefixStore(f"run {next(_RUNS)}", get_store())
     rank = dist.get_rank()
     for step in range(steps):
         if rank == SLOW or step == 0:
@@ -135,7 +135,7 @@ def refuses_what_would_hang() -> None:
         make(extra_steps=dist.get_rank())
     model, local = make()
     if dist.get_rank() == SLOW:
-        store_of().wait(["refused 0", "refused 1"])
+        get_store().wait(["refused 0", "refused 1"])
     take_step(model, local)
     if dist.get_rank() != SLOW:
         take_step(model, local)
@@ -143,7 +143,7 @@ def refuses_what_would_hang() -> None:
     if dist.get_rank() != SLOW:
         with pytest.raises(ValueError, match="used in an extra step"):
             local.step()
-        store_of().set(f"refused {dist.get_rank()}", "")
+        get_store().set(f"refused {dist.get_rank()}", "")
     work.wait()
     local.sync()
 

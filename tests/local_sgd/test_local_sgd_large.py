@@ -22,7 +22,7 @@ import dance.distributed as dd
 from benchmarks.outside import peak_nbytes, tcp_bytes
 from dance.distributed.execution import submit
 from dance.distributed.pieces import Pieces
-from dance.distributed.request import Request, one_bundle
+from dance.distributed.request import Request, make_bundle
 from dance.local_sgd import LocalSGD
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -107,7 +107,7 @@ def windows(rank: int) -> list[bool]:
             x[-1] = torch.nan if rank == 1 else 0.0
             request = Request(
                 collective="all_reduce",
-                inputs=[one_bundle(x, codec, "x")],
+                inputs=[make_bundle(x, codec, "x")],
                 op=dist.ReduceOp.SUM,
                 async_op=True,
                 feedback=feedback,

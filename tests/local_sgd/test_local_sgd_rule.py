@@ -228,7 +228,9 @@ def test_the_outer_step_is_that_of_the_oracle(codec: str, world: int) -> None:
 @pytest.mark.parametrize("codec", STEADY)
 def test_a_steady_change_moves_the_start_by_as_much_each_round(codec: str, world: int) -> None:
     hops = 2 if world > 2 else 1
-    assert ran(world)[0]["steady"][codec] == pytest.approx(1.0, abs=0.1 * hops)  # what `rate_of` promises
+    assert ran(world)[0]["steady"][codec] == pytest.approx(
+        1.0, abs=0.1 * hops
+    )  # what `choose_outer_rate` promises
 
 
 def test_what_a_rank_sends_does_not_grow_with_their_number() -> None:

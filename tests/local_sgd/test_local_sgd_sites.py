@@ -18,7 +18,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
-from dance.distributed.torch_internals import store_of
+from dance.distributed.torch_internals import get_store
 from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD, diloco, sites
 
@@ -107,7 +107,7 @@ def takes_extra_steps_together(rank: int, kind: str) -> None:
     """Ranks of a site would hang in their backward pass if they took different numbers of steps."""
     model, local = made(kind, delay=1, extra_steps=3)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
-    store = dist.PrefixStore(kind, store_of())
+    store = dist.PrefixStore(kind, get_store())
     if rank >= 2:
         store.wait(["late"])
     while local.round < 8:

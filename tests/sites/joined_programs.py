@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 
 import dance
-from dance.base.site_names import FORMING, INVITATION
-from dance.distributed.hierarchy import hierarchy_of
+from dance.base.site_names import INVITATION_VARIABLE, NEW_GROUP_RANKS
+from dance.distributed.hierarchy import get_hierarchy
 from dance.distributed.members import Members
 from dance.patches import Follower, Publisher
 from dance.sites import invitation
@@ -52,7 +52,7 @@ def nccl_between_sites() -> None:
 
 
 def two_levels() -> None:
-    levels = hierarchy_of(None, torch.device("cpu"))
+    levels = get_hierarchy(None, torch.device("cpu"))
     assert levels is not None
     assert len(levels.sites) == int(os.environ["GROUP_WORLD_SIZE"])
     values = torch.full((100_000,), float(RANK))
@@ -91,10 +91,10 @@ def patches() -> None:
 def places_of_others() -> None:
     """Ranks 1 and 2 take each other's places in a group whose nodes are known, as those of `Members` are."""
     store = dist.PrefixStore("swapped", default_store())
-    before = FORMING.set(range(WORLD))
+    before = NEW_GROUP_RANKS.set(range(WORLD))
     with pytest.raises(RuntimeError, match="taken the rank of another"):
         dist.ProcessGroupGloo(store, {1: 2, 2: 1}.get(RANK, RANK), WORLD, timedelta(seconds=180))
-    FORMING.reset(before)
+    NEW_GROUP_RANKS.reset(before)
 
 
 def stranger_in_a_subgroup() -> None:
@@ -116,7 +116,7 @@ def call_under_another_name() -> None:
     elif RANK == 0:
         honest = dist.ProcessGroupGloo.__init__
         dist.ProcessGroupGloo.__init__ = honest.__wrapped__
-        tunnel_gloo(invitation.read(Path(os.environ[INVITATION])).network, 1)
+        tunnel_gloo(invitation.read(Path(os.environ[INVITATION_VARIABLE])).network, 1)
         dist.ProcessGroupGloo(dist.PrefixStore("posed", default_store()), 0, 2, timedelta(seconds=180))
         dist.ProcessGroupGloo.__init__ = honest
 

@@ -21,7 +21,7 @@ import pytest
 
 asyncssh = pytest.importorskip("asyncssh")
 
-from dance.base.site_names import SOCKET, address_of  # noqa: E402
+from dance.base.site_names import SOCKET_FILE, get_rank_address  # noqa: E402
 from dance.errors import DanceError  # noqa: E402
 from dance.sites import dialing, invitation, tunnel  # noqa: E402
 from dance.sites import hub as hubs  # noqa: E402
@@ -84,9 +84,9 @@ def in_loop(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
 
 async def offer(end: End, rank: int, handler: Any) -> tuple[int, Any]:
     """Listens as a rank does, and offers the port for as long as the second value is kept."""
-    server = await asyncio.start_server(handler, address_of(end.invitation.network, rank), 0)
+    server = await asyncio.start_server(handler, get_rank_address(end.invitation.network, rank), 0)
     port = server.sockets[0].getsockname()[1]
-    reader, writer = await asyncio.open_unix_connection(end.folder / SOCKET)
+    reader, writer = await asyncio.open_unix_connection(end.folder / SOCKET_FILE)
     writer.write(json.dumps([rank, port]).encode() + b"\n")
     await reader.readline()
     return port, (server, reader, writer)
@@ -95,7 +95,7 @@ async def offer(end: End, rank: int, handler: Any) -> tuple[int, Any]:
 async def through(end: End, rank: int, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connects by way of the tunnel, although the port is on this machine."""
     near, far = socket.socketpair()
-    pipe = partial(Pipe, end, partial(end.reach, str(rank), port))
+    pipe = partial(Pipe, end, partial(end.connect_to_rank, str(rank), port))
     await asyncio.get_running_loop().create_connection(pipe, sock=far)
     return await asyncio.open_connection(sock=near)
 
@@ -146,10 +146,10 @@ async def test_a_site_gets_no_shell_no_files_and_no_other_port() -> None:
     async with (
         started() as (run, hub, a, _),
         await asyncio.start_server(
-            lambda *ends: visits.append(ends), address_of(hub.invitation.network, 0), 0
+            lambda *ends: visits.append(ends), get_rank_address(hub.invitation.network, 0), 0
         ) as other,
         await asyncio.start_server(
-            lambda *ends: visits.append(ends), address_of(hub.invitation.network, 2), 0
+            lambda *ends: visits.append(ends), get_rank_address(hub.invitation.network, 2), 0
         ) as at_b,
     ):
         host, port = other.sockets[0].getsockname()
@@ -160,7 +160,7 @@ async def test_a_site_gets_no_shell_no_files_and_no_other_port() -> None:
                 lane.start_sftp_client,
                 partial(lane.open_connection, host, port),
                 partial(lane.open_connection, "0", port),
-                partial(lane.open_unix_connection, str(hub.folder / SOCKET)),
+                partial(lane.open_unix_connection, str(hub.folder / SOCKET_FILE)),
                 partial(lane.forward_remote_port, "127.0.0.1", 0, host, port),
                 partial(lane.forward_remote_path, str(run.folder / "new"), str(run.folder / "other")),
             ):
@@ -251,7 +251,7 @@ async def test_the_hub_reports_a_site_that_has_failed_and_an_invitation_that_has
 
 
 async def tell(end: End, event: str, timeout_s: float = 0.0) -> None:
-    reader, writer = await asyncio.open_unix_connection(end.folder / SOCKET)
+    reader, writer = await asyncio.open_unix_connection(end.folder / SOCKET_FILE)
     writer.write(json.dumps({"event": event, "timeout_s": timeout_s}).encode() + b"\n")
     await reader.readline()
     writer.close()
@@ -299,7 +299,7 @@ async def test_a_site_tries_every_address_of_the_hub() -> None:
         await run.stop(a)
         with socket.create_server(("127.0.0.1", 0)) as silent, socket.socket() as closed:
             closed.bind(("127.0.0.1", 0))
-            places = [silent.getsockname(), closed.getsockname(), invitation.host_and_port(run.address)]
+            places = [silent.getsockname(), closed.getsockname(), invitation.split_address(run.address)]
             found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", place) for place in places]
             with (
                 mock.patch("socket.getaddrinfo", return_value=found),
@@ -316,7 +316,7 @@ async def test_a_site_goes_through_the_proxy_and_says_what_it_answers() -> None:
         if b"Proxy-Authorization: Basic " + base64.b64encode(b"user:p@ss") not in request:
             writer.write(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n")
         else:
-            inner = await asyncio.open_connection(*invitation.host_and_port(run.address))
+            inner = await asyncio.open_connection(*invitation.split_address(run.address))
             writer.write(b"HTTP/1.1 200 OK\r\n\r\n" + await inner[0].readline())  # in one packet
             await asyncio.gather(copy(reader, inner[1]), copy(inner[0], writer))
         writer.close()
@@ -359,7 +359,7 @@ async def test_a_site_goes_through_the_proxy_and_says_what_it_answers() -> None:
 async def test_a_hub_whose_port_is_taken_names_it_and_leaves_no_task() -> None:
     with TemporaryDirectory() as folder:
         run = Run(Path(folder))
-        host, port = invitation.host_and_port(run.address)
+        host, port = invitation.split_address(run.address)
         tasks = asyncio.all_tasks()
         with socket.create_server((host, port)), pytest.raises(DanceError, match=f"port {port}.*stop the"):
             await run.start("hub")

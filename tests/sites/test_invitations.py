@@ -19,7 +19,7 @@ from dance.cli import main
 from dance.errors import DanceError
 from dance.gan.algorithms.moments.masks import Masks, sum_masked
 from dance.gan.config import RunConfig
-from dance.gan.runner.invited import SHARED, HubJob, SiteJob, job_of
+from dance.gan.runner.invited import SHARED, HubJob, SiteJob, make_job
 from dance.sites import invitation
 from dance.sites.plan import Plan
 
@@ -160,14 +160,14 @@ def test_a_hub_without_sites_does_not_wait(capsys: pytest.CaptureFixture[str]) -
 
 def test_messages_name_the_sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "node 2 is lost; nodes 0, 1 and node 7; node-1 600, photos/node-1"
-    assert site_names.named(text) == text
-    (tmp_path / site_names.PLAN).write_bytes(
+    assert site_names.add_site_names(text) == text
+    (tmp_path / site_names.PLAN_FILE).write_bytes(
         Plan(ranks=["hub", r"a\1", "node 1"], withdrawn=["node 1"]).line()
     )
-    monkeypatch.setenv(site_names.FOLDER, str(tmp_path))
+    monkeypatch.setenv(site_names.FOLDER_VARIABLE, str(tmp_path))
     expected = r"node 2 (node 1) is lost; nodes 0, 1 (hub, a\1) and node 7; a\1 600, photos/node-1"
-    assert site_names.named(text) == expected
-    assert site_names.withdrawn() == {2}
+    assert site_names.add_site_names(text) == expected
+    assert site_names.get_withdrawn_ranks() == {2}
 
 
 # ---- settings ----------------------------------------------------------------------------------------------
@@ -196,7 +196,7 @@ def test_every_setting_is_shared_or_known_to_stay_local() -> None:
 
 def test_the_hub_says_that_it_ignores_the_number_of_nodes(capfd: pytest.CaptureFixture[str]) -> None:
     hub = invitation.read(invitation.create(Path("keys"), ADDRESS, ["a", "b"], {})["hub"])
-    job = job_of(RunConfig(d_nodes=5), ["d_nodes"], hub)
+    job = make_job(RunConfig(d_nodes=5), ["d_nodes"], hub)
     assert job.settings(["hub", "a", "b"])["d_nodes"] == 2
     assert "--d-nodes has no effect" in "".join(capfd.readouterr())
 
@@ -279,7 +279,7 @@ def test_a_hub_with_images_trains_on_them(folders: list[str], nodes: int) -> Non
     for name in folders:
         Path("photos", name).mkdir(parents=True)
     hub = invitation.read(invitation.create(Path(), ADDRESS, ["a", "b"], {})["hub"])
-    assert job_of(RunConfig(data="photos"), {"data"}, hub).num_ranks("hub", 1) == nodes
+    assert make_job(RunConfig(data="photos"), {"data"}, hub).num_ranks("hub", 1) == nodes
 
 
 @pytest.mark.parametrize("other", ["cats/0.png", "0.png", "README.txt"])
@@ -289,7 +289,7 @@ def test_a_hub_does_not_train_on_its_test_images(other: str) -> None:
         path.touch()
     hub = invitation.read(invitation.create(Path(), ADDRESS, ["a", "b"], {})["hub"])
     with pytest.raises(ValueError, match=f"photos/{Path(other).parts[0]} .*photos/train"):
-        job_of(RunConfig(data="photos"), {"data"}, hub)
+        make_job(RunConfig(data="photos"), {"data"}, hub)
 
 
 # ---- secure sums -------------------------------------------------------------------------------------------
@@ -300,10 +300,10 @@ def test_only_keys_that_different_invited_sites_have_signed_are_accepted(
 ) -> None:
     files = invitation.create(Path(), ADDRESS, ["a", "b", "c"], {})
     files["stranger"] = invitation.create(Path("other"), ADDRESS, ["c"], {})["c"]
-    monkeypatch.setenv(site_names.FOLDER, ".")
+    monkeypatch.setenv(site_names.FOLDER_VARIABLE, ".")
 
     def masks_of(name: str) -> Masks:
-        monkeypatch.setenv(site_names.INVITATION, str(files[name]))
+        monkeypatch.setenv(site_names.INVITATION_VARIABLE, str(files[name]))
         return Masks()
 
     a, b, c = masks = [masks_of(name) for name in "abc"]

@@ -74,8 +74,8 @@ def trained(name: str, device: str, states: States | None = None, rounds: int = 
     for node, (tensors, meta) in enumerate(states or []):
         nodes.restore(node, {each: tensor.cpu() for each, tensor in tensors.items()}, meta)
     first = ROUNDS if states else 0
-    if nodes.begins(first):
-        nodes.introduce(nodes.network.d_ids)
+    if nodes.needs_sketches(first):
+        nodes.share_sketches(nodes.network.d_ids)
     for round_index in range(first, first + rounds):
         nodes.round(round_index)
     nodes.collect(first + rounds, "end")

@@ -51,7 +51,7 @@ def verdicts(rank: int) -> tuple[bool, bool, int]:
         before_messages(dist.group.WORLD, note),
     ):
         beside = gpu_overlap.main()
-        with mock.patch.object(SideStream, "entered", return_value=nullcontext()):
+        with mock.patch.object(SideStream, "run_after_current", return_value=nullcontext()):
             behind = gpu_overlap.overlaps("no side stream", gpu_overlap.backward_pass("int8"))
     levels = hierarchy.check(gpu)
     assert simulated_gpu.faults() == []

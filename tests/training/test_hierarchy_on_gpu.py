@@ -55,13 +55,13 @@ def beside_the_host(rank: int, device: torch.device, group: Any) -> Found:
     import simulated_nccl
 
     import dance.distributed as dd
-    from dance.distributed.hierarchy import hierarchy_of
+    from dance.distributed.hierarchy import get_hierarchy
 
     if device == GPU:
         group = simulated_nccl.new_group(with_gloo=True)
-        levels = hierarchy_of(group, device)
+        levels = get_hierarchy(group, device)
         assert levels is not None
-        for each in (levels.within, *levels.lanes.values()):
+        for each in (levels.site_group, *levels.lanes.values()):
             simulated_nccl.add_gloo(each)
     torch.manual_seed(rank)
     found = [torch.randn(1 << 16).to(each) for each in (device, CPU, device)]

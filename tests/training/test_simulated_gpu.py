@@ -247,11 +247,11 @@ def work(rank: int, library: str) -> dict[str, Any]:
     """For each job: the results on the CPU and on a simulated GPU, and the faults."""
     import simulated_nccl
 
-    from dance.distributed.group import group_and_state
+    from dance.distributed.group import get_group_and_state
 
     simulated_gpu.start(library)
     device, host = simulated_nccl.new_group(), dist.new_group(backend="gloo")
-    group_and_state(None)[1].over_host = False  # CPU tensors take the way of GPUs
+    get_group_and_state(None)[1].has_gloo = False  # CPU tensors take the way of GPUs
     found = {}
     for name, job in JOBS.items():
         group = host if "over the host" in name else device

@@ -68,12 +68,14 @@ class Connection:
     peer: Address
 
     @classmethod
-    def of(cls, fd: int, sock: socket.socket) -> Connection:
+    def from_socket(cls, fd: int, sock: socket.socket) -> Connection:
         """Returns the connection of ``sock``, which its owner has as ``fd``. OSError if it has none."""
         cookie = sock.getsockopt(socket.SOL_SOCKET, _SO_COOKIE, _COOKIE_NBYTES)
         local_host, local_port, *_ = sock.getsockname()
         peer_host, peer_port, *_ = sock.getpeername()
-        return cls(fd, cookie, plain_address(local_host, local_port), plain_address(peer_host, peer_port))
+        return cls(
+            fd, cookie, normalize_address(local_host, local_port), normalize_address(peer_host, peer_port)
+        )
 
     def is_remote(self) -> bool:
         """Returns whether the peer is another machine."""
@@ -111,7 +113,7 @@ class Connection:
             pacing_s=cwnd * mss / max(1, pacing_rate),
         )
 
-    def select(self, algorithm: bytes) -> bool:
+    def set_congestion_control(self, algorithm: bytes) -> bool:
         """Sets the congestion control; returns whether the kernel allows that."""
         if not self._is_open():
             return False
@@ -141,7 +143,7 @@ def tcp_connections() -> list[Connection]:
     connections = []
     for fd, sock in _duplicate_tcp_sockets():
         with suppress(OSError):  # a listener, or closed meanwhile
-            connections.append(Connection.of(fd, sock))
+            connections.append(Connection.from_socket(fd, sock))
     return connections
 
 
@@ -178,7 +180,7 @@ def _duplicate_tcp_sockets() -> Iterator[tuple[int, socket.socket]]:
                 yield int(name), sock
 
 
-def plain_address(host: str, port: int) -> Address:
+def normalize_address(host: str, port: int) -> Address:
     """Returns the address without the notation of IPv6 for scopes and for IPv4."""
     return host.removeprefix("::ffff:").partition("%")[0], port
 

@@ -15,7 +15,7 @@ from statistics import mean
 
 from dance.base.tcp.connection import Counters
 
-DISTANT_S = 0.005
+DISTANT_ROUND_TRIP_S = 0.005
 """The round trip from which a peer counts as distant."""
 
 _MIN_WINDOW_S = 0.04  # the kernel counts busy time in ticks of up to 10 ms
@@ -54,7 +54,7 @@ class PathEstimate:
 
     @property
     def is_distant(self) -> bool:
-        return self.round_trip_s >= DISTANT_S
+        return self.round_trip_s >= DISTANT_ROUND_TRIP_S
 
 
 @dataclass
@@ -90,8 +90,8 @@ class PathMeter:
             return
         samples = list(counters.values())
         self._round_trip_s = max(sample.min_round_trip_s for sample in samples)
-        if self._round_trip_s >= DISTANT_S:  # then only the distant connections need BBR
-            samples = [sample for sample in samples if sample.min_round_trip_s >= DISTANT_S]
+        if self._round_trip_s >= DISTANT_ROUND_TRIP_S:  # then only the distant connections need BBR
+            samples = [sample for sample in samples if sample.min_round_trip_s >= DISTANT_ROUND_TRIP_S]
         self._uses_bbr = all(sample.uses_bbr for sample in samples)
         changes = [(self._counters[key], new) for key, new in counters.items() if key in self._counters]
         self._count_packets(changes)
@@ -162,7 +162,7 @@ class PathMeter:
         return full_mbps, was_faster
 
     def _is_loss_limited(self, loss: float) -> bool:
-        if self._lost_packets < _MIN_LOSSES or self._round_trip_s < DISTANT_S:
+        if self._lost_packets < _MIN_LOSSES or self._round_trip_s < DISTANT_ROUND_TRIP_S:
             return False
         if self._uses_bbr:
             return loss > _BBR_MAX_LOSS

@@ -1,7 +1,7 @@
 """`Monitor`: gives distant connections BBR, measures them, and warns if packet loss slows them down.
 
 BBR is a congestion control of Linux that does not slow down at each lost packet. A connection is *distant*
-if its round trip takes at least `DISTANT_S`. Its *cookie* is the kernel's unique id of its socket.
+if its round trip takes at least `DISTANT_ROUND_TRIP_S`. Its *cookie* is the kernel's unique id of its socket.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Hashable, Iterable
 
 from dance.base.tcp.connection import Connection, Counters
-from dance.base.tcp.meter import DISTANT_S, PathEstimate, PathMeter
+from dance.base.tcp.meter import DISTANT_ROUND_TRIP_S, PathEstimate, PathMeter
 
 _LOG = logging.getLogger("dance.distributed")
 _OPT_OUT = "DANCE_BBR"
@@ -89,12 +89,14 @@ class Monitor:
         cookie = connection.cookie
         if cookie in self._bbr_candidates and counters.min_round_trip_s:
             self._bbr_candidates.remove(cookie)
-            if counters.min_round_trip_s >= DISTANT_S and connection.select(b"bbr"):
+            if counters.min_round_trip_s >= DISTANT_ROUND_TRIP_S and connection.set_congestion_control(
+                b"bbr"
+            ):
                 self._restarts_left[cookie] = _RESTARTS
         elif self._restarts_left.get(cookie) and _paces_needlessly(counters):
             self._restarts_left[cookie] -= 1
-            connection.select(b"reno")  # which every kernel allows
-            connection.select(b"bbr")
+            connection.set_congestion_control(b"reno")  # which every kernel allows
+            connection.set_congestion_control(b"bbr")
 
     def _watch(self) -> None:
         """Samples until `close`, and less often checks for loss and searches for new connections."""

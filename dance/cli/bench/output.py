@@ -12,7 +12,7 @@ from dataclasses import asdict
 from typing import Any
 
 import dance
-from dance.base.write_text import print_whole
+from dance.base.write_text import print_full_width
 from dance.cli.bench.config import BenchConfig, elements, sized
 from dance.cli.bench.gpu import Clocks
 from dance.cli.bench.results import Measurement, Measurements
@@ -100,7 +100,7 @@ def _print_size(config: BenchConfig, run: Measurements, numel: int) -> None:
         if run.gpu:
             cells += [f"{result.eager_gb_s:.2f}", ", ".join(marks(result))]
         table.add_row(*cells)
-    print_whole(table)
+    print_full_width(table)
 
 
 def _format_cells(result: Measurement) -> list[str]:

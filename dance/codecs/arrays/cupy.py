@@ -108,7 +108,9 @@ class CupyKind(Kind):
             y += self._view(x)
             saturate(self._cupy, y)
 
-    def corrected(self, residual: Array, velocity: Array, factor: float, x: Array) -> tuple[Array, Array]:
+    def apply_momentum(
+        self, residual: Array, velocity: Array, factor: float, x: Array
+    ) -> tuple[Array, Array]:
         """Returns residual + factor * velocity and factor * velocity + x, both kept finite."""
         residual = self._view(residual)
         velocity = self._view(velocity)

@@ -91,11 +91,13 @@ class DlpackKind(NumpyKind):
             y = y.view(numpy_dtype(BFLOAT16))
         super().add(y, to_float32(x) if x.dtype == BITS else x)
 
-    def corrected(self, residual: Array, velocity: Array, factor: float, x: Array) -> tuple[Array, Array]:
+    def apply_momentum(
+        self, residual: Array, velocity: Array, factor: float, x: Array
+    ) -> tuple[Array, Array]:
         residual = self._view(residual, "residual")
         velocity = self._view(velocity, "velocity")
         x = self._view(x, "input")
-        return super().corrected(residual, velocity, factor, to_float32(x) if x.dtype == BITS else x)
+        return super().apply_momentum(residual, velocity, factor, to_float32(x) if x.dtype == BITS else x)
 
     def clear(self, y: Array, indices: Array) -> None:
         super().clear(self._view(y, "velocity"), indices)

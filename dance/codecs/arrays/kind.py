@@ -80,7 +80,9 @@ class Kind(Protocol):
     def add(self, y: Array, x: Array) -> None:
         """Does y += x in place, for finite x and y; y saturates at its largest finite value."""
 
-    def corrected(self, residual: Array, velocity: Array, factor: float, x: Array) -> tuple[Array, Array]:
+    def apply_momentum(
+        self, residual: Array, velocity: Array, factor: float, x: Array
+    ) -> tuple[Array, Array]:
         """Returns residual + factor * velocity and factor * velocity + x as new arrays, which saturate.
 
         Residual and velocity are finite float32 arrays; non-finite elements of x count as 0.

@@ -123,7 +123,9 @@ class NumpyKind(Kind):
             y += x
         saturate(np, y)
 
-    def corrected(self, residual: Array, velocity: Array, factor: float, x: Array) -> tuple[Array, Array]:
+    def apply_momentum(
+        self, residual: Array, velocity: Array, factor: float, x: Array
+    ) -> tuple[Array, Array]:
         """Returns residual + factor * velocity and factor * velocity + x, both kept finite."""
         # Without out=, arrays of no dimensions would become scalars.
         new_residual = np.empty_like(residual)

@@ -157,7 +157,9 @@ class TorchKind(Kind):
         y.add_(x)
         self._saturate(y)
 
-    def corrected(self, residual: Array, velocity: Array, factor: float, x: Array) -> tuple[Array, Array]:
+    def apply_momentum(
+        self, residual: Array, velocity: Array, factor: float, x: Array
+    ) -> tuple[Array, Array]:
         """Returns residual + factor * velocity and factor * velocity + x, both kept finite."""
         new_velocity = velocity * factor
         new_residual = residual + new_velocity  # alpha=factor may fuse, and give other bits than NumPy

@@ -23,11 +23,11 @@ import torch.distributed as dist
 from dance.distributed import lifetime
 from dance.distributed.connections import watch_connections
 from dance.distributed.exchange.traffic import Meters
-from dance.distributed.timeouts import lost
-from dance.distributed.torch_internals import timeout_of
+from dance.distributed.timeouts import describe_failure
+from dance.distributed.torch_internals import get_timeout
 from dance.errors import PeerError
 
-MOST_NBYTES = 1 << 30
+MAX_NBYTES = 1 << 30
 _FIRST_CAPACITY = 1 << 18
 _LENGTH_TAG = 16
 _BODY_TAG = 17
@@ -71,7 +71,7 @@ class Channels:
         self._links = links
         self._node = nodes[group.rank()]
         self._ranks = {peer: nodes.index(peer) for peer in peers}
-        self._timeout_s = timeout_of(group).total_seconds()
+        self._timeout_s = get_timeout(group).total_seconds()
         self._closed = False
         self._capacities: dict[int, deque[int]] = {}  # of the receives that each peer has posted
         self._inboxes: dict[int, Queue[_Arrival | Exception]] = {}
@@ -91,7 +91,7 @@ class Channels:
     def send(self, messages: Mapping[int, bytearray]) -> None:
         """Starts to send a message to each of some peers. Raises PeerError if one of them is lost."""
         for peer, data in messages.items():
-            if not 0 < len(data) <= MOST_NBYTES:
+            if not 0 < len(data) <= MAX_NBYTES:
                 raise ValueError(f"a message to node {peer} has {len(data):,} bytes, the limit is 1 GiB")
         # All lengths go first, so that each measurement includes the wait for a shared uplink.
         for peer, data in messages.items():
@@ -114,14 +114,14 @@ class Channels:
         deadline_s = time.monotonic() + self._timeout_s
         while not self._closed and time.monotonic() < deadline_s:
             try:
-                arrival = self._inboxes[peer].get(timeout=lifetime.LOOK_S)
+                arrival = self._inboxes[peer].get(timeout=lifetime.POLL_S)
             except Empty:
                 if lifetime.is_gone(self._group):
                     break
                 continue
             if isinstance(arrival, Exception):
                 self._inboxes[peer].put(arrival)
-                raise PeerError(lost(f"a message from node {peer}", arrival)) from arrival
+                raise PeerError(describe_failure(f"a message from node {peer}", arrival)) from arrival
             if len(arrival.body) >= _MIN_MEASURED_NBYTES:
                 self._links.observe(peer, self._node, len(arrival.body), arrival.transfer_s)
             return arrival.body.numpy().data
@@ -137,7 +137,7 @@ class Channels:
         lifetime.interrupt(self._group)
         for queue in self._sending.values():
             queue.put(None)
-        deadline_s = time.monotonic() + 5 * lifetime.LOOK_S  # gloo never ends a message that has half arrived
+        deadline_s = time.monotonic() + 5 * lifetime.POLL_S  # gloo never ends a message that has half arrived
         for thread in self._threads:
             thread.join(max(0.0, deadline_s - time.monotonic()))
 
@@ -145,7 +145,7 @@ class Channels:
         try:
             self._sending[peer].put(self._group.send([tensor], self._ranks[peer], tag))
         except RuntimeError as error:
-            raise PeerError(lost(f"a message to node {peer}", error)) from error
+            raise PeerError(describe_failure(f"a message to node {peer}", error)) from error
 
     def _await_sends(self, peer: int) -> None:
         """Keeps the memory of each send until it is complete; `receive` reports a lost peer."""
@@ -172,7 +172,7 @@ class Channels:
     def _await_message(self, peer: int, length_receive: _Receive, body_receive: _Receive) -> _Arrival:
         num_bytes = int(length_receive.wait())
         start_s = time.monotonic()
-        if not 0 < num_bytes <= MOST_NBYTES:
+        if not 0 < num_bytes <= MAX_NBYTES:
             raise PeerError(f"it announced {num_bytes:,} bytes, and the limit is 1 GiB")
         rest_nbytes = num_bytes - len(body_receive.buffer)
         if rest_nbytes > 0:
@@ -194,7 +194,7 @@ class Channels:
     def _put_in_inbox(self, peer: int, arrival: _Arrival | Exception) -> None:
         while not self._closed:
             with suppress(Full):
-                self._inboxes[peer].put(arrival, timeout=lifetime.LOOK_S)
+                self._inboxes[peer].put(arrival, timeout=lifetime.POLL_S)
                 return
 
 
@@ -202,4 +202,4 @@ def _grow(capacity: int, num_bytes: int) -> int:
     """Returns the capacity of the next receive after a message of ``num_bytes``. Both ends compute it."""
     if num_bytes <= capacity:
         return capacity
-    return min(2 * num_bytes, MOST_NBYTES)
+    return min(2 * num_bytes, MAX_NBYTES)

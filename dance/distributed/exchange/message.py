@@ -15,7 +15,7 @@ from dance.codecs.packet import Packet
 from dance.distributed.device_packets import coding_device
 from dance.distributed.exchange.traffic import Meters, Traffic
 from dance.distributed.pcie import move_packet
-from dance.distributed.timeouts import drains
+from dance.distributed.timeouts import should_drain
 from dance.errors import FrameError, PeerError
 
 CONTROL = "control"  # the kind of the bytes that `Exchange.any` sends
@@ -49,7 +49,7 @@ class Expected:
 
     def drains(self, payload_nbytes: int) -> bool:
         """Returns whether to receive and drop a rejected payload, so that its sender is not blocked."""
-        return drains(payload_nbytes, math.prod(self.shape))
+        return should_drain(payload_nbytes, math.prod(self.shape))
 
     def check(self, header: Header) -> None:
         """Raises PeerError if ``header`` is that of another packet."""

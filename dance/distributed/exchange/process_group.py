@@ -24,7 +24,7 @@ from weakref import WeakKeyDictionary, finalize
 import torch
 import torch.distributed as dist
 
-from dance.base.snapshot import check_group
+from dance.base.snapshot import check_default_group
 from dance.codecs import HEADER_NBYTES
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
@@ -35,8 +35,8 @@ from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
 from dance.distributed.members import Members
 from dance.distributed.pcie import Downloads
 from dance.distributed.threads import Waiters
-from dance.distributed.timeouts import lost
-from dance.distributed.torch_internals import default_group, name_of, store_of, timeout_of
+from dance.distributed.timeouts import describe_failure
+from dance.distributed.torch_internals import default_group, get_group_name, get_store, get_timeout
 from dance.errors import FrameError, PeerError
 
 _FIRST_TAG = 1 << 20  # above the small tags that other users of the group may use
@@ -112,12 +112,12 @@ class ProcessGroupExchange:
         if "cpu:" not in dist.get_backend_config(group):
             group = _gloo_twin(group)
         self._use_group(group, range(world_size), world_size)
-        self._timeout_s = timeout_of(self.group).total_seconds() if timeout_s is None else timeout_s
+        self._timeout_s = get_timeout(self.group).total_seconds() if timeout_s is None else timeout_s
 
     def __reduce__(self) -> tuple[Callable[[], ProcessGroupExchange], tuple[()]]:
         """Makes a copy, or pickle, a new exchange over the default group of its process."""
         default_twin = _TWINS.get(default_group()) if dist.is_initialized() else None
-        check_group(None if self._group is default_twin else self._group, "exchange")
+        check_default_group(None if self._group is default_twin else self._group, "exchange")
         return partial(ProcessGroupExchange, timeout_s=self._requested_timeout_s), ()
 
     def continue_in(self, group: dist.ProcessGroup, nodes: Sequence[int], num_nodes: int) -> None:
@@ -245,7 +245,7 @@ class ProcessGroupExchange:
             by_source[receive.expect.source].append(receive)
         tasks = {source: partial(self._complete, by_source[source], ()) for source in by_source}
         # If the group may end, a send may never complete, so the caller must not wait for it itself.
-        thread_awaits_sends = bool(sends) and self._waiters.may_end
+        thread_awaits_sends = bool(sends) and self._waiters.is_interruptible
         if thread_awaits_sends:
             last_source = next(reversed(by_source), self.nodes[0])
             tasks[last_source] = partial(self._complete, by_source[last_source], sends)
@@ -345,7 +345,7 @@ class ProcessGroupExchange:
 
     def _mark_broken(self, subject: str, error: Exception) -> None:
         if self._broken is None:
-            self._broken = lost(f"exchange: {subject}", error)
+            self._broken = describe_failure(f"exchange: {subject}", error)
 
     def _begin_phase(self) -> None:
         self._check_usable()
@@ -367,7 +367,7 @@ def _prepare_sends(outbox: Sequence[Message]) -> list[_Outgoing]:
     downloads = Downloads(message.packet for message in outbox)
     sends = []
     for message in outbox:
-        header_bytes, payload = downloads.get_packet(message.packet)._on_host()
+        header_bytes, payload = downloads.get_packet(message.packet)._to_host_parts()
         header = torch.frombuffer(bytearray(header_bytes), dtype=torch.uint8)
         if not payload.flags.writeable:  # torch does not accept read-only memory
             payload = payload.copy()
@@ -385,11 +385,11 @@ def _gloo_twin(group: dist.ProcessGroup | None) -> dist.ProcessGroup:
     """Returns a gloo group of the same ranks. Unlike with `new_group`, other processes take no part."""
     group = group or default_group()
     if group not in _TWINS:
-        store = store_of(group)
-        name = f"{name_of(group)}/gloo"
+        store = get_store(group)
+        name = f"{get_group_name(group)}/gloo"
         ranks = dist.get_process_group_ranks(group)
         timeout = dist.default_pg_timeout
-        _TWINS[group] = lifetime.make(
+        _TWINS[group] = lifetime.make_group(
             store, name, ranks, dist.get_rank(), connect_s=timeout.total_seconds(), timeout=timeout
         )
     return _TWINS[group]

@@ -71,7 +71,7 @@ class AllReduce:
     def _run_windows(self) -> None:
         self._start_window(self._windows[0])
         for buffer in self._buffers:
-            buffer.begin()
+            buffer.correct_momentum()
         self._run_window()
         for rows in self._windows[1:]:
             self._call.next_window()
@@ -137,13 +137,13 @@ class AllReduce:
                 messages[peer], _ = self._encode_part(part)
         local_part = row.parts[self._rank]
         if local_part and self._output is not None:
-            self._keep_local_part(index, local_part, self._call.wire.sending, feedback=True)
+            self._keep_local_part(index, local_part, self._call.wire.send_arena, feedback=True)
         for peer, message in messages.items():
             self._call.sender.send(message, [peer], _INPUT_PHASE, index, is_only=len(self._rows) == 1)
 
     def _encode_part(self, part: Part) -> tuple[Outgoing, Sequence[Packet]]:
         """Returns the message of ``part``, and its packets on the device of the buffers."""
-        message = self._call.wire.sending.take(part.layout)
+        message = self._call.wire.send_arena.take(part.layout)
         packets = self._stager.make_packets(message)
         for (buffer_index, span), packet in zip(part.chunks, packets, strict=True):
             self._buffers[buffer_index].encode(span, packet)
@@ -154,7 +154,7 @@ class AllReduce:
         """Makes this rank's own elements an uncompressed addend of the row."""
         packets = self._stager.make_packets(arena.take(part.exact_layout))
         for (buffer_index, span), packet in zip(part.chunks, packets, strict=True):
-            self._buffers[buffer_index].encode_own(span, packet, feedback=feedback)
+            self._buffers[buffer_index].encode_local_part(span, packet, feedback=feedback)
         self._flag_nonfinite(part, packets)
         self._addends[index][self._rank] = packets
 
@@ -190,7 +190,7 @@ class AllReduce:
             if len(packets) < self._call.wire.world:
                 continue  # one was refused, so the call raises at its end
             if buffer.gathers:
-                buffer.store_each([coding.decode(packet) for packet in packets])
+                buffer.store_gathered([coding.decode(packet) for packet in packets])
             elif self._output is None:
                 buffer.store_sum(span, packets, self._divisor)
             else:
@@ -200,7 +200,7 @@ class AllReduce:
 
     def _add_and_send(self, index: int, part: Part) -> None:
         """Adds up this rank's shards, encodes the sums and sends them to all ranks."""
-        message = self._call.wire.sending.take(part.layout)
+        message = self._call.wire.send_arena.take(part.layout)
         sums = self._stager.make_packets(message)
         start_s = time.perf_counter()
         for position, (buffer_index, span) in enumerate(part.chunks):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import torch.distributed as dist
 
-from dance.base.tcp.meter import DISTANT_S
+from dance.base.tcp.meter import DISTANT_ROUND_TRIP_S
 from dance.distributed.connections import round_trip
-from dance.distributed.torch_internals import store_of
+from dance.distributed.torch_internals import get_store
 from dance.errors import PeerError
 
 _KEY = "dance/is_distant"
@@ -18,8 +18,8 @@ def agree_on_distance(group: dist.ProcessGroup) -> bool:
     The first rank that asks leaves its verdict in the store. Any rank can judge: if two are far apart, each
     of the others is at least half as far from one of them.
     """
-    is_distant = round_trip(group) >= DISTANT_S
+    is_distant = round_trip(group) >= DISTANT_ROUND_TRIP_S
     try:
-        return store_of(group).compare_set(_KEY, "", str(is_distant)) == b"True"
+        return get_store(group).compare_set(_KEY, "", str(is_distant)) == b"True"
     except RuntimeError as error:
         raise PeerError(f"collective: the group's store is lost ({error}); has its host ended?") from error

@@ -90,7 +90,7 @@ class ExactReduction:
     def _finish(self) -> None:
         self._attempt(self._collect)
         if self._error is not None:
-            self._wire.keep(self._number, self._transfers)
+            self._wire.keep_forever(self._number, self._transfers)
         if isinstance(self._error, PeerError):  # as torch's own collective reports it
             self._error = RuntimeError(str(self._error))
         self._work.finish(self._error)

@@ -17,7 +17,7 @@ from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.gloo.call import WireCall
 from dance.distributed.gloo.identity import MAX_MESSAGES
-from dance.distributed.gloo.messages import WINDOW_NBYTES, Layout, Outgoing, PacketSpec, layout_of
+from dance.distributed.gloo.messages import WINDOW_NBYTES, Layout, Outgoing, PacketSpec, get_layout
 from dance.distributed.gloo.receiver import Incoming
 from dance.distributed.gloo.stager import make_stager
 from dance.distributed.request import Request
@@ -102,7 +102,7 @@ class Gather:
             self._window = range(first, min(first + window_size, num_chunks))
             self._start_window()
             if first == 0:
-                self._buffer.begin()
+                self._buffer.correct_momentum()
             self._send_window()
 
     def _count_chunks_per_window(self) -> int:
@@ -144,10 +144,10 @@ class Gather:
             self._send(chunk)
 
     def _find_layout(self, span: Span) -> Layout:
-        return layout_of(PacketSpec(self._buffer.codec, span[1] - span[0], self._buffer.dtype))
+        return get_layout(PacketSpec(self._buffer.codec, span[1] - span[0], self._buffer.dtype))
 
     def _encode(self, index: int, transfer: _Transfer, span: Span) -> _EncodedChunk:
-        message = self._call.wire.sending.take(self._find_layout(span))
+        message = self._call.wire.send_arena.take(self._find_layout(span))
         [packet] = self._stager.make_packets(message)
         self._buffer.encode(span, packet)
         [host_packet] = self._stager.download([packet], message)

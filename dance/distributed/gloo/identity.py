@@ -39,7 +39,7 @@ class CallIdentity:
     def __init__(self, call: CallId, *, is_eager: bool) -> None:
         self.collective = call.collective
         self.number = call.number
-        self.bits = bits_of(call)
+        self.bits = encode_call_id(call)
         self.is_eager = is_eager
         self._first_header_tag = _FIRST_TAG + call.number % _TAG_PERIOD * _TAGS_PER_CALL
         self._first_payload_tag = self._first_header_tag
@@ -58,7 +58,7 @@ class CallIdentity:
         return self._first_payload_tag + phase * _TAGS_PER_PHASE + offset
 
 
-def bits_of(call: CallId) -> int:
+def encode_call_id(call: CallId) -> int:
     """Returns the identity of a call as 30 bits."""
     keys = [key or "" for key in call.keys]
     description = "\0".join([str(call.source), str(call.numel), *keys])

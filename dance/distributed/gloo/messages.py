@@ -94,12 +94,12 @@ def _allocate_bytes(num_bytes: int) -> torch.Tensor:
 
 
 @lru_cache(maxsize=_MAX_CACHED)
-def layout_of(*specs: PacketSpec) -> Layout:
+def get_layout(*specs: PacketSpec) -> Layout:
     """Returns the same object for equal packets, by which an `Arena` recognises their message."""
     return Layout(specs)
 
 
-EMPTY_LAYOUT = layout_of(PacketSpec(Uncompressed(), 0))
+EMPTY_LAYOUT = get_layout(PacketSpec(Uncompressed(), 0))
 
 
 class Message:

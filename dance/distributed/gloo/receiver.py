@@ -27,8 +27,8 @@ from dance.distributed.gloo.identity import CallIdentity, describe_difference
 from dance.distributed.gloo.messages import EMPTY_LAYOUT, HeaderFields, Inbox, Layout, OpeningBuffer
 from dance.distributed.gloo.sender import Sender
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, Wire
-from dance.distributed.lifetime import LOOK_S
-from dance.distributed.timeouts import drains
+from dance.distributed.lifetime import POLL_S
+from dance.distributed.timeouts import should_drain
 from dance.distributed.work import CallStats
 from dance.errors import FrameError, PeerError
 
@@ -90,7 +90,7 @@ class Receiver:
         self.begin_window()
 
     def begin_window(self) -> None:
-        self._wire.receiving.reset()
+        self._wire.recv_arena.reset()
         self._begun_s = time.monotonic()
         self._expected: dict[int, list[Incoming]] = {}  # by source
         self._num_arrived: dict[tuple[int, int], int] = {}  # by phase and index
@@ -99,7 +99,7 @@ class Receiver:
         """Registers a message to receive; called for all sources and phases, in order."""
         messages = self._expected.setdefault(source, [])
         begins_phase = not messages or messages[-1].phase != phase
-        messages.append(Incoming(source, phase, index, self._wire.receiving.take(layout), begins_phase))
+        messages.append(Incoming(source, phase, index, self._wire.recv_arena.take(layout), begins_phase))
 
     def post_headers(self, *, expects_empty: bool) -> None:
         """Posts the receives of all announcements; with ``expects_empty`` every peer sends one in phase 0."""
@@ -108,7 +108,7 @@ class Receiver:
             for peer in wire.peers:
                 messages = self._expected.setdefault(peer, [])
                 if not messages or messages[0].phase > 0:
-                    inbox = wire.receiving.take(EMPTY_LAYOUT)
+                    inbox = wire.recv_arena.take(EMPTY_LAYOUT)
                     messages.insert(0, Incoming(peer, 0, 0, inbox, is_announced=True, is_empty=True))
         for source, messages in self._expected.items():
             messages[0].opening = wire.openings[source]
@@ -140,7 +140,9 @@ class Receiver:
                 self._wire.waiters.submit(source, partial(self._receive_from, source))
 
     def _needs_thread(self, source: int) -> bool:
-        if self._wire.waiters.may_end or self._identity.is_eager:  # to time a payload that does not wait
+        if (
+            self._wire.waiters.is_interruptible or self._identity.is_eager
+        ):  # to time a payload that does not wait
             return True
         messages = self._expected[source]
         return len(messages) > _MAX_INLINE_MESSAGES or messages[-1].phase > 0
@@ -184,7 +186,7 @@ class Receiver:
             self._failure = self._failure or failure
             while self._num_accepting and self._changed is not None:
                 self._wait_for_change()
-        self._wire.keep(self._identity.number, [self._expected, *self._wire.receiving.abandon()])
+        self._wire.keep_forever(self._identity.number, [self._expected, *self._wire.recv_arena.abandon()])
 
     def close(self, stats: CallStats) -> None:
         """Adds the bytes received and their time on the wire to ``stats``."""
@@ -196,7 +198,7 @@ class Receiver:
         """Waits for a thread's progress, or until the group is gone. The lock must be held."""
         waiters = self._wire.waiters
         assert self._changed is not None
-        self._changed.wait(LOOK_S if waiters.may_end else None)
+        self._changed.wait(POLL_S if waiters.is_interruptible else None)
         if waiters.is_gone() and not self._has_stuck_threads:
             self._has_stuck_threads = True
             self._failure = self._failure or self._wire.fail_as_ended(self._identity.collective)
@@ -359,7 +361,7 @@ class Receiver:
         ``raw_header`` is None if the payload came with it.
         """
         if self._identity.is_eager:  # the receives are posted, and the payloads may still arrive
-            self._wire.keep(self._identity.number, self._wire.receiving.abandon())
+            self._wire.keep_forever(self._identity.number, self._wire.recv_arena.abandon())
             return
         num_bytes = 0 if raw_header is None else self._read_plausible_size(raw_header, message.inbox.layout)
         if num_bytes == 0:
@@ -379,12 +381,12 @@ class Receiver:
         # A peer in another call notices that by itself, and its message may be longer than the header says.
         if describe_difference(self._identity.bits, header.round) or len(layout.specs) > 1:
             return 0
-        return header.payload_nbytes if drains(header.payload_nbytes, layout.specs[0].numel) else 0
+        return header.payload_nbytes if should_drain(header.payload_nbytes, layout.specs[0].numel) else 0
 
     def _skip(self, messages: Sequence[Incoming]) -> None:
         """Delivers all messages of a source as refused, and leaves their open receives to the wire."""
         works = [(message.header_work, message.payload_work) for message in messages]
-        self._wire.keep(self._identity.number, works)
+        self._wire.keep_forever(self._identity.number, works)
         for message in messages:
             if not message.is_empty:
                 message.packets = [None] * len(message.inbox.packets)

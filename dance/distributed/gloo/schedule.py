@@ -19,7 +19,7 @@ from typing import NamedTuple
 from dance.codecs import DTYPES, Codec
 from dance.distributed.buffers import EXACT
 from dance.distributed.gloo.identity import MAX_MESSAGES
-from dance.distributed.gloo.messages import WINDOW_NBYTES, Layout, PacketSpec, layout_of
+from dance.distributed.gloo.messages import WINDOW_NBYTES, Layout, PacketSpec, get_layout
 from dance.plan import Span, adds_again, chunks, for_two_hops, shards, two_shot
 
 _MESSAGE_NBYTES = 1 << 17  # packets of several buffers share a message up to this size
@@ -47,7 +47,7 @@ class Part:
     def exact_layout(self) -> Layout:
         """The layout of the same chunks without compression."""
         specs = [spec._replace(codec=EXACT) for spec in self.layout.specs]
-        return layout_of(*specs)
+        return get_layout(*specs)
 
 
 @dataclass
@@ -145,7 +145,7 @@ def _make_part(message: Sequence[_Chunk], rank: int) -> Part | None:
         if start < stop:
             filled_chunks.append((chunk.buffer_index, (start, stop)))
             specs.append(PacketSpec(chunk.vector.codec, stop - start, chunk.vector.dtype))
-    return Part(filled_chunks, layout_of(*specs)) if specs else None
+    return Part(filled_chunks, get_layout(*specs)) if specs else None
 
 
 def _split_into_windows(rows: list[Row], requested_nbytes: int | None, scatters: bool) -> list[list[Row]]:

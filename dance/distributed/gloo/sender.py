@@ -54,7 +54,7 @@ class Sender:
         self.begin_window()
 
     def begin_window(self) -> None:
-        self._wire.sending.reset()
+        self._wire.send_arena.reset()
         self._works: dict[int, list[dist.Work]] = {}  # by target
         self._announced: set[tuple[int, int]] = set()  # phase and target
         self._held_back: dict[int, list[tuple[torch.Tensor, int]]] = {}  # by target: data and tag
@@ -84,7 +84,7 @@ class Sender:
 
     def send_empty_header(self, targets: Sequence[int], number: int) -> None:
         """Tells ``targets``, which get no data in the first phase, this rank's call and ``number``."""
-        message = self._wire.sending.take(EMPTY_LAYOUT)
+        message = self._wire.send_arena.take(EMPTY_LAYOUT)
         message.packets[0].seed = number
         header = self._finalize(message)
         for target in targets:
@@ -110,7 +110,7 @@ class Sender:
         # A peer that is in another call, or has refused a packet, may never receive what it was sent.
         deaf_peers = self._checker.mismatched_peers | self._checker.refusing_peers
         targets = self._works.keys() - deaf_peers
-        if self._wire.waiters.may_end:
+        if self._wire.waiters.is_interruptible:
             tasks = {target: partial(self._wait_for_target, target) for target in targets}
             if not self._wire.waiters.run(tasks):
                 raise self._wire.fail_as_ended(self._identity.collective)
@@ -126,7 +126,7 @@ class Sender:
 
     def abandon(self) -> None:
         """Leaves the unfinished sends and their memory to the wire."""
-        self._wire.keep(self._identity.number, [self._works, *self._wire.sending.abandon()])
+        self._wire.keep_forever(self._identity.number, [self._works, *self._wire.send_arena.abandon()])
 
     def _finalize(self, message: Outgoing) -> torch.Tensor:
         start_s = time.perf_counter()

@@ -39,7 +39,7 @@ class Gloo(Transport):
         self.stats = stats
         self._must_measure = must_measure
 
-    def over(self, group: dist.ProcessGroup) -> Gloo:
+    def with_group(self, group: dist.ProcessGroup) -> Gloo:
         return Gloo(get_state(group).wire, self._call, self.stats, must_measure=self._must_measure)
 
     def run_on_channel(self, body: Callable[[Transport], object]) -> Future[object]:

@@ -16,8 +16,8 @@ from dance.distributed.gloo.distance import agree_on_distance
 from dance.distributed.gloo.identity import CHANNELS
 from dance.distributed.gloo.messages import Arena, Inbox, Message, OpeningBuffer, Outgoing
 from dance.distributed.threads import Waiters, Worker
-from dance.distributed.timeouts import LostPeerError, lost, why_lost
-from dance.distributed.torch_internals import timeout_of
+from dance.distributed.timeouts import LostPeerError, describe_failure, guess_causes
+from dance.distributed.torch_internals import get_timeout
 from dance.errors import PeerError
 
 # What gloo adds on the wire: a sender's offer and the preamble of the data; a receiver's request.
@@ -38,11 +38,11 @@ class Wire:
         self.world = group.size()
         self.peers = [rank for rank in range(self.world) if rank != self.rank]
         self._group = weakref.ref(group)
-        self.timeout_s = timeout_of(group).total_seconds()
+        self.timeout_s = get_timeout(group).total_seconds()
         self.broken: str | None = None  # why the group cannot be used any more
         self.deliveries: deque[tuple[int, int, float]] = deque(maxlen=_MAX_DELIVERIES)
-        self.sending = Arena(Outgoing)
-        self.receiving = Arena(Inbox)
+        self.send_arena = Arena(Outgoing)
+        self.recv_arena = Arena(Inbox)
         self.scratch = Arena(Message)
         self.openings: defaultdict[int, OpeningBuffer] = defaultdict(OpeningBuffer)  # by peer
         self.waiters = Waiters(group)
@@ -63,7 +63,7 @@ class Wire:
 
     def update_timeout(self, timeout_s: float | None) -> None:
         """Sets the timeout of the next call; None is that of the group, which a program may have changed."""
-        self.timeout_s = timeout_s or timeout_of(self._live_group()).total_seconds()
+        self.timeout_s = timeout_s or get_timeout(self._live_group()).total_seconds()
 
     def channel(self, call_number: int) -> tuple[Wire, Worker]:
         """Returns memory and a thread for a call that runs beside others, over the same connections."""
@@ -108,17 +108,17 @@ class Wire:
     def fail(self, operation: str, error: BaseException) -> PeerError:
         """Marks the group as unusable because of ``error``; returns the error to raise."""
         if self.broken is None:
-            message = lost(operation, error)
-            causes = why_lost(error)
+            message = describe_failure(operation, error)
+            causes = guess_causes(error)
             self.broken = f"{message}; {causes}" if causes else message
         return LostPeerError(self.broken)
 
-    def keep(self, number: int, resources: Sequence[object]) -> None:
+    def keep_forever(self, number: int, resources: Sequence[object]) -> None:
         """Keeps the works and buffers of the failed call ``number`` forever, because gloo may still use them.
 
         Later calls get new memory. After 16 such calls the group is unusable.
         """
-        self.receiving.forget()
+        self.recv_arena.forget()
         self.openings = defaultdict(OpeningBuffer)
         self._kept.setdefault(number, []).extend(resources)
         if len(self._kept) >= _MAX_KEPT_CALLS and self.broken is None:

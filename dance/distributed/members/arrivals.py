@@ -96,6 +96,6 @@ def _parse_activity(info: bytes, previous: _Activity | None, now_s: float) -> _A
     return _Activity(packets, last_packet_s, progress, last_progress_s)
 
 
-def own_address(store: Store) -> str:
+def find_local_address(store: Store) -> str:
     """Returns the address by which this machine reaches ``store``, and others can reach it; "" for none."""
     return address_towards(store.host, store.port) if isinstance(store, TCPStore) else ""

@@ -50,7 +50,7 @@ class Meeting:
                 raise RuntimeError("it was started again")
         return store
 
-    def renewed(self) -> Meeting:
+    def reopen(self) -> Meeting:
         """Returns the meeting at the restarted store."""
         return Meeting(self._open_client(again=True), self._timeout_s)
 

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from dance.distributed.members import generation
-from dance.distributed.members.arrivals import Arrivals, own_address
+from dance.distributed.members.arrivals import Arrivals, find_local_address
 from dance.distributed.members.connection import Meeting
 from dance.distributed.members.generation import Generation
 from dance.distributed.members.store_logging import without_store_logging
@@ -54,7 +54,7 @@ class Process:
     silent_s: float = 0.0
     patience_s: float = 0.0  # how long it may be silent, because its messages saturate its link
     slow_s: float = 0.0  # duration of its last messages, if far longer than usual
-    ready: int = 0  # the generation that it waits for, 0: none
+    awaited_generation: int = 0  # the generation that it waits for, 0: none
     joins: bool = False
     has_left: bool = False
     closed_s: float = math.inf  # when the connection to it closed; inf once it has proved to be alive
@@ -85,7 +85,7 @@ class Process:
     def record_ready(self, text: bytes) -> None:
         number, joins = text.split()
         self.joins = joins == b"1"
-        self.ready = int(number)
+        self.awaited_generation = int(number)
 
 
 class Heartbeats:
@@ -117,7 +117,7 @@ class Heartbeats:
         self.replaced: frozenset[int] = frozenset()  # those whose node has a later process
         self.processes: dict[int, Process] = {}  # the last one of each node, by number; replaced as a whole
         self.generation = Generation()
-        self.called = 0  # the latest generation that a member has requested
+        self.requested_generation = 0  # the latest generation that a member has requested
         self.reason = ""  # of that request
         store = meeting.connect()
         generation.initialize(store)
@@ -128,7 +128,7 @@ class Heartbeats:
         self.number = store.add("starts", 1)
         store.set(f"ready/{self.number}", "0 0")
         store.set(f"sign/{self.number}", "0 0 0")
-        store.set(f"node/{self.number}", f"{node} {own_address(meeting.root)}")
+        store.set(f"node/{self.number}", f"{node} {find_local_address(meeting.root)}")
         self._read(store)
         self._spare: Store | None = meeting.connect()
         self._heartbeat_thread = self._start_thread(partial(self._exchange_heartbeats, store))
@@ -278,7 +278,7 @@ class Heartbeats:
                 break
         self.generation = generation.parse(values[generation.KEY])
         called, _, self.reason = values["called"].decode().partition(" ")
-        self.called = int(called)
+        self.requested_generation = int(called)
         now_s = time.monotonic()
         elapsed_s = min(now_s - self._read_s, 2.0 * self._interval_s)
         self._read_s = now_s

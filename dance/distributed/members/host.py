@@ -14,7 +14,7 @@ import sys
 import time
 from datetime import timedelta
 
-from dance.base.launch import SHORT_LOOKUPS
+from dance.base.launch import SHORT_DNS_TIMEOUT_ENV
 from dance.distributed.members.connection import Meeting
 from dance.distributed.torch_internals import Store, TCPStore
 
@@ -31,7 +31,7 @@ def join(rank: int) -> Store:
     if rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != str(True):
         command = [sys.executable, "-m", __name__, str(port)]
         # In a new session, so that Ctrl-C reaches the members only.
-        environment = {**os.environ, **SHORT_LOOKUPS}
+        environment = {**os.environ, **SHORT_DNS_TIMEOUT_ENV}
         subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True, env=environment)
     return TCPStore(address, port, is_master=False, wait_for_workers=False, timeout=_CONNECT_TIMEOUT)
 

@@ -38,7 +38,7 @@ class Liveness:
         nodes = []
         for number, process in self.find_live_processes().items():
             is_member = latest.starts.get(process.node) == number
-            if process.ready > latest.number and not is_member:
+            if process.awaited_generation > latest.number and not is_member:
                 nodes.append(process.node)
         return tuple(sorted(nodes))
 

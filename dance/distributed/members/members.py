@@ -20,7 +20,7 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
-from dance.base.site_names import FORMING, withdrawn
+from dance.base.site_names import NEW_GROUP_RANKS, get_withdrawn_ranks
 from dance.distributed import lifetime
 from dance.distributed.members import generation
 from dance.distributed.members.connection import Meeting, Notes
@@ -141,7 +141,7 @@ class Members:
 
         rank = int(os.environ["RANK"])
         world_size = max(int(os.environ["WORLD_SIZE"]), rank + 1)
-        nodes = set(range(world_size)) - withdrawn()
+        nodes = set(range(world_size)) - get_withdrawn_ranks()
         nodes.add(rank)
         return cls(host.join(rank), rank, nodes, timeout_s=timeout_s, joins=joins)
 
@@ -277,7 +277,7 @@ class Members:
             return losses
         if reason := heartbeats.generation.left_out.get(self.node):
             return f"the others went on without node {self.node}: {reason}; regroup to return"
-        if heartbeats.called > self._generation.number and not self._liveness.has_suspect():
+        if heartbeats.requested_generation > self._generation.number and not self._liveness.has_suspect():
             return (
                 heartbeats.reason
                 or self._liveness.describe_resets()
@@ -301,7 +301,9 @@ class Members:
             if self._group is None or self._is_over:
                 return
             heartbeats = self._heartbeats
-            is_outdated = max(heartbeats.called, heartbeats.generation.number) > self._generation.number
+            is_outdated = (
+                max(heartbeats.requested_generation, heartbeats.generation.number) > self._generation.number
+            )
             is_blocked = any(self._liveness.may_block(number) for number in self._generation.starts.values())
             outage = heartbeats.describe_outage()
             if is_outdated or is_blocked or outage or self._liveness.describe_resets():
@@ -358,7 +360,7 @@ class Members:
         """Moves to the restarted store, and records there which nodes to expect."""
         if not self._meeting.can_renew:
             raise PeerError(f"members: {self._meeting} was started again; start node {self.node} again, too")
-        meeting = self._meeting.renewed()
+        meeting = self._meeting.reopen()
         old_heartbeats = self._heartbeats
         store = meeting.connect()
         generation.initialize(store)
@@ -418,7 +420,7 @@ class Members:
             if (process := heartbeats.processes.get(number)) is not None:
                 process.closed_s = math.inf  # the new connection will show whether it is alive
         choose_interface(addresses)
-        FORMING.set(latest.nodes)
+        NEW_GROUP_RANKS.set(latest.nodes)
         watch = None
         try:
             watch = Watch(
@@ -428,7 +430,7 @@ class Members:
                 lambda node: heartbeats.record_closed(latest.starts[node]),
                 connect_s=connect_s,
             )
-            group = lifetime.make(
+            group = lifetime.make_group(
                 PrefixStore("group", store),
                 f"dance/members/{latest.number}",
                 latest.nodes,

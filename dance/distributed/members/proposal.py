@@ -68,7 +68,7 @@ class Proposer:
         read_ready(store, live_processes)
         starts = {}
         for number, process in live_processes.items():
-            if process.closed_s == math.inf and process.ready == latest.number + 1:
+            if process.closed_s == math.inf and process.awaited_generation == latest.number + 1:
                 starts[process.node] = number
         awaited_nodes = self._find_awaited_nodes(latest)
         # Read after all were ready, so that it includes the expulsions that any of them wrote.

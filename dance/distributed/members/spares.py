@@ -6,7 +6,7 @@ import socket
 from collections.abc import Collection
 from datetime import timedelta
 
-from dance.distributed.members.arrivals import own_address
+from dance.distributed.members.arrivals import find_local_address
 from dance.distributed.torch_internals import PrefixStore, Store, TCPStore
 from dance.errors import PeerError
 
@@ -23,7 +23,7 @@ class SpareStores:
         root = store
         while isinstance(root, PrefixStore):
             root = root.underlying_store
-        address = own_address(root) or "127.0.0.1"
+        address = find_local_address(root) or "127.0.0.1"
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         listener = socket.create_server((address, 0), family=family)
         port = listener.getsockname()[1]

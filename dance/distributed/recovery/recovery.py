@@ -12,7 +12,7 @@ import torch
 
 from dance.distributed.members import Group, Members, OutlierError
 from dance.distributed.members.spares import SpareStores
-from dance.distributed.settings_check import gather_over, gather_settings
+from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.errors import PeerError
 
 _LOG = logging.getLogger("dance.recovery")
@@ -232,7 +232,7 @@ class Recovery:
         greeting = _Greeting(
             status=status, joins=status is None or self.members.joins, settings=self._settings
         )
-        gathered = gather_settings(greeting, gather_over(group.process_group, torch.device("cpu")))
+        gathered = gather_settings(greeting, GroupGather(group.process_group, torch.device("cpu")))
         # Nothing is gathered if all are equal.
         greetings = cast("list[_Greeting] | None", gathered) or [greeting] * len(group.nodes)
         statuses = {}

@@ -32,7 +32,7 @@ from dance.gan.nodes.network import HUB, Edge, Network
 from dance.gan.nodes.node import DNode, GNode, build_discriminator, build_generator
 from dance.gan.nodes.node_data import NodeData
 from dance.gan.nodes.painting import CriticNode
-from dance.gan.nodes.state import prefixed, under
+from dance.gan.nodes.state import add_prefix, strip_prefix
 
 # An evaluation during the run, a stop on request, or the end of all rounds.
 When = Literal["preview", "stop", "end"]
@@ -50,7 +50,7 @@ class Stateful(Protocol):
     def admit(self, nodes: Collection[int]) -> None: ...
 
 
-class Evaluated(Protocol):
+class EvaluatedGenerator(Protocol):
     """The generator that node 0 evaluates and exports. raw: without moving average or distillation."""
 
     @property
@@ -94,14 +94,14 @@ class Algorithm(ABC):
     def round(self, round_index: int) -> None:
         """Trains one round; all nodes of the run call it together."""
 
-    def begins(self, round_index: int) -> bool:
-        """Returns whether to call `introduce` before this round: in round 0, if nodes share a painter."""
+    def needs_sketches(self, round_index: int) -> bool:
+        """Returns whether to call `share_sketches` now: in round 0, if nodes share a painter."""
         if round_index != 0 or not model_of(self.config).sketches:
             return False
         spec = self.config.spec
         return not spec.own_models and "model" not in spec.ignores
 
-    def introduce(self, nodes: Collection[int]) -> None:
+    def share_sketches(self, nodes: Collection[int]) -> None:
         """Sends the sketches of these D-Nodes to the G-Nodes, or to node 0. All nodes call it together."""
         targets = self.network.g_ids or [HUB]
         edges: list[Edge] = []
@@ -119,8 +119,8 @@ class Algorithm(ABC):
         for source, target in edges:
             discriminator = self.discriminators.get(source)
             if isinstance(discriminator, CriticNode):
-                with self.network.computing(source):  # the first access fits the Gaussians
-                    local_fits[source, target] = discriminator.fitted
+                with self.network.charge_time(source):  # the first access fits the Gaussians
+                    local_fits[source, target] = discriminator.sketch_fit
 
         received_fits: dict[Edge, dict[str, Tensor]] = defaultdict(dict)
         fit_layout = layout(net_shape(self.config, self.shape))
@@ -155,15 +155,15 @@ class Algorithm(ABC):
         return False
 
     @property
-    def evaluated(self) -> Evaluated:
+    def evaluated_generator(self) -> EvaluatedGenerator:
         """The generator of node 0."""
         return self.generators[HUB]
 
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
-        return self.evaluated.sample(num_images, raw=raw)
+        return self.evaluated_generator.sample(num_images, raw=raw)
 
     def module(self, *, raw: bool = False) -> nn.Module:
-        return self.evaluated.module(raw=raw)
+        return self.evaluated_generator.module(raw=raw)
 
     def losses(self, node: int) -> tuple[float, float] | None:
         """Returns the last losses of D and G at a D-Node."""
@@ -172,7 +172,7 @@ class Algorithm(ABC):
 
     def codecs(self, node: int) -> dict[str, str]:
         """Returns the codec that a node last used for each kind of message."""
-        return dict(self.network.used[node])
+        return dict(self.network.last_codecs[node])
 
     def metrics(self) -> dict[str, Any]:
         """Returns algorithm-specific metrics for metrics.jsonl, as known at node 0."""
@@ -186,7 +186,7 @@ class Algorithm(ABC):
             tensors |= net.state_dict()
         for name, average in self.averages.items():
             average_tensors, meta[name] = average.state(node)
-            tensors |= prefixed(f"{name}.", average_tensors)
+            tensors |= add_prefix(f"{name}.", average_tensors)
         return tensors, meta
 
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
@@ -196,7 +196,7 @@ class Algorithm(ABC):
         for net in self._networks_of(node):
             net.load_state_dict(tensors)
         for name, average in self.averages.items():
-            average.restore(node, under(f"{name}.", tensors), meta.get(name, {}))
+            average.restore(node, strip_prefix(f"{name}.", tensors), meta.get(name, {}))
 
     def admit(self, nodes: Collection[int]) -> None:
         """Starts a new group of nodes, after each has restored its state; all of them call it together.
@@ -208,8 +208,8 @@ class Algorithm(ABC):
                 self.network.forget(node)
         for average in self.averages.values():
             average.admit(nodes)
-        if self.begins(0):
-            self.introduce(nodes)
+        if self.needs_sketches(0):
+            self.share_sketches(nodes)
 
     def _warn_if_untrained(self, period: int, remedies: str = "") -> None:
         """Warns at the server if the run ends before its first exchange, due after `period` rounds."""
@@ -259,12 +259,12 @@ def build(config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> A
     return algorithm
 
 
-def build_evaluated(config: RunConfig, shape: Sequence[int]) -> Evaluated:
+def build_evaluated(config: RunConfig, shape: Sequence[int]) -> EvaluatedGenerator:
     """Builds only node 0's generator, so that a saved state can be loaded into it."""
     if config.spec.generator is None:
         return build_generator(config, shape, HUB)
     builder = pkgutil.resolve_name(f"{__package__}.{config.spec.generator}")
-    generator: Evaluated = builder(config, shape)
+    generator: EvaluatedGenerator = builder(config, shape)
     return generator
 
 
@@ -275,7 +275,7 @@ def epoch_rounds(config: RunConfig, parts: Sequence[NodeData]) -> int:
 
 
 @contextmanager
-def silenced() -> Iterator[None]:
+def suppress_warnings() -> Iterator[None]:
     """Suppresses warnings about settings within the block."""
     was_disabled = _LOG.disabled
     _LOG.disabled = True

@@ -30,7 +30,7 @@ from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import WHOLE
 from dance.gan.nodes.network import HUB
-from dance.gan.nodes.node import build_generator, discriminator_net
+from dance.gan.nodes.node import build_discriminator_net, build_generator
 from dance.gan.nodes.node_data import NodeData
 
 
@@ -68,7 +68,7 @@ class Flgan(Algorithm):
         self._warn_if_untrained(self.period)
 
         w = next(iter(self.generators.values())).net.theta  # all generators start equal
-        theta = discriminator_net(config, self.shape).theta
+        theta = build_discriminator_net(config, self.shape).theta
         if settings.deltas:
             self.average = ModelAverage(
                 self.network, w, theta, kind="delta", reply_kind="step", every=self.period
@@ -94,7 +94,7 @@ class Flgan(Algorithm):
         workers = self._participants(period_index)
         for node, discriminator in self.discriminators.items():
             if node in workers:
-                with self.network.computing(node, share=WHOLE):
+                with self.network.charge_time(node, share=WHOLE):
                     local_round(self.generators[node], discriminator, round_index)
         if (round_index + 1) % self.period == 0:
             total_share = sum(self.shares[node] for node in workers)
@@ -108,7 +108,7 @@ class Flgan(Algorithm):
     def communicates(self, round_index: int) -> bool:
         sends_histograms = round_index == 0 and self.num_classes > 0
         ends_period = (round_index + 1) % self.period == 0
-        return self.begins(round_index) or sends_histograms or ends_period
+        return self.needs_sketches(round_index) or sends_histograms or ends_period
 
     def _participants(self, period: int) -> list[int]:
         """Returns the workers that train in a period, without those that are lost."""

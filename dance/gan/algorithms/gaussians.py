@@ -26,12 +26,20 @@ from dance.errors import DanceError
 from dance.gan.algorithms.base import Algorithm, When
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import WHOLE
-from dance.gan.models.gaussians import BEYOND, CODECS, FOR_A_DIRECTION, LEAST, Gaussians, Layout, fit
+from dance.gan.models.gaussians import (
+    BACKGROUND_OFFSET,
+    CODECS,
+    IMAGES_PER_DIRECTION,
+    MIN_CLUSTER_IMAGES,
+    Gaussians,
+    Layout,
+    fit,
+)
 from dance.gan.models.torch_defaults import rng
-from dance.gan.nodes.labels import shown_labels
-from dance.gan.nodes.network import HUB, content
+from dance.gan.nodes.labels import cycle_labels
+from dance.gan.nodes.network import HUB, decode_packet
 from dance.gan.nodes.node_data import FOLDERS, NodeData, RunData
-from dance.gan.nodes.state import prefixed
+from dance.gan.nodes.state import add_prefix
 
 MEGABYTES = 0.248  # the default size of a fit
 RANK = 11  # the maximum number of directions per cluster
@@ -50,7 +58,7 @@ def layout_of(config: RunConfig, shape: Sequence[int], num_images: int) -> Layou
     for rank in range(RANK, 0, -1):
         layout = Layout.within(shape, nbytes, rank)
         if layout.clusters >= num_classes and layout.nbytes <= nbytes:
-            min_cluster_size = max(LEAST, FOR_A_DIRECTION * layout.rank)
+            min_cluster_size = max(MIN_CLUSTER_IMAGES, IMAGES_PER_DIRECTION * layout.rank)
             max_clusters = num_images // min_cluster_size + num_classes
             return replace(layout, clusters=min(layout.clusters, max_clusters))
     min_megabytes = replace(layout, clusters=num_classes).nbytes / 1e6
@@ -64,20 +72,20 @@ def shape_for(config: RunConfig, data: RunData | None) -> Sequence[int] | None:
     """Returns the image shape; None if it is unknown, or class or node sizes do not suit Gaussians."""
     if data is None:
         return None if config.partition == FOLDERS else _DATASET_SHAPES.get(config.data)
-    if min(map(len, data.parts)) < LEAST:
+    if min(map(len, data.parts)) < MIN_CLUSTER_IMAGES:
         return None
     if config.conditional:
         node_labels = [part.labels for part in data.parts if part.labels is not None]
         counts = torch.stack([labels.bincount(minlength=data.num_classes) for labels in node_labels])
         # A cluster needs enough images of one class at one node.
-        has_class_without_cluster = counts.amax(0).min() < LEAST
-        has_node_without_cluster = counts.amax(1).min() < LEAST
+        has_class_without_cluster = counts.amax(0).min() < MIN_CLUSTER_IMAGES
+        has_node_without_cluster = counts.amax(1).min() < MIN_CLUSTER_IMAGES
         if has_class_without_cluster or has_node_without_cluster or data.num_classes > _MAX_CLASSES:
             return None
     return data.parts[0].shape[1:]
 
 
-def fitted(config: RunConfig, data: NodeData, node: int) -> dict[str, Tensor]:
+def fit_node(config: RunConfig, data: NodeData, node: int) -> dict[str, Tensor]:
     """Returns a node's message. Raises ValueError where it has too few images."""
     layout = layout_of(config, data.shape[1:], len(data))
     seed = derive_seed(config.seed, 0, node, "w", "fit")
@@ -93,8 +101,8 @@ class Smoothed(Gaussians):
         if min(height, width) == 1:  # points in the plane
             return images
         for background in (-1.0, 1.0):
-            # A black or white background was fitted `BEYOND` the range [-1, 1], so the mean reveals it.
-            cluster_has_background = (background * self.means).amax(1) > 1 + BEYOND / 2
+            # A black or white background was fitted beyond the range [-1, 1], so the mean reveals it.
+            cluster_has_background = (background * self.means).amax(1) > 1 + BACKGROUND_OFFSET / 2
             has_background = cluster_has_background[clusters].view(-1, 1, 1, 1)
             is_near = background * images > 1 - _BACKGROUND_TOLERANCE
             images = torch.where(has_background & is_near, background, images)
@@ -134,8 +142,8 @@ class Hub:
             label = min(missing_labels)
             name = class_names[label] if class_names else label
             raise DanceError(
-                f"gaussians: no node has sent class {name!r}, for which one needs {LEAST} images; add "
-                "images, drop --conditional, or use --algorithm ac-gan"
+                f"gaussians: no node has sent class {name!r}, for which one needs {MIN_CLUSTER_IMAGES} "
+                f"images; add images, drop --conditional, or use --algorithm ac-gan"
             )
 
     def module(self, *, raw: bool = False) -> Smoothed:
@@ -153,13 +161,13 @@ class Hub:
         batch_size = max(1, _SAMPLE_BATCH_NUMEL // math.prod(self.shape))
         inputs = [torch.split(noise, batch_size)]
         if self.classes:
-            inputs.append(torch.split(shown_labels(num_images, self.classes), batch_size))
+            inputs.append(torch.split(cycle_labels(num_images, self.classes), batch_size))
         return torch.cat([module(*batch) for batch in zip(*inputs, strict=True)])
 
     def state_dict(self) -> dict[str, Tensor]:
         state: dict[str, Tensor] = {}
         for node, node_fit in self.fits.items():
-            state |= prefixed(f"fit.{node}.", node_fit)
+            state |= add_prefix(f"fit.{node}.", node_fit)
         return state
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -184,7 +192,7 @@ class SentOnce(Algorithm):
         self.layouts = {node: layout_of(config, self.shape, len(part)) for node, part in self.parts.items()}
 
     @property
-    def evaluated(self) -> Hub:
+    def evaluated_generator(self) -> Hub:
         return self.hub
 
     def round(self, round_index: int) -> None:
@@ -199,16 +207,16 @@ class SentOnce(Algorithm):
             return True
         for node in network.d_ids:
             for name, shape in self.layouts[node].shapes.items():
-                expectations = network.expected(name, [(node, HUB)], shape, 0)
+                expectations = network.describe_incoming(name, [(node, HUB)], shape, 0)
                 expected += [replace(expectation, codec=CODECS[name]) for expectation in expectations]
             if node in network.local_nodes:
-                with network.computing(node, share=WHOLE):
-                    node_fit = fitted(self.config, self.parts[node], node)
+                with network.charge_time(node, share=WHOLE):
+                    node_fit = fit_node(self.config, self.parts[node], node)
                 for name, tensor in node_fit.items():
                     outbox.append(network.message(name, tensor, node, HUB, 0, codec=CODECS[name]))
-                network.used[node] |= {name: str(codec) for name, codec in CODECS.items()}
+                network.last_codecs[node] |= {name: str(codec) for name, codec in CODECS.items()}
         for message in network.deliver(outbox, expected, reports=False):
-            self.hub.fits[message.source][message.kind] = content(message.packet)
+            self.hub.fits[message.source][message.kind] = decode_packet(message.packet)
         if HUB in network.local_nodes:
             self.hub.check(self.parts[1].class_names)
         self.has_sent = True

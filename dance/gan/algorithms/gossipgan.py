@@ -23,7 +23,7 @@ from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import WHOLE
 from dance.gan.models import FlatModule
-from dance.gan.nodes.network import Edge, content
+from dance.gan.nodes.network import Edge, decode_packet
 from dance.gan.nodes.node import build_generator
 from dance.gan.nodes.node_data import NodeData
 
@@ -44,20 +44,22 @@ class Gossipgan(Algorithm):
         super().__init__(config, exchange, parts)
         settings = config.gossipgan
         self.period = epoch_rounds(config, parts) if settings.period is None else settings.period
-        self.kinds = list(self.network.texts)  # "model" in variant A, "generator" and "discriminator" in B
+        self.kinds = list(
+            self.network.codec_names
+        )  # "model" in variant A, "generator" and "discriminator" in B
         # Seeded like a G-Node and its D-Node: a single worker equals a standalone GAN, bit for bit.
         self.discriminators = self._build_discriminators(parts, first_seed=1)
         self.generators = {node: build_generator(config, self.shape, node) for node in self.discriminators}
 
     def round(self, round_index: int) -> None:
         for node, discriminator in self.discriminators.items():
-            with self.network.computing(node, share=WHOLE):
+            with self.network.charge_time(node, share=WHOLE):
                 local_round(self.generators[node], discriminator, round_index)
         if len(self.network.d_ids) > 1 and (round_index + 1) % self.period == 0:
             self._gossip(round_index)
 
     def communicates(self, round_index: int) -> bool:
-        return (round_index + 1) % self.period == 0 or self.begins(round_index)
+        return (round_index + 1) % self.period == 0 or self.needs_sketches(round_index)
 
     def _gossip(self, round_index: int) -> None:
         """Sends each worker's model to a random peer, which averages both."""
@@ -74,11 +76,11 @@ class Gossipgan(Algorithm):
                     )
                     outbox.append(message)
             shape = next(iter(models.values())).shape
-            expected += self.network.expected(kind, edges, shape, round_index)
+            expected += self.network.describe_incoming(kind, edges, shape, round_index)
         for message in self.network.deliver(outbox, expected):
-            with self.network.computing(message.target):
+            with self.network.charge_time(message.target):
                 nets = self._nets(message.target, message.kind)
-                model = content(message.packet, self.network.device)
+                model = decode_packet(message.packet, self.network.device)
                 peer_thetas = torch.split(model, [len(net.theta) for net in nets])
                 for net, theta in zip(nets, peer_thetas, strict=True):
                     net.theta.lerp_(theta.to(net.theta.device), 0.5)

@@ -69,7 +69,7 @@ class Mdgan(Algorithm):
         """Sends each worker two batches of images, one to compute feedback for, one to train against."""
         outbox = {}
         if HUB in self.generators:
-            with self.network.computing(HUB, share=GENERATE):
+            with self.network.charge_time(HUB, share=GENERATE):
                 batches = self.generators[HUB].generate(round_index, range(self.num_batches))
                 for node in self.network.d_ids:
                     feedback_batch = batches[self._batch_index(node)]
@@ -84,7 +84,7 @@ class Mdgan(Algorithm):
         shape = (self.config.batch_size, *self.shape)
         inbox = self.network.to_hub("feedback", outbox, shape, round_index, device=self.network.device)
         if HUB in self.generators:
-            with self.network.computing(HUB, share=ABSORB):
+            with self.network.charge_time(HUB, share=ABSORB):
                 grad_sums = {
                     batch: torch.zeros(shape, device=self.network.device) for batch in range(self.num_batches)
                 }

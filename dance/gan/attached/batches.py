@@ -17,7 +17,7 @@ from typing import TypeVar
 import torch.distributed as dist
 
 from dance.distributed.members import Members
-from dance.distributed.torch_internals import PrefixStore, store_of
+from dance.distributed.torch_internals import PrefixStore, get_store
 from dance.errors import PeerError
 
 _UNSIZED = "unsized"
@@ -141,7 +141,7 @@ class _DefaultGroupStore:
     """Strings in the store of the default group, apart from those of other calls of `attach`."""
 
     def __init__(self, rank: int) -> None:
-        store = store_of(dist.group.WORLD)
+        store = get_store(dist.group.WORLD)
         attach_count = store.add(f"dance/gan/count/{rank}", 1)
         self._store = PrefixStore(f"dance/gan/{attach_count}", store)
 

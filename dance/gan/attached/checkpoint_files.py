@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dance.base.files import make_folder
 from dance.base.packing import pack, unpack
-from dance.base.store import CheckpointStore, digest_of, read_verified
+from dance.base.store import CheckpointStore, hash_bytes, read_verified
 from dance.errors import DanceError
 from dance.gan.attached.model_set import ModelState
 from dance.gan.attached.modes import Hyperparameters
@@ -62,7 +62,7 @@ class CheckpointFiles:
     def __init__(self, root: str | os.PathLike[str], rank: int) -> None:
         self.root = Path(root).expanduser().absolute()
         self._rank = rank
-        self._file_name = _STORE.manifest(self.root, rank).with_suffix(".safetensors").name
+        self._file_name = _STORE.manifest_path(self.root, rank).with_suffix(".safetensors").name
         self._kept_steps: list[int] = []
         make_folder(self.root)
 
@@ -92,23 +92,23 @@ class CheckpointFiles:
         """
         step = checkpoint.position.step
         data = pack({**vars(checkpoint), "position": asdict(checkpoint.position)}, "attach: checkpoint")
-        manifest = json.dumps({"version": _VERSION, "sha256": digest_of(data)})
-        _STORE.write(_STORE.folder(self.root, step), self._rank, {self._file_name: data}, manifest)
+        manifest = json.dumps({"version": _VERSION, "sha256": hash_bytes(data)})
+        _STORE.write(_STORE.folder_path(self.root, step), self._rank, {self._file_name: data}, manifest)
         self._kept_steps = _select_newest({*self._kept_steps, step})
-        for old_step, folder in _STORE.folders(self.root).items():
+        for old_step, folder in _STORE.list_folders(self.root).items():
             if old_step < step and old_step not in self._kept_steps:
                 _STORE.remove(folder, self._rank)
 
     def _list_folders(self) -> dict[int, Path]:
         """Returns the folders that have a checkpoint of this rank, by step, in ascending order."""
-        folders = _STORE.folders(self.root)
-        return {step: folder for step, folder in folders.items() if self._rank in _STORE.ranks(folder)}
+        folders = _STORE.list_folders(self.root)
+        return {step: folder for step, folder in folders.items() if self._rank in _STORE.list_ranks(folder)}
 
     def _read(self, folder: Path) -> Checkpoint | None:
         """Returns this rank's checkpoint in ``folder``, or None if it is unreadable or corrupt."""
         data = None
         with suppress(OSError, ValueError, KeyError, TypeError):
-            manifest = json.loads(_STORE.manifest(folder, self._rank).read_bytes())
+            manifest = json.loads(_STORE.manifest_path(folder, self._rank).read_bytes())
             data = read_verified(folder / self._file_name, manifest["sha256"])
         if data is None:
             return None

@@ -13,7 +13,7 @@ from typing import TypeAlias
 from dance.bandwidth import LinkInfo
 from dance.codecs import Codec, Like, Uncompressed
 from dance.codecs import codec as to_codec
-from dance.distributed.connections import path_of
+from dance.distributed.connections import estimate_path
 from dance.policy import Auto, Send
 
 Setting: TypeAlias = "Like | Mapping[str, Like]"
@@ -74,7 +74,7 @@ class Codecs:
             return self.get_coarsest(kind)
         target = str(list(links))
         budget_s = _STEP_TIME_SHARE * step_s
-        path = path_of(None)  # the TCP measurements of the connections to other machines
+        path = estimate_path(None)  # the TCP measurements of the connections to other machines
         if path is not None and path.is_distant:
             budget_s = max(budget_s, _PACING_ROUND_TRIPS * path.round_trip_s)
         send = Send(kind=kind, round=step, numel=numel, target=target, links=estimates, budget_s=budget_s)

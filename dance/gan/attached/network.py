@@ -18,7 +18,7 @@ from torch.distributed.rendezvous import rendezvous
 from dance.base.site_names import is_invited
 from dance.distributed.members import Group, Members, agree_on_interface
 from dance.distributed.recovery import AbortError, Recovery, Replica, Roster
-from dance.distributed.torch_internals import PrefixStore, store_of
+from dance.distributed.torch_internals import PrefixStore, get_store
 from dance.errors import PeerError
 from dance.gan.attached.role import LOG, MAIN_RANK
 
@@ -127,7 +127,7 @@ def init_default_group() -> None:
 def new_gloo_group() -> dist.ProcessGroup:
     """Returns a gloo group of all ranks, on the interface that leads to the others. Every rank calls it."""
     if not is_invited():
-        agree_on_interface(store_of(), dist.get_rank(), dist.get_world_size())
+        agree_on_interface(get_store(), dist.get_rank(), dist.get_world_size())
     group: dist.ProcessGroup = dist.new_group(backend="gloo")
     return group
 

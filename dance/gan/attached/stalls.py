@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from dance.distributed.members import interrupt, without_store_logging
-from dance.distributed.torch_internals import collectives_so_far, default_group, store_of
+from dance.distributed.torch_internals import count_collectives, default_group, get_store
 from dance.gan.attached.role import GIVE_MAIN_DATA, LOG
 
 LIMIT_S = 15.0
@@ -92,7 +92,7 @@ class CollectiveWatch:
 
 def _has_peer_left() -> bool:
     """Returns whether a rank has left its loop before the collective that this rank has begun."""
-    store = store_of()
+    store = get_store()
     if not store.check([_LEFT_KEY]):
         return False
     peer_count = store.get(_LEFT_KEY)
@@ -102,12 +102,12 @@ def _has_peer_left() -> bool:
 def _publish_exit_count(text: str) -> None:
     """Stores the count of operations at which this rank has left, or "" to withdraw it."""
     with suppress(ValueError, RuntimeError), without_store_logging():
-        store_of().set(_LEFT_KEY, text)
+        get_store().set(_LEFT_KEY, text)
 
 
 def _count_operations() -> int:
     """Returns the number of operations that this rank has begun in the default group."""
     try:
-        return collectives_so_far()
+        return count_collectives()
     except ValueError:  # the script has destroyed the group
         return 0

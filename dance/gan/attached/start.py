@@ -18,10 +18,10 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 
-from dance.base.site_names import withdrawn
+from dance.base.site_names import get_withdrawn_ranks
 from dance.distributed.members import Group, Members
 from dance.distributed.recovery import transfer
-from dance.distributed.settings_check import check_same, gather_over, gather_settings
+from dance.distributed.settings_check import GroupGather, check_same, gather_settings
 from dance.errors import PeerError
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import destroy_group, new_gloo_group
@@ -145,7 +145,9 @@ def _regroup(members: Members) -> Group:
     """
     if members.joins:
         world_size = int(os.environ.get("WORLD_SIZE", "1"))
-        ranks = set(range(world_size)) - withdrawn()  # ranks whose invitations were withdrawn will not come
+        ranks = (
+            set(range(world_size)) - get_withdrawn_ranks()
+        )  # ranks whose invitations were withdrawn will not come
         LOG.warning(
             f"dance.gan: rank {members.node} joins the run, or waits up to {_RESTART_S:g} s for all ranks"
         )
@@ -160,7 +162,7 @@ def _gather_statuses(group: Group, status: Status, settings: Mapping[str, object
     It raises ValueError at the ranks whose settings differ.
     """
     message = {"status": asdict(status), "settings": dict(settings)}
-    messages = gather_settings(message, gather_over(group.process_group, torch.device("cpu")))
+    messages = gather_settings(message, GroupGather(group.process_group, torch.device("cpu")))
     if messages is None:  # all ranks have sent the same
         return dict.fromkeys(group.nodes, status)
     first_settings = messages[0]["settings"]

@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from dance.base.files import write_atomic, writing
-from dance.base.write_text import visible
+from dance.base.files import explain_write_errors, write_atomic
+from dance.base.write_text import escape_invisible
 from dance.codecs import HEADER_NBYTES, Codec
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
@@ -95,7 +95,7 @@ class File:
     def make_error(self, problem: str) -> DanceError:
         """Returns the error for a file whose checksum is correct but whose content is invalid."""
         return DanceError(
-            f"{visible(self.path)} is not a valid {self.noun} ({visible(problem)}); make "
+            f"{escape_invisible(self.path)} is not a valid {self.noun} ({escape_invisible(problem)}); make "
             "it again, with the same version of dance at all nodes"
         )
 
@@ -103,9 +103,9 @@ class File:
 def prepare_output(out: str | Path) -> Path:
     """Returns the path of a file to write, whose folder it makes. Raises DanceError if writing would fail."""
     path = Path(out).expanduser()
-    with writing(path):
+    with explain_write_errors(path):
         if path.is_dir():
-            raise DanceError(f"--out: {visible(path)} is a folder; give the name of a file")
+            raise DanceError(f"--out: {escape_invisible(path)} is a folder; give the name of a file")
         path.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", suffix=".tmp") as file:
             file.write(MAGIC)
@@ -131,22 +131,25 @@ def read(path: str | Path, kind: str | None = None) -> File:
     checksum = data[-_CHECKSUM_NBYTES:]
     if version != VERSION:
         raise DanceError(
-            f"{visible(path)} has version {version} of the format, this dance reads version {VERSION}; use "
-            "the same version of dance at all nodes"
+            f"{escape_invisible(path)} has version {version} of the format, this dance reads version "
+            f"{VERSION}; use the same version of dance at all nodes"
         )
     if hashlib.sha256(body).digest() != checksum:
         raise DanceError(
-            f"{visible(path)} is damaged or not complete; ask for it once more, as an attachment or in a zip "
-            "file, because some programs change or truncate files that they treat as text"
+            f"{escape_invisible(path)} is damaged or not complete; ask for it once more, as an attachment or "
+            f"in a zip file, because some programs change or truncate files that they treat as text"
         )
     json_end = _HEADER.size + json_nbytes
     is_oversized = num_packets > _MAX_PACKETS or json_nbytes > _MAX_JSON_NBYTES or json_end > len(body)
     if kind_index >= len(KINDS) or is_oversized:
-        raise DanceError(f"{visible(path)} is not an offline file; take a file that `dance by-hand` wrote")
+        raise DanceError(
+            f"{escape_invisible(path)} is not an offline file; take a file that `dance by-hand` wrote"
+        )
     file = File(path=path, kind=KINDS[kind_index], metadata={}, packets=(), raw=data)
     if kind is not None and kind != file.kind:
         raise DanceError(
-            f"{visible(path)} is a {file.noun}, and a {_NOUNS[kind]} is needed here; {_HOW_TO_MAKE[kind]}"
+            f"{escape_invisible(path)} is a {file.noun}, and a {_NOUNS[kind]} is needed here; "
+            f"{_HOW_TO_MAKE[kind]}"
         )
     return _parse_body(file, body, json_end, num_packets)
 
@@ -175,16 +178,19 @@ def _read_bytes(path: Path) -> bytes:
         with open(path, "rb") as file:
             header = file.read(_HEADER.size)
             if not header:
-                raise DanceError(f"{visible(path)} is empty; ask for it once more")
+                raise DanceError(f"{escape_invisible(path)} is empty; ask for it once more")
             if len(header) < _HEADER.size or not header.startswith(MAGIC):
                 is_archive = header.startswith(_ARCHIVE_MAGICS)
                 remedy = "unpack it first" if is_archive else "take a file that `dance by-hand` wrote"
-                raise DanceError(f"{visible(path)} is not an offline file; {remedy}")
+                raise DanceError(f"{escape_invisible(path)} is not an offline file; {remedy}")
             data = header + file.read(_MAX_FILE_NBYTES)
     except OSError as error:
         raise DanceError(
-            f"{visible(path)} cannot be read ({error.strerror or error}); check the path, or ask for the file"
+            f"{escape_invisible(path)} cannot be read ({error.strerror or error}); check the path, or ask "
+            f"for the file"
         ) from None
     if len(data) > _MAX_FILE_NBYTES:
-        raise DanceError(f"{visible(path)} is larger than any message of dance; ask for it once more")
+        raise DanceError(
+            f"{escape_invisible(path)} is larger than any message of dance; ask for it once more"
+        )
     return data

@@ -8,9 +8,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.data import ImageData
-from dance.data.images import names_of_classes, shape_text, size_to_try
+from dance.data.images import format_shape, get_class_names, suggest_image_size
 from dance.errors import DanceError
 from dance.gan.by_hand.container import File
 from dance.gan.config import RunConfig
@@ -43,7 +43,7 @@ def parse_name(file: File, value: object) -> str:
 
 def _is_valid_name(text: str) -> bool:
     """Returns whether the text is one short printable line, without spaces at its ends."""
-    return 0 < len(text) <= _MAX_NAME_LENGTH and text == text.strip() and visible(text) == text
+    return 0 < len(text) <= _MAX_NAME_LENGTH and text == text.strip() and escape_invisible(text) == text
 
 
 def read_classes(file: File) -> tuple[str, ...]:
@@ -61,8 +61,10 @@ def list_classes(images: ImageData) -> tuple[str, ...]:
     """Returns the names of the classes of images. Raises DanceError if they have no labels."""
     check_labels(images)
     if images.labels is None:
-        raise DanceError(f"{visible(images.name)} has no labels; put each class into a folder of its own")
-    return names_of_classes(images)
+        raise DanceError(
+            f"{escape_invisible(images.name)} has no labels; put each class into a folder of its own"
+        )
+    return get_class_names(images)
 
 
 def list_nonempty_classes(images: ImageData) -> list[str]:
@@ -130,9 +132,9 @@ def read_common_format(files: Sequence[File]) -> tuple[tuple[int, int, int], tup
         file_shape = read_shape(file)
         file_range = read_range(file, "range") if "range" in file.metadata else value_range
         if file_shape != shape:
-            file_format = shape_text(file_shape)
-            reference_format = shape_text(shape)
-            side = size_to_try((*file_shape[1:], *shape[1:]))
+            file_format = format_shape(file_shape)
+            reference_format = format_shape(shape)
+            side = suggest_image_size((*file_shape[1:], *shape[1:]))
             channels = max(file_shape[0], shape[0])
             flags = f"--image-size {side} --image-channels {channels}"
         elif file_range != value_range:
@@ -143,8 +145,9 @@ def read_common_format(files: Sequence[File]) -> tuple[tuple[int, int, int], tup
             continue
         noun = "summaries" if file.kind == "summary" else "files"
         raise DanceError(
-            f"images in {visible(file.path)} are {file_format}, in {visible(reference.path)} "
-            f"{reference_format}; make all {noun} again with the same {flags}"
+            f"images in {escape_invisible(file.path)} are {file_format}, in "
+            f"{escape_invisible(reference.path)} {reference_format}; make all {noun} again with the same "
+            f"{flags}"
         )
     return shape, value_range
 

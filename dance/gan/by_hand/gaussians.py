@@ -17,12 +17,12 @@ import torch
 from torch import Tensor
 
 import dance
-from dance.base.threads import torch_threads
-from dance.base.write_text import visible
+from dance.base.threads import use_torch_threads
+from dance.base.write_text import escape_invisible
 from dance.data import ImageData
-from dance.data.images import in_a_line
+from dance.data.images import describe_dataset
 from dance.errors import DanceError
-from dance.gan.algorithms.gaussians import RANK, Hub, fitted
+from dance.gan.algorithms.gaussians import RANK, Hub, fit_node
 from dance.gan.by_hand.container import File, prepare_output, write
 from dance.gan.by_hand.fields import (
     check_name,
@@ -34,9 +34,9 @@ from dance.gan.by_hand.fields import (
 from dance.gan.by_hand.node import load_unprotected_images
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
-from dance.gan.models.gaussians import CODECS, LEAST, Layout
+from dance.gan.models.gaussians import CODECS, MIN_CLUSTER_IMAGES, Layout
 from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.network import content
+from dance.gan.nodes.network import decode_packet
 from dance.gan.nodes.node_data import NodeData, check_labels
 from dance.gan.output.progress import say
 
@@ -76,17 +76,20 @@ def gaussians(
     if config.epsilon is not None:
         raise ValueError("--epsilon: Gaussians add no noise; use `dance by-hand private`")
     images = load_unprotected_images(data, config)
-    say(f"{visible(name)}: {in_a_line(images)}")
+    say(f"{escape_invisible(name)}: {describe_dataset(images)}")
     check_labels(images)
     classes = list(list_classes(images)) if config.conditional else []
-    with torch_threads(1):
+    with use_torch_threads(1):
         node_data = NodeData(images=images.images, labels=images.labels)
-        fit = fitted(replace(config, num_classes=images.num_classes), node_data, 1)
+        fit = fit_node(replace(config, num_classes=images.num_classes), node_data, 1)
     if classes:
         fitted_classes = set(_name_clusters(fit, classes))
         small_classes = [label for label in list_nonempty_classes(images) if label not in fitted_classes]
         if small_classes:
-            say(f"left out, with fewer than {LEAST} images: {visible(', '.join(small_classes))}")
+            say(
+                f"left out, with fewer than {MIN_CLUSTER_IMAGES} images: "
+                f"{escape_invisible(', '.join(small_classes))}"
+            )
     num_clusters, rank, _ = fit["directions"].shape
     metadata = {
         "name": name,
@@ -109,8 +112,8 @@ def merge_gaussians(files: Sequence[File]) -> tuple[Hub, tuple[str, ...]]:
         fit, file_classes = _read_fit(file, shape)
         if bool(file_classes) != bool(files[0].metadata["classes"]):
             raise DanceError(
-                f"only one of {visible(files[0].path)} and {visible(file.path)} has labels; make all files "
-                "with --conditional, or all without"
+                f"only one of {escape_invisible(files[0].path)} and {escape_invisible(file.path)} has "
+                f"labels; make all files with --conditional, or all without"
             )
         fits.append(fit)
         cluster_names_by_file.append(_name_clusters(fit, file_classes))
@@ -138,7 +141,7 @@ def _read_fit(file: File, shape: tuple[int, int, int]) -> tuple[dict[str, Tensor
     )
     fit = {}
     for index, (key, tensor_shape) in enumerate(layout.shapes.items()):
-        fit[key] = content(file.read_packet(index, CODECS[key], tensor_shape))
+        fit[key] = decode_packet(file.read_packet(index, CODECS[key], tensor_shape))
     classes = file.read_field("classes", list)
     counts, labels = fit["clusters"].T
     valid_labels = {0, *range(len(classes))}  # Without classes all labels are 0.

@@ -12,16 +12,16 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from dance.base.files import claimed, write_atomic
-from dance.base.threads import torch_threads
-from dance.base.write_text import visible
+from dance.base.files import lock_folder, write_atomic
+from dance.base.threads import use_torch_threads
+from dance.base.write_text import escape_invisible
 from dance.data import ImageData, load
-from dance.data.images import shape_text
+from dance.data.images import format_shape
 from dance.errors import DanceError
 from dance.gan.algorithms import gaussians
 from dance.gan.algorithms.experts.hub import Hub
 from dance.gan.algorithms.moments.generator import PrivateGenerator
-from dance.gan.algorithms.moments.terms import promise
+from dance.gan.algorithms.moments.terms import describe_guarantee
 from dance.gan.by_hand.container import File, read
 from dance.gan.by_hand.fields import read_common_format, read_conversion
 from dance.gan.by_hand.gaussians import KIND as GAUSSIANS
@@ -30,16 +30,16 @@ from dance.gan.by_hand.node_plan import index_by_name, read_plan, read_sketches
 from dance.gan.by_hand.private import KIND as PRIVATE
 from dance.gan.by_hand.private import merge_private
 from dance.gan.config.defaults import with_model_defaults
-from dance.gan.config.settings import BY_HAND
+from dance.gan.config.settings import OFFLINE_PLAN_FIELDS
 from dance.gan.metrics import Evaluation
 from dance.gan.models.build import count_parameters, generator
 from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.network import HUB, content
-from dance.gan.nodes.node_data import fit_of
+from dance.gan.nodes.network import HUB, decode_packet
+from dance.gan.nodes.node_data import make_image_fit
 from dance.gan.output import checkpoint
 from dance.gan.output.folder import RunFolder
 from dance.gan.output.progress import say
-from dance.gan.output.rows import file_row, line
+from dance.gan.output.rows import file_row, make_line
 from dance.gan.output.trained import RELATIVE, export_run
 from dance.gan.runner.agreement import make_session_id
 from dance.gan.runner.stopping import Stop
@@ -154,7 +154,7 @@ def _join(
     if not new_files:
         raise DanceError("no generator to join; name the files that the nodes have sent")
     out = Path(out).expanduser()
-    with claimed(out, make_session_id(), say), torch_threads(1):
+    with lock_folder(out, make_session_id(), say), use_torch_threads(1):
         inputs = _collect_inputs(new_files, out)
         real_data = None if data is None else _load_real_data(data, inputs.reference, inputs.shape)
         mixture = _merge(inputs)
@@ -200,8 +200,8 @@ def _read_planned_names(files: Mapping[str, File], reference: File) -> tuple[str
         # The plans of one run differ only in the node's number and share.
         if replace(read_plan(file), number=plan.number, share=plan.share) != plan:
             raise DanceError(
-                f"{visible(file.path)} is of another plan than {visible(reference.path)}; join those of one "
-                f"plan, and let {visible(name)} train with that one"
+                f"{escape_invisible(file.path)} is of another plan than {escape_invisible(reference.path)}; "
+                f"join those of one plan, and let {escape_invisible(name)} train with that one"
             )
     return plan.names
 
@@ -225,7 +225,7 @@ def _merge_experts(files: Sequence[File], reference: File) -> _Mixture:
     for file in files:
         node_plan = read_plan(file)
         shares[node_plan.number] = node_plan.share
-        weight_changes[node_plan.number] = content(file.read_packet(0, plan.codec, (numel,)))
+        weight_changes[node_plan.number] = decode_packet(file.read_packet(0, plan.codec, (numel,)))
         sketches[node_plan.number] = read_sketches(file, plan)
 
     # Only the sum of the missing nodes' shares is known, so they get equal parts of it.
@@ -238,7 +238,7 @@ def _merge_experts(files: Sequence[File], reference: File) -> _Mixture:
         share_per_missing_node = missing_share / num_missing
 
     # The model's defaults must not replace the settings that the plan holds.
-    config = with_model_defaults(plan.config, (*BY_HAND, "experts.batches"))
+    config = with_model_defaults(plan.config, (*OFFLINE_PLAN_FIELDS, "experts.batches"))
     hub = Hub(config, plan.shape)
     hub.fits = sketches
     hub.shares = [shares.get(number, share_per_missing_node) for number in range(1, num_nodes + 1)]
@@ -272,7 +272,7 @@ def _write_run_folder(
     }
     outcome: dict[str, object] = {"interrupted": False, "missing": inputs.missing_names}
     if is_private:  # The summary states the privacy guarantee.
-        outcome.update(promise(replace(config, public_test=real_data is not None)))
+        outcome.update(describe_guarantee(replace(config, public_test=real_data is not None)))
     traffic_rows = [
         file_row(inputs.get_node_number(name), inputs.kind, len(file.raw))
         for name, file in inputs.files.items()
@@ -292,7 +292,7 @@ def _write_run_folder(
             num_nodes = len(inputs.node_names) + 1  # with the hub
             checkpoint.save(out / "checkpoints", HUB, state, meta, round=config.rounds, num_nodes=num_nodes)
             _copy_inputs(inputs, out / "checkpoints")
-        metrics = line(traffic_rows, config, config.rounds, 0.0)
+        metrics = make_line(traffic_rows, config, config.rounds, 0.0)
         folder.end(mixture.generator, metrics, outcome)
     return folder.evaluation
 
@@ -313,10 +313,10 @@ def _load_real_data(data: str | Path | ImageData, file: File, shape: tuple[int, 
         images = data
     else:
         conversion = read_conversion(file, shape)
-        images = load(data, fit_of(conversion))
+        images = load(data, make_image_fit(conversion))
     if images.shape != shape:
         raise ValueError(
-            f"--data: images in {visible(images.name)} are {shape_text(images.shape)}, and the generators "
-            f"draw {shape_text(shape)}; give images like those at the nodes"
+            f"--data: images in {escape_invisible(images.name)} are {format_shape(images.shape)}, and the "
+            f"generators draw {format_shape(shape)}; give images like those at the nodes"
         )
     return images

@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 import dance
-from dance.base.files import claimed
-from dance.base.threads import torch_threads
-from dance.base.write_text import visible
+from dance.base.files import lock_folder
+from dance.base.threads import use_torch_threads
+from dance.base.write_text import escape_invisible
 from dance.codecs.packet import Packet
 from dance.data import ImageData, load
-from dance.data.images import in_a_line, renumbered, shape_text
+from dance.data.images import describe_dataset, format_shape, renumber_classes
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan.algorithms.base import Algorithm
@@ -50,11 +50,11 @@ from dance.gan.config import RunConfig
 from dance.gan.config.process import check_device
 from dance.gan.config.settings import ExpertsConfig
 from dance.gan.config.validation import validate
-from dance.gan.models.build import doubt
+from dance.gan.models.build import suitability_warning
 from dance.gan.models.gaussians import CODECS
 from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.network import HUB, NONE, content, encoded
-from dance.gan.nodes.node_data import NodeData, RunData, fit_of
+from dance.gan.nodes.network import HUB, NONE, decode_packet, encode_packet
+from dance.gan.nodes.node_data import NodeData, RunData, make_image_fit
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
 from dance.gan.output.trained import RELATIVE
@@ -76,7 +76,7 @@ class SummaryPackets(NamedTuple):
     counts: Packet
 
     def decode(self) -> Summary:
-        return Summary(centres=content(self.centres), counts=content(self.counts))
+        return Summary(centres=decode_packet(self.centres), counts=decode_packet(self.counts))
 
 
 @plain_torch()
@@ -109,12 +109,12 @@ def summary(
         config = RunConfig()
     validate(replace(config, conditional=False), world_size=False)
     images = load_unprotected_images(data, config)
-    say(f"{visible(name)}: {in_a_line(images)}")
+    say(f"{escape_invisible(name)}: {describe_dataset(images)}")
     # The hub chooses the model, so warn only of images that would not suit even a convolutional one.
-    warning = doubt(replace(config, model="dcgan"), images.shape)
+    warning = suitability_warning(replace(config, model="dcgan"), images.shape)
     if warning:
         say(warning)
-    with torch_threads(1):
+    with use_torch_threads(1):
         centres, counts = summarise(thumbnails(images.images), CLUSTERS, SUMMARY_SEED)
     metadata = {"name": name, "images": len(images.images), **describe_images(images, config)}
     if config.conditional:
@@ -127,7 +127,7 @@ def read_summary(file: File, shape: tuple[int, int, int]) -> SummaryPackets:
     """Returns the checked summary of images of this shape, from a summary file or a plan file."""
     centres_index = 1 if file.kind == "plan" else 0
     counts = file.read_packet(centres_index + 1, NONE, (CLUSTERS,))
-    if float(content(counts).min()) < 0:
+    if float(decode_packet(counts).min()) < 0:
         raise file.make_error("a count of images is negative")
     channels, height, width = thumbnail_shape(shape)
     centres = file.read_packet(centres_index, _CENTRES_CODEC, (CLUSTERS, channels * height * width))
@@ -136,7 +136,7 @@ def read_summary(file: File, shape: tuple[int, int, int]) -> SummaryPackets:
 
 def read_weights(plan: File) -> Tensor:
     """Returns a plan's sampling weight for each cluster of its node."""
-    weights = content(plan.read_packet(0, NONE, (CLUSTERS,)))
+    weights = decode_packet(plan.read_packet(0, NONE, (CLUSTERS,)))
     if float(weights.min()) < 0:
         raise plan.make_error("a weight is negative")
     return weights
@@ -180,7 +180,7 @@ def train(
     node_plan = read_plan(plan_file)
     node_plan = replace(node_plan, config=replace(node_plan.config, device=device))
     images = load_unprotected_images(data, read_conversion(plan_file, node_plan.shape))
-    say(f"{visible(node_plan.name)}: {in_a_line(images)}")
+    say(f"{escape_invisible(node_plan.name)}: {describe_dataset(images)}")
     if node_plan.classes:
         images = _relabel(images, node_plan.classes)
     out = prepare_output(out)
@@ -190,14 +190,14 @@ def train(
     config = _make_standalone_config(node_plan.config, images.name, run_folder, threads)
 
     session = make_session_id()
-    with claimed(run_folder, session, say), torch_threads(1):
+    with lock_folder(run_folder, session, say), use_torch_threads(1):
         expert = _build_expert(images, plan_file, node_plan)
         start = _find_start(run_folder, plan_file.digest)
         if start is not None:
             config = replace(config, resume=str(run_folder))
         run_data = RunData(parts=[expert.data], real=images, num_classes=len(node_plan.classes))
         algorithm = _SingleExpert(config, expert, plan_file.digest)
-        with Stop() as stop, torch_threads(threads):
+        with Stop() as stop, use_torch_threads(threads):
             training = Training(
                 config, run_data, algorithm, stop, start=start, session=session, offline_name=node_plan.name
             )
@@ -212,10 +212,10 @@ def _relabel(images: ImageData, classes: tuple[str, ...]) -> ImageData:
     for name in list_nonempty_classes(images):
         if name not in classes:
             raise DanceError(
-                f"the plan has no class {visible(name)}; give the same --data as for `dance by-hand "
+                f"the plan has no class {escape_invisible(name)}; give the same --data as for `dance by-hand "
                 "summary`, or start again with a summary of these images"
             )
-    return renumbered(images, classes)
+    return renumber_classes(images, classes)
 
 
 def _make_standalone_config(config: RunConfig, data_name: str, folder: Path, threads: int) -> RunConfig:
@@ -240,12 +240,12 @@ def _build_expert(images: ImageData, plan_file: File, plan: NodePlan) -> Expert:
     mismatch = _find_mismatch(images, expert.summary, plan_file, plan.shape)
     if mismatch is not None:
         raise DanceError(
-            f"the images in {visible(images.name)} are not those that {visible(plan.name)} has summarised: "
-            f"{mismatch}; give the same --data as for `dance by-hand summary` and the plan of this node, or "
-            "start again with a summary of these images"
+            f"the images in {escape_invisible(images.name)} are not those that {escape_invisible(plan.name)} "
+            f"has summarised: {mismatch}; give the same --data as for `dance by-hand summary` and the plan "
+            f"of this node, or start again with a summary of these images"
         )
     if plan.config.experts.plan != "none":
-        expert.follow(read_weights(plan_file))
+        expert.follow_plan(read_weights(plan_file))
     return expert
 
 
@@ -255,7 +255,7 @@ def _find_mismatch(
     """Says how the images differ from those that the plan was made for, or returns None."""
     plan_summary = read_summary(plan_file, plan_shape).decode()
     if images.shape != plan_shape:
-        return f"they are {shape_text(images.shape)}, and the plan is for {shape_text(plan_shape)}"
+        return f"they are {format_shape(images.shape)}, and the plan is for {format_shape(plan_shape)}"
     num_images = len(images.images)
     num_planned_images = plan_file.read_field("images", int)
     if num_images != num_planned_images:
@@ -282,9 +282,11 @@ def _write_generator(
     out: Path, expert: Expert, plan_file: File, plan: NodePlan, *, rounds: int, threads: int
 ) -> None:
     """Writes the generator file. Its weights are encoded with the seed that a connected run would use."""
-    with torch_threads(threads):
-        weight_change = expert.change(plan.codec)
-    packets = [encoded(weight_change, plan.codec, plan.config.seed, rounds, plan.number, f"{EXPERT}.{HUB}")]
+    with use_torch_threads(threads):
+        weight_change = expert.make_delta(plan.codec)
+    packets = [
+        encode_packet(weight_change, plan.codec, plan.config.seed, rounds, plan.number, f"{EXPERT}.{HUB}")
+    ]
     packets += [dance.encode(tensor, CODECS[name]) for name, tensor in expert.fitted.items()]
     metadata = plan.to_json()
     for name in CONVERSION_SETTINGS:
@@ -317,6 +319,6 @@ class _SingleExpert(Algorithm):
 
 def load_unprotected_images(data: str | Path | ImageData, config: RunConfig) -> ImageData:
     """Loads images for a method without noise. Raises DanceError if their folder has a privacy limit."""
-    images = data if isinstance(data, ImageData) else load(data, fit_of(config))
+    images = data if isinstance(data, ImageData) else load(data, make_image_fit(config))
     account.check([images.source], None)
     return images

@@ -1,7 +1,8 @@
 """The plan that the hub writes for a node of an offline run, and the checks with which it is read.
 
-Each node trains a generator, its expert, by its plan. The generator's file repeats the plan. `BY_HAND` names
-the settings that a plan holds. Files come from other sites, so readers raise DanceError for invalid content.
+Each node trains a generator, its expert, by its plan. The generator's file repeats the plan.
+`OFFLINE_PLAN_FIELDS` names the settings that a plan holds. Files come from other sites, so readers raise
+DanceError for invalid content.
 """
 
 from __future__ import annotations
@@ -11,20 +12,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.codecs import Codec
-from dance.data.images import shape_text
+from dance.data.images import format_shape
 from dance.errors import DanceError
 from dance.gan.by_hand.container import File
 from dance.gan.by_hand.fields import parse_name, read_classes, read_name, read_range, read_shape
 from dance.gan.config import MODELS, RunConfig
 from dance.gan.config.model_specs import model_of
-from dance.gan.config.settings import BY_HAND
+from dance.gan.config.settings import OFFLINE_PLAN_FIELDS
 from dance.gan.config.validation import validate
 from dance.gan.models.build import count_parameters, discriminator, generator, net_shape
 from dance.gan.models.gaussians import CODECS
 from dance.gan.models.painter import Fit, layout
-from dance.gan.nodes.network import codec_named, content
+from dance.gan.nodes.network import decode_packet, parse_image_codec
 
 _MAX_NODES = 10_000
 _MAX_PARAMETERS = 1 << 27
@@ -63,7 +64,7 @@ class NodePlan:
     @property
     def codec(self) -> Codec:
         """The codec of generators."""
-        return codec_named(self.config.codec_of("expert"), math.prod(self.shape))
+        return parse_image_codec(self.config.codec_of("expert"), math.prod(self.shape))
 
     def to_json(self) -> dict[str, Any]:
         """Returns the plan as the metadata of a file."""
@@ -76,7 +77,7 @@ class NodePlan:
             "share": self.share,
             "shape": list(self.shape),
             "range": None if self.value_range is None else list(self.value_range),
-            "settings": {name: settings[name] for name in BY_HAND},
+            "settings": {name: settings[name] for name in OFFLINE_PLAN_FIELDS},
         }
         if self.classes:
             metadata["classes"] = list(self.classes)
@@ -91,8 +92,8 @@ def read_plan(file: File) -> NodePlan:
     shape = read_shape(file)
     classes = read_classes(file)
     settings = file.read_field("settings", dict)
-    if set(settings) != set(BY_HAND):
-        raise file.make_error(f"settings that differ are {sorted(set(settings) ^ set(BY_HAND))}")
+    if set(settings) != set(OFFLINE_PLAN_FIELDS):
+        raise file.make_error(f"settings that differ are {sorted(set(settings) ^ set(OFFLINE_PLAN_FIELDS))}")
     try:
         config = RunConfig.from_json({**settings, "algorithm": "experts", "d_nodes": len(names)})
         config = replace(config, conditional=bool(classes), num_classes=len(classes))
@@ -115,7 +116,7 @@ def read_plan(file: File) -> NodePlan:
 def _check_setting_types(config: RunConfig) -> None:
     """Raises ValueError if a setting has another type than its default. An int may stand for a float."""
     defaults = RunConfig()
-    for name in BY_HAND:
+    for name in OFFLINE_PLAN_FIELDS:
         value = getattr(config, name)
         default = getattr(defaults, name)
         is_int_for_float = type(default) is float and type(value) is int
@@ -139,7 +140,7 @@ def check_offline_config(config: RunConfig, shape: Sequence[int]) -> None:
     num_parameters = max(count_parameters(builder, config, shape) for builder in (generator, discriminator))
     if num_parameters > _MAX_PARAMETERS:
         raise ValueError(
-            f"a network for images of {shape_text(shape)} has {num_parameters:,} parameters, and "
+            f"a network for images of {format_shape(shape)} has {num_parameters:,} parameters, and "
             f"{_MAX_PARAMETERS:,} are the most; make the summaries again with --image-size 32, or take "
             "smaller networks"
         )
@@ -155,7 +156,7 @@ def read_sketches(file: File, plan: NodePlan) -> Fit:
     shapes = layout(net_shape(plan.config, plan.shape)).shapes
     tensors = {}
     for index, (name, shape) in enumerate(shapes.items(), start=1):
-        tensors[name] = content(file.read_packet(index, CODECS[name], shape))
+        tensors[name] = decode_packet(file.read_packet(index, CODECS[name], shape))
     counts, labels = tensors["clusters"].T
     if tensors["clusters"].min() < 0 or not counts.any():
         raise file.make_error("its sketches count no images")
@@ -176,7 +177,7 @@ def index_by_name(files: Sequence[File]) -> dict[str, File]:
                 "give each node a --name of its own" if file.kind == "summary" else "join into another --out"
             )
             raise DanceError(
-                f"{visible(first_file.path)} and {visible(file.path)} are both the {file.noun} of "
-                f"{visible(name)}, and differ; leave out the older one, or {remedy}"
+                f"{escape_invisible(first_file.path)} and {escape_invisible(file.path)} are both the "
+                f"{file.noun} of {escape_invisible(name)}, and differ; leave out the older one, or {remedy}"
             )
     return {name: files_by_name[name] for name in sorted(files_by_name)}

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import torch
 
-from dance.base.threads import torch_threads
-from dance.base.write_text import digest, file_name, visible
+from dance.base.threads import use_torch_threads
+from dance.base.write_text import escape_invisible, hash_text, make_file_name
 from dance.errors import DanceError
 from dance.gan.algorithms.experts.experts import WEIGHT
 from dance.gan.algorithms.experts.hub import Hub
@@ -27,13 +27,13 @@ from dance.gan.by_hand.fields import CONVERSION_SETTINGS, read_classes, read_com
 from dance.gan.by_hand.node import SummaryPackets, read_summary
 from dance.gan.by_hand.node_plan import NodePlan, check_offline_config, index_by_name
 from dance.gan.config import RunConfig
-from dance.gan.config.defaults import with_model_defaults, with_rates
+from dance.gan.config.defaults import with_learning_rates, with_model_defaults
 from dance.gan.config.model_specs import model_of
-from dance.gan.config.settings import BY_HAND, refusal
-from dance.gan.models.build import doubt
-from dance.gan.models.gaussians import LEAST
+from dance.gan.config.settings import OFFLINE_PLAN_FIELDS, refusal
+from dance.gan.models.build import suitability_warning
+from dance.gan.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.network import HUB, NONE, encoded
+from dance.gan.nodes.network import HUB, NONE, encode_packet
 from dance.gan.output.progress import say
 
 _RUN_ID_LENGTH = 16
@@ -82,7 +82,7 @@ def plan(
     config = replace(config, conditional=bool(classes), num_classes=len(classes))
     config = with_model_defaults(config, named)
     check_offline_config(config, shape)
-    warning = doubt(config, shape)
+    warning = suitability_warning(config, shape)
     if warning:
         say(warning)
     # The run's id, the node's number and its share are filled in later.
@@ -117,7 +117,7 @@ def _write_plans(template: NodePlan, files: Sequence[File], folder: Path) -> dic
         metadata = node_plan.to_json()
         for name in ("images", *CONVERSION_SETTINGS):
             metadata[name] = file.metadata.get(name)
-        weights_packet = encoded(weights[number], NONE, config.seed, 0, HUB, f"{WEIGHT}.{number}")
+        weights_packet = encode_packet(weights[number], NONE, config.seed, 0, HUB, f"{WEIGHT}.{number}")
         write(paths[node_plan.name], "plan", metadata, [weights_packet, *summaries[number]])
     return paths
 
@@ -125,12 +125,12 @@ def _write_plans(template: NodePlan, files: Sequence[File], folder: Path) -> dic
 def _check_image_counts(config: RunConfig, names: Sequence[str], image_counts: Sequence[int]) -> None:
     """Raises ValueError if a node has too few images for the model, or for one batch."""
     min_count = min(image_counts)
-    if model_of(config).sketches and min_count < LEAST:
+    if model_of(config).sketches and min_count < MIN_CLUSTER_IMAGES:
         raise ValueError(
-            f"--model painter: a node has {min_count} images, and needs {LEAST}; plan without it"
+            f"--model painter: a node has {min_count} images, and needs {MIN_CLUSTER_IMAGES}; plan without it"
         )
     if min_count < config.batch_size:
-        name = visible(names[image_counts.index(min_count)])
+        name = escape_invisible(names[image_counts.index(min_count)])
         raise ValueError(
             f"--batch-size: {config.batch_size} images per batch, but {name} holds only {min_count}; use a "
             "smaller one"
@@ -141,7 +141,7 @@ def _compute_weights(hub: Hub, summaries: Mapping[int, SummaryPackets]) -> Mappi
     """Returns the sampling weights of each node's clusters. Planning also updates `hub.shares`."""
     if hub.config.experts.plan == "none":
         return dict.fromkeys(summaries, torch.ones(CLUSTERS))
-    with torch_threads(1):
+    with use_torch_threads(1):
         return hub.plan({number: packets.decode() for number, packets in summaries.items()})
 
 
@@ -156,10 +156,10 @@ def _derive_run_id(template: NodePlan, files: Sequence[File]) -> str:
 
 def _choose_paths(names: Sequence[str], folder: Path) -> dict[str, Path]:
     """Returns a path per node. Names that would give the same file name get a hash as a suffix."""
-    stems = [file_name(name, fallback="node") for name in names]
+    stems = [make_file_name(name, fallback="node") for name in names]
     paths = {}
     for name, stem in zip(names, stems, strict=True):
-        suffix = f"-{digest(name)}" if stems.count(stem) > 1 else ""
+        suffix = f"-{hash_text(name)}" if stems.count(stem) > 1 else ""
         paths[name] = folder / f"{stem}{suffix}.plan"
     return paths
 
@@ -173,9 +173,9 @@ def _merge_classes(files: Sequence[File], config: RunConfig) -> tuple[str, ...]:
         classes = read_classes(file)
         all_classes.extend(classes)
         if classes:
-            labelled_paths.append(visible(file.path))
+            labelled_paths.append(escape_invisible(file.path))
         else:
-            unlabelled_paths.append(visible(file.path))
+            unlabelled_paths.append(escape_invisible(file.path))
     if labelled_paths and unlabelled_paths:
         raise DanceError(
             f"{labelled_paths[0]} has labels, and {unlabelled_paths[0]} has none; make all summaries with "
@@ -194,12 +194,13 @@ def _make_run_config(config: RunConfig, num_nodes: int) -> RunConfig:
     defaults = RunConfig()
     implied_settings = (("algorithm", "experts"), ("d_nodes", num_nodes))
     for field in fields(RunConfig):
-        # A plan holds the settings `BY_HAND`. "out" is dropped, and "codec" gets a better message later.
-        if field.name in (*BY_HAND, "out", "codec"):
+        # A plan holds the settings `OFFLINE_PLAN_FIELDS`. "out" is dropped, and "codec" gets a better message
+        # later.
+        if field.name in (*OFFLINE_PLAN_FIELDS, "out", "codec"):
             continue
         value = getattr(config, field.name)
         if value != getattr(defaults, field.name) and (field.name, value) not in implied_settings:
             raise refusal(field.name, f"{value} is no setting that a plan brings to the nodes; drop it")
     if config.experts.plan == "features":  # Summaries hold thumbnails, which people can look at.
         config = replace(config, experts=replace(config.experts, plan="kinds"))
-    return with_rates(replace(config, algorithm="experts", d_nodes=num_nodes, out=None))
+    return with_learning_rates(replace(config, algorithm="experts", d_nodes=num_nodes, out=None))

@@ -21,27 +21,32 @@ import torch
 from torch import Tensor
 
 import dance
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.data import ImageData, load
-from dance.data.images import shape_text
+from dance.data.images import format_shape
 from dance.errors import DanceError
 from dance.gan.algorithms.moments import account
 from dance.gan.algorithms.moments.budget import LEAST_EPSILON
-from dance.gan.algorithms.moments.fit import root
+from dance.gan.algorithms.moments.fit import covariance_root
 from dance.gan.algorithms.moments.generator import Fitted, PrivateGenerator
 from dance.gan.algorithms.moments.hub import Hub
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw, from_system
 from dance.gan.algorithms.moments.stages import MOST_FREQUENCIES, MOST_PARTS, PrivacyParams
 from dance.gan.algorithms.moments.sums import dct_basis
-from dance.gan.algorithms.moments.terms import MOST_DELTA, params_of, settled, unprotected
+from dance.gan.algorithms.moments.terms import (
+    MOST_DELTA,
+    apply_implied_settings,
+    describe_unprotected,
+    params_of,
+)
 from dance.gan.by_hand.container import File, prepare_output, write
 from dance.gan.by_hand.fields import MAX_IMAGE_SIDE, check_name, describe_images, read_shape
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
 from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.network import FP16, NONE, content
-from dance.gan.nodes.node_data import FOLDERS, NodeData, check_labels, fit_of, hide_private_metadata
+from dance.gan.nodes.network import FP16, NONE, decode_packet
+from dance.gan.nodes.node_data import FOLDERS, NodeData, check_labels, hide_private_metadata, make_image_fit
 from dance.gan.output.progress import say
 from dance.gan.output.trained import RELATIVE
 
@@ -74,12 +79,12 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
         private("photos", "clinic-a", "clinic-a.private", RunConfig(epsilon=5))
     """
     check_name(name)
-    config = settled(replace(config, algorithm="moments", partition=FOLDERS, d_nodes=1))
+    config = apply_implied_settings(replace(config, algorithm="moments", partition=FOLDERS, d_nodes=1))
     validate(config, world_size=False)
     out = prepare_output(out)
     images = _load_labelled_images(data, config)
     params = params_of(replace(config, num_classes=images.num_classes), images.shape)
-    say(unprotected(images.shape, images.num_classes))
+    say(describe_unprotected(images.shape, images.num_classes))
     account.spend([images.source], params)
     mixture, counts = fit_locally(NodeData(images=images.images, labels=images.labels), params, seed=0)
 
@@ -107,18 +112,20 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
 
 def _load_labelled_images(data: str | Path | ImageData, config: RunConfig) -> ImageData:
     """Loads the images, and checks before any budget is spent that a file can hold their generator."""
-    images = data if isinstance(data, ImageData) else load(data, fit_of(config))
+    images = data if isinstance(data, ImageData) else load(data, make_image_fit(config))
     check_labels(images)
     images = hide_private_metadata(config, images)
     if images.labels is None:
-        raise DanceError(f"{visible(images.name)} has no labels; put each class into a folder of its own")
+        raise DanceError(
+            f"{escape_invisible(images.name)} has no labels; put each class into a folder of its own"
+        )
     if config.num_classes not in (0, images.num_classes):
         raise ValueError(f"--num-classes: the labels are not among 0 to {config.num_classes - 1}; drop it")
     if images.num_classes > _MAX_CLASSES or max(images.shape) > MAX_IMAGE_SIDE:
         raise DanceError(
-            f"{visible(images.name)} has {images.num_classes:,} classes of {shape_text(images.shape)}; "
-            f"at most {_MAX_CLASSES:,} and {MAX_IMAGE_SIDE} pixels per side fit: merge some, or add "
-            "--image-size"
+            f"{escape_invisible(images.name)} has {images.num_classes:,} classes of "
+            f"{format_shape(images.shape)}; at most {_MAX_CLASSES:,} and {MAX_IMAGE_SIDE} pixels per side "
+            f"fit: merge some, or add --image-size"
         )
     return images
 
@@ -171,8 +178,9 @@ def merge_private(files: Sequence[File]) -> tuple[PrivateGenerator, tuple[str, .
     for file in files:
         if _read_classes(file) != classes:
             raise DanceError(
-                f"{visible(file.path)} has other classes than {visible(files[0].path)}; leave one out, or "
-                "make it again with folders of the same names, empty ones where a class is missing"
+                f"{escape_invisible(file.path)} has other classes than {escape_invisible(files[0].path)}; "
+                f"leave one out, or make it again with folders of the same names, empty ones where a class "
+                f"is missing"
             )
     mixtures = []
     counts_by_node = []
@@ -183,7 +191,7 @@ def merge_private(files: Sequence[File]) -> tuple[PrivateGenerator, tuple[str, .
     for name, total_count in zip(classes, torch.stack(counts_by_node).sum(0), strict=True):
         if total_count <= 0:
             raise DanceError(
-                f"no node has enough images of class {visible(name)}; add the file of one that has"
+                f"no node has enough images of class {escape_invisible(name)}; add the file of one that has"
             )
     config = replace(_make_config(files), num_classes=len(classes))
     return PrivateGenerator(config, shape, _merge_mixtures(mixtures, counts_by_node, shape)), classes
@@ -195,7 +203,7 @@ def _make_config(files: Sequence[File]) -> RunConfig:
         file.read_field("epsilon", float, minimum=LEAST_EPSILON, maximum=_MAX_EPSILON) for file in files
     )
     delta = max(file.read_field("delta", float, minimum=0, maximum=MOST_DELTA) for file in files)
-    return settled(
+    return apply_implied_settings(
         RunConfig(epsilon=epsilon, delta=delta, partition=FOLDERS, d_nodes=len(files), simulate=True)
     )
 
@@ -221,18 +229,18 @@ def _read_mixture(file: File, shape: tuple[int, int, int], num_classes: int) -> 
         """Decodes a packet into the rows of the node's classes, and fills the other rows."""
         packet = file.read_packet(packet_index, FP16, (len(class_indices), *row_shape))
         rows = torch.full((num_classes, *row_shape), fill_value, dtype=torch.float64)
-        rows[class_indices] = content(packet).double()
+        rows[class_indices] = decode_packet(packet).double()
         return rows
 
     counts_packet = file.read_packet(_COUNTS, NONE, (len(class_indices),))
     counts = torch.zeros(num_classes, dtype=torch.float64)
-    counts[class_indices] = content(counts_packet).double().clamp(min=0)
+    counts[class_indices] = decode_packet(counts_packet).double().clamp(min=0)
     mixture = Fitted(
         # A class that the node lacks is never sampled from it; any positive shares will do.
         shares=read_class_rows(_SHARES, (num_parts,), fill_value=1.0),
         centres=read_class_rows(_CENTRES, (num_parts, num_directions)),
         factors=read_class_rows(_FACTORS, (num_parts, num_directions, num_directions)),
-        directions=content(file.read_packet(_DIRECTIONS, FP16, (numel, num_directions))).double(),
+        directions=decode_packet(file.read_packet(_DIRECTIONS, FP16, (numel, num_directions))).double(),
         rests=read_class_rows(_RESTS, (numel,)),
     )
     return mixture, counts
@@ -291,6 +299,6 @@ def _project_factors(factors_by_node: Sequence[Tensor], directions: Tensor) -> T
     covariances = torch.cat([projection @ projection.mT for projection in projections], 1)
     roots_by_class = []
     for class_covariances in covariances:
-        roots = [root(covariance) for covariance in class_covariances]
+        roots = [covariance_root(covariance) for covariance in class_covariances]
         roots_by_class.append(torch.stack(roots))
     return torch.stack(roots_by_class)

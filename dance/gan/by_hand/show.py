@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 from dance.base.files import write_atomic
-from dance.base.write_text import visible
-from dance.data.images import counted, shape_text
-from dance.gan.algorithms.experts.summary import LEAST, thumbnail_shape
+from dance.base.write_text import escape_invisible
+from dance.data.images import format_count, format_shape
+from dance.gan.algorithms.experts.summary import MIN_CLUSTER_SIZE, thumbnail_shape
 from dance.gan.by_hand.container import File, prepare_output, read
 from dance.gan.by_hand.fields import read_classes, read_name, read_shape
 from dance.gan.by_hand.gaussians import merge_gaussians
@@ -25,9 +25,9 @@ from dance.gan.by_hand.node import read_summary, read_weights
 from dance.gan.by_hand.node_plan import NodePlan, read_plan, read_sketches
 from dance.gan.by_hand.private import load_private
 from dance.gan.config import RunConfig
-from dance.gan.config.named_settings import flat
+from dance.gan.config.named_settings import flatten_settings
 from dance.gan.models.torch_defaults import plain_torch, rng
-from dance.gan.nodes.network import content
+from dance.gan.nodes.network import decode_packet
 from dance.gan.nodes.node import build_generator
 from dance.gan.output.pictures import column_names, columns_for, samples_png
 
@@ -71,13 +71,13 @@ def show(path: str | Path, picture: str | Path | None = None) -> str:
     if file.kind in ("summary", "plan", "generator"):
         classes = read_classes(file)
         if classes:
-            lines.append(f"  classes   {visible(', '.join(classes))}")
+            lines.append(f"  classes   {escape_invisible(', '.join(classes))}")
     lines.append(f"  size      {len(file.raw):,} bytes")
     if description.images is not None:
         column_classes = description.column_classes
         columns = columns_for(len(column_classes)) if column_classes else None
         write_atomic(picture, samples_png(description.images, columns, column_names(column_classes)))
-        lines.append(f"  picture   {visible(picture)}")
+        lines.append(f"  picture   {escape_invisible(picture)}")
     return "\n".join(lines)
 
 
@@ -98,8 +98,8 @@ def _describe_private(file: File) -> _Description:
     name = read_name(file)
     generator, classes = load_private(file)
     lines = [
-        f"private generator of {name}: {shape_text(read_shape(file))}",
-        f"  classes   {visible(', '.join(classes))}",
+        f"private generator of {name}: {format_shape(read_shape(file))}",
+        f"  classes   {escape_invisible(', '.join(classes))}",
         f"  privacy   epsilon {generator.config.epsilon:g}, delta {generator.config.delta:g} for each image",
     ]
     images = generator.sample(_SAMPLES_PER_COLUMN * columns_for(len(classes)))
@@ -113,7 +113,7 @@ def _describe_gaussians(file: File) -> _Description:
     counts, _ = fit["clusters"].T
     images = generator.sample(_SAMPLES_PER_COLUMN * columns_for(len(classes)))
     lines = [
-        f"Gaussians of {read_name(file)}: {shape_text(generator.shape)}",
+        f"Gaussians of {read_name(file)}: {format_shape(generator.shape)}",
         f"  clusters  {len(counts)}, of {counts.min():,.0f} to {counts.max():,.0f} images each",
     ]
     return _Description(lines, images, classes)
@@ -125,10 +125,10 @@ def _describe_summary(file: File) -> _Description:
     shape = read_shape(file)
     centres, counts = read_summary(file, shape).decode()
     num_images = file.read_field("images", int)
-    lines = [f"summary of {name}: {counted(num_images, 'image')}, {shape_text(shape)}"]
+    lines = [f"summary of {name}: {format_count(num_images, 'image')}, {format_shape(shape)}"]
     has_images = counts > 0
     if not has_images.any():
-        lines.append(f"  clusters  none, as it has fewer than {LEAST} images")
+        lines.append(f"  clusters  none, as it has fewer than {MIN_CLUSTER_SIZE} images")
         return _Description(lines, None)
     count_list = ", ".join(f"{count:,.0f}" for count in counts[has_images].tolist())
     lines.append(f"  clusters  {int(has_images.sum())}, with these numbers of images: {count_list}")
@@ -159,7 +159,7 @@ def _describe_generator(file: File) -> _Description:
     """Rebuilds the node's network, and draws samples of the classes that the node has."""
     plan = read_plan(file)
     g_node = build_generator(plan.config, plan.shape, 0)
-    weight_change = content(file.read_packet(0, plan.codec, (len(g_node.net.theta),)))
+    weight_change = decode_packet(file.read_packet(0, plan.codec, (len(g_node.net.theta),)))
     g_node.net.theta.add_(weight_change)
     sketches = read_sketches(file, plan)  # These are the Gaussians that `--model painter` starts from.
     g_node.fits = {0: sketches}
@@ -180,18 +180,18 @@ def _describe_generator(file: File) -> _Description:
 def _format_plan(kind: str, plan: NodePlan) -> list[str]:
     """Returns the first lines about a plan file or a generator file."""
     return [
-        f"{kind} of {visible(plan.name)}, node {plan.number} of {len(plan.names)}",
-        f"  nodes     {visible(', '.join(plan.names))}",
-        f"  images    {shape_text(plan.shape)}; it represents {plan.share:.1%} of all",
+        f"{kind} of {escape_invisible(plan.name)}, node {plan.number} of {len(plan.names)}",
+        f"  nodes     {escape_invisible(', '.join(plan.names))}",
+        f"  images    {format_shape(plan.shape)}; it represents {plan.share:.1%} of all",
         f"  settings  {_format_settings(plan)}",
     ]
 
 
 def _format_settings(plan: NodePlan) -> str:
     """Lists the settings that differ from the defaults, and always rounds and seed."""
-    defaults = flat(RunConfig().to_json())
+    defaults = flatten_settings(RunConfig().to_json())
     phrases = []
-    for name, value in flat(plan.to_json()["settings"]).items():
+    for name, value in flatten_settings(plan.to_json()["settings"]).items():
         if name in ("rounds", "seed") or value != defaults.get(name):
             phrases.append(f"{name} {value}")
-    return visible(", ".join(phrases))
+    return escape_invisible(", ".join(phrases))

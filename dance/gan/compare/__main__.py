@@ -6,27 +6,27 @@ import json
 import sys
 from pathlib import Path
 
-from dance.base.launch import DIVERGED, INTERRUPTED
-from dance.base.write_text import print_anything, visible
+from dance.base.launch import EXIT_DIVERGED, EXIT_INTERRUPTED
+from dance.base.write_text import escape_invisible, make_stdout_lenient
 from dance.errors import DanceError
 from dance.gan.compare.running import train_to_end
 from dance.gan.config import RunConfig
 
-_EXIT_CODES = {"done": 0, "diverged": DIVERGED, "begun": INTERRUPTED}
+_EXIT_CODES = {"done": 0, "diverged": EXIT_DIVERGED, "begun": EXIT_INTERRUPTED}
 
 
 def main(arguments: list[str]) -> int:
     """Trains the run whose config file is the first argument, and returns the exit code."""
-    print_anything()  # characters that the log's encoding lacks must not fail the run
+    make_stdout_lenient()  # characters that the log's encoding lacks must not fail the run
     try:
         config_text = Path(arguments[0]).read_text(encoding="utf-8")
         config = RunConfig.from_json(json.loads(config_text))
         state = train_to_end(config)
         return _EXIT_CODES[state]
     except KeyboardInterrupt:
-        return INTERRUPTED
+        return EXIT_INTERRUPTED
     except (DanceError, ValueError) as error:
-        print(f"dance: {visible(error, lines=True)}", flush=True)
+        print(f"dance: {escape_invisible(error, lines=True)}", flush=True)
         return 1
 
 

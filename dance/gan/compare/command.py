@@ -19,8 +19,8 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
 
-from dance.base.files import claimed
-from dance.base.write_text import in_terminal, print_rows, visible
+from dance.base.files import lock_folder
+from dance.base.write_text import escape_invisible, print_rows, to_rich_text
 from dance.errors import DanceError
 from dance.gan.compare import report
 from dance.gan.compare.contents import Contents, build_contents
@@ -119,7 +119,7 @@ def compare(config: CompareConfig, words: Sequence[str], named: Collection[str] 
             contents = build_contents(_sort_results(results, runs), command)
             report.write(contents, out)
 
-    with claimed(out, uuid.uuid4().hex, say):  # keeps other commands out of the folder
+    with lock_folder(out, uuid.uuid4().hex, say):  # keeps other commands out of the folder
         outcome = execute(runs, jobs=config.jobs, after=record_result)
     mute()  # the terminal may have been closed meanwhile
 
@@ -144,13 +144,13 @@ def compare(config: CompareConfig, words: Sequence[str], named: Collection[str] 
 
 def _warn_of_unused_settings(runs: Sequence[PlannedRun], seed: int) -> None:
     """Warns of each method's settings that have no effect; once, by its run with `seed`."""
-    from dance.gan.runner.resolving import without_effect
+    from dance.gan.runner.resolving import list_ineffective_settings
 
     for run in runs:
         if run.seed != seed or run.method.rival:
             continue
-        for warning in without_effect(run.config, run.method.changes):
-            _LOG.warning("warning: %s: %s", visible(run.method.label), warning)
+        for warning in list_ineffective_settings(run.config, run.method.changes):
+            _LOG.warning("warning: %s: %s", escape_invisible(run.method.label), warning)
 
 
 def _sort_results(results: dict[str, Finished], runs: Sequence[PlannedRun]) -> list[Finished]:
@@ -250,16 +250,16 @@ def compare_folders(config: FoldersConfig) -> None:
 
 def print_table(contents: Contents, out: Path) -> None:
     """Prints the results, and where the report is."""
-    print(visible(contents.lead))
+    print(escape_invisible(contents.lead))
     rows = []
     for label, cells in contents.results.rows.items():
-        row = [in_terminal(label)]
+        row = [to_rich_text(label)]
         for cell in cells:
             style = "bold" if cell.is_best else ""
-            row.append(in_terminal(cell.text, style))
+            row.append(to_rich_text(cell.text, style))
         rows.append(row)
     print_rows(["method", *contents.results.columns], rows)
-    print(visible(f"report: {out / 'report.html'}, {out / 'report.md'}"))
+    print(escape_invisible(f"report: {out / 'report.html'}, {out / 'report.md'}"))
 
 
 def label_runs(runs: Sequence[Finished]) -> list[Finished]:

@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any
 
 import dance
-from dance.base.threads import usable_cores
-from dance.data.images import counted
+from dance.base.threads import count_usable_cores
+from dance.data.images import format_count
 from dance.gan.compare.curves import MEGABYTES, ROUNDS, VIRTUAL, WALL, Axis
 from dance.gan.compare.folder import Finished, by_label
 from dance.gan.compare.tables import ResultTable, build_equal_bytes_table, build_results_table
 from dance.gan.config import RunConfig
-from dance.gan.config.named_settings import flat
+from dance.gan.config.named_settings import flatten_settings
 
 # These are not settings of a method, or the report names them elsewhere.
 _NOT_LISTED = ("out", "resume", "seed", "algorithm", "checkpoint_every")
@@ -82,11 +82,11 @@ def build_contents(runs: Sequence[Finished], command: str, references: Sequence[
 
 def _compose_lead(runs: Sequence[Finished]) -> str:
     """Returns a sentence such as "2 methods, 4 D-Nodes, data split iid, seeds 0, 1, budget 500 rounds."."""
-    clauses = [counted(len(by_label(runs)), "method")]
+    clauses = [format_count(len(by_label(runs)), "method")]
     # Folders of `dance train` may differ in settings that the runs of a comparison share.
     d_nodes = _common_setting(runs, "d_nodes")
     if d_nodes:
-        clauses.append(counted(d_nodes, "D-Node"))
+        clauses.append(format_count(d_nodes, "D-Node"))
     partition = _common_setting(runs, "partition")
     if partition:
         clauses.append(f"data split {partition}")
@@ -131,7 +131,7 @@ def _describe_machine() -> dict[str, str]:
 
     return {
         "CPU": _read_cpu_name(),
-        "cores": str(usable_cores()),
+        "cores": str(count_usable_cores()),
         "dance": dance.__version__,
         "torch": str(torch.__version__),
         "Python": platform.python_version(),
@@ -177,9 +177,10 @@ def _describe_budget(runs: Sequence[Finished]) -> str:
 
 def _list_settings(runs: Sequence[Finished]) -> list[tuple[str, str]]:
     """Returns the non-default settings: a row per common setting, and then a row per method for the rest."""
-    defaults = flat(RunConfig().to_json())
+    defaults = flatten_settings(RunConfig().to_json())
     settings_by_label = {
-        label: flat(method_runs[0].config.to_json()) for label, method_runs in by_label(runs).items()
+        label: flatten_settings(method_runs[0].config.to_json())
+        for label, method_runs in by_label(runs).items()
     }
     names = [*_ALWAYS_LISTED, *defaults]
     for settings in settings_by_label.values():

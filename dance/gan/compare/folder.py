@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from dance.base.write_text import in_shell
+from dance.base.write_text import quote_for_shell
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
-from dance.gan.config.settings import WHERE_AND_WHEN
+from dance.gan.config.settings import OUTPUT_AND_BUDGET_FIELDS
 from dance.gan.output import checkpoint
 from dance.gan.output.report import read_metrics, write_file
 
@@ -102,7 +102,8 @@ def read_run(folder: Path, label: str | None = None) -> Finished:
     lines = read_metrics(folder / "metrics.jsonl")
     if not (summary or divergence or lines):
         raise DanceError(
-            f"compare: the run in {folder} has no result; resume it: dance train --resume {in_shell(folder)}"
+            f"compare: the run in {folder} has no result; resume it: dance train --resume "
+            f"{quote_for_shell(folder)}"
         )
     if not summary and lines:
         summary = lines[-1]
@@ -134,7 +135,7 @@ def without_limits(config: RunConfig) -> RunConfig:
     """Returns the config with defaults for the settings that do not affect a round: budgets and output."""
     defaults = RunConfig()
     # A budget in `sized_by` does affect the rounds: it determines the size of the messages.
-    names = set(WHERE_AND_WHEN) - set(config.spec.sized_by)
+    names = set(OUTPUT_AND_BUDGET_FIELDS) - set(config.spec.sized_by)
     overrides = {name: getattr(defaults, name) for name in names}
     return dataclasses.replace(config, **overrides)
 

@@ -1,6 +1,6 @@
 """Plans the runs of a comparison: it parses methods from texts, TOML or JSON, and pairs each with each seed.
 
-Settings have dotted names such as "flgan.epochs"; `kinds_by_name()` maps all valid names to their types. A
+Settings have dotted names such as "flgan.epochs"; `setting_types()` maps all valid names to their types. A
 `source` is the text or the place in a file that a method comes from, for error messages.
 """
 
@@ -12,16 +12,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, get_args
 
-from dance.base.read_text import located, read_json, read_toml
-from dance.base.write_text import digest, file_name
+from dance.base.read_text import add_error_context, read_json, read_toml
+from dance.base.write_text import hash_text, make_file_name
 from dance.gan.config import ALGORITHMS, RunConfig
 from dance.gan.config.defaults import with_model_defaults
 from dance.gan.config.named_settings import (
     describe_unknown_setting,
-    flat,
-    kinds_by_name,
+    flatten_settings,
+    parse_setting,
     set_by_name,
-    value_of,
+    setting_types,
 )
 from dance.gan.config.specs import ALIASES, Algorithm
 from dance.gan.config.validation import validate
@@ -57,8 +57,8 @@ class Method:
     @property
     def slug(self) -> str:
         """The name of its folder."""
-        name = file_name(self.label, fallback="method")
-        return f"{name}-{digest(self.label)}" if self.marked else name
+        name = make_file_name(self.label, fallback="method")
+        return f"{name}-{hash_text(self.label)}" if self.marked else name
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,7 +86,9 @@ def plan(
     `base` has the common settings, and `named` lists those of them that count even at their defaults.
     Raises ValueError for a config that cannot run, before any run starts.
     """
-    from dance.gan.algorithms.moments.terms import settled  # it needs torch, which --help does not
+    from dance.gan.algorithms.moments.terms import (
+        apply_implied_settings,
+    )  # it needs torch, which --help does not
 
     if not seeds or len(set(seeds)) != len(seeds):
         raise ValueError(f"compare: --seeds: expected different seeds, got {list(seeds)}")
@@ -99,7 +101,7 @@ def plan(
             if not config.spec.private:  # a common --epsilon is meant only for private methods
                 config = dataclasses.replace(config, epsilon=None, secure_sums=False, public_test=False)
             # Apply the defaults of privacy and of the model now, so that the config equals the saved one.
-            config = settled(config)
+            config = apply_implied_settings(config)
             config = with_model_defaults(config, {*named, *method.changes})
             validate(config)
             runs.append(PlannedRun(method=method, seed=seed, config=config))
@@ -176,7 +178,7 @@ def _parse_method_text(text: str) -> Method:
     for piece in pieces:
         name, equals_sign, value = piece.partition("=")
         name = name.strip().replace("-", "_")
-        looks_like_setting = name == "label" or name in kinds_by_name() or "." in name
+        looks_like_setting = name == "label" or name in setting_types() or "." in name
         if equals_sign and looks_like_setting:
             if name in settings:
                 raise ValueError(f"compare: {text!r}: {name} is given twice; keep one of them")
@@ -193,7 +195,11 @@ def _parse_method_table(table: object, source: str) -> Method:
     """Parses one entry of a file's list `methods`."""
     if not isinstance(table, Mapping) or "algorithm" not in table:
         raise ValueError(f"compare: {source}: every method needs an `algorithm`, got {table!r}")
-    settings = {name.replace("-", "_"): value for name, value in flat(table).items() if name != "algorithm"}
+    settings = {
+        name.replace("-", "_"): value
+        for name, value in flatten_settings(table).items()
+        if name != "algorithm"
+    }
     return _build_method(str(table["algorithm"]), settings, source)
 
 
@@ -204,7 +210,7 @@ def _build_method(algorithm: str, settings: Mapping[str, Any], source: str) -> M
             f"compare: {source!r}: unknown algorithm {algorithm!r}; choose from {', '.join(ALGORITHMS)}"
         )
     algorithm = ALIASES.get(algorithm, algorithm)
-    hints = kinds_by_name()
+    hints = setting_types()
     changes = {}
     for name, value in settings.items():
         if name == "label":
@@ -213,7 +219,7 @@ def _build_method(algorithm: str, settings: Mapping[str, Any], source: str) -> M
             raise ValueError(f"compare: {source!r}: {describe_unknown_setting(name)}")
         if name in _COMMON_SETTINGS:
             raise ValueError(f"compare: {source!r}: {name} is common to all methods; give it as a flag")
-        changes[name] = value_of(name, value, hints[name], f"compare: {source!r}")
+        changes[name] = parse_setting(name, value, hints[name], f"compare: {source!r}")
     label = _clean_label(settings.get("label"), source)
     if not label:
         label = _default_label(algorithm, changes)
@@ -245,13 +251,13 @@ def _read_method_tables(path: Path) -> list[object]:
     """Returns the list `methods` of a TOML or JSON file; a JSON file may also be just that list."""
     if not path.exists():
         raise ValueError(f"compare: {path} does not exist; it would hold a list of methods")
-    with located("compare: "):
+    with add_error_context("compare: "):
         values = read_json(path, _MAX_FILE_NBYTES) if path.suffix.lower() == ".json" else read_toml(path)
     tables = values.get("methods") if isinstance(values, Mapping) else values
     if not isinstance(tables, list):
         raise ValueError(f"compare: {path}: expected a list `methods`, got {type(tables).__name__}")
     if isinstance(values, Mapping):
-        stray_names = {"seeds", "jobs", *kinds_by_name()} & set(values)
+        stray_names = {"seeds", "jobs", *setting_types()} & set(values)
         if stray_names:
             raise ValueError(
                 f"compare: {path}: {min(stray_names)!r} beside the list `methods` does nothing; give it as a "

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dance.base.launch import DIVERGED, INTERRUPTED
-from dance.base.write_text import in_terminal, visible
+from dance.base.launch import EXIT_DIVERGED, EXIT_INTERRUPTED
+from dance.base.write_text import escape_invisible, to_rich_text
 from dance.gan.compare.folder import share_done
 from dance.gan.compare.plan import PlannedRun
 from dance.gan.output.report import read_metrics
@@ -23,7 +23,11 @@ if TYPE_CHECKING:
 
 _MAX_START_SHARE = 0.9  # the remainder of a nearly finished run gives a poor estimate
 _MIN_PROGRESS = 0.02  # an active run must have gained this share before its time is extrapolated
-_OUTCOMES = {0: "done", DIVERGED: "diverged: NaN or infinity", INTERRUPTED: "stopped; resumes next time"}
+_OUTCOMES = {
+    0: "done",
+    EXIT_DIVERGED: "diverged: NaN or infinity",
+    EXIT_INTERRUPTED: "stopped; resumes next time",
+}
 
 
 @dataclass(frozen=True)
@@ -127,17 +131,19 @@ class RunBars:
     def begin(self, run: PlannedRun) -> None:
         """Adds the bar of a run."""
         self._estimate.begin(run)
-        self._tasks[run.folder] = self._bars.add_task(visible(run.name), total=run.config.rounds, text="")
+        self._tasks[run.folder] = self._bars.add_task(
+            escape_invisible(run.name), total=run.config.rounds, text=""
+        )
 
     def end(self, run: PlannedRun, exit_code: int) -> None:
         """Removes the bar of a run, and prints its outcome."""
-        if exit_code in (0, DIVERGED):
+        if exit_code in (0, EXIT_DIVERGED):
             self._estimate.end(run)
         self._num_ended += 1
         self._bars.remove_task(self._tasks.pop(run.folder))
         outcome = _OUTCOMES.get(exit_code, "failed")
         progress = f"{self._num_ended} of {self._num_runs}{self._estimate.format_suffix()}"
-        self._bars.console.print(in_terminal(f"{visible(run.name)}: {outcome}  ({progress})"))
+        self._bars.console.print(to_rich_text(f"{escape_invisible(run.name)}: {outcome}  ({progress})"))
 
     def update(self) -> None:
         """Moves each bar to its run's latest evaluation."""

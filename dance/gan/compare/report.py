@@ -1,8 +1,8 @@
 """Writes the files of a comparison: report.html, report.md with the same numbers, and compare.json.
 
-Runs with the same label are the seeds of one method. Labels and settings come from the user, so `visible`
-escapes their control characters and `in_markdown` their markup. jinja2 and PIL are optional, and are imported
-where they are needed.
+Runs with the same label are the seeds of one method. Labels and settings come from the user, so
+`escape_invisible` escapes their control characters and `escape_markdown` their markup. jinja2 and PIL are
+optional, and are imported where they are needed.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dance.base import charts
-from dance.base.files import make_folder, plain, write_atomic
-from dance.base.write_text import address, in_markdown, markdown_code, visible
+from dance.base.files import make_folder, to_json_value, write_atomic
+from dance.base.write_text import escape_invisible, escape_markdown, format_code_block, path_to_url
 from dance.gan.compare.contents import Contents
 from dance.gan.compare.curves import curves_of
 from dance.gan.compare.folder import Finished, by_label
@@ -51,16 +51,20 @@ def write(contents: Contents, out: Path) -> None:
         {"label": run.label, "diverged": run.diverged, "folder": relpath(run.folder, out), **run.summary}
         for run in contents.runs
     ]
-    json_text = json.dumps(plain(rows), indent=2) + "\n"
+    json_text = json.dumps(to_json_value(rows), indent=2) + "\n"
     write_atomic(out / "compare.json", json_text.encode())
 
 
 def render_markdown(contents: Contents, out: Path) -> str:
     """Returns report.md, whose links to images are relative to the folder `out`."""
-    paragraphs = [f"# {in_markdown(contents.title)}", in_markdown(contents.lead), in_markdown(contents.note)]
+    paragraphs = [
+        f"# {escape_markdown(contents.title)}",
+        escape_markdown(contents.lead),
+        escape_markdown(contents.note),
+    ]
     paragraphs.append(_markdown_table(contents.results))
     if contents.diverged:
-        divergences = [f"{in_markdown(label)} ({seeds})" for label, seeds in contents.diverged.items()]
+        divergences = [f"{escape_markdown(label)} ({seeds})" for label, seeds in contents.diverged.items()]
         paragraphs.append(f"Ended in NaN or infinity: {'; '.join(divergences)}.")
     if contents.at_bytes.rows:
         paragraphs += ["## FID at equal bytes", "The last evaluation within each number of bytes per D-Node."]
@@ -70,16 +74,22 @@ def render_markdown(contents: Contents, out: Path) -> str:
     for label, method_runs in by_label(contents.runs).items():
         run = _find_run_with_file(method_runs, "samples.png")
         if run is not None:
-            caption = in_markdown(label)
-            url = address(relpath(run.folder / "samples.png", out))
+            caption = escape_markdown(label)
+            url = path_to_url(relpath(run.folder / "samples.png", out))
             pictures.append(f"{caption}:\n\n![{caption}]({url})")
     if pictures:
         paragraphs += ["## Generated images", *pictures]
 
-    settings = [f"- {in_markdown(name)}: {in_markdown(value)}" for name, value in contents.settings]
+    settings = [f"- {escape_markdown(name)}: {escape_markdown(value)}" for name, value in contents.settings]
     paragraphs += ["## Settings", "\n".join(settings)]
-    paragraphs.append(in_markdown("; ".join(f"{name} {value}" for name, value in contents.machine.items())))
-    paragraphs += ["## Command", markdown_code(contents.command), "Curves and class histograms: report.html."]
+    paragraphs.append(
+        escape_markdown("; ".join(f"{name} {value}" for name, value in contents.machine.items()))
+    )
+    paragraphs += [
+        "## Command",
+        format_code_block(contents.command),
+        "Curves and class histograms: report.html.",
+    ]
     return "\n\n".join(paragraphs) + "\n"
 
 
@@ -89,7 +99,7 @@ def _markdown_table(table: ResultTable) -> str:
     rows = [header, alignments]
     for label, cells in table.rows.items():
         texts = [f"**{cell.text}**" if cell.is_best else cell.text for cell in cells]
-        rows.append([in_markdown(label), *texts])
+        rows.append([escape_markdown(label), *texts])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
@@ -120,7 +130,7 @@ def render_html(contents: Contents) -> str:
         shares=_average_class_shares(contents.runs),
         spans=spans_by_label,
         palette=_assign_css_classes(codecs),
-        command=visible(contents.command, lines=True),
+        command=escape_invisible(contents.command, lines=True),
         charts=charts,
         curves_of=curves_of,
         zip=zip,
@@ -129,7 +139,7 @@ def render_html(contents: Contents) -> str:
 
 def _escape_control_characters(value: object) -> object:
     """Filters every value that the template prints, unless it is marked as HTML already."""
-    return value if hasattr(value, "__html__") else visible(value)
+    return value if hasattr(value, "__html__") else escape_invisible(value)
 
 
 def _collect_pictures(runs: Sequence[Finished]) -> list[_Picture]:

@@ -13,15 +13,15 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from dance.base.files import make_folder, writing
-from dance.base.launch import DIVERGED, INTERRUPTED, command, noted_signals
-from dance.base.write_text import visible
+from dance.base.files import explain_write_errors, make_folder
+from dance.base.launch import EXIT_DIVERGED, EXIT_INTERRUPTED, collect_stop_signals, make_child_command
+from dance.base.write_text import escape_invisible
 from dance.errors import DanceError, NonFiniteError
 from dance.gan.compare.folder import DIVERGED_FILE, State, mark_diverged, state_of
 from dance.gan.compare.plan import PlannedRun
 from dance.gan.compare.progress import Estimate, RunBars
 from dance.gan.config import RunConfig
-from dance.gan.config.named_settings import kinds_by_name
+from dance.gan.config.named_settings import setting_types
 
 _LOG_FILE = "log.txt"
 _POLL_S = 0.2
@@ -93,7 +93,7 @@ def train_to_end(config: RunConfig) -> State:
             else:
                 (folder / DIVERGED_FILE).unlink(missing_ok=True)  # of a run with other settings
                 # The plan has applied all defaults, so every setting counts as named by the user.
-                result = train(config, named=kinds_by_name())
+                result = train(config, named=setting_types())
             if result.interrupted:
                 return "begun"
     except NonFiniteError as error:
@@ -106,7 +106,10 @@ def _run_sequentially(runs: Sequence[PlannedRun], after: Callable[[PlannedRun, b
     estimate = Estimate(runs, jobs=1)
     failures: dict[str, str] = {}
     for number, run in enumerate(runs, start=1):
-        print(f"\nrun {number} of {len(runs)}: {visible(run.name)}{estimate.format_suffix()}", flush=True)
+        print(
+            f"\nrun {number} of {len(runs)}: {escape_invisible(run.name)}{estimate.format_suffix()}",
+            flush=True,
+        )
         estimate.begin(run)
         try:
             state = train_to_end(run.config)
@@ -117,7 +120,7 @@ def _run_sequentially(runs: Sequence[PlannedRun], after: Callable[[PlannedRun, b
             if not (isinstance(error, DanceError) or run.method.rival):
                 raise
             failures[run.name] = str(error)
-            print(f"failed: {visible(error, lines=True)}", flush=True)
+            print(f"failed: {escape_invisible(error, lines=True)}", flush=True)
             continue
         if state == "begun":
             return Ended(interrupted=True, failures=failures)
@@ -141,7 +144,7 @@ def _run_in_parallel(
             job.process.send_signal(signal_number)
 
     # `signals` is a list that grows by each signal that this process receives.
-    with noted_signals() as signals, contextlib.ExitStack() as stack, RunBars(runs, max_jobs) as bars:
+    with collect_stop_signals() as signals, contextlib.ExitStack() as stack, RunBars(runs, max_jobs) as bars:
         stack.callback(signal_jobs, signal.SIGINT)  # no process is left behind, whatever ends the loop
         num_forwarded = 0
         while jobs or (pending_runs and not signals):
@@ -162,9 +165,9 @@ def _run_in_parallel(
                     continue
                 jobs.remove(job)
                 bars.end(job.run, exit_code)
-                if exit_code in (0, DIVERGED):
+                if exit_code in (0, EXIT_DIVERGED):
                     after(job.run, True)
-                elif exit_code != INTERRUPTED and not signals:
+                elif exit_code != EXIT_INTERRUPTED and not signals:
                     failures[job.run.name] = _last_log_line(job.run)
             bars.update()
     return Ended(interrupted=bool(signals), failures=failures)
@@ -176,14 +179,14 @@ def _start_process(run: PlannedRun) -> subprocess.Popen[bytes]:
     # A process of its own, not a thread: torch's threads and Ctrl-C belong to a process.
     thread_env = {"OMP_NUM_THREADS": str(run.config.threads)}
     with (
-        writing(run.folder / _LOG_FILE),
+        explain_write_errors(run.folder / _LOG_FILE),
         open(run.folder / _LOG_FILE, "ab") as log,
         tempfile.TemporaryFile() as config_file,
     ):
         config_file.write(json.dumps(run.config.to_json()).encode())
         config_file.flush()
         return subprocess.Popen(
-            command("dance.gan.compare", [f"/dev/fd/{config_file.fileno()}"]),
+            make_child_command("dance.gan.compare", [f"/dev/fd/{config_file.fileno()}"]),
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=subprocess.STDOUT,

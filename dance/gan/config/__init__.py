@@ -86,7 +86,7 @@ EXPERIMENTAL = (
 AUTO = "auto"  # the value of `resume` that resumes `out` if it has a checkpoint
 _PATH_FIELDS = ("data", "out", "resume", "table")
 # Images of so few elements are points in the plane, for which the 16 levels of int4 are too few.
-POINT = 2
+POINT_NUMEL = 2
 # The bounds of the block size of an int8 or sign packet (docs/format.md).
 MIN_BLOCK = 32
 MAX_BLOCK = 4096
@@ -348,7 +348,7 @@ class RunConfig:
         if kind == "g-gradient" and self.acgan.g_sync == "exact":
             return "none"
         name = MESSAGE_NAMES.get(kind, kind)  # the kind as `codecs` names it
-        default = "int8" if name == "image" and image_numel <= POINT else self.spec.codecs[name]
+        default = "int8" if name == "image" and image_numel <= POINT_NUMEL else self.spec.codecs[name]
         if self.codec:
             return self.codec
         if self.codecs.get(name):

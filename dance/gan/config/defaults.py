@@ -13,12 +13,12 @@ from typing import Any
 
 from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import MODEL_SPECS, model_of
-from dance.gan.config.named_settings import flat
+from dance.gan.config.named_settings import flatten_settings
 from dance.gan.config.settings import AlgorithmSettings
 from dance.gan.config.specs import SPECS, Algorithm
 
 # The settings by which a user asks for networks that train over many rounds, rather than for Gaussians.
-OF_NETWORKS = frozenset(SPECS["gaussians"].ignores) | {
+NETWORK_SETTINGS = frozenset(SPECS["gaussians"].ignores) | {
     "rounds",
     "evaluate_every",
     "evaluate_at",
@@ -31,10 +31,10 @@ _LAYOUT_SETTINGS = {"layout", "acgan.g_sync", "acgan.sync_period", "acgan.switch
 _IMAGE_CODEC_SETTINGS = {"codec", "image_codec", "feedback_codec"}
 
 
-def changed(config: RunConfig) -> dict[str, Any]:
+def non_default_settings(config: RunConfig) -> dict[str, Any]:
     """Returns the settings that differ from their defaults, by name."""
-    defaults = flat(RunConfig().to_json())
-    settings = flat(config.to_json())
+    defaults = flatten_settings(RunConfig().to_json())
+    settings = flatten_settings(config.to_json())
     return {name: value for name, value in settings.items() if value != defaults.get(name)}
 
 
@@ -44,7 +44,7 @@ def with_model_defaults(config: RunConfig, named: Collection[str] = ()) -> RunCo
     `named` lists the settings that the user has named, perhaps with their default values.
     """
     model = model_of(config)
-    explicit_names = {*named, *changed(config)}
+    explicit_names = {*named, *non_default_settings(config)}
     if model.gossip_period:
         config = _with_gossip_defaults(config, model.gossip_period, explicit_names)
 
@@ -67,7 +67,7 @@ def _with_gossip_defaults(config: RunConfig, period: int, explicit_names: set[st
     return config
 
 
-def with_rates(config: RunConfig) -> RunConfig:
+def with_learning_rates(config: RunConfig) -> RunConfig:
     """Returns the config of a new run with its algorithm's learning rates in place of unset ones."""
     rate = config.spec.learning_rates.get(config.model)
     if rate is None:
@@ -93,7 +93,7 @@ def default_text(field: Field[Any], value: str) -> str:
     algorithms = _algorithms_selected_by(name)
     if algorithms:
         clauses = [f"default for {' and '.join(algorithms)}: {value}"]
-    elif name in OF_NETWORKS:
+    elif name in NETWORK_SETTINGS:
         clauses = [f"default for networks: {value}"]
     else:
         clauses = [f"default: {value}"]
@@ -102,7 +102,7 @@ def default_text(field: Field[Any], value: str) -> str:
         algorithm: Algorithm = algorithms[0] if algorithms else "ac-gan"
         for model in MODEL_SPECS:
             config = with_model_defaults(RunConfig(model=model, algorithm=algorithm))
-            model_default = changed(config).get(name)
+            model_default = non_default_settings(config).get(name)
             if model_default is not None:
                 clauses.append(f"with --model {model}: {model_default}")
     return "; ".join(clauses)

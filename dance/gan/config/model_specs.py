@@ -52,7 +52,7 @@ class ModelSpec:
         channels, *sides = image_shape
         return channels in (1, 3) and all(side in self.sides for side in sides)
 
-    def refused(self, config: Config) -> str | None:
+    def find_unsupported_flag(self, config: Config) -> str | None:
         """Returns the first flag of the config that it does not support, or None."""
         for flag, is_used in self.unsupported(config).items():
             if is_used:
@@ -119,7 +119,7 @@ MODEL_SPECS: Mapping[str, ModelSpec] = {
     ),
 }
 CUSTOM = ModelSpec(module=None)
-FOR_PHOTOGRAPHS = MODEL_SPECS[PAINTER]
+PAINTER_SPEC = MODEL_SPECS[PAINTER]
 
 
 def model_of(config: Config) -> ModelSpec:
@@ -137,7 +137,7 @@ def discriminator_of(config: Config) -> ModelSpec:
     return MODEL_SPECS.get(config.discriminator or config.model, CUSTOM)
 
 
-def sizing(config: Config) -> set[str]:
+def network_argument_settings(config: Config) -> set[str]:
     """Returns the settings that the run's built-in networks take as arguments."""
     g_settings = generator_of(config).g_arguments.values()
     d_settings = discriminator_of(config).d_arguments.values()

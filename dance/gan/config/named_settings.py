@@ -22,7 +22,7 @@ _TYPE_DESCRIPTIONS = {int: "a whole number", float: "a number", bool: "true or f
 _RUN_CONFIG_FILE = "config.json"  # a run saves its settings under this name
 
 
-def flat(settings: Mapping[str, Any]) -> dict[str, Any]:
+def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Flattens one level of nested settings to dotted names."""
     flat_settings = {}
     for name, value in settings.items():
@@ -36,13 +36,13 @@ def flat(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def describe_unknown_setting(name: str) -> str:
     """Returns the error text for an unknown setting, with the closest valid name."""
-    matches = difflib.get_close_matches(name, kinds_by_name(), n=1)
+    matches = difflib.get_close_matches(name, setting_types(), n=1)
     hint = f"did you mean {matches[0]!r}?" if matches else "`dance train --help` lists the settings"
     return f"unknown setting {name!r}; {hint}"
 
 
 @cache
-def kinds_by_name() -> dict[str, Any]:
+def setting_types() -> dict[str, Any]:
     """Returns the type of every setting by its dotted name."""
     return dict(_walk_fields(RunConfig, ""))
 
@@ -61,7 +61,7 @@ def _walk_fields(config_class: Any, prefix: str) -> Iterator[tuple[str, Any]]:
             yield prefix + field.name, hint
 
 
-def value_of(name: str, value: Any, hint: Any, source: str) -> Any:
+def parse_setting(name: str, value: Any, hint: Any, source: str) -> Any:
     """Returns a setting's value as the JSON value that its type `hint` asks for, parsing strings.
 
     Raises ValueError, beginning with `source` and `name`, if the value does not fit.
@@ -72,7 +72,7 @@ def value_of(name: str, value: Any, hint: Any, source: str) -> Any:
         if value is None or value == "None":
             return None
         (inner_hint,) = set(type_args) - {types.NoneType}
-        return value_of(name, value, inner_hint, source)
+        return parse_setting(name, value, inner_hint, source)
     if origin is typing.Literal:
         if value not in type_args:
             raise ValueError(
@@ -81,7 +81,7 @@ def value_of(name: str, value: Any, hint: Any, source: str) -> Any:
         return ALIASES.get(value, value)
     if origin is tuple:
         element_hint = type_args[0]
-        return [value_of(name, element, element_hint, source) for element in _split_elements(value)]
+        return [parse_setting(name, element, element_hint, source) for element in _split_elements(value)]
 
     if hint in (int, float):
         number = _parse_number(value, hint)
@@ -115,32 +115,32 @@ def _parse_number(value: object, number_type: type[int] | type[float]) -> float 
     return None
 
 
-def named_in(path: Path) -> set[str]:
-    """Returns the dotted names of the settings in a file that `config_file` reads."""
-    return {name.replace("-", "_") for name in flat(_read_settings(path))}
+def read_setting_names(path: Path) -> set[str]:
+    """Returns the dotted names of the settings in a file that `read_config_file` reads."""
+    return {name.replace("-", "_") for name in flatten_settings(_read_settings(path))}
 
 
-def config_file(path: Path) -> RunConfig:
+def read_config_file(path: Path) -> RunConfig:
     """Returns the settings in a TOML or JSON file; omitted ones keep their defaults.
 
     Groups are nested or dotted. From a run's own config.json, `out` and `resume` are ignored, so a new run
     starts. Raises ValueError for an unknown name, with the closest valid one, and for a wrong type.
     """
     values = _read_settings(path)
-    hints = kinds_by_name()
+    hints = setting_types()
     source = f"--config: {path}"
     is_saved_by_run = path.name == _RUN_CONFIG_FILE
     settings: dict[str, Any] = {}
     # `from_json` treats settings without `codecs` as those that a run of dance 0.1 has saved.
     if "codecs" in values or not is_saved_by_run:
         settings["codecs"] = {}
-    for key, value in flat(values).items():
+    for key, value in flatten_settings(values).items():
         name = key.replace("-", "_")
         if name not in hints:
             raise ValueError(f"{source}: {describe_unknown_setting(name)}")
         if is_saved_by_run and name in ("out", "resume"):
             continue
-        set_by_name(settings, name, value_of(name, value, hints[name], source))
+        set_by_name(settings, name, parse_setting(name, value, hints[name], source))
     return RunConfig.from_json(settings)
 
 

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from dance.base.site_names import named
-from dance.base.write_text import visible
+from dance.base.site_names import add_site_names
+from dance.base.write_text import escape_invisible
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
 
@@ -93,7 +93,7 @@ def say(text: str) -> None:
     if SILENT in os.environ:
         return
     try:
-        print(visible(named(text), lines=True), flush=True)
+        print(escape_invisible(add_site_names(text), lines=True), flush=True)
     except OSError:
         mute()
 

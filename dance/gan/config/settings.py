@@ -22,7 +22,7 @@ USE_ATTACH = "train in your own loop with dance.gan.attach (docs/own_gan.md)"
 SCHEMES = get_args(Weights)
 NEED_ODDS = ("f2a", "ua")  # these read a logit as the log of the odds that an image is real
 # Fields of RunConfig that say where a run writes, and when it ends, evaluates and saves, not how it trains.
-WHERE_AND_WHEN = (
+OUTPUT_AND_BUDGET_FIELDS = (
     "out",
     "resume",
     "rounds",
@@ -38,7 +38,7 @@ WHERE_AND_WHEN = (
 )
 # Fields of RunConfig that an offline plan sends to all nodes. None of them names a path, or a function of a
 # module, which would be imported.
-BY_HAND = (
+OFFLINE_PLAN_FIELDS = (
     "seed",
     "rounds",
     "model",

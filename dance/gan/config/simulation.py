@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from statistics import NormalDist
 
-from dance.bandwidth.link import of_nodes
+from dance.bandwidth.link import parse_node_values
 from dance.bandwidth.units import parse_seconds
 from dance.codecs.packet import derive_seed
 from dance.gan.config import RunConfig
@@ -92,8 +92,10 @@ def parse_computing(
         if stragglers is not None:
             raise refusal("stragglers", f"{stragglers!r} slow down virtual compute times; add --compute 20ms")
         return None
-    straggler_by_node = {} if stragglers is None else of_nodes(stragglers, num_nodes, _parse_straggler)
-    speed_by_node = of_nodes(compute, num_nodes, _parse_speed)
+    straggler_by_node = (
+        {} if stragglers is None else parse_node_values(stragglers, num_nodes, _parse_straggler)
+    )
+    speed_by_node = parse_node_values(compute, num_nodes, _parse_speed)
     return Computing(speed_by_node, straggler_by_node, seed)
 
 
@@ -131,7 +133,7 @@ class _Outage:
     end: float
 
 
-def parse_losses(config: RunConfig) -> Callable[[int], frozenset[int]]:
+def parse_lost_nodes(config: RunConfig) -> Callable[[int], frozenset[int]]:
     """Returns a function from a number of rounds done to the nodes that are lost in the next one.
 
     Raises ValueError for a text that cannot be read, and for a node that must not be lost.

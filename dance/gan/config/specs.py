@@ -69,7 +69,7 @@ class AlgorithmSpec:
     private: bool = False
     """Whether its messages spend a privacy budget, so that none may be sent twice."""
 
-    def refused(self, config: Config) -> Mapping[str, str]:
+    def refusal_reasons(self, config: Config) -> Mapping[str, str]:
         """Returns the entries of `refuses` that apply to the config's model."""
         reasons = dict(self.refuses)
         if model_of(config).sketches:  # the painter's sketches have classes, so it can always be conditional

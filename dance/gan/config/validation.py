@@ -16,7 +16,7 @@ import dance
 from dance.bandwidth import parse_links
 from dance.gan.config import MODELS, RunConfig, codec_text, under_torchrun
 from dance.gan.config.acgan_validation import check_acgan, check_recipes
-from dance.gan.config.model_specs import MODEL_SPECS, model_of, sizing
+from dance.gan.config.model_specs import MODEL_SPECS, model_of, network_argument_settings
 from dance.gan.config.process import check_device
 from dance.gan.config.settings import (
     USE_ATTACH,
@@ -25,7 +25,7 @@ from dance.gan.config.settings import (
     check_fields,
     refusal,
 )
-from dance.gan.config.simulation import parse_computing, parse_losses
+from dance.gan.config.simulation import parse_computing, parse_lost_nodes
 from dance.gan.config.specs import SPECS
 
 PARTITIONS = ("iid", "classes:2", "dirichlet:0.2", "folders")
@@ -93,7 +93,7 @@ def validate(config: RunConfig, *, world_size: bool = True) -> None:
     for group in vars(config).values():
         if isinstance(group, AlgorithmSettings):
             group.validate()
-    for name, reason in config.spec.refused(config).items():
+    for name, reason in config.spec.refusal_reasons(config).items():
         if getattr(config, name) != getattr(RunConfig(), name):
             raise refusal(name, reason)
     check_device(config.device)
@@ -174,13 +174,13 @@ def _check_networks(config: RunConfig) -> None:
         network = getattr(config, role)
         if network is not None and not _is_custom(network):
             check_choice(role, network, MODELS)
-    flag = model_of(config).refused(config)
+    flag = model_of(config).find_unsupported_flag(config)
     if flag is not None:
         raise ValueError(f"{flag}: --model {config.model} does not support it; drop it, or use --model dcgan")
 
     generator = config.generator or config.model
     discriminator = config.discriminator or config.model
-    if config.attention and "attention" not in sizing(config):
+    if config.attention and "attention" not in network_argument_settings(config):
         raise refusal("attention", "it needs feature maps; add --model dcgan or sngan")
     if config.grow_rounds:
         _check_growing(config, generator, discriminator)
@@ -251,7 +251,7 @@ def _check_simulation(config: RunConfig) -> None:
     except ValueError as error:
         raise refusal("links", str(error)) from None
     parse_computing(config.compute, config.stragglers, config.num_nodes, config.seed)
-    parse_losses(config)
+    parse_lost_nodes(config)
     if config.stack == "on" and config.conditional:
         raise refusal("stack", "labels are not supported in a stack; use --stack off or drop --conditional")
     if config.stack == "on" and (config.augment or config.mirror):

@@ -26,7 +26,7 @@ _FALSE_POSITIVE_RATE = 0.01
 _ROUNDING_TOLERANCE = 2e-3
 
 
-def copied(isolation: Tensor, unseen_isolation: Tensor) -> float:
+def share_of_copies(isolation: Tensor, unseen_isolation: Tensor) -> float:
     """Returns the share of images whose isolation is lower than that of 99 % of unseen real images."""
     non_duplicates = unseen_isolation[unseen_isolation >= _CERTAIN_COPY]
     threshold = non_duplicates.quantile(_FALSE_POSITIVE_RATE) if len(non_duplicates) else _CERTAIN_COPY
@@ -49,7 +49,7 @@ def isolation_in_features(
     return _compute_isolation(distances, len(train_features) - 1, features.norm(dim=1))
 
 
-def in_pixels(images: Tensor, train_images: Tensor, train_indices: Tensor | None = None) -> Tensor:
+def isolation_in_pixels(images: Tensor, train_images: Tensor, train_indices: Tensor | None = None) -> Tensor:
     """Returns the isolation of images (n, c, h, w) by their pixels; see `isolation_in_features`.
 
     The distance is the minimum over mirroring and over shifts by up to an eighth of the side. Brightness and

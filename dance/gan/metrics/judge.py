@@ -27,10 +27,10 @@ from torch import Tensor
 
 from dance.base.files import write_atomic
 from dance.data import cache_dir
-from dance.data.images import counted, shape_text
-from dance.data.reading import with_bar
+from dance.data.images import format_count, format_shape
+from dance.data.reading import track_progress
 from dance.errors import DanceError, NonFiniteError, UnavailableError, remedy
-from dance.gan.metrics.copies import copied, in_pixels, isolation_in_features
+from dance.gan.metrics.copies import isolation_in_features, isolation_in_pixels, share_of_copies
 from dance.gan.models.pretrained import DINOV2, WEIGHTS, locate, normalize_for_imagenet
 from dance.gan.models.torch_defaults import plain_torch
 
@@ -188,8 +188,8 @@ class Judge:
         images = held_out if num_held_out >= 2 * _MIN_IMAGES else train
         if images is None or len(images) < 2 * _MIN_IMAGES:
             raise ValueError(
-                f"{counted(num_train, 'training image')} and {num_held_out} held out are too few to evaluate "
-                f"by; give at least {_MIN_IMAGES} of each, or {2 * _MIN_IMAGES} of one kind"
+                f"{format_count(num_train, 'training image')} and {num_held_out} held out are too few to "
+                f"evaluate by; give at least {_MIN_IMAGES} of each, or {2 * _MIN_IMAGES} of one kind"
             )
         order = _shuffle_indices(images)
         count = min(count, len(images) // 2)
@@ -234,7 +234,7 @@ class Judge:
         """
         if tuple(images.shape[1:]) != self.shape or len(images) < _MIN_IMAGES:
             raise ValueError(
-                f"expected {_MIN_IMAGES} or more images of {shape_text(self.shape)} as the real ones are, "
+                f"expected {_MIN_IMAGES} or more images of {format_shape(self.shape)} as the real ones are, "
                 f"got a tensor of shape {tuple(images.shape)}"
             )
         indices = _shuffle_indices(images)[: self.num_images]
@@ -245,11 +245,11 @@ class Judge:
 
         copies = None
         if self._train is not None and baseline.pixels is not None:
-            isolation = in_pixels(_round_to_8_bits(images[:_PIXEL_TEST_SAMPLES]), self._train)
-            copies = copied(isolation, baseline.pixels)
+            isolation = isolation_in_pixels(_round_to_8_bits(images[:_PIXEL_TEST_SAMPLES]), self._train)
+            copies = share_of_copies(isolation, baseline.pixels)
         feature_copies = None
         if baseline.features is not None:
-            feature_copies = copied(self._measure_isolation(features), baseline.features)
+            feature_copies = share_of_copies(self._measure_isolation(features), baseline.features)
         return self._score(features[: self.count], copies, feature_copies)
 
     @plain_torch()
@@ -257,8 +257,10 @@ class Judge:
     def evaluate_real(self) -> Judgement:
         """Returns the best scores to expect: those of the control set, and for copies of unseen images."""
         baseline = self._unseen_isolations
-        copies = None if baseline.pixels is None else copied(baseline.pixels, baseline.pixels)
-        feature_copies = None if baseline.features is None else copied(baseline.features, baseline.features)
+        copies = None if baseline.pixels is None else share_of_copies(baseline.pixels, baseline.pixels)
+        feature_copies = (
+            None if baseline.features is None else share_of_copies(baseline.features, baseline.features)
+        )
         return self._score(self._cached_features(self._control), copies, feature_copies)
 
     def _score(self, features: Tensor, copies: float | None, feature_copies: float | None) -> Judgement:
@@ -281,12 +283,12 @@ class Judge:
         if held_out is not None and len(held_out) > 0:
             indices = _shuffle_indices(held_out)[-_PIXEL_TEST_SAMPLES:]
             images = held_out[indices]
-            pixel_isolations.append(in_pixels(images, train))
+            pixel_isolations.append(isolation_in_pixels(images, train))
             if self._tests_features:
                 feature_isolations.append(self._measure_isolation(self._cached_features(images)))
         if held_out is None or len(held_out) < _ENOUGH_REAL_IMAGES:
             indices = _shuffle_indices(train)[:_PIXEL_TEST_SAMPLES]
-            pixel_isolations.append(in_pixels(train[indices], train, indices))
+            pixel_isolations.append(isolation_in_pixels(train[indices], train, indices))
             if self._tests_features:
                 feature_isolations.append(self._measure_isolation(self._train_features[indices], indices))
         return _Isolations(
@@ -334,7 +336,7 @@ class Judge:
         network = self._network  # loaded before the progress bar appears
         batches = torch.split(images, _BATCH_SIZE)
         features = []
-        for batch in with_bar(batches, len(batches), f"DINOv2 looks at {len(images):,} images"):
+        for batch in track_progress(batches, len(batches), f"DINOv2 looks at {len(images):,} images"):
             pixels = _round_to_8_bits(batch)
             pixels = F.interpolate(pixels, (self.side, self.side), mode="bilinear", antialias=True)
             output = network(pixel_values=normalize_for_imagenet(pixels).to(self._device))

@@ -22,7 +22,7 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
 from dance.base.files import write_atomic
-from dance.base.threads import torch_threads
+from dance.base.threads import use_torch_threads
 from dance.data import ImageData, cache_dir
 from dance.errors import DanceError
 from dance.gan.models.torch_defaults import plain_torch
@@ -130,7 +130,7 @@ def photograph_network() -> ColourNetwork:
 @contextmanager
 def reproducible(seed: int) -> Iterator[None]:
     """Runs the block on one thread, without gradients and with a seed for torchmetrics' shuffle."""
-    with torch_threads(1), plain_torch(), torch.random.fork_rng(devices=[]), torch.no_grad():
+    with use_torch_threads(1), plain_torch(), torch.random.fork_rng(devices=[]), torch.no_grad():
         torch.default_generator.manual_seed(seed)  # torch.manual_seed would also reseed the GPUs
         yield
 

@@ -17,7 +17,7 @@ from dance.data import ImageData
 from dance.gan.metrics.network import FeatureNetwork, fit, hold_out_fifth, measure_accuracy, reproducible
 
 # Enough for 97 % on digits; more images and steps raise both accuracies alike.
-MOST_IMAGES = 5000
+MAX_TRAIN_IMAGES = 5000
 _STEPS = 300
 _BATCH_SIZE = 64
 _LEARNING_RATE = 0.005
@@ -49,7 +49,7 @@ def usefulness(images: Tensor, labels: Tensor, data: ImageData) -> Usefulness:
     """
     assert data.labels is not None
     assert data.test_labels is not None
-    sample_indices = match_class_shares(labels, data.labels, MOST_IMAGES)
+    sample_indices = match_class_shares(labels, data.labels, MAX_TRAIN_IMAGES)
 
     train_indices = torch.randperm(len(data.images), generator=torch.Generator().manual_seed(0))
     test_images = data.test_images

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan.config import RunConfig
-from dance.gan.config.model_specs import FOR_PHOTOGRAPHS, discriminator_of, generator_of
+from dance.gan.config.model_specs import PAINTER_SPEC, discriminator_of, generator_of
 from dance.gan.models import growing
 from dance.gan.models.adapting import build_adapted
 from dance.gan.models.flat import FlatModule
@@ -129,7 +129,7 @@ def count_parameters(build: Builder, config: RunConfig, shape: Sequence[int]) ->
     return sum(parameter.numel() for parameter in net.parameters())
 
 
-def doubt(config: RunConfig, image_shape: Sequence[int]) -> str | None:
+def suitability_warning(config: RunConfig, image_shape: Sequence[int]) -> str | None:
     """Returns a warning if the generator is too weak or too slow for such images, else None."""
     channels, height, width = image_shape
     if max(height, width) > _MAX_FAST_SIDE:
@@ -139,7 +139,7 @@ def doubt(config: RunConfig, image_shape: Sequence[int]) -> str | None:
     is_photograph = channels != 1 and min(height, width) >= _MIN_PHOTO_SIDE
     if not (trains_networks and is_mlp and is_photograph):
         return None
-    alternatives = "painter or dcgan" if FOR_PHOTOGRAPHS.suits(image_shape) else "dcgan or sngan"
+    alternatives = "painter or dcgan" if PAINTER_SPEC.suits(image_shape) else "dcgan or sngan"
     return (
         f"colour images of {width} x {height} pixels, of which --model mlp draws little more than blurred "
         f"colours; --model {alternatives} suits them"

@@ -70,21 +70,21 @@ def registered(factory: Factory | nn.Module | None, role: str) -> Iterator[str |
         _local_factories[name] = previous_factory
 
 
-def is_here_only(name: str | None) -> bool:
+def is_process_local(name: str | None) -> bool:
     """Returns whether `name` belongs to a network that other processes cannot import."""
     return name is not None and name.startswith(_LOCAL_PREFIX)
 
 
 def is_known(name: str | None) -> bool:
     """Returns False for a network that was given from Python to another process, or to an earlier call."""
-    if name is None or not is_here_only(name):
+    if name is None or not is_process_local(name):
         return True
     return _local_factories.get(name) is not None
 
 
 def describe_model(name: str | None, role: str) -> str:
     """Returns the phrase by which messages refer to a custom network, such as "the generator nets:G"."""
-    return f"the {role}" if is_here_only(name) else f"the {role} {name}"
+    return f"the {role}" if is_process_local(name) else f"the {role} {name}"
 
 
 def factory_named(name: str) -> Factory:
@@ -95,7 +95,7 @@ def factory_named(name: str) -> Factory:
             f"the run's {role} was given from Python; give it again, as "
             f"dance.gan.run(RunConfig(resume=...), models=Models({role}=...))"
         )
-    factory = _local_factories[name] if is_here_only(name) else _try_import(name)
+    factory = _local_factories[name] if is_process_local(name) else _try_import(name)
     if factory is None:
         raise ValueError(
             f"model {name!r}: cannot import that; name a function as module:function, in a module that "

@@ -25,12 +25,12 @@ from dance.gan.models.from_noise import uniform_from_angle
 # The codec of each tensor of a fit.
 CODECS = {"clusters": dance.codec("none"), "means": dance.codec("int8"), "directions": dance.codec("int4")}
 # Minimum images per cluster and per direction; with fewer, a sample would resemble a training image.
-LEAST = 10
-FOR_A_DIRECTION = 4
+MIN_CLUSTER_IMAGES = 10
+IMAGES_PER_DIRECTION = 4
 # One image's largest share of a direction's variance; more would reveal the image.
 _MAX_VARIANCE_SHARE = 0.45
 # A black or white background is moved this far beyond [-1, 1] for the fit, so that clamping keeps it clean.
-BEYOND = 0.8
+BACKGROUND_OFFSET = 0.8
 _SATURATION = 0.98  # pixels of a larger magnitude are black or white
 _MIN_BACKGROUND_SHARE = 0.1  # of all pixels
 
@@ -115,7 +115,7 @@ def _seed_centres(rows: Tensor, k: int, weights: Tensor, rng: torch.Generator) -
     return rows[torch.cat(indices)]
 
 
-def grouped(rows: Tensor, centres: Tensor, min_size: int) -> Tensor:
+def assign_clusters(rows: Tensor, centres: Tensor, min_size: int) -> Tensor:
     """Returns each row's cluster, from 0; clusters of fewer than `min_size` rows are merged into others."""
     distances = torch.cdist(rows, centres)
     while True:
@@ -155,7 +155,7 @@ def fit(
             views = torch.cat([views, views.flip(-1)])
         for rows in _cluster_views(views, views_per_image, max_clusters, layout.rank, rng):
             mean = rows.mean(0)
-            rank = min(layout.rank, len(rows) // views_per_image // FOR_A_DIRECTION)
+            rank = min(layout.rank, len(rows) // views_per_image // IMAGES_PER_DIRECTION)
             directions = _find_directions(rows - mean, rank, rng)
             tensors["clusters"][cluster_id] = torch.tensor([len(rows) / views_per_image, label])
             tensors["means"][cluster_id] = mean
@@ -171,11 +171,11 @@ def fit(
 def _allot_clusters(labels: Tensor, num_clusters: int) -> dict[int, int]:
     """Gives one cluster to each class that has enough images, and divides the rest by the classes' sizes."""
     counts = torch.bincount(labels).tolist()
-    class_sizes = {label: count for label, count in enumerate(counts) if count >= LEAST}
+    class_sizes = {label: count for label, count in enumerate(counts) if count >= MIN_CLUSTER_IMAGES}
     if not class_sizes:
         raise ValueError(
-            f"a node has {len(labels)} images and no {LEAST} of one class, so that samples would show them; "
-            "give it more images, or use fewer nodes"
+            f"a node has {len(labels)} images and no {MIN_CLUSTER_IMAGES} of one class, so that samples "
+            f"would show them; give it more images, or use fewer nodes"
         )
     if len(class_sizes) > num_clusters:
         raise ValueError(
@@ -195,14 +195,14 @@ def _cluster_views(
     There are only as many clusters as have, on average, enough images for `rank` directions.
     """
     num_images = len(views) // views_per_image
-    images_per_cluster = max(LEAST, FOR_A_DIRECTION * rank)
+    images_per_cluster = max(MIN_CLUSTER_IMAGES, IMAGES_PER_DIRECTION * rank)
     num_clusters = max(1, min(max_clusters, num_images // images_per_cluster))
 
     height, width = views.shape[2:]
     thumbnail_size = (min(_THUMBNAIL_SIDE, height), min(_THUMBNAIL_SIDE, width))
     thumbnails = F.adaptive_avg_pool2d(views, thumbnail_size).flatten(1)
     centres = k_means(thumbnails, num_clusters, rng)
-    cluster_ids = grouped(thumbnails, centres, views_per_image * LEAST)
+    cluster_ids = assign_clusters(thumbnails, centres, views_per_image * MIN_CLUSTER_IMAGES)
 
     rows = _push_background_out(views.flatten(1))
     for cluster_id in range(int(cluster_ids.max()) + 1):
@@ -214,7 +214,7 @@ def _push_background_out(rows: Tensor) -> Tensor:
     for sign in (-1, 1):
         is_saturated = sign * rows > _SATURATION
         if is_saturated.sum() > _MIN_BACKGROUND_SHARE * rows.numel():
-            rows = rows + sign * BEYOND * is_saturated
+            rows = rows + sign * BACKGROUND_OFFSET * is_saturated
     return rows
 
 
@@ -222,7 +222,7 @@ def _drop_duplicates(images: Tensor) -> Tensor:
     """Drops exact duplicates, which their cluster would reveal, unless too few images would remain."""
     rows = images.flatten(1).contiguous().numpy()
     index_by_digest = {hashlib.sha256(row).digest(): index for index, row in enumerate(rows)}
-    if len(index_by_digest) < LEAST:
+    if len(index_by_digest) < MIN_CLUSTER_IMAGES:
         return images
     return images[sorted(index_by_digest.values())]
 

@@ -114,7 +114,7 @@ LOSSES: dict[str, Loss] = {
 }
 
 
-def told_apart(loss: Loss, weight: float) -> Loss:
+def with_generator_classifier(loss: Loss, weight: float) -> Loss:
     """Extends a loss to several generators and a classifier of them (Hoang et al. 2018, eq. 2).
 
     The last column of logits is the log-probability of the correct generator. D maximises its mean; so do the
@@ -201,7 +201,7 @@ class Weighting:
             return self.loss(torch.logsumexp(log_prior[:, None] + logits, 0))
         raise ValueError(f"feedback weights: unknown {self.scheme!r}; choose from {', '.join(SCHEMES)}")
 
-    def joined(self, gradients: Sequence[Tensor], logits: Sequence[Tensor]) -> Tensor:
+    def combine_feedback(self, gradients: Sequence[Tensor], logits: Sequence[Tensor]) -> Tensor:
         """Returns the gradient of phi at the images from each discriminator's gradients and logits."""
         rows = torch.stack(list(logits)).requires_grad_(True)
         (slopes,) = torch.autograd.grad(self.objective(rows), rows)

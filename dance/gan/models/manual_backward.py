@@ -113,7 +113,7 @@ class Discriminator:
                 grad = grad @ self.layers[index].weight
 
     @torch.no_grad()
-    def at_images(self, logit_grad: Tensor) -> Tensor:
+    def image_gradient(self, logit_grad: Tensor) -> Tensor:
         """Returns the gradient of (logits * logit_grad).sum() with respect to the images, (n, c * h * w)."""
         image_grad, _ = self._backpropagate(logit_grad * self._logit_weights, len(logit_grad))
         return image_grad

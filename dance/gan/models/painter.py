@@ -16,7 +16,7 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
-from dance.gan.config.model_specs import FOR_PHOTOGRAPHS
+from dance.gan.config.model_specs import PAINTER_SPEC
 from dance.gan.models.from_noise import by_expert
 from dance.gan.models.gaussians import Gaussians, Layout
 from dance.gan.models.layers import NetShape, one_hot
@@ -99,8 +99,8 @@ class Generator(nn.Module):
     def __init__(self, shape: NetShape) -> None:
         super().__init__()
         channels, height, width = shape.image
-        sides = FOR_PHOTOGRAPHS.sides
-        if sides and not FOR_PHOTOGRAPHS.suits(shape.image):
+        sides = PAINTER_SPEC.sides
+        if sides and not PAINTER_SPEC.suits(shape.image):
             raise ValueError(
                 f"model painter: takes grey or colour images of {sides[0]} to {sides[-1]} pixels a side, "
                 f"got {width} x {height} with {channels} channels; add --image-size 64, or use --model dcgan"

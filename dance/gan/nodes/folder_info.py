@@ -15,10 +15,17 @@ from itertools import chain
 import torch
 from torch import Tensor
 
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.data import ImageData
-from dance.data.images import counted, in_a_line, left_out_text, names_of_classes, shape_text, size_to_try
-from dance.data.labels import classes_of
+from dance.data.images import (
+    describe_dataset,
+    format_count,
+    format_left_out,
+    format_shape,
+    get_class_names,
+    suggest_image_size,
+)
+from dance.data.labels import index_classes
 from dance.distributed.settings_check import Gather, gather_settings
 from dance.errors import DanceError
 
@@ -90,8 +97,8 @@ def check_compatible(infos: Sequence[FolderInfo], *, conditional: bool) -> None:
         if info.shape != reference.shape:
             flags = _suggest_shape_flags(info.shape, reference.shape)
             raise DanceError(
-                f"partition folders: images of node-{number} are {shape_text(info.shape)}, of node-1 "
-                f"{shape_text(reference.shape)}; add {flags}, the same at every node"
+                f"partition folders: images of node-{number} are {format_shape(info.shape)}, of node-1 "
+                f"{format_shape(reference.shape)}; add {flags}, the same at every node"
             )
         has_same_classes = (
             info.num_classes == reference.num_classes and info.classes_digest == reference.classes_digest
@@ -120,7 +127,7 @@ def _suggest_shape_flags(shape: Sequence[int], other_shape: Sequence[int]) -> st
     other_channels, *other_sides = other_shape
     flags = []
     if sides != other_sides:
-        flags.append(f"--image-size {size_to_try((*sides, *other_sides))}")
+        flags.append(f"--image-size {suggest_image_size((*sides, *other_sides))}")
     if channels != other_channels:
         flags.append("--image-channels 3")
     return " ".join(flags)
@@ -132,10 +139,10 @@ def describe_folders(name: str, infos: Sequence[FolderInfo], test_data: ImageDat
     counts = [f"node-{number} {info.num_images:,}" for number, info in enumerate(listed_infos, start=1)]
     if len(infos) > _MAX_LISTED_NODES:
         counts.append(f"{len(infos) - _MAX_LISTED_NODES} more")
-    total = counted(sum(info.num_images for info in infos), "image")
-    line = f"{visible(name)}: {total}, {shape_text(infos[0].shape)} ({', '.join(counts)})"
+    total = format_count(sum(info.num_images for info in infos), "image")
+    line = f"{escape_invisible(name)}: {total}, {format_shape(infos[0].shape)} ({', '.join(counts)})"
     if test_data is not None:
-        line += f"; compared with {in_a_line(test_data)}"
+        line += f"; compared with {describe_dataset(test_data)}"
     return line
 
 
@@ -143,7 +150,7 @@ def describe_skipped_files(data_by_number: Mapping[int, ImageData]) -> list[str]
     """Returns a line for each D-Node that has skipped files of its folder."""
     lines = []
     for number, data in data_by_number.items():
-        text = left_out_text(data.left_out)
+        text = format_left_out(data.left_out)
         if text:
             lines.append(f"node-{number}: {text.removeprefix('; ')}")
     return lines
@@ -154,9 +161,9 @@ def gather_class_names(datasets: Sequence[ImageData], gather: Gather | None) -> 
 
     `gather` all-gathers int64 vectors. It is None if there is only this process.
     """
-    name_lists = {tuple(names_of_classes(data)) for data in datasets}
+    name_lists = {tuple(get_class_names(data)) for data in datasets}
     if gather is not None:
-        messages = gather_settings({"classes": [names_of_classes(data) for data in datasets]}, gather)
+        messages = gather_settings({"classes": [get_class_names(data) for data in datasets]}, gather)
         if messages is not None:  # The processes differ.
             for message in messages:
                 name_lists.update(tuple(class_names) for class_names in message["classes"])
@@ -165,4 +172,4 @@ def gather_class_names(datasets: Sequence[ImageData], gather: Gather | None) -> 
     if len(name_lists) == 1:
         return name_lists.pop()
     all_names = list(chain.from_iterable(name_lists))
-    return classes_of([all_names]).names
+    return index_classes([all_names]).names

@@ -19,8 +19,8 @@ from dance.gan.nodes.node_data import (
     Folders,
     check_labels,
     first_d_node,
-    fit_of,
     hide_private_metadata,
+    make_image_fit,
 )
 
 _TEST = "test"
@@ -84,4 +84,4 @@ def _read_dataset(config: RunConfig, data: Any, name: str) -> ImageData:
         return data
     # Random transforms draw the same in every process, and again when the run is resumed.
     with seeded(derive_seed(config.seed, 0, 0, "transforms", "data")):
-        return from_dataset(data, name=name, fit=fit_of(config))
+        return from_dataset(data, name=name, fit=make_image_fit(config))

@@ -32,6 +32,6 @@ def draw_labels(
     return labels[order].repeat(num_batches)
 
 
-def shown_labels(num_images: int, num_classes: int) -> Tensor:
+def cycle_labels(num_images: int, num_classes: int) -> Tensor:
     """Returns the labels 0, 1, ..., 0, 1, ... of samples for display or evaluation."""
     return torch.arange(num_images) % num_classes

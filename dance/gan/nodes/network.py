@@ -28,7 +28,7 @@ from dance.distributed.device_packets import coding_device
 from dance.distributed.exchange import Exchange, Expected, Message
 from dance.distributed.members import OutlierError, outliers, size_of
 from dance.distributed.pcie import move_packet
-from dance.gan.config import POINT, RunConfig, codec_text
+from dance.gan.config import POINT_NUMEL, RunConfig, codec_text
 from dance.gan.config.process import node_device
 from dance.policy import Auto, Send
 
@@ -64,7 +64,7 @@ _CANDIDATES = {
 def _list_candidates(kind: str, image_numel: int) -> tuple[str, ...]:
     """Returns the codecs among which "auto" chooses for a kind of message."""
     candidates = _CANDIDATES.get(kind, _FINE_CODECS)
-    if kind == "image" and image_numel <= POINT:  # These samples are points of a few coordinates.
+    if kind == "image" and image_numel <= POINT_NUMEL:  # These samples are points of a few coordinates.
         candidates = _FINE_CODECS
     return tuple(codec_text(text, image_numel) for text in candidates)
 
@@ -101,25 +101,27 @@ class Network:
         self.g_ids = list(range(config.num_nodes - config.d_nodes))
         self.all_d_ids = list(range(len(self.g_ids), config.num_nodes))
         self.d_ids = [node for node in self.all_d_ids if node not in exchange.lost]
-        self.texts = {kind: config.codec_of(kind, image_numel) for kind in config.spec.kinds(config)}
-        self.fixed = {
-            kind: codec_named(text, image_numel) for kind, text in self.texts.items() if text != "auto"
+        self.codec_names = {kind: config.codec_of(kind, image_numel) for kind in config.spec.kinds(config)}
+        self.fixed_codecs = {
+            kind: parse_image_codec(text, image_numel)
+            for kind, text in self.codec_names.items()
+            if text != "auto"
         }
-        self.candidates = {kind: _list_candidates(kind, image_numel) for kind in self.texts}
+        self.candidates = {kind: _list_candidates(kind, image_numel) for kind in self.codec_names}
         # Messages that follow each other share a round's time equally.
         round_ms = config.round_ms or _ROUND_MS
         self.budget_s = round_ms / 1e3 / config.spec.phases(config)
         self._outlier_factor = config.outlier
         self.policies: dict[int, Auto] = {}
-        self.used: dict[int, dict[str, str]] = {}
-        self.reported: dict[int, dict[int, LinkEstimate]] = {}
+        self.last_codecs: dict[int, dict[str, str]] = {}
+        self.link_reports: dict[int, dict[int, LinkEstimate]] = {}
         for node in exchange.nodes:
             self.forget(node)
 
     @property
     def is_auto(self) -> bool:
         """Returns whether a policy chooses any codec; equal at all nodes of a run."""
-        return any(kind not in self.fixed for kind in self.texts)
+        return any(kind not in self.fixed_codecs for kind in self.codec_names)
 
     def transfer(
         self,
@@ -139,17 +141,17 @@ class Network:
         `edges` are those of the whole run, identical at every node, and `outgoing` has the tensors that local
         nodes send. See `packet` for `every` and `codec`, and `deliver` for `reports`.
         """
-        if kind not in self.texts:
+        if kind not in self.codec_names:
             reports = False
         outbox = [
             self.message(kind, tensor, source, target, round_index, every=every, codec=codec)
             for (source, target), tensor in outgoing.items()
         ]
-        expectations = self.expected(kind, edges, shape, round_index)
+        expectations = self.describe_incoming(kind, edges, shape, round_index)
         if codec is not None:
             expectations = [replace(expectation, codec=codec) for expectation in expectations]
         inbox = self.deliver(outbox, expectations, round_index, edges, reports=reports)
-        return self.decoded(inbox, device)
+        return self.decode_inbox(inbox, device)
 
     def to_hub(
         self,
@@ -207,12 +209,12 @@ class Network:
         )
         return {node: tensor for (_, node), tensor in tensors_by_edge.items()}
 
-    def decoded(self, inbox: Sequence[Message], device: torch.device = _CPU) -> dict[Edge, Tensor]:
+    def decode_inbox(self, inbox: Sequence[Message], device: torch.device = _CPU) -> dict[Edge, Tensor]:
         """Decodes messages of one kind, by edge, and charges the time to the targets' clocks."""
         tensors = {}
         for message in inbox:
-            with self.computing(message.target):
-                tensors[message.source, message.target] = content(message.packet, device)
+            with self.charge_time(message.target):
+                tensors[message.source, message.target] = decode_packet(message.packet, device)
         return tensors
 
     # ---- the steps of `transfer`, for messages of several kinds that travel together -----------------------
@@ -224,7 +226,7 @@ class Network:
 
         The packet is sent once in `every` rounds and may use their whole time budget on the slowest link.
         """
-        codec = self.fixed.get(kind)
+        codec = self.fixed_codecs.get(kind)
         if codec is None:
             send = Send(
                 kind=kind,
@@ -235,7 +237,7 @@ class Network:
                 budget_s=self.budget_s * every,
             )
             codec = self.policies[source].choose(send)
-        self.used[source][kind] = str(codec)
+        self.last_codecs[source][kind] = str(codec)
         return codec
 
     def message(
@@ -280,20 +282,22 @@ class Network:
             key: Determines the packet's seed. The default is `kind`.
         """
         if codec is None:
-            if kind in self.texts:
+            if kind in self.codec_names:
                 codec = self.codec(kind, tensor.numel(), source, targets, round_index, every=every)
             else:
                 codec = NONE
         if key is None:
             key = kind
-        with self.computing(source):
-            return encoded(tensor, codec, self.seed, round_index, source, key, residual)
+        with self.charge_time(source):
+            return encode_packet(tensor, codec, self.seed, round_index, source, key, residual)
 
-    def expected(
+    def describe_incoming(
         self, kind: str, edges: Sequence[Edge], shape: Sequence[int], round_index: int
     ) -> list[Expected]:
         """Describes the messages that nodes of this process will receive along `edges`."""
-        codec = self.fixed.get(kind) if kind in self.texts else NONE  # None: any that the sender chooses
+        codec = (
+            self.fixed_codecs.get(kind) if kind in self.codec_names else NONE
+        )  # None: any that the sender chooses
         return [
             Expected(
                 source=source, target=target, kind=kind, shape=tuple(shape), codec=codec, round=round_index
@@ -335,7 +339,7 @@ class Network:
                 # A node measures the link on which it receives, which is the reverse of this edge.
                 report = self._make_link_report(target, source)
                 reports.append(self.message(LINK, report, source, target, round_index))
-        expected_reports = self.expected(LINK, edges, (_LINK_NUMEL,), round_index)
+        expected_reports = self.describe_incoming(LINK, edges, (_LINK_NUMEL,), round_index)
         inbox = self.exchange.deliver([*outbox, *reports], [*expected, *expected_reports])
         for message in inbox[len(expected) :]:
             self._store_link_report(message)
@@ -351,18 +355,18 @@ class Network:
 
     def _store_link_report(self, message: Message) -> None:
         """Records the estimate in a peer's link report, unless the peer had none yet."""
-        values = content(message.packet).tolist()
+        values = decode_packet(message.packet).tolist()
         rate = values[0]
         if rate > 0.0:
             names = [field.name for field in fields(LinkEstimate)]
             estimate = LinkEstimate(**dict(zip(names, values, strict=True)))
-            self.reported[message.target][message.source] = estimate
+            self.link_reports[message.target][message.source] = estimate
 
     def _check_outliers(self, inbox: Sequence[Message]) -> None:
         """Raises OutlierError if the values of a message are much larger than in the others of its kind."""
         if self._outlier_factor is None:
             return
-        kinds = {message.kind for message in inbox if message.kind in self.texts}
+        kinds = {message.kind for message in inbox if message.kind in self.codec_names}
         kinds.discard("image")  # Images are bounded anyway.
         for kind in sorted(kinds):
             sizes = {message.source: size_of(message.packet) for message in inbox if message.kind == kind}
@@ -373,7 +377,7 @@ class Network:
     # ---- clocks and state ----------------------------------------------------------------------------------
 
     @contextmanager
-    def computing(self, *nodes: int, share: float = 0.0) -> Iterator[None]:
+    def charge_time(self, *nodes: int, share: float = 0.0) -> Iterator[None]:
         """Charges the block's time to the clocks of `nodes`, an equal part to each.
 
         `share` is the block's fraction of a node's work in one round, for simulated compute times. `message`
@@ -388,32 +392,36 @@ class Network:
     def forget(self, node: int) -> None:
         """Resets a node's policy and link measurements."""
         self.policies[node] = Auto(self.candidates)
-        self.used[node] = {}
-        self.reported[node] = {}
+        self.last_codecs[node] = {}
+        self.link_reports[node] = {}
 
     def state_dict(self, node: int) -> NetworkState:
         """Returns the state that determines the codecs of a node's next messages."""
-        links = [[peer, vars(link)] for peer, link in sorted(self.reported[node].items())]
-        return {"policy": self.policies[node].state_dict(), "used": dict(self.used[node]), "reported": links}
+        links = [[peer, vars(link)] for peer, link in sorted(self.link_reports[node].items())]
+        return {
+            "policy": self.policies[node].state_dict(),
+            "used": dict(self.last_codecs[node]),
+            "reported": links,
+        }
 
     def load_state_dict(self, node: int, state: NetworkState) -> None:
         """Restores a node's state, without the reports of peers that are now lost."""
         self.policies[node].load_state_dict(state["policy"])
-        self.used[node] = dict(state["used"])
-        self.reported[node] = {}
+        self.last_codecs[node] = dict(state["used"])
+        self.link_reports[node] = {}
         for peer, link in state["reported"]:
             if peer not in self.exchange.lost:
-                self.reported[node][int(peer)] = LinkEstimate(**link)
+                self.link_reports[node][int(peer)] = LinkEstimate(**link)
 
     def _estimate_link(self, source: int, target: int) -> LinkInfo:
         """Returns the link to a target as the target reported it, or else the measured reverse link."""
-        if target in self.reported[source]:
-            return self.reported[source][target]
+        if target in self.link_reports[source]:
+            return self.link_reports[source][target]
         # A link without a meter yet counts as an empty meter: the policy sends the smallest packet.
         return self.exchange.links.get((target, source), LinkMeter())
 
 
-def addressed(source: int, targets: Collection[int], packets: Mapping[str, Packet]) -> list[Message]:
+def address_packets(source: int, targets: Collection[int], packets: Mapping[str, Packet]) -> list[Message]:
     """Returns the messages with `packets`, by kind, to every target."""
     messages = []
     for target in targets:
@@ -422,7 +430,7 @@ def addressed(source: int, targets: Collection[int], packets: Mapping[str, Packe
     return messages
 
 
-def encoded(
+def encode_packet(
     tensor: Tensor,
     codec: Codec,
     run_seed: int,
@@ -445,7 +453,7 @@ def encoded(
     return packet
 
 
-def content(packet: Packet, device: torch.device = _CPU) -> Tensor:
+def decode_packet(packet: Packet, device: torch.device = _CPU) -> Tensor:
     """Decodes a packet of any device into a new tensor on `device`."""
     out = torch.empty(packet.shape, device=device)
     dance.decode(move_packet(packet, device), out=out)
@@ -454,6 +462,6 @@ def content(packet: Packet, device: torch.device = _CPU) -> Tensor:
     return out
 
 
-def codec_named(text: str, image_numel: int) -> Codec:
+def parse_image_codec(text: str, image_numel: int) -> Codec:
     """Parses a codec's text, which may contain `block=image`."""
     return dance.codec(codec_text(text, image_numel))

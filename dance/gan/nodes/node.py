@@ -33,15 +33,21 @@ from dance.gan.models.checks import couples_samples
 from dance.gan.models.copies import batch_norms, for_inference
 from dance.gan.models.from_noise import FromNoise
 from dance.gan.models.growing import grow
-from dance.gan.models.losses import Discriminate, gradient_penalty, loss_named, r1_penalty, told_apart
+from dance.gan.models.losses import (
+    Discriminate,
+    gradient_penalty,
+    loss_named,
+    r1_penalty,
+    with_generator_classifier,
+)
 from dance.gan.models.manual_backward import manual_discriminator, manual_generator
 from dance.gan.models.painter import Fit
 from dance.gan.models.torch_defaults import rng, seeded
 from dance.gan.nodes.augment import augment_images, mirror_images
 from dance.gan.nodes.batches import Batches
-from dance.gan.nodes.labels import draw_labels, shown_labels
-from dance.gan.nodes.optimizers import Ema, Muon, Optimizer, Rates, decayed, make_optimizer
-from dance.gan.nodes.state import D_STATE, G_STATE, prefixed, under
+from dance.gan.nodes.labels import cycle_labels, draw_labels
+from dance.gan.nodes.optimizers import Ema, Muon, Optimizer, Rates, compute_lr_scale, make_optimizer
+from dance.gan.nodes.state import D_STATE, G_STATE, add_prefix, strip_prefix
 
 
 class _Node:
@@ -94,7 +100,7 @@ class GNode(_Node):
         noise_sources: Functions that replace `torch.randn` for some keys of `generate`.
     """
 
-    at_once = 1000  # images that are sampled together
+    sample_batch_size = 1000  # images that are sampled together
 
     def __init__(self, node: int, net: FlatModule, optimizer: Optimizer, config: RunConfig) -> None:
         super().__init__(node, net, optimizer, config)
@@ -141,7 +147,7 @@ class GNode(_Node):
 
     def step(self, round_index: int) -> None:
         """Takes one step along `net.gradient`, which ends the round."""
-        scale = decayed(round_index, self.config.g_decay_rounds)
+        scale = compute_lr_scale(round_index, self.config.g_decay_rounds)
         self.optimizer.step(self.net.theta, self.net.gradient, scale)
         self.optimizer.end_round()
         self.ema.update(self.net.theta)
@@ -158,8 +164,8 @@ class GNode(_Node):
         inputs = [noise.to(self.device)]
         num_classes = len(self.config.drawn_shares)
         if num_classes:
-            inputs.append(shown_labels(num_images, num_classes).to(self.device))
-        chunks_by_input = [torch.split(tensor, self.at_once) for tensor in inputs]
+            inputs.append(cycle_labels(num_images, num_classes).to(self.device))
+        chunks_by_input = [torch.split(tensor, self.sample_batch_size) for tensor in inputs]
         with self._use_evaluation_weights(raw=raw), torch.no_grad(), self._seed_random_layers(0, "sample"):
             network = self.network()
             images = [network(*chunk) for chunk in zip(*chunks_by_input, strict=True)]
@@ -192,15 +198,15 @@ class GNode(_Node):
     def state_dict(self) -> dict[str, Tensor]:
         return {
             "w": self.net.theta,
-            **prefixed(G_STATE, self.net.state()),
-            **prefixed("ema.", self.ema.state_dict()),
-            **prefixed("g_solver.", self.optimizer.state_dict()),
+            **add_prefix(G_STATE, self.net.state()),
+            **add_prefix("ema.", self.ema.state_dict()),
+            **add_prefix("g_solver.", self.optimizer.state_dict()),
         }
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        self.net.load(state["w"], under(G_STATE, state))
-        self.ema.load_state_dict(under("ema.", state))
-        self.optimizer.load_state_dict(under("g_solver.", state))
+        self.net.load(state["w"], strip_prefix(G_STATE, state))
+        self.ema.load_state_dict(strip_prefix("ema.", state))
+        self.optimizer.load_state_dict(strip_prefix("g_solver.", state))
 
     def _draw_noise(self, round_index: int, key: int, size: int) -> Tensor:
         """Returns the latent vectors, (size, latent), of the batch that has this key in this round."""
@@ -238,7 +244,7 @@ class DNode(_Node):
         self.local_steps = config.local_steps
         self.loss = loss_named(config.loss)
         if config.mixture > 1:  # The discriminator also classifies which generator made an image.
-            self.loss = told_apart(self.loss, config.mixture_weight)
+            self.loss = with_generator_classifier(self.loss, config.mixture_weight)
         # The weights of the penalties. A loss with a gradient penalty of its own (WGAN-GP) gets no R1.
         self.r1 = 0.0 if self.loss.penalised else config.r1
         self.r1_every = config.r1_every
@@ -246,7 +252,7 @@ class DNode(_Node):
         needs_autograd = bool(config.augment) or self.loss.penalised
         self._manual_net = None if needs_autograd else manual_discriminator(net)
         # The number of images per G-Node and round, after which labels repeat. None means one G-Node.
-        self.fakes_of_one: int | None = None
+        self.fakes_per_g_node: int | None = None
         self._num_augmentations = 0  # in this round
         # The losses of the last step.
         self.d_loss = math.nan
@@ -274,7 +280,7 @@ class DNode(_Node):
             self._num_augmentations = 0
         global_step = round_index * self.local_steps + step
         real_inputs = self._load_reals(global_step)
-        fake_inputs = _Inputs(fakes, self._draw_label_args(len(fakes), self.fakes_of_one))
+        fake_inputs = _Inputs(fakes, self._draw_label_args(len(fakes), self.fakes_per_g_node))
         # Lazy regularization: R1 is applied every few rounds, with a proportionally larger weight.
         r1_weight = 0.0
         if self.r1 and round_index % self.r1_every == 0:
@@ -336,7 +342,7 @@ class DNode(_Node):
 
     def step(self, round_index: int) -> None:
         """Takes one optimizer step along `net.gradient`."""
-        scale = decayed(round_index, self.config.d_decay_rounds)
+        scale = compute_lr_scale(round_index, self.config.d_decay_rounds)
         self.optimizer.step(self.net.theta, self.net.gradient, scale)
 
     def feedback(self, images: Tensor) -> Tensor:
@@ -349,7 +355,7 @@ class DNode(_Node):
             logits = self._manual_net(images.to(self.device), *label_args)
             loss_sum, logit_grads = self.loss.slopes_of_g(logits)
             self.g_loss = loss_sum / len(images)
-            return self._manual_net.at_images(logit_grads).view(images.shape)
+            return self._manual_net.image_gradient(logit_grads).view(images.shape)
         images = images.detach().to(self.device).requires_grad_(True)
         with self._seed_random_layers(self._round, "feedback"):
             logits = self._compute_logits(_Inputs(images, label_args), context=self._last_reals)
@@ -405,16 +411,16 @@ class DNode(_Node):
     def state_dict(self) -> dict[str, Tensor]:
         return {
             "theta": self.net.theta,
-            **prefixed(D_STATE, self.net.state()),
-            **prefixed("d_solver.", self.optimizer.state_dict()),
+            **add_prefix(D_STATE, self.net.state()),
+            **add_prefix("d_solver.", self.optimizer.state_dict()),
         }
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        self.net.load(state["theta"], under(D_STATE, state))
-        self.optimizer.load_state_dict(under("d_solver.", state))
+        self.net.load(state["theta"], strip_prefix(D_STATE, state))
+        self.optimizer.load_state_dict(strip_prefix("d_solver.", state))
 
 
-def generator_net(
+def build_generator_net(
     config: RunConfig, image_shape: Sequence[int], device: torch.device | None = None
 ) -> FlatModule:
     """Returns the generator that all G-Nodes of a run start from, by default on the CPU."""
@@ -423,7 +429,7 @@ def generator_net(
 
 def build_generator(config: RunConfig, image_shape: Sequence[int], node: int) -> GNode:
     """Returns a G-Node; all G-Nodes of a run start from the same weights."""
-    net = generator_net(config, image_shape, node_device(config))
+    net = build_generator_net(config, image_shape, node_device(config))
     rates = Rates(learning_rate=g_learning_rate(config), beta1=config.beta1, beta2=config.beta2)
     optimizer: Optimizer
     if config.g_optimizer == "muon":
@@ -436,7 +442,7 @@ def build_generator(config: RunConfig, image_shape: Sequence[int], node: int) ->
     return node_class(node, net, optimizer, config)
 
 
-def discriminator_net(
+def build_discriminator_net(
     config: RunConfig, image_shape: Sequence[int], device: torch.device | None = None
 ) -> FlatModule:
     """Returns the discriminator that all D-Nodes of a run start from, by default on the CPU."""
@@ -446,12 +452,14 @@ def discriminator_net(
 def build_discriminator(config: RunConfig, optimizer: str, batches: Batches) -> DNode:
     """Returns a D-Node that trains on `batches`, with the optimizer of that name."""
     batches = replace(batches, device=node_device(config))
-    net = discriminator_net(config, tuple(batches.images.shape[1:]), batches.device)
+    net = build_discriminator_net(config, tuple(batches.images.shape[1:]), batches.device)
     # The model names its class as text, because the module of a subclass imports this one.
     node_class: type[DNode] = pkgutil.resolve_name(f"{__package__}.{model_of(config).d_node}")
-    return node_class(batches.node, net, discriminator_optimizer(config, optimizer, net), batches, config)
+    return node_class(
+        batches.node, net, build_discriminator_optimizer(config, optimizer, net), batches, config
+    )
 
 
-def discriminator_optimizer(config: RunConfig, optimizer: str, net: FlatModule) -> Optimizer:
+def build_discriminator_optimizer(config: RunConfig, optimizer: str, net: FlatModule) -> Optimizer:
     rates = Rates(learning_rate=d_learning_rate(config), beta1=config.beta1, beta2=config.beta2)
     return make_optimizer(optimizer, net.sizes, rates, net.theta.device)

@@ -19,19 +19,19 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.data import Fit, ImageData, load, node_folder
-from dance.data.folder_layout import test_folder
-from dance.data.images import in_a_line, names_of_classes, renumbered, shape_text
+from dance.data.folder_layout import find_test_folder
+from dance.data.images import describe_dataset, format_shape, get_class_names, renumber_classes
 from dance.data.load import load_path
 from dance.data.partitions import partition
-from dance.data.sources import names
+from dance.data.sources import list_dataset_names
 from dance.data.value_range import BYTES, UnclearRangeError
 from dance.distributed.settings_check import Gather
 from dance.errors import DanceError
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
-from dance.gan.models.gaussians import LEAST
+from dance.gan.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.nodes.folder_info import (
     UNREADABLE,
     FolderInfo,
@@ -125,7 +125,7 @@ def run_data(
     else:
         assert not isinstance(data, Folders)
         if data is None:
-            data = load(config.data, fit_of(config))
+            data = load(config.data, make_image_fit(config))
         name = data.name
         result = _divide_dataset(config, data, is_rank=gather is not None)
     _check_data_fits(config, result, name)
@@ -141,10 +141,10 @@ def _divide_dataset(config: RunConfig, data: ImageData, *, is_rank: bool) -> Run
         local_nodes = {int(os.environ["RANK"])}
     elif config.num_nodes > 1 and not config.simulate:
         local_nodes = set()  # Other processes train; this one only checks the data.
-    parts = parts_of(config, data, local_nodes)
+    parts = divide_into_parts(config, data, local_nodes)
     lines: tuple[str, ...] = ()
     if local_nodes is None or 0 in local_nodes:
-        lines = (f"{visible(data.name)}: {in_a_line(data)}",)
+        lines = (f"{escape_invisible(data.name)}: {describe_dataset(data)}",)
     return RunData(parts=parts, real=data, num_classes=data.num_classes, lines=lines)
 
 
@@ -174,12 +174,13 @@ def check_labels(data: ImageData) -> None:
             continue
         if labels.is_floating_point() or labels.min() < 0 or labels.max() >= data.num_classes:
             raise ValueError(
-                f"labels of {visible(data.name)} go from {labels.min():g} to {labels.max():g}, but the data "
-                f"has {data.num_classes} classes; number them 0, 1, ... as int64, or let `from_dataset` do so"
+                f"labels of {escape_invisible(data.name)} go from {labels.min():g} to {labels.max():g}, but "
+                f"the data has {data.num_classes} classes; number them 0, 1, ... as int64, or let "
+                f"`from_dataset` do so"
             )
 
 
-def fit_of(config: RunConfig) -> Fit:
+def make_image_fit(config: RunConfig) -> Fit:
     """Returns the size, channels and range that images of a folder are converted to."""
     pad = config.image_fit == "pad"
     return Fit(
@@ -197,7 +198,9 @@ def adopt_num_classes(config: RunConfig, data: RunData) -> RunConfig:
     return replace(config, num_classes=data.num_classes)
 
 
-def parts_of(config: RunConfig, data: ImageData, local_nodes: Container[int] | None = None) -> list[NodeData]:
+def divide_into_parts(
+    config: RunConfig, data: ImageData, local_nodes: Container[int] | None = None
+) -> list[NodeData]:
     """Returns each D-Node's images, or one part if they are pooled. Raises ValueError if one has too few.
 
     If the ids `local_nodes` are given, all other nodes get meta tensors.
@@ -245,8 +248,10 @@ def _check_sizes(config: RunConfig, batch_size: int, counts: Sequence[int], data
     problem = f"D-Node {counts.index(min_count) + 1} of {len(counts)} holds only {min_count} of {data_name}"
     remedy = "use fewer --d-nodes"
     if "batch_size" in config.spec.ignores:
-        if min_count < LEAST:
-            raise ValueError(f"{config.algorithm}: a node needs {LEAST} images, but {problem}; {remedy}")
+        if min_count < MIN_CLUSTER_IMAGES:
+            raise ValueError(
+                f"{config.algorithm}: a node needs {MIN_CLUSTER_IMAGES} images, but {problem}; {remedy}"
+            )
     elif min_count < batch_size:
         # A pooled run multiplies the flag's value by the number of nodes.
         max_flag_value = min_count * config.batch_size // batch_size
@@ -338,8 +343,8 @@ def _check_folders(
     if test_data is not None and test_data.shape != infos[0].shape:
         location = "test" if from_datasets else str(root / "test")
         raise DanceError(
-            f"{location}: images are {shape_text(test_data.shape)}, of node-1 {shape_text(infos[0].shape)}; "
-            "add --image-size and --image-channels"
+            f"{location}: images are {format_shape(test_data.shape)}, of node-1 "
+            f"{format_shape(infos[0].shape)}; add --image-size and --image-channels"
         )
 
 
@@ -367,11 +372,11 @@ def _unify_classes(folders: Folders, gather: Gather | None) -> tuple[Folders, tu
         return folders, ()
     nodes = dict(folders.nodes)
     for number, data in labelled_data.items():
-        nodes[number] = renumbered(data, classes)
+        nodes[number] = renumber_classes(data, classes)
     test_data = folders.public
     if test_data is not None and test_data.labels is not None:
-        if set(names_of_classes(test_data)) <= set(classes):
-            test_data = renumbered(test_data, classes)
+        if set(get_class_names(test_data)) <= set(classes):
+            test_data = renumber_classes(test_data, classes)
         else:
             test_data = replace(test_data, labels=None, test_labels=None, num_classes=0, class_names=())
     return replace(folders, nodes=nodes, public=test_data), classes
@@ -397,7 +402,7 @@ def _read_folders(
                     read_error = error
         if read_error is None and 0 in local_nodes and root.is_dir():
             # These are public images for evaluation at node 0; without them nothing is measured.
-            test_path = test_folder(root)
+            test_path = find_test_folder(root)
             if test_path is not None:
                 test_data = _read_folder(config, test_path)
     except DanceError as error:
@@ -406,7 +411,7 @@ def _read_folders(
 
 
 def _read_folder(config: RunConfig, folder: Path) -> ImageData:
-    return hide_private_metadata(config, load_path(folder, fit_of(config)))
+    return hide_private_metadata(config, load_path(folder, make_image_fit(config)))
 
 
 def _pool_parts(data: RunData) -> RunData:
@@ -428,7 +433,7 @@ def _is_only_d_node_on_machine(config: RunConfig) -> bool:
 
 def is_private(config: RunConfig) -> bool:
     """Returns whether a run protects its images; on a public dataset it only simulates that."""
-    return config.spec.private and (config.data not in names() or config.partition == FOLDERS)
+    return config.spec.private and (config.data not in list_dataset_names() or config.partition == FOLDERS)
 
 
 def is_one_node(config: RunConfig) -> bool:
@@ -458,8 +463,8 @@ def hide_private_metadata(config: RunConfig, data: ImageData) -> ImageData:
     config_range = None if config.image_range is None else tuple(config.image_range)
     if data.value_range not in (None, config_range):
         raise DanceError(
-            f"{visible(data.name)}: the values of black and white follow from the images, and would reveal "
-            "something of them; name them, for example --image-range 0 4095"
+            f"{escape_invisible(data.name)}: the values of black and white follow from the images, and would "
+            f"reveal something of them; name them, for example --image-range 0 4095"
         )
     classes = data.class_names
     if not classes:

@@ -246,7 +246,7 @@ def make_optimizer(
     raise ValueError(f"optimizer: unknown {name!r}; choose block-adam, adam or sgd")
 
 
-def decayed(round_index: int, decay_rounds: int) -> float:
+def compute_lr_scale(round_index: int, decay_rounds: int) -> float:
     """Returns a learning rate's factor: it falls linearly from 1 to 0 in `decay_rounds` (0: stays 1)."""
     return max(0.0, 1.0 - round_index / decay_rounds) if decay_rounds else 1.0
 

@@ -27,13 +27,13 @@ from dance.codecs.packet import derive_seed
 from dance.gan.config import RunConfig
 from dance.gan.models import NetShape
 from dance.gan.models.build import net_shape
-from dance.gan.models.gaussians import LEAST, Gaussians, fit
+from dance.gan.models.gaussians import MIN_CLUSTER_IMAGES, Gaussians, fit
 from dance.gan.models.painter import THUMBNAIL, Fit, Generator, Sketched, layout, resized
 from dance.gan.models.pretrained import resnet18
 from dance.gan.models.torch_defaults import rng
 from dance.gan.nodes.labels import draw_labels
 from dance.gan.nodes.node import DNode, GNode
-from dance.gan.nodes.state import fits_in, fits_state
+from dance.gan.nodes.state import flatten_fits, unflatten_fits
 
 _LOG = logging.getLogger("dance.gan")
 
@@ -73,7 +73,7 @@ def _draw_sketch_labels(
 class PainterNode(GNode):
     """A painter, and in `fits` the Gaussians of the D-Nodes that it paints for, by their ids."""
 
-    at_once = 100
+    sample_batch_size = 100
     _sketches: Tensor  # the sketches of the last images
 
     @property
@@ -87,8 +87,8 @@ class PainterNode(GNode):
     def generate_for(self, d_node: DNode, round_index: int) -> Tensor:
         """Returns a batch of paintings for a discriminator on the same node."""
         assert isinstance(d_node, CriticNode)
-        self.fits[_LOCAL_D_NODE] = d_node.fitted
-        batches = self._paint(round_index, {d_node.node: d_node.fitted})
+        self.fits[_LOCAL_D_NODE] = d_node.sketch_fit
+        batches = self._paint(round_index, {d_node.node: d_node.sketch_fit})
         return batches[d_node.node]
 
     def generate(self, round_index: int, keys: Sequence[int]) -> dict[int, Tensor]:
@@ -141,11 +141,11 @@ class PainterNode(GNode):
         return Sketched(self._shape, [self.net.module] * num_painters, self._all_fits).to(self.device)
 
     def state_dict(self) -> dict[str, Tensor]:
-        return super().state_dict() | fits_state(self.fits)
+        return super().state_dict() | flatten_fits(self.fits)
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         super().load_state_dict(state)
-        self.fits = fits_in(state)
+        self.fits = unflatten_fits(state)
 
 
 class _FakePass(NamedTuple):
@@ -165,7 +165,7 @@ class CriticNode(DNode):
     _last_fake_pass: _FakePass | None = None
 
     @cached_property
-    def fitted(self) -> Fit:
+    def sketch_fit(self) -> Fit:
         """The Gaussians of this node's thumbnails. Images and seed determine them, so they are not saved."""
         config = self.config
         data = self.batches.data
@@ -226,8 +226,8 @@ class CriticNode(DNode):
 
     def _draw_label_args(self, num_images: int, batch_size: int | None = None) -> list[Tensor]:
         """Returns the labels that the painters drew in this round. They repeat for each G-Node."""
-        node_fit = None if self.config.spec.shares_batches else self.fitted
-        images_per_g_node = num_images if self.fakes_of_one is None else self.fakes_of_one
+        node_fit = None if self.config.spec.shares_batches else self.sketch_fit
+        images_per_g_node = num_images if self.fakes_per_g_node is None else self.fakes_per_g_node
         label_args = _draw_sketch_labels(self.config, node_fit, self._round, images_per_g_node)
         return [labels.repeat(num_images // images_per_g_node).to(self.device) for labels in label_args]
 
@@ -321,11 +321,11 @@ class CriticNode(DNode):
 
 def _warn_of_small_classes(labels: Tensor) -> None:
     """Warns if some classes have too few images to fit a Gaussian."""
-    small_counts = [count for count in torch.bincount(labels).tolist() if 0 < count < LEAST]
+    small_counts = [count for count in torch.bincount(labels).tolist() if 0 < count < MIN_CLUSTER_IMAGES]
     if small_counts:
         _LOG.warning(
             f"warning: a node leaves out {len(small_counts)} of its classes, which have fewer than "
-            f"{LEAST} images"
+            f"{MIN_CLUSTER_IMAGES} images"
         )
 
 

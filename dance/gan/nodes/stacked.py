@@ -24,7 +24,7 @@ from dance.gan.config.simulation import FEEDBACK, UPDATE
 from dance.gan.models.losses import gradient_penalty, r1_penalty
 from dance.gan.nodes.network import Network
 from dance.gan.nodes.node import DNode
-from dance.gan.nodes.optimizers import decayed
+from dance.gan.nodes.optimizers import compute_lr_scale
 from dance.gan.nodes.stacked_optimizer import StackedOptimizer
 
 # Nodes per chunk: their parameters and gradients stay in cache from the backward pass to the step, and
@@ -48,11 +48,11 @@ class DiscriminatorGroup:
     def update(self, round_index: int, fakes: Mapping[int, Tensor]) -> None:
         """Takes the local steps of a round, each node's against its own fakes."""
         if self.stack is not None:
-            with self.network.computing(*self.nodes, share=UPDATE):
+            with self.network.charge_time(*self.nodes, share=UPDATE):
                 self.stack.local_update(round_index, fakes)
             return
         for node, d_node in self.nodes.items():
-            with self.network.computing(node, share=UPDATE):
+            with self.network.charge_time(node, share=UPDATE):
                 d_node.local_update(round_index, fakes[node])
 
     def feedback(self, images: Mapping[int, Sequence[Tensor]]) -> dict[int, list[Tensor]]:
@@ -60,11 +60,11 @@ class DiscriminatorGroup:
         grads: dict[int, list[Tensor]] = {node: [] for node in images}
         if self.stack is None:
             for node, batches in images.items():
-                with self.network.computing(node, share=FEEDBACK):
+                with self.network.charge_time(node, share=FEEDBACK):
                     grads[node] = [self.nodes[node].feedback(batch) for batch in batches]
             return grads
         num_batches = len(next(iter(images.values())))
-        with self.network.computing(*self.nodes, share=FEEDBACK):
+        with self.network.charge_time(*self.nodes, share=FEEDBACK):
             for index in range(num_batches):
                 batch_grads = self.stack.feedback({node: images[node][index] for node in images})
                 for node in images:
@@ -187,7 +187,7 @@ class StackedNodes:
             total_loss = total_loss + len(nodes) * first_node.gradient_penalty * penalty
 
         grads = torch.autograd.grad(total_loss, list(parameters.values()))
-        scale = decayed(round_index, first_node.config.d_decay_rounds)
+        scale = compute_lr_scale(round_index, first_node.config.d_decay_rounds)
         self.optimizer.step(self.theta, first_row, grads, scale)
 
     def feedback(self, images: Mapping[int, Tensor]) -> dict[int, Tensor]:

@@ -16,12 +16,12 @@ G_STATE = "g_state."
 D_STATE = "d_state."
 
 
-def prefixed(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Returns the entries of `state` with `prefix` before their names; `under` removes it."""
+def add_prefix(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Returns the entries of `state` with `prefix` before their names; `strip_prefix` removes it."""
     return {prefix + name: tensor for name, tensor in state.items()}
 
 
-def under(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def strip_prefix(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Returns the entries of `state` whose names start with `prefix`, with that prefix removed."""
     return {name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)}
 
@@ -33,15 +33,15 @@ def has_valid_values(name: str, tensor: Tensor) -> bool:
     return bool(tensor.isfinite().all())
 
 
-def fits_state(fits: Mapping[int, Fit]) -> dict[str, Tensor]:
+def flatten_fits(fits: Mapping[int, Fit]) -> dict[str, Tensor]:
     """Flattens the Gaussians of several nodes into entries named "sketch.NODE.NAME"."""
     state: dict[str, Tensor] = {}
     for node, fit in fits.items():
-        state |= prefixed(f"sketch.{node}.", fit)
+        state |= add_prefix(f"sketch.{node}.", fit)
     return state
 
 
-def fits_in(state: Mapping[str, Tensor]) -> dict[int, Fit]:
-    """Returns the Gaussians by node from the entries that `fits_state` made."""
-    nodes = {int(name.partition(".")[0]) for name in under("sketch.", state)}
-    return {node: under(f"sketch.{node}.", state) for node in sorted(nodes)}
+def unflatten_fits(state: Mapping[str, Tensor]) -> dict[int, Fit]:
+    """Returns the Gaussians by node from the entries that `flatten_fits` made."""
+    nodes = {int(name.partition(".")[0]) for name in strip_prefix("sketch.", state)}
+    return {node: strip_prefix(f"sketch.{node}.", state) for node in sorted(nodes)}

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from dance.base.store import CheckpointStore, digest_of, read_verified
+from dance.base.store import CheckpointStore, hash_bytes, read_verified
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _FORMAT = 1
 GENERATOR_ONLY = "generator_only"  # in `meta`: it has no training state to resume
 STORE = CheckpointStore("round", "node", 3)
-nodes_of = STORE.ranks
+nodes_of = STORE.list_ranks
 
 
 class _Manifest(TypedDict, total=False):
@@ -77,7 +77,7 @@ def save(
 
     if keep < 1:
         raise ValueError(f"checkpoint: expected to keep at least 1 round, got {keep}")
-    target = STORE.folder(folder, round)
+    target = STORE.folder_path(folder, round)
     # A copy each: safetensors refuses tensors that share memory, which views of one flat vector do.
     payload = to_bytes({name: tensor.detach().cpu().clone().contiguous() for name, tensor in tensors.items()})
     manifest = _Manifest(
@@ -87,7 +87,7 @@ def save(
         num_nodes=num_nodes,
         meta=dict(meta),
         num_bytes=len(payload),
-        sha256=digest_of(payload),
+        sha256=hash_bytes(payload),
     )
     if together:
         manifest["together"] = True
@@ -95,7 +95,7 @@ def save(
         text = json.dumps(manifest, sort_keys=True)
     except (TypeError, ValueError) as error:
         raise ValueError(f"checkpoint: meta must be JSON values ({error})") from error
-    text = json.dumps({**manifest, "check": digest_of(text.encode())}, sort_keys=True, indent=1)
+    text = json.dumps({**manifest, "check": hash_bytes(text.encode())}, sort_keys=True, indent=1)
     STORE.write(target, node_id, {_tensor_file(target, node_id).name: payload}, text)
     _prune(folder, node_id, round, keep, round if common is None else common)
     return target
@@ -108,7 +108,7 @@ def load(path: Path, node_id: int) -> Checkpoint:
 
     file = _tensor_file(path, node_id)
     try:
-        manifest = _read_manifest(STORE.manifest(path, node_id), node_id)
+        manifest = _read_manifest(STORE.manifest_path(path, node_id), node_id)
         payload = read_verified(file, manifest["sha256"])
         if payload is None:
             raise _corruption_error(
@@ -136,7 +136,7 @@ def rounds(path: Path, node_id: int | None = None) -> list[Path]:
     process writes them `together`.
     """
     for parent in (path / "checkpoints", path):
-        folders = list(STORE.folders(parent).values()) if STORE.step_of(path) is None else [path]
+        folders = list(STORE.list_folders(parent).values()) if STORE.parse_step(path) is None else [path]
         complete_folders = [folder for folder in folders if _is_complete(folder, node_id)]
         if complete_folders:
             return complete_folders
@@ -207,14 +207,14 @@ def newest_readable(
 
 
 def round_of(path: Path) -> int:
-    number = STORE.step_of(path)
+    number = STORE.parse_step(path)
     if number is None:
         raise ValueError(f"{path} is not the folder of a checkpoint; expected a name like round-00000040")
     return number
 
 
 def _tensor_file(path: Path, node_id: int) -> Path:
-    return STORE.manifest(path, node_id).with_suffix(".safetensors")
+    return STORE.manifest_path(path, node_id).with_suffix(".safetensors")
 
 
 def _read_manifest(file: Path, node_id: int) -> _Manifest:
@@ -226,7 +226,7 @@ def _read_manifest(file: Path, node_id: int) -> _Manifest:
         text = json.dumps(manifest, sort_keys=True)
     except (ValueError, KeyError, AttributeError, TypeError) as error:
         raise _corruption_error(file, "is no complete JSON file") from error
-    if digest_of(text.encode()) != check:
+    if hash_bytes(text.encode()) != check:
         raise _corruption_error(file, "does not have the content that was written")
     if manifest["format"] != _FORMAT:
         raise DanceError(
@@ -258,13 +258,13 @@ def _first_manifest(path: Path) -> _Manifest:
     """Returns the first readable manifest of a round; empty if there is none."""
     for node_id in sorted(nodes_of(path)):
         with suppress(DanceError, OSError):
-            return _read_manifest(STORE.manifest(path, node_id), node_id)
+            return _read_manifest(STORE.manifest_path(path, node_id), node_id)
     return {}
 
 
 def _prune(folder: Path, node_id: int, newest_round: int, keep: int, common_round: int) -> None:
     """Removes old rounds and this node's stale files, as `save` describes."""
-    round_folders = STORE.folders(folder)
+    round_folders = STORE.list_folders(folder)
     nodes_by_round = {
         number: nodes_of(path) for number, path in round_folders.items() if number <= newest_round
     }

@@ -1,8 +1,8 @@
 """`RunFolder`: evaluates node 0's generator and writes the results, for network runs and offline ones.
 
 A line is one evaluation in metrics.jsonl. The raw generator is the one without the moving average of its
-weights. A request to stop arrives as KeyboardInterrupt inside `guard.dropping()`. In an offline run the nodes
-exchange files instead of messages.
+weights. A request to stop arrives as KeyboardInterrupt inside `guard.allow_interruption()`. In an offline run
+the nodes exchange files instead of messages.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from dance.base.files import plain, write_atomic
+from dance.base.files import to_json_value, write_atomic
 from dance.data import ImageData
 from dance.errors import DanceError, NonFiniteError
-from dance.gan.algorithms.base import Evaluated
+from dance.gan.algorithms.base import EvaluatedGenerator
 from dance.gan.config import RunConfig
 from dance.gan.metrics import Evaluation, Evaluator, usefulness
 from dance.gan.metrics.network import BATCH
-from dance.gan.metrics.usefulness import MOST_IMAGES, membership
+from dance.gan.metrics.usefulness import MAX_TRAIN_IMAGES, membership
 from dance.gan.models.torch_defaults import rng, seeded
-from dance.gan.nodes.labels import shown_labels
+from dance.gan.nodes.labels import cycle_labels
 from dance.gan.nodes.node_data import FOLDERS
 from dance.gan.output import collapse
 from dance.gan.output.following import Board, OnEvaluation
@@ -44,19 +44,19 @@ STEPS = 10  # from one image of an interpolation to the other
 
 
 class Guard(Protocol):
-    """Says how a request to stop affects a block: `saving` is finished, `dropping` is interrupted."""
+    """Says how a request to stop affects a block: `saving` is finished, `allow_interruption` is interrupted."""
 
     def saving(self) -> AbstractContextManager[None]: ...
 
-    def dropping(self) -> AbstractContextManager[None]: ...
+    def allow_interruption(self) -> AbstractContextManager[None]: ...
 
 
 class RunFolder(RunWriter):
     """The pictures, metrics and summary of a run; only the process of node 0 has one.
 
-    images: from `about_images`. scored, shown: the real images to compare with, and to show in pictures.
-    `last` is the newest line of metrics.jsonl and `evaluated` its round; `stopped` says that a stop has
-    interrupted the last evaluation.
+    images: from `describe_images`. scored, shown: the real images to compare with, and to show in pictures.
+    `last_line` is the newest line of metrics.jsonl and `evaluated_round` its round; `stopped` says that a
+    stop has interrupted the last evaluation.
     """
 
     def __init__(
@@ -77,8 +77,8 @@ class RunFolder(RunWriter):
         self.evaluator = None if scored is None else _evaluator(config, scored)
         self.fid_real = None if self.evaluator is None else self.evaluator.anchor()
         self.evaluation: Evaluation | None = None
-        self.last: dict[str, Any] = {}
-        self.evaluated = -1
+        self.last_line: dict[str, Any] = {}
+        self.evaluated_round = -1
         self.stopped = False
         self.on_evaluation: OnEvaluation | None = None
         with guard.saving():
@@ -87,22 +87,24 @@ class RunFolder(RunWriter):
         if self.set_aside is not None:
             say(f"the earlier run in {self.out} is now in {self.set_aside}")
 
-    def evaluate(self, generator: Evaluated | None, line: Mapping[str, Any], *, final: bool = False) -> None:
+    def evaluate(
+        self, generator: EvaluatedGenerator | None, line: Mapping[str, Any], *, final: bool = False
+    ) -> None:
         """Samples and scores the generator, if there is one, and appends `line` with the scores.
 
         A failure is reported, and a stop drops the evaluation; only NonFiniteError is raised.
         """
         rounds_done = line["round"]
-        self.last = dict(line)
+        self.last_line = dict(line)
         if generator is not None:
             with self.guard.saving():
                 samples = self._draw_beside_real(generator, rounds_done)
-                self.last["variety"] = collapse.variety(samples)
+                self.last_line["variety"] = collapse.variety(samples)
         try:
             if generator is not None and self.evaluator is not None:
                 self._add_scores(self.evaluator, generator)
                 if final:
-                    self.last |= self._measure_accuracy(self.evaluator, generator, rounds_done)
+                    self.last_line |= self._measure_accuracy(self.evaluator, generator, rounds_done)
         except KeyboardInterrupt:
             if final:
                 self.stopped = True
@@ -111,22 +113,27 @@ class RunFolder(RunWriter):
         except NonFiniteError:
             raise
         except Exception as error:
-            self.last["evaluation_error"] = describe_error(error)
+            self.last_line["evaluation_error"] = describe_error(error)
             say(
                 f"the evaluation after round {rounds_done} failed, the run continues: {describe_error(error)}"
             )
-        if generator is not None and "evaluation_error" not in self.last:
+        if generator is not None and "evaluation_error" not in self.last_line:
             with self.guard.saving():
                 self._check_collapse(generator, final=final)
-        self.metrics(self.last)
-        self.evaluated = rounds_done
+        self.metrics(self.last_line)
+        self.evaluated_round = rounds_done
         if self.board is not None:
-            self.board.add(plain(self.last), self._picture_path(rounds_done))
+            self.board.add(to_json_value(self.last_line), self._picture_path(rounds_done))
         if self.on_evaluation is not None:
-            self.on_evaluation(plain(self.last))
+            self.on_evaluation(to_json_value(self.last_line))
 
     def end(
-        self, generator: Evaluated, line: Mapping[str, Any], about: Mapping[str, Any], *, reuse: bool = False
+        self,
+        generator: EvaluatedGenerator,
+        line: Mapping[str, Any],
+        about: Mapping[str, Any],
+        *,
+        reuse: bool = False,
     ) -> dict[str, Any]:
         """Writes the last pictures, evaluation and summary, and returns the summary.
 
@@ -138,13 +145,13 @@ class RunFolder(RunWriter):
         if reuse:
             history = self.lines()
             if history and history[-1]["round"] == line["round"]:
-                self.last = history[-1]
-                self.evaluated = line["round"]
-        if self.evaluated != line["round"]:
+                self.last_line = history[-1]
+                self.evaluated_round = line["round"]
+        if self.evaluated_round != line["round"]:
             if about["interrupted"]:  # the process may be killed during the evaluation
                 self._summarise(line, about)
             self.evaluate(generator, line, final=True)
-        return self._summarise(self.last, about)
+        return self._summarise(self.last_line, about)
 
     def _summarise(self, line: Mapping[str, Any], extra_fields: Mapping[str, Any]) -> dict[str, Any]:
         """Writes summary.json and the curves, and returns the summary."""
@@ -172,44 +179,44 @@ class RunFolder(RunWriter):
                 self.curves()
         return summary
 
-    def _check_collapse(self, generator: Evaluated, *, final: bool) -> None:
-        """Notes in `last` if the generator has collapsed, and keeps it if it is the best so far."""
-        rounds_done = self.last["round"]
+    def _check_collapse(self, generator: EvaluatedGenerator, *, final: bool) -> None:
+        """Notes in `last_line` if the generator has collapsed, and keeps it if it is the best so far."""
+        rounds_done = self.last_line["round"]
         real_batch = self._pick_real_images(_IMAGES)
         history = [line for line in self.lines() if line["round"] < rounds_done]
         real_variety = None if real_batch is None else collapse.variety(real_batch)
-        symptom = collapse.collapse(self.last, history, real_variety)
+        symptom = collapse.collapse(self.last_line, history, real_variety)
         if symptom is not None:
-            self.last["collapsed"] = symptom
+            self.last_line["collapsed"] = symptom
             was_reported = bool(history) and "collapsed" in history[-1]
             if not final and not was_reported:
                 remedy = collapse.remedy(self.out)
                 say(f"the generator has collapsed after round {rounds_done}: {symptom}; {remedy}")
-        elif collapse.is_best(self.last, history) and not self.config.spec.private:  # which trains once
+        elif collapse.is_best(self.last_line, history) and not self.config.spec.private:  # which trains once
             try:
                 meta = {"config": self.config.to_json(), "images": self.image_meta}
                 collapse.keep(self.out, generator.state_dict(), meta, rounds_done)
             except DanceError as error:  # a full disk
                 say(f"the best generator so far is not kept: {error}")
 
-    def _add_scores(self, evaluator: Evaluator, generator: Evaluated) -> None:
-        """Adds the scores of the generator and of its raw version to `last`, with any caveat on the FID."""
-        with self.guard.dropping():
+    def _add_scores(self, evaluator: Evaluator, generator: EvaluatedGenerator) -> None:
+        """Adds the scores of the generator and of its raw version to `last_line`, with any caveat."""
+        with self.guard.allow_interruption():
             evaluation = self._score(evaluator, generator, raw=False)
             raw_evaluation = self._score(evaluator, generator, raw=True) if generator.has_raw else evaluation
         self.evaluation = evaluation
-        self.last |= scores(evaluation, raw_evaluation, self.fid_real)
+        self.last_line |= scores(evaluation, raw_evaluation, self.fid_real)
         doubt = evaluator.doubt(evaluation)
         if doubt:
-            self.last["fid_doubt"] = doubt
+            self.last_line["fid_doubt"] = doubt
 
-    def _score(self, evaluator: Evaluator, generator: Evaluated, *, raw: bool) -> Evaluation:
+    def _score(self, evaluator: Evaluator, generator: EvaluatedGenerator, *, raw: bool) -> Evaluation:
         """Samples all images at once, and hands them to the evaluator batch by batch."""
         batches = iter(torch.split(generator.sample(evaluator.num_images, raw=raw), BATCH))
         return evaluator.evaluate(lambda _: next(batches))
 
     def _measure_accuracy(
-        self, evaluator: Evaluator, generator: Evaluated, rounds_done: int
+        self, evaluator: Evaluator, generator: EvaluatedGenerator, rounds_done: int
     ) -> dict[str, float]:
         """Returns the test accuracy of a classifier trained on samples, and the membership test."""
         config = self.config
@@ -219,18 +226,18 @@ class RunFolder(RunWriter):
         if real_data is None or not (is_due or config.evaluate_accuracy == "on"):
             return {}
         try:
-            with self.guard.dropping():
-                images = generator.sample(2 * MOST_IMAGES)  # of which some classes may be rare
+            with self.guard.allow_interruption():
+                images = generator.sample(2 * MAX_TRAIN_IMAGES)  # of which some classes may be rare
                 labels = evaluator.labelled(images)
                 if labels is None:
                     return {}
                 if config.conditional:
-                    labels = shown_labels(len(images), config.num_classes)
+                    labels = cycle_labels(len(images), config.num_classes)
                 accuracies = usefulness(images, labels, real_data)
                 values = {"accuracy": accuracies.generated, "accuracy_real": accuracies.real}
                 # Under "folders" node 0 has none of the training images.
                 if config.partition != FOLDERS:
-                    attack_score = membership(images[:MOST_IMAGES], real_data)
+                    attack_score = membership(images[:MAX_TRAIN_IMAGES], real_data)
                     if attack_score is not None:
                         values["membership"] = attack_score
                 return values
@@ -248,7 +255,7 @@ class RunFolder(RunWriter):
             return None
         return real_images(self.picture_data, count, by_class=bool(self.image_meta["class_names"]))
 
-    def _draw_beside_real(self, generator: Evaluated, rounds_done: int) -> Tensor:
+    def _draw_beside_real(self, generator: EvaluatedGenerator, rounds_done: int) -> Tensor:
         """Writes latest.png, and a copy of it in pictures/. Returns the generated images."""
         names = self.image_meta["class_names"]
         title = f"generated, after round {rounds_done}"
@@ -265,7 +272,7 @@ class RunFolder(RunWriter):
         write_atomic(self.out / "latest.png", data)
         return images
 
-    def _draw_samples(self, generator: Evaluated) -> None:
+    def _draw_samples(self, generator: EvaluatedGenerator) -> None:
         """Writes samples.png, real.png and interpolation.png."""
         names = self.image_meta["class_names"]
         is_scatter_plot = are_points(self.image_meta["shape"])

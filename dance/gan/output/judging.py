@@ -19,10 +19,10 @@ import torch
 from torch import Tensor
 
 from dance.data import Fit, ImageData, load
-from dance.data.folder_layout import test_folder
-from dance.data.images import shape_text
+from dance.data.folder_layout import find_test_folder
+from dance.data.images import format_shape
 from dance.data.reading import reading
-from dance.data.sources import BUILT_IN, names
+from dance.data.sources import BUILT_IN, list_dataset_names
 from dance.data.value_range import UnclearRangeError
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
@@ -187,7 +187,7 @@ def _find_run_data(configs: Sequence[RunConfig]) -> str:
     if not configs:
         raise ValueError("only the folder of a run names its real images; add --data FOLDER")
     data = configs[0].data
-    if data not in names() and not Path(data).exists():
+    if data not in list_dataset_names() and not Path(data).exists():
         raise ValueError(f"the run's images, {data}, are not here; name them with --data FOLDER")
     return data
 
@@ -259,7 +259,7 @@ def _check_shapes(sources: Mapping[str, TrainedGenerator | Tensor]) -> TrainedGe
             raise ValueError(f"{name}: expected images (channels, height, width), got {shape}")
         if shape != first_shape:
             raise ValueError(
-                f"{name} has images of {shape_text(shape)}, {first_name} of {shape_text(first_shape)}; "
+                f"{name} has images of {format_shape(shape)}, {first_name} of {format_shape(first_shape)}; "
                 "their figures do not compare, so evaluate them one at a time"
             )
     return first_source
@@ -288,9 +288,9 @@ def _load_real_images(
         value_range=value_range,
         pad=(image_fit or config.image_fit) == "pad",
     )
-    if str(data) not in names() and root.is_dir():
+    if str(data) not in list_dataset_names() and root.is_dir():
         node_folders = sorted(path for path in root.glob("node-*") if path.is_dir())
-        test_path = test_folder(root)
+        test_path = find_test_folder(root)
         is_hub = False
         if config.partition == FOLDERS:
             subfolders = [path for path in root.iterdir() if path.is_dir()]

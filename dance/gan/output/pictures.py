@@ -14,8 +14,8 @@ from functools import cache
 from itertools import cycle
 from typing import TYPE_CHECKING, Any
 
-from dance.base.write_text import visible
-from dance.data.images import short_name
+from dance.base.write_text import escape_invisible
+from dance.data.images import shorten_name
 
 if TYPE_CHECKING:
     import torch
@@ -89,7 +89,7 @@ def rows_png(rows: Mapping[str, torch.Tensor]) -> bytes:
     row_height = _TITLE_PIXELS + max(sheet.height for sheet in sheets.values())
     page = Image.new("RGB", (width, row_height * len(sheets)), "white")
     for index, (title, sheet) in enumerate(sheets.items()):
-        _paste_with_title(page, sheet, visible(title), left=0, top=index * row_height)
+        _paste_with_title(page, sheet, escape_invisible(title), left=0, top=index * row_height)
     return png_of(page)
 
 
@@ -132,7 +132,7 @@ def _draw_sheet(images: torch.Tensor, columns: int | None, names: Sequence[str])
     if names:
         font = _load_font(_NAME_FONT_SIZE)
         for column in range(columns):
-            text = short_name(names[column % len(names)])
+            text = shorten_name(names[column % len(names)])
             while font.getlength(text) > width:
                 text = text[:-1]
             ImageDraw.Draw(sheet).text((_GAP + column * (width + _GAP), 3), text, fill="white", font=font)

@@ -12,7 +12,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, TaskID, TextColumn, Tim
 from rich.progress import Progress as Bar
 from rich.table import Column
 
-from dance.base.write_text import in_terminal, visible
+from dance.base.write_text import escape_invisible, to_rich_text
 from dance.gan.config.process import SILENT
 from dance.gan.config.process import mute as mute
 from dance.gan.config.process import say as say
@@ -45,7 +45,7 @@ class Progress:
         self._total = total
         self._start = start
         self._rounds_done = start
-        self._title = visible(title)
+        self._title = escape_invisible(title)
         self._show = show and SILENT not in os.environ
         self._console = Console(stderr=False, highlight=False, soft_wrap=True)
         if terminal is None:
@@ -109,7 +109,7 @@ class Progress:
     def line(self, text: str) -> None:
         """Prints a line of text, above the live line if there is one."""
         if self._bar is not None:
-            self._bar.console.print(in_terminal(text, lines=True))
+            self._bar.console.print(to_rich_text(text, lines=True))
         elif self._show:
             say(text)
 

@@ -10,10 +10,10 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dance.base.files import clear_leftovers, make_folder, write_atomic, writing
+from dance.base.files import clear_leftovers, explain_write_errors, make_folder, write_atomic
 
 # Names that programs import from here.
-from dance.base.files import plain as plain
+from dance.base.files import to_json_value as to_json_value
 from dance.errors import DanceError, UnavailableError
 from dance.gan.output.pictures import curves_png, samples_png
 from dance.gan.output.progress import Progress as Progress
@@ -60,7 +60,7 @@ class RunWriter:
         self._metrics_path = self.out / "metrics.jsonl"
         self._last_round: int | None = None  # the round of the last line
         self.set_aside: Path | None = None  # where an earlier run's results went, if there were any
-        with writing(self.out):
+        with explain_write_errors(self.out):
             self.out.mkdir(parents=True, exist_ok=True)
             clear_leftovers(self.out)
             if resume_round is None:
@@ -86,13 +86,16 @@ class RunWriter:
 
         Numbers that are not finite become null.
         """
-        line = json.dumps(plain(values), allow_nan=False) + "\n"
+        line = json.dumps(to_json_value(values), allow_nan=False) + "\n"
         if self._last_round is not None and self._last_round == values.get("round"):
             earlier_lines = [json.dumps(old_line) + "\n" for old_line in self.lines()[:-1]]
             write_atomic(self._metrics_path, "".join([*earlier_lines, line]).encode())
             return
         self._last_round = values.get("round")
-        with writing(self._metrics_path), open(self._metrics_path, "a", encoding="utf-8") as file:
+        with (
+            explain_write_errors(self._metrics_path),
+            open(self._metrics_path, "a", encoding="utf-8") as file,
+        ):
             file.write(line)
             file.flush()
             os.fsync(file.fileno())
@@ -128,7 +131,7 @@ class RunWriter:
 
     def _write_json(self, name: str, values: Mapping[str, Any]) -> Path:
         path = self.out / name
-        write_atomic(path, (json.dumps(plain(values), indent=2, allow_nan=False) + "\n").encode())
+        write_atomic(path, (json.dumps(to_json_value(values), indent=2, allow_nan=False) + "\n").encode())
         return path
 
     def _set_aside(self) -> None:

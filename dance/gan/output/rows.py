@@ -85,7 +85,7 @@ class _Traffic(TypedDict):
     content: str
 
 
-def gathered(algorithm: Algorithm, round_index: int) -> list[Row]:
+def gather_rows(algorithm: Algorithm, round_index: int) -> list[Row]:
     """Returns the nodes' rows, in order: at node 0 those of all nodes, elsewhere of this process's."""
     network = algorithm.network
     exchange = algorithm.network.exchange
@@ -138,7 +138,7 @@ def file_row(node: int, kind: str, num_bytes: int) -> Row:
     return {"node": node, "counts": counts, "losses": None, "codecs": {}, "rates": {}}
 
 
-def line(rows: Sequence[Row], config: RunConfig, done: int, seconds: float) -> dict[str, Any]:
+def make_line(rows: Sequence[Row], config: RunConfig, done: int, seconds: float) -> dict[str, Any]:
     """Returns the line of metrics.jsonl after `done` rounds, with the scores not measured yet."""
     losses = [row["losses"] for row in rows if row["losses"] is not None]
     link_rates = {}

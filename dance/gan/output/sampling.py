@@ -18,8 +18,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dance.base.files import writing
-from dance.base.write_text import file_name
+from dance.base.files import explain_write_errors
+from dance.base.write_text import make_file_name
 from dance.errors import DanceError
 from dance.gan.output.pictures import are_points, column_names, columns_for, png_of, samples_png
 from dance.gan.output.report import write_file
@@ -126,7 +126,7 @@ def _list_labels(images: torch.Tensor, labels: torch.Tensor | None) -> list[int]
 def check_free(out: Path) -> None:
     """Raises DanceError if files would replace or mix with others at `out`, or for an unknown format."""
     if out.is_dir() and out.suffix not in (".npz", ".png", _PROGRAM):
-        with writing(out):
+        with explain_write_errors(out):
             if next(out.iterdir(), None) is None:
                 return
         raise DanceError(f"{out} has files in it; choose another --out, or empty it first")
@@ -175,7 +175,7 @@ def _class_folders(out: Path, class_names: Sequence[str]) -> list[Path]:
     """Returns the folder of each label; names get a number if they would collide as file names."""
     if not class_names:
         return [out]
-    names = [file_name(name, fallback="class") for name in class_names]
+    names = [make_file_name(name, fallback="class") for name in class_names]
     if len(set(names)) < len(names):
         names = [f"{number}-{name}" for number, name in enumerate(names)]
     return [out / name for name in names]
@@ -184,7 +184,7 @@ def _class_folders(out: Path, class_names: Sequence[str]) -> list[Path]:
 def _write_image(path: Path, data: bytes) -> None:
     """Writes a whole file or none. Unlike `write_atomic` it does not wait for the disk, as there are many."""
     temporary_path = path.with_suffix(".tmp")
-    with writing(path):
+    with explain_write_errors(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         try:
             temporary_path.write_bytes(data)

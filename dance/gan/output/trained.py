@@ -34,7 +34,7 @@ from dance.gan.models.build import count_parameters
 from dance.gan.models.build import generator as built_generator
 from dance.gan.models.custom import is_known, registered
 from dance.gan.models.from_noise import Choice
-from dance.gan.models.gaussians import LEAST, Gaussians
+from dance.gan.models.gaussians import MIN_CLUSTER_IMAGES, Gaussians
 from dance.gan.models.torch_defaults import plain_torch, rng, seeded
 from dance.gan.nodes.node_data import NodeData, RunData, declared_range, is_private, run_data
 from dance.gan.output import checkpoint
@@ -147,7 +147,7 @@ class TrainedGenerator(nn.Module):
             if label not in learned_classes:
                 raise ValueError(
                     f"sample: class {self.class_names[label]!r} was not learned; add the generator of a node "
-                    f"with {LEAST} images of it, or choose another class"
+                    f"with {MIN_CLUSTER_IMAGES} images of it, or choose another class"
                 )
         return list(classes) if classes else learned_classes
 
@@ -162,7 +162,7 @@ class TrainedGenerator(nn.Module):
         }
 
 
-def about_images(config: RunConfig, data: RunData) -> dict[str, Any]:
+def describe_images(config: RunConfig, data: RunData) -> dict[str, Any]:
     """Returns a checkpoint's metadata about the run's images: shape, classes and range."""
     datasets = []
     if data.real is not None:
@@ -238,7 +238,7 @@ def load_generator(
     round_folder = _find_newest_round(folder)
     state = checkpoint.load(round_folder, 0)
     config = checkpoint.config_of(round_folder, state)
-    image_meta = state.meta.get("images") or {}  # from `about_images`; version 0.1 saved none
+    image_meta = state.meta.get("images") or {}  # from `describe_images`; version 0.1 saved none
     custom_generator = None if models is None else models.generator
     with registered(custom_generator, "generator") as custom_name:
         config = dataclasses.replace(config, generator=custom_name or config.generator)

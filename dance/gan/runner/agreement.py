@@ -4,8 +4,8 @@ Each process has its own command line. Nodes with different settings would train
 messages that no node sends. If all agree only a digest is sent, else the settings, but never file paths.
 
 `gather` all-gathers an int64 vector and returns a row per node, so all nodes must call a function that takes
-it. `gather_settings` does the same for dicts, but returns None if all are equal. `by_value` words a
-difference, as in "0 at nodes 0, 1, 7 at node 2", or returns None if there is none.
+it. `gather_settings` does the same for dicts, but returns None if all are equal. `describe_differences` words
+a difference, as in "0 at nodes 0, 1, 7 at node 2", or returns None if there is none.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ import torch
 
 import dance
 from dance.data import ImageData
-from dance.data.sources import names
-from dance.distributed.settings_check import Gather, by_value, gather_settings
+from dance.data.sources import list_dataset_names
+from dance.distributed.settings_check import Gather, describe_differences, gather_settings
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import CUSTOM, discriminator_of, generator_of
-from dance.gan.config.named_settings import flat
+from dance.gan.config.named_settings import flatten_settings
 from dance.gan.models import FlatModule
-from dance.gan.nodes.node import discriminator_net, generator_net
+from dance.gan.nodes.node import build_discriminator_net, build_generator_net
 from dance.gan.nodes.node_data import FOLDERS
 from dance.gan.output.commands import RUN as RUN
 
@@ -81,7 +81,7 @@ def agree_on_settings(
     session = _agree_on_session(gather)
     resume_flags = gather(torch.tensor([0 if config.resume is None else 1])).flatten().tolist()
     resume_by_node = [{"resume": "given" if flag else None} for flag in resume_flags]
-    difference = by_value(resume_by_node, "resume", "node")
+    difference = describe_differences(resume_by_node, "resume", "node")
     if difference is not None and not auto_resume:
         raise DanceError(f"--resume differs between the nodes: {difference}; start all with the same value")
     settings_by_node = gather_settings(_collect_settings(config), gather)
@@ -133,7 +133,7 @@ def _find_metadata_difference(data: ImageData, gather: Gather, *, private: bool)
     if metadata_by_node is None:
         return None
     for name in metadata:
-        difference = by_value(metadata_by_node, name, "node")
+        difference = describe_differences(metadata_by_node, name, "node")
         if difference is not None:
             return f"{name} {difference}"
     return None
@@ -143,9 +143,9 @@ def check_networks(config: RunConfig, image_shape: Sequence[int], gather: Gather
     """Raises DanceError, at all nodes, if a custom network must start equal everywhere and does not."""
     roles = config.spec.start_equal(config)
     if "generator" in roles and generator_of(config) is CUSTOM:
-        _check_weights("generator", generator_net(config, image_shape), gather)
+        _check_weights("generator", build_generator_net(config, image_shape), gather)
     if "discriminator" in roles and discriminator_of(config) is CUSTOM:
-        _check_weights("discriminator", discriminator_net(config, image_shape), gather)
+        _check_weights("discriminator", build_discriminator_net(config, image_shape), gather)
 
 
 def _check_weights(role: str, net: FlatModule, gather: Gather) -> None:
@@ -181,8 +181,12 @@ def _find_differing_node(matrix: torch.Tensor, tolerance: float, gather: Gather)
 def _collect_settings(config: RunConfig) -> dict[str, object]:
     """Returns the settings that nodes compare. Nested ones have dotted names, such as "acgan.period"."""
     # Unlike the name of a data set, a path is private.
-    data = config.data if config.data in names() and config.partition != FOLDERS else "files"
-    values = {name: value for name, value in flat(config.to_json()).items() if name not in _LOCAL_SETTINGS}
+    data = config.data if config.data in list_dataset_names() and config.partition != FOLDERS else "files"
+    values = {
+        name: value
+        for name, value in flatten_settings(config.to_json()).items()
+        if name not in _LOCAL_SETTINGS
+    }
     return {"version": dance.__version__, "data": data, **values}
 
 
@@ -193,7 +197,7 @@ def collect_shared_settings(config: RunConfig) -> dict[str, object]:
 
 def _check_equal(settings_by_node: Sequence[Mapping[str, object]]) -> None:
     """Raises DanceError that names the first setting with different values at the nodes."""
-    versions = by_value(settings_by_node, "version", "node")
+    versions = describe_differences(settings_by_node, "version", "node")
     if versions is not None:
         raise DanceError(
             f"nodes run different versions of dance: {versions}; install the same one everywhere"
@@ -204,7 +208,7 @@ def _check_equal(settings_by_node: Sequence[Mapping[str, object]]) -> None:
     for name in all_settings:
         if name in _HUB_SETTINGS:
             continue
-        difference = by_value(settings_by_node, name, "node")
+        difference = describe_differences(settings_by_node, name, "node")
         if difference is not None:
             flag = "--" + name.replace("_", "-")
             raise DanceError(f"{flag} differs between the nodes: {difference}; start all with the same value")

@@ -17,7 +17,7 @@ from typing import Any
 
 from dance.bandwidth import parse_links
 from dance.bandwidth.link import describe_traces
-from dance.base.files import claimed
+from dance.base.files import lock_folder
 from dance.data import ImageData
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import needed_by
@@ -29,7 +29,7 @@ from dance.gan.config.simulation import parse_computing
 from dance.gan.config.validation import check_names, validate
 from dance.gan.models import Models
 from dance.gan.models.custom import registered
-from dance.gan.models.gaussians import LEAST
+from dance.gan.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.given_data import read_user_data
 from dance.gan.nodes.node_data import Folders, RunData, run_data
@@ -163,7 +163,7 @@ def _train(
             with Stop(multiprocess=True) as stop:
                 return Rank(config, user_data, on_evaluation, auto_resume, stop).train()
         session = make_session_id()
-        with claimed(config.folder, session, say):
+        with lock_folder(config.folder, session, say):
             with reword_errors_for_resume(config):
                 if images is None:
                     images = run_data(config, user_data)
@@ -213,7 +213,7 @@ def _describe_images(config: RunConfig, data: RunData | None) -> Images | None:
     shape = gaussians.shape_for(config, data)  # It is None unless every class has enough images.
     if shape is not None:
         return Images(shape)
-    if data is not None and all(len(part) >= LEAST for part in data.parts):
+    if data is not None and all(len(part) >= MIN_CLUSTER_IMAGES for part in data.parts):
         return Images(data.parts[0].shape[1:], fill_classes=False)
     return None
 

@@ -24,7 +24,7 @@ from dance.base.read_text import read_json
 from dance.errors import DanceError
 from dance.gan.config import AUTO, RunConfig
 from dance.gan.config.model_specs import MODEL_SPECS
-from dance.gan.config.named_settings import flat, kinds_by_name, value_of
+from dance.gan.config.named_settings import flatten_settings, parse_setting, setting_types
 from dance.gan.config.settings import refusal
 from dance.gan.config.validation import validate
 from dance.sites.invitation import HUB, Invitation
@@ -56,7 +56,7 @@ _MAX_RESTARTS = 3
 _TRAIN_FOLDER_NAME = re.compile(r"(?<![a-z])(?:train|training|trn)(?![a-z])", re.IGNORECASE)
 
 
-def job_of(config: RunConfig, named: Collection[str], invitation: Invitation) -> Job:
+def make_job(config: RunConfig, named: Collection[str], invitation: Invitation) -> Job:
     """Returns the job of the hub or of a site. Raises ValueError for flags that do not suit invitations."""
     if config.simulate:
         raise refusal("simulate", "a simulated run has no sites; drop it, or --invitation")
@@ -192,11 +192,11 @@ class SiteJob(Job):
             raise ValueError("the hub runs `dance join`; take part with `dance join FILE PROGRAM`")
         config_json = self._config.to_json()
         site_settings = _flatten_settings(self._config)
-        setting_types = kinds_by_name()
+        type_by_name = setting_types()
         for name, json_value in plan.settings.items():
-            if not _is_shared(name) or name not in setting_types:
+            if not _is_shared(name) or name not in type_by_name:
                 raise ValueError(f"the hub has sent {name!r}, which sites refuse; compare the versions")
-            value = value_of(name, json_value, setting_types[name], "the hub's settings")
+            value = parse_setting(name, json_value, type_by_name[name], "the hub's settings")
             if name in self._named and name in _CONVERSION_SETTINGS:
                 continue
             self._check_setting(name, value, site_settings.get(name))
@@ -268,7 +268,7 @@ def _is_shared(name: str) -> bool:
 
 def _flatten_settings(config: RunConfig) -> dict[str, Any]:
     """Returns the settings by dotted name, as they arrive through JSON: tuples become lists."""
-    return flat(json.loads(json.dumps(config.to_json())))
+    return flatten_settings(json.loads(json.dumps(config.to_json())))
 
 
 def _resolve_new_run(config: RunConfig, named: Collection[str], d_nodes: int) -> Resolution:
@@ -291,9 +291,9 @@ def _find_sites_file(folder: Path) -> Path | None:
 
 def _has_training_images(root: Path) -> bool:
     """Returns whether the hub's folder holds more than test images and copies of the sites' folders."""
-    from dance.data.folder_layout import test_folder
+    from dance.data.folder_layout import find_test_folder
 
-    test_path = test_folder(root)
+    test_path = find_test_folder(root)
     visible_paths = set(root.glob("[!.]*"))
     other_paths = sorted(visible_paths - {test_path, *root.glob("node-*")})
     if not other_paths:

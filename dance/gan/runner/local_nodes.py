@@ -12,16 +12,16 @@ import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 
-from dance.base.store import digest_of
-from dance.data.images import shape_text
+from dance.base.store import hash_bytes
+from dance.data.images import format_shape
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
-from dance.gan.config.simulation import parse_losses
+from dance.gan.config.simulation import parse_lost_nodes
 from dance.gan.nodes.node_data import RunData
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
-from dance.gan.output.trained import RELATIVE, about_images
+from dance.gan.output.trained import RELATIVE, describe_images
 from dance.gan.runner.ending import describe_nonfinite, make_divergence_error
 from dance.gan.runner.regrouping import State, rebuild_algorithm
 from dance.gan.runner.resuming import Start, load_own_state
@@ -50,9 +50,9 @@ class LocalNodes:
         self.saved_round = 0
         self.common_round = 0
         self.seconds = 0.0
-        self.image_info = about_images(config, data)
+        self.image_info = describe_images(config, data)
         self._parts = data.parts
-        self._lost_in_round = parse_losses(config)  # maps a round to the nodes that `--lose` removes
+        self._lost_in_round = parse_lost_nodes(config)  # maps a round to the nodes that `--lose` removes
         self._parked_states: dict[int, State] = {}  # of simulated lost nodes with their own models
 
     def save(self) -> None:
@@ -148,8 +148,8 @@ class LocalNodes:
         shape = self.image_info["shape"]
         if list(saved_shape) != shape:
             raise ValueError(
-                f"resume: the run's images are {shape_text(saved_shape)}, and those of {self.config.data} "
-                f"{shape_text(shape)}; give data like the run's, or start without --resume"
+                f"resume: the run's images are {format_shape(saved_shape)}, and those of {self.config.data} "
+                f"{format_shape(shape)}; give data like the run's, or start without --resume"
             )
 
     def _warn_of_changed_data(self, shards: Mapping[int, checkpoint.Checkpoint]) -> None:
@@ -239,7 +239,7 @@ class LocalNodes:
         """Returns a digest of a D-Node's class names and labels."""
         part = self._parts[self.algorithm.network.all_d_ids.index(node)]
         labels = None if part.labels is None else part.labels.tolist()
-        return digest_of(repr((part.class_names, labels)).encode())
+        return hash_bytes(repr((part.class_names, labels)).encode())
 
     @cached_property
     def _image_digests(self) -> dict[int, str]:
@@ -250,5 +250,5 @@ class LocalNodes:
         for node, part in zip(self.algorithm.network.all_d_ids, self._parts, strict=True):
             if node in self.exchange.nodes:
                 pixels = part.images.detach().contiguous().numpy()
-                digests[node] = digest_of(pixels.data)
+                digests[node] = hash_bytes(pixels.data)
         return digests

@@ -13,11 +13,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.data import ImageData
-from dance.data.sources import names
+from dance.data.sources import list_dataset_names
 from dance.gan.algorithms.moments import account
-from dance.gan.algorithms.moments.terms import params_of, unprotected
+from dance.gan.algorithms.moments.terms import describe_unprotected, params_of
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
 from dance.gan.nodes.node_data import FOLDERS, Folders, RunData, is_one_node, is_private
@@ -30,7 +30,7 @@ def rename_private_data(config: RunConfig, data: ImageData) -> ImageData:
         return data
     if RUN in os.environ:  # the launching process has read them, and its config says whether they are public
         return replace(data, name=config.data)
-    return replace(data, name=f"own {data.name}") if data.name in names() else data
+    return replace(data, name=f"own {data.name}") if data.name in list_dataset_names() else data
 
 
 def check_before_reading(config: RunConfig, node: int, user_data: ImageData | Folders | None = None) -> None:
@@ -52,7 +52,7 @@ def _find_source(config: RunConfig, node: int) -> Path | None:
     if not root.exists():
         return None
     if config.partition != FOLDERS:
-        return None if config.data in names() else root
+        return None if config.data in list_dataset_names() else root
     first_node_with_images = config.num_nodes - config.d_nodes
     if node < first_node_with_images:
         return None
@@ -108,8 +108,8 @@ def _describe_private_run(config: RunConfig, data: RunData, *, has_test: bool) -
     owners = f"{len(data.parts)} nodes"
     if is_one_node(config):
         owners = "node 1 alone; --partition folders gives each node its own"
-    yield f"{visible(config.data)}: private images of {owners}"
-    yield unprotected(data.parts[0].shape[1:], data.num_classes)
+    yield f"{escape_invisible(config.data)}: private images of {owners}"
+    yield describe_unprotected(data.parts[0].shape[1:], data.num_classes)
     if not is_hub:
         return
     if not has_test:
@@ -119,4 +119,5 @@ def _describe_private_run(config: RunConfig, data: RunData, *, has_test: bool) -
     else:
         yield "score and FID are not measured; if anybody may see the test images, add --public-test"
     if not config.public_test and any(config.folder.glob("**/real.png")):
-        yield f"{visible(config.folder)} holds real images of an earlier run; delete them before you share it"
+        folder = escape_invisible(config.folder)
+        yield f"{folder} holds real images of an earlier run; delete them before you share it"

@@ -16,8 +16,8 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from dance.base.files import claimed
-from dance.base.launch import orphaned
+from dance.base.files import lock_folder
+from dance.base.launch import is_orphaned
 from dance.data import ImageData
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.settings_check import Gather
@@ -87,7 +87,7 @@ class Rank:
                     has_trained = rendezvous.has_trained
                     if rendezvous.has_progressed:
                         failed_starts = 0
-                if self.stop.is_requested_anywhere or orphaned() or failed_starts > _MAX_FAILED_STARTS:
+                if self.stop.is_requested_anywhere or is_orphaned() or failed_starts > _MAX_FAILED_STARTS:
                     raise
                 will_retry = True
                 # Print once per machine. Node 1 speaks for the machine of node 0, which may be the lost one.
@@ -131,7 +131,7 @@ class Rank:
             self.stop.join(session, node, config.num_nodes)
         elif not rendezvous.is_late:  # The run that a late node would join may have been stopped.
             self.stop.join(session, node, config.num_nodes, rendezvous.notes)
-        with claimed(config.folder, session, say), reword_errors_for_resume(config):
+        with lock_folder(config.folder, session, say), reword_errors_for_resume(config):
             data = run_data(config, self.data, gather)
             if data.real is not None and config.partition != FOLDERS:
                 check_data(data.real, gather, private=is_private(config))
@@ -147,7 +147,7 @@ class Rank:
         else:
             exchange = rendezvous.make_exchange()
         node = exchange.nodes[0]
-        with claimed(config.folder, setup.session, say):
+        with lock_folder(config.folder, setup.session, say):
             start = None
             if rendezvous is None:
                 start = _find_start(config, node, _all_gather, auto_resume=auto_resume)

@@ -20,7 +20,7 @@ from dance.base.packing import pack, unpack
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.recovery import transfer
 from dance.errors import DanceError, PeerError
-from dance.gan.algorithms.base import Algorithm, silenced
+from dance.gan.algorithms.base import Algorithm, suppress_warnings
 from dance.gan.nodes.node_data import NodeData
 from dance.gan.nodes.state import has_valid_values
 
@@ -45,7 +45,7 @@ def rebuild_algorithm(
     which copy a peer's. If nodes have their own models, one that joins without a state starts from scratch.
     """
     algorithm_class = type(algorithm)
-    with silenced():  # Its warnings about settings were already printed.
+    with suppress_warnings():  # Its warnings about settings were already printed.
         new_algorithm = algorithm_class(algorithm.config, algorithm.network.exchange, parts)
     for node, (tensors, meta) in states.items():
         new_algorithm.restore(node, tensors, meta)

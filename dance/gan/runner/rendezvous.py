@@ -27,11 +27,11 @@ from datetime import timedelta
 import torch
 from torch import Tensor
 
-from dance.base.site_names import withdrawn
+from dance.base.site_names import get_withdrawn_ranks
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.members import Members, listens, without_store_logging
 from dance.distributed.recovery import AbortError, Recovery, Roster
-from dance.distributed.settings_check import gather_over
+from dance.distributed.settings_check import GroupGather
 from dance.distributed.torch_internals import TCPStore
 from dance.errors import DanceError, PeerError
 from dance.gan.config import RunConfig
@@ -72,7 +72,7 @@ class Rendezvous:
         self.timeout_s = config.timeout
         self.node = int(os.environ["RANK"])
         self.num_nodes = int(os.environ["WORLD_SIZE"])
-        self._expected_nodes = set(range(self.num_nodes)) - withdrawn()
+        self._expected_nodes = set(range(self.num_nodes)) - get_withdrawn_ranks()
         self._expected_nodes.add(self.node)
         self._has_own_models = config.spec.own_models
         self._d_ids = set(range(self.num_nodes - config.d_nodes, self.num_nodes))
@@ -148,7 +148,7 @@ class Rendezvous:
         # Either all nodes resume, or none does.
         flag = torch.tensor([self.has_trained], dtype=torch.int64, device="cpu")
         try:
-            gather = gather_over(roster.group.process_group, flag.device)
+            gather = GroupGather(roster.group.process_group, flag.device)
             self.has_trained = bool(gather(flag).any())
         except RuntimeError as error:
             raise RestartError(str(self.members.explain(error))) from error
@@ -257,7 +257,7 @@ class Rendezvous:
         last_rank = len(group.nodes) - 1
         ranks = [rank_by_node.get(node, last_rank) for node in range(self.num_nodes)]
         try:
-            gather = gather_over(group.process_group, values.device)
+            gather = GroupGather(group.process_group, values.device)
             rows = gather(values)[ranks]
         except RuntimeError as error:
             raise PeerError("another node ended before the first round; its own terminal says why") from error

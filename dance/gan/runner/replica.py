@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol, TypedDict
 
-from dance.base.launch import orphaned
+from dance.base.launch import is_orphaned
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.recovery import AbortError, Roster
 from dance.errors import NonFiniteError, PeerError
@@ -247,7 +247,11 @@ class GanReplica:
         """
         stop = self.loop.stop
         members = self.rendezvous.members
-        if stop.is_requested or orphaned() or (not members.is_cut_off() and stop.read_failure() is not None):
+        if (
+            stop.is_requested
+            or is_orphaned()
+            or (not members.is_cut_off() and stop.read_failure() is not None)
+        ):
             raise AbortError("another node has ended")
         self.rendezvous.check_end()
         reason = members.lost().get(HUB)

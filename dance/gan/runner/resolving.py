@@ -2,8 +2,8 @@
 
 `named` holds the names of the settings that the user gave explicitly, and `changed(config)` those that differ
 from their defaults. Nested settings have dotted names, such as "acgan.period". `SPECS` has a record for each
-algorithm, in order of preference; its `settings` are those that only some algorithms use. `settled` fills in
-the settings that follow from the algorithm or from `--epsilon`.
+algorithm, in order of preference; its `settings` are those that only some algorithms use.
+`apply_implied_settings` fills in the settings that follow from the algorithm or from `--epsilon`.
 
 The algorithm "gaussians" fits Gaussians to the images, without networks. The painter is the model for
 photographs: it refines sketches, which it draws from Gaussians too. It is the only model with `sketches`.
@@ -16,10 +16,15 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from dance.errors import UnavailableError
-from dance.gan.algorithms.moments.terms import check_private, settled
+from dance.gan.algorithms.moments.terms import apply_implied_settings, check_private
 from dance.gan.config import AUTO, RunConfig
-from dance.gan.config.defaults import OF_NETWORKS, changed, with_model_defaults, with_rates
-from dance.gan.config.model_specs import FOR_PHOTOGRAPHS, PAINTER, model_of, sizing
+from dance.gan.config.defaults import (
+    NETWORK_SETTINGS,
+    non_default_settings,
+    with_learning_rates,
+    with_model_defaults,
+)
+from dance.gan.config.model_specs import PAINTER, PAINTER_SPEC, model_of, network_argument_settings
 from dance.gan.config.specs import SPECS, Algorithm, AlgorithmSpec
 from dance.gan.models.pretrained import resnet18
 from dance.gan.runner.resuming import find_restarted_job, load_resumed_config, resolve_auto_resume
@@ -50,9 +55,11 @@ _PREREQUISITES: Mapping[str, _Prerequisite] = {
     "mixture_weight": _Prerequisite("--mixture", lambda config: config.mixture > 1),
     "gradient_penalty": _Prerequisite("--loss wgan-gp", lambda config: config.loss == "wgan-gp"),
     "round_ms": _Prerequisite("--codec auto", _uses_auto_codec),
-    "channels": _Prerequisite("--model dcgan or sngan", lambda config: "channels" in sizing(config)),
-    "g_widths": _Prerequisite("--model mlp", lambda config: "g_widths" in sizing(config)),
-    "d_widths": _Prerequisite("--model mlp", lambda config: "d_widths" in sizing(config)),
+    "channels": _Prerequisite(
+        "--model dcgan or sngan", lambda config: "channels" in network_argument_settings(config)
+    ),
+    "g_widths": _Prerequisite("--model mlp", lambda config: "g_widths" in network_argument_settings(config)),
+    "d_widths": _Prerequisite("--model mlp", lambda config: "d_widths" in network_argument_settings(config)),
     "r1": _Prerequisite("--model mlp, dcgan or sngan", lambda config: not model_of(config).sketches),
     "r1_every": _Prerequisite("--model mlp, dcgan or sngan", lambda config: not model_of(config).sketches),
 }
@@ -107,10 +114,10 @@ def resolve(
         run_config = resolve_auto_resume(run_config)
     if run_config.resume is not None:
         run_config = load_resumed_config(run_config, named)
-        return Resolution(config=settled(run_config), auto_resume=auto_resume)
+        return Resolution(config=apply_implied_settings(run_config), auto_resume=auto_resume)
 
-    run_config = settled(run_config)
-    warnings = list(without_effect(run_config))
+    run_config = apply_implied_settings(run_config)
+    warnings = list(list_ineffective_settings(run_config))
     if run_config.spec is _GAUSSIANS and config.rounds not in (run_config.rounds, RunConfig.rounds):
         warnings.append(f"--rounds has no effect in {run_config.algorithm}; drop it")
     run_config = with_model_defaults(run_config, named)
@@ -146,13 +153,13 @@ def _choose_model_and_algorithm(
         is_painter = model_of(new_config).sketches
         if algorithm == _DEFAULT_ALGORITHM and "experts.previews" not in named and not is_painter:
             new_config = replace(new_config, experts=replace(new_config.experts, previews=True))
-    return with_rates(new_config), "\n".join(lines)
+    return with_learning_rates(new_config), "\n".join(lines)
 
 
 def _should_use_gaussians(config: RunConfig, named: Collection[str], images: Images) -> bool:
     """Returns whether the images are small, grey and enough, and no setting asks for anything else."""
-    user_settings = {*named, *changed(config)}
-    if user_settings & {*OF_NETWORKS, "algorithm", "epsilon"}:
+    user_settings = {*named, *non_default_settings(config)}
+    if user_settings & {*NETWORK_SETTINGS, "algorithm", "epsilon"}:
         return False
     if _find_conflicts(_GAUSSIANS, config, named):
         return False
@@ -163,7 +170,7 @@ def _should_use_gaussians(config: RunConfig, named: Collection[str], images: Ima
 def _are_photographs(shape: Sequence[int]) -> bool:
     """Returns whether images of this shape are not grey, and have a size that suits the painter."""
     channels = shape[0]
-    return channels != 1 and FOR_PHOTOGRAPHS.suits(shape)
+    return channels != 1 and PAINTER_SPEC.suits(shape)
 
 
 def _flags_imply_photographs(config: RunConfig) -> bool:
@@ -180,13 +187,15 @@ def _choose_model(
     """Selects the painter for photographs, and mirrors those in colour. Also returns lines that say so."""
     if "model" in config.spec.ignores or config.epsilon is not None:
         return config, []
-    user_settings = {*named, *changed(config)}
+    user_settings = {*named, *non_default_settings(config)}
     are_photographs = _flags_imply_photographs(config)
     channels: int | None = config.image_channels
     if images is not None:
         are_photographs = are_photographs or _are_photographs(images.shape)
         channels = images.shape[0]
-    allows_painter = user_settings.isdisjoint(_NON_PAINTER_SETTINGS) and not FOR_PHOTOGRAPHS.refused(config)
+    allows_painter = user_settings.isdisjoint(
+        _NON_PAINTER_SETTINGS
+    ) and not PAINTER_SPEC.find_unsupported_flag(config)
     lines = []
     if are_photographs and allows_painter:
         try:
@@ -205,7 +214,10 @@ def _choose_model(
 def _choose_algorithm(config: RunConfig, named: Collection[str]) -> tuple[Algorithm, str]:
     """Returns the first algorithm of `SPECS` that all given settings fit, and a line that says why."""
     if config.epsilon is not None:
-        return config.algorithm, f"algorithm: {settled(config).algorithm}, because of --epsilon"
+        return (
+            config.algorithm,
+            f"algorithm: {apply_implied_settings(config).algorithm}, because of --epsilon",
+        )
     fallback = RunConfig().algorithm
     algorithm = fallback
     for name, spec in SPECS.items():
@@ -223,11 +235,11 @@ def _choose_algorithm(config: RunConfig, named: Collection[str]) -> tuple[Algori
 
 def _find_conflicts(spec: AlgorithmSpec, config: RunConfig, named: Collection[str]) -> list[str]:
     """Returns the user's flags that do not fit an algorithm."""
-    changed_settings = changed(config)
+    changed_settings = non_default_settings(config)
     user_settings = sorted({*named, *changed_settings})
     flags = [_format_flag(name) for name in user_settings if _belongs_to_other_algorithm(name, spec)]
 
-    refused_settings = set(spec.refused(config))
+    refused_settings = set(spec.refusal_reasons(config))
     if not spec.sends_while_training:
         refused_settings.update(_BUDGET_SETTINGS)
     flags += [_format_flag(name) for name in changed_settings if name in refused_settings]
@@ -252,9 +264,9 @@ def _belongs_to_other_algorithm(name: str, spec: AlgorithmSpec) -> bool:
     return any(group in other_spec.settings and not other_spec.private for other_spec in SPECS.values())
 
 
-def without_effect(config: RunConfig, among: Collection[str] | None = None) -> Iterator[str]:
+def list_ineffective_settings(config: RunConfig, among: Collection[str] | None = None) -> Iterator[str]:
     """Yields a warning for each changed setting that has no effect. `among` limits the settings to check."""
-    for name in changed(config):
+    for name in non_default_settings(config):
         if among is not None and name not in among:
             continue
         flag = _format_flag(name)

@@ -18,13 +18,13 @@ from typing import Any
 
 import torch
 
-from dance.base.store import Part, all_parts
-from dance.data.sources import names
+from dance.base.store import Part, gather_checkpoint_parts
+from dance.data.sources import list_dataset_names
 from dance.distributed.settings_check import Gather, gather_settings
 from dance.errors import DanceError
 from dance.gan.config import AUTO, RunConfig, under_torchrun
-from dance.gan.config.named_settings import flat
-from dance.gan.config.settings import WHERE_AND_WHEN
+from dance.gan.config.named_settings import flatten_settings
+from dance.gan.config.settings import OUTPUT_AND_BUDGET_FIELDS
 from dance.gan.nodes.node_data import is_one_node
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
@@ -33,7 +33,7 @@ from dance.gan.runner.regrouping import State
 
 # The settings that may change when a run is resumed.
 _CHANGEABLE_SETTINGS = {
-    *WHERE_AND_WHEN,
+    *OUTPUT_AND_BUDGET_FIELDS,
     # Simulation.
     "simulate",
     "links",
@@ -140,10 +140,10 @@ def _collect_changes(
     config: RunConfig, saved_config: RunConfig, named: Collection[str], config_path: Path
 ) -> dict[str, Any]:
     """Returns the given settings that differ from the saved ones. Raises ValueError if one must not."""
-    defaults = flat(RunConfig().to_json())
-    saved_settings = flat(saved_config.to_json())
+    defaults = flatten_settings(RunConfig().to_json())
+    saved_settings = flatten_settings(saved_config.to_json())
     changes = {}
-    for name, value in flat(config.to_json()).items():
+    for name, value in flatten_settings(config.to_json()).items():
         is_given = name in named or value != defaults.get(name)
         if not is_given or value == saved_settings.get(name):
             continue
@@ -165,7 +165,7 @@ def _may_change(name: str, config: RunConfig, saved_config: RunConfig) -> bool:
     if name in _CHANGEABLE_SETTINGS:
         return True
     if name == "data":  # A folder may have moved, but a built-in dataset cannot.
-        return config.data not in names() and saved_config.data not in names()
+        return config.data not in list_dataset_names() and saved_config.data not in list_dataset_names()
     return name == "d_nodes" and saved_config.spec.resizable(saved_config)
 
 
@@ -219,7 +219,9 @@ def find_common_checkpoint(
     nodes = set(range(num_nodes))
     holders_by_round: dict[int, set[int]] = {}  # newest first
     sessions_by_round: dict[int, set[str]] = {}
-    for (round_index, session), shards_by_node in all_parts(local_shards, gather_messages).items():
+    for (round_index, session), shards_by_node in gather_checkpoint_parts(
+        local_shards, gather_messages
+    ).items():
         holders_by_round.setdefault(round_index, set()).update(shards_by_node)
         sessions_by_round.setdefault(round_index, set()).add(session)
 
@@ -241,7 +243,7 @@ def find_common_checkpoint(
         return Start(paths[start_round], new_nodes)
     remedy = "catches up" if own_models else "takes the model of another node"
     say(f"node {node} has no checkpoint of round {start_round}; it {remedy}")
-    return Start(checkpoint.STORE.folder(folder, start_round), new_nodes)
+    return Start(checkpoint.STORE.folder_path(folder, start_round), new_nodes)
 
 
 def _list_readable_shards(paths: Mapping[int, Path], node: int) -> list[Part]:

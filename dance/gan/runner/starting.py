@@ -10,15 +10,15 @@ import logging
 import os
 from contextlib import nullcontext
 
-from dance.base.threads import torch_threads
+from dance.base.threads import use_torch_threads
 from dance.distributed.exchange import Exchange
 from dance.errors import NonFiniteError, PeerError
 from dance.gan.algorithms.base import build
 from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import model_of
-from dance.gan.models.build import doubt
+from dance.gan.models.build import suitability_warning
 from dance.gan.models.checks import check_models
-from dance.gan.models.gaussians import LEAST
+from dance.gan.models.gaussians import MIN_CLUSTER_IMAGES
 from dance.gan.models.pretrained import resnet18
 from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node_data import RunData, adopt_num_classes
@@ -51,9 +51,10 @@ def fit_config_to_data(config: RunConfig, data: RunData) -> RunConfig:
 def _check_painter(config: RunConfig, data: RunData) -> None:
     """Checks that `--model painter` has enough images per node, and its pretrained network."""
     min_images = min(len(part) for part in data.parts)
-    if min_images < LEAST:
+    if min_images < MIN_CLUSTER_IMAGES:
         raise ValueError(
-            f"--model painter: a node has {min_images} images, and needs {LEAST}; use fewer --d-nodes"
+            f"--model painter: a node has {min_images} images, and needs {MIN_CLUSTER_IMAGES}; use fewer "
+            f"--d-nodes"
         )
     num_g_nodes = config.num_nodes - config.d_nodes
     is_g_node = "RANK" in os.environ and int(os.environ["RANK"]) < num_g_nodes
@@ -88,11 +89,11 @@ def train_nodes(
     for line in data.lines:
         say(line)
     if HUB in exchange.nodes:
-        warning = doubt(config, data.parts[0].shape[1:])
+        warning = suitability_warning(config, data.parts[0].shape[1:])
         if warning:
             say(warning)
     try:
-        with torch_threads(config.threads):
+        with use_torch_threads(config.threads):
             algorithm = build(config, exchange, data.parts)
             startup_guard = nullcontext() if rendezvous is None else rendezvous.guard_startup()
             with startup_guard:

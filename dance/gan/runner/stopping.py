@@ -5,9 +5,9 @@ once. Between processes a request travels by the process group's store, which a 
 so that it also reaches nodes that wait for messages in C++, and rounds cost no more. Every node then
 publishes the number of rounds it has begun, and all train up to the largest.
 
-`STOPPING` holds the signals that ask for a stop. The grace period is the time after such a signal for which
-slow work may go on, before its sender would kill the process. A process is `orphaned` if its launcher, which
-hosted the store, is gone. All points in time are those of `time.monotonic`.
+`STOP_SIGNALS` holds the signals that ask for a stop. The grace period is the time after such a signal for
+which slow work may go on, before its sender would kill the process. A process is orphaned if its launcher,
+which hosted the store, is gone. All points in time are those of `time.monotonic`.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from types import FrameType
 
-from dance.base.launch import INTERRUPTED, STOPPING, handle, orphaned
-from dance.base.site_names import withdrawn
+from dance.base.launch import EXIT_INTERRUPTED, STOP_SIGNALS, is_orphaned, set_signal_handlers
+from dance.base.site_names import get_withdrawn_ranks
 from dance.distributed.members import Meeting, Notes
-from dance.distributed.torch_internals import store_of
+from dance.distributed.torch_internals import get_store
 from dance.gan.output.progress import mute
 
 # A second Ctrl-C this long after the first aborts at once; an earlier one counts as a forwarded duplicate.
@@ -95,9 +95,9 @@ class Stop:
         self._node = 0
         self._watcher: threading.Thread | None = None
         self._is_main_thread = threading.current_thread() is threading.main_thread()
-        handlers: dict[int, _SignalHandler] = dict.fromkeys(STOPPING, self._handle_stop_signal)
+        handlers: dict[int, _SignalHandler] = dict.fromkeys(STOP_SIGNALS, self._handle_stop_signal)
         handlers[_INTERRUPT_SIGNAL] = self._handle_interrupt_signal
-        self._previous_handlers = handle(handlers)
+        self._previous_handlers = set_signal_handlers(handlers)
         if multiprocess:
             self._start_watcher()
 
@@ -145,9 +145,9 @@ class Stop:
         All of them must reach `store`. The default is the store of the default process group.
         """
         self._node = node
-        self.nodes = sorted(set(range(num_nodes)) - withdrawn())  # Invitations can be withdrawn.
+        self.nodes = sorted(set(range(num_nodes)) - get_withdrawn_ranks())  # Invitations can be withdrawn.
         if store is None:
-            store = Notes(Meeting(store_of(), _ANSWER_TIMEOUT_S))
+            store = Notes(Meeting(get_store(), _ANSWER_TIMEOUT_S))
         self._session = session
         self._store = store
 
@@ -195,7 +195,7 @@ class Stop:
         return self._enter_phase(_Phase.SAVING)
 
     @contextmanager
-    def dropping(self) -> Iterator[None]:
+    def allow_interruption(self) -> Iterator[None]:
         """Raises KeyboardInterrupt in the block at a new request, or when an earlier one's grace ends."""
         remaining_s = self._grace_deadline_s - time.monotonic()
         if remaining_s <= 0 or self._has_second_ctrl_c:
@@ -281,7 +281,7 @@ class Stop:
         if not ready_sockets:
             return []
         signals = self._signal_reader.recv(_MAX_SIGNALS_PER_READ)
-        return [signal_number for signal_number in signals if signal_number in STOPPING]
+        return [signal_number for signal_number in signals if signal_number in STOP_SIGNALS]
 
     def _serve_request(self, signals: Sequence[int], now_s: float) -> bool:
         """Acts on this process's signals, or else on a peer's request. Returns whether there was either."""
@@ -302,12 +302,12 @@ class Stop:
         if interrupt_s is None or self._close_event.is_set():
             return
         if time.monotonic() - interrupt_s > _FORCED_EXIT_S:
-            os._exit(INTERRUPTED)
+            os._exit(EXIT_INTERRUPTED)
 
     def _read_request(self) -> float | None:
         """Returns the grace period, in seconds, if a node has published a request to stop."""
         with suppress(RuntimeError):
-            if self._store is not None and not orphaned():
+            if self._store is not None and not is_orphaned():
                 text = self._store.get(f"{self._session}/stop")
                 return None if text is None else float(text)
         return None
@@ -318,7 +318,7 @@ class Stop:
             self.is_requested = True
             rounds_begun = self._rounds_begun
         last_round = None
-        if not orphaned():
+        if not is_orphaned():
             with suppress(RuntimeError):  # The store may be lost.
                 last_round = self._exchange_rounds(rounds_begun, grace_s)
         with self._condition:
@@ -346,5 +346,5 @@ class Stop:
 def _choose_grace_s(signal_number: int) -> float:
     """Returns how long slow work may continue after a signal, whose sender may soon kill the process."""
     if signal_number != signal.SIGINT:
-        return 0.0 if orphaned() else _GRACE_S
+        return 0.0 if is_orphaned() else _GRACE_S
     return _TORCHRUN_GRACE_S if "TORCHELASTIC_RUN_ID" in os.environ else math.inf

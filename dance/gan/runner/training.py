@@ -26,7 +26,7 @@ from dance.gan.nodes.node_data import RunData, is_private
 from dance.gan.output.folder import RunFolder
 from dance.gan.output.following import OnEvaluation
 from dance.gan.output.progress import Progress, say
-from dance.gan.output.rows import Row, gathered, line, write_sent
+from dance.gan.output.rows import Row, gather_rows, make_line, write_sent
 from dance.gan.runner.agreement import RUN
 from dance.gan.runner.ending import Budget
 from dance.gan.runner.local_nodes import LocalNodes
@@ -214,9 +214,9 @@ class Training(LocalNodes):
         if self._replica is not None:
             self._replica.begin_round()
         try:
-            if self.algorithm.begins(self.rounds_done):
+            if self.algorithm.needs_sketches(self.rounds_done):
                 # Some generators need a summary of each node's images before the first round.
-                self.algorithm.introduce(self.algorithm.network.d_ids)
+                self.algorithm.share_sketches(self.algorithm.network.d_ids)
             self.algorithm.round(self.rounds_done)
         except NonFiniteError:
             # That error speaks of packets. Replace it by one that names the diverged state and a remedy.
@@ -292,7 +292,7 @@ class Training(LocalNodes):
     def _finish_algorithm(self) -> None:
         """Does the algorithm's slow last work, such as distillation, and saves it. A stop interrupts it."""
         try:
-            with self.stop.dropping():
+            with self.stop.allow_interruption():
                 has_worked = self.algorithm.finish(say)
         except KeyboardInterrupt:
             self.interrupted = True
@@ -318,15 +318,18 @@ class Training(LocalNodes):
             if final:
                 outcome = {"interrupted": self.interrupted, "lost_nodes": sorted(self.exchange.lost)}
                 self._summary = folder.end(
-                    self.algorithm.evaluated, metrics, outcome, reuse=not self._has_generator_changed
+                    self.algorithm.evaluated_generator,
+                    metrics,
+                    outcome,
+                    reuse=not self._has_generator_changed,
                 )
                 self.interrupted = self._summary["interrupted"]
             else:
-                generator = self.algorithm.evaluated if self._has_generator else None
+                generator = self.algorithm.evaluated_generator if self._has_generator else None
                 folder.evaluate(generator, metrics)
         except NonFiniteError:
             self.check_finite(symptom="generated images")
-        self.evaluated_round = folder.evaluated
+        self.evaluated_round = folder.evaluated_round
 
     def _gather_reports(self, *, final: bool) -> None:
         """Brings the rows of all nodes to node 0, and the generator too, unless the end already has."""
@@ -334,14 +337,14 @@ class Training(LocalNodes):
             if self._replica is not None:
                 self.check_finite()
             self._has_generator = self.algorithm.collect(self.rounds_done, "preview")
-        for row in gathered(self.algorithm, self.rounds_done):  # Lost nodes keep their last rows.
+        for row in gather_rows(self.algorithm, self.rounds_done):  # Lost nodes keep their last rows.
             self._rows[row["node"]] = row
         self._reported_round = self.rounds_done
 
     def _combine_metrics(self, folder: RunFolder) -> dict[str, Any]:
         """Returns this round's line of metrics.jsonl, without the scores of the generator."""
         rows = [self._rows[node] for node in sorted(self._rows)]
-        metrics = line(rows, self.config, self.rounds_done, self.seconds)
+        metrics = make_line(rows, self.config, self.rounds_done, self.seconds)
         metrics["fid_real"] = folder.fid_real
         metrics.update(self.algorithm.metrics())
         if self.config.simulate:
@@ -354,8 +357,8 @@ class Training(LocalNodes):
     def _show_progress(self, progress: Progress) -> None:
         """Advances the progress display, with metrics if this round was evaluated."""
         metrics: Mapping[str, Any] = {}
-        if self.folder is not None and self.folder.last.get("round") == self.rounds_done:
-            metrics = self.folder.last
+        if self.folder is not None and self.folder.last_line.get("round") == self.rounds_done:
+            metrics = self.folder.last_line
         fields = {name: metrics.get(name) for name in _PROGRESS_FIELDS}
         if self.config.simulate and self.config.links is None:  # Links without a limit have no rate.
             del fields["link_rate_mbps"]

@@ -20,8 +20,8 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.lifetime import interrupt
-from dance.distributed.settings_check import by_value, gather_settings, has_gloo
-from dance.distributed.torch_internals import collectives_so_far, store_of, timeout_of
+from dance.distributed.settings_check import describe_differences, gather_settings, has_gloo
+from dance.distributed.torch_internals import count_collectives, get_store, get_timeout
 from dance.integrations.any_program import tags
 from dance.integrations.any_program.rules import Rules
 
@@ -46,7 +46,7 @@ def note_new_group(group: dist.ProcessGroup) -> None:
 def announce(group: dist.ProcessGroup) -> None:
     """Says in the store of ``group`` that this rank has rules."""
     with suppress(RuntimeError):  # a fake store, or one whose host has ended
-        store_of(group).set(_presence_key(group.rank()), "1")
+        get_store(group).set(_presence_key(group.rank()), "1")
 
 
 def check_presence(group: dist.ProcessGroup, peers: Iterable[int]) -> None:
@@ -76,12 +76,12 @@ def _is_connected(group: dist.ProcessGroup) -> bool:
     """Returns whether all ranks must have made ``group`` by now. NCCL may connect in its first call."""
     if has_gloo(group):
         return os.environ.get("TORCH_GLOO_LAZY_INIT", "0") == "0"
-    return group is dist.group.WORLD and collectives_so_far() > 0
+    return group is dist.group.WORLD and count_collectives() > 0
 
 
 def _find_silent_peers(group: dist.ProcessGroup, peers: list[int]) -> list[int]:
     """Returns those ``peers`` that have not announced rules; none if the store is gone."""
-    store = store_of(group)
+    store = get_store(group)
     with suppress(RuntimeError):  # the store's host has ended
         if not store.check([_presence_key(peer) for peer in peers]):
             return [peer for peer in peers if not store.check([_presence_key(peer)])]
@@ -114,7 +114,7 @@ def compare_rules(group: dist.ProcessGroup, rules: Rules, *, has_started: bool) 
         return
     differences = []
     for name in rules.describe():
-        values = by_value(rules_by_rank, name, "rank")
+        values = describe_differences(rules_by_rank, name, "rank")
         if values:
             differences.append(f"{name}: {values}")
     message = f"compress_all: ranks differ in {'; '.join(differences)}; pass the same at all ranks"
@@ -127,7 +127,7 @@ def compare_rules(group: dist.ProcessGroup, rules: Rules, *, has_started: bool) 
 
 def gather_by_messages(group: dist.ProcessGroup, values: torch.Tensor) -> torch.Tensor:
     """Returns the vectors of all ranks as rows. Unlike an all-gather it may run beside torch's calls."""
-    timeout = timeout_of(group)
+    timeout = get_timeout(group)
     rows = values.repeat(group.size(), 1)
     if group.rank() == 0:
         peers = range(1, group.size())
@@ -148,7 +148,7 @@ def compare_pair_rule(group: dist.ProcessGroup, peer: int, rule: str) -> None:
     The first leaves its rule in the group's store, and the second raises ValueError if it differs.
     """
     rank = group.rank()
-    store = store_of(group)
+    store = get_store(group)
     key = f"dance/pairs/{min(rank, peer)}/{max(rank, peer)}"
     first_entry = store.compare_set(key, "", f"{rank} {rule}").decode()
     first_rank, first_rule = first_entry.split(maxsplit=1)

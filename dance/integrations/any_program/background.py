@@ -17,7 +17,7 @@ from functools import cache
 import torch.distributed as dist
 
 from dance.distributed.lifetime import interrupt
-from dance.distributed.work import copy_of
+from dance.distributed.work import copy_error
 
 _EXIT_GRACE_S = 1.0  # for the tasks that an exiting process need not complete
 _GROUPS_BY_TASK: dict[Task, dist.ProcessGroup] = {}
@@ -46,7 +46,7 @@ class Task:
             function()
         except Exception as error:
             # The frames of a traceback would keep the group alive.
-            self._error = copy_of(error)
+            self._error = copy_error(error)
             self._error.__cause__ = None
         finally:
             del function  # it may hold the group too
@@ -66,7 +66,7 @@ class Task:
     def raise_if_failed(self) -> None:
         """Raises a copy of the task's error, so that the stored one never gets a traceback."""
         if self._error is not None:
-            raise copy_of(self._error)
+            raise copy_error(self._error)
 
     def wait(self) -> None:
         """Waits for the end of the task, and raises its error."""

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from dance.distributed.pieces import blocks
+from dance.distributed.pieces import slice_elements
 from dance.plan import broadcast_sends, direct_nbytes
 
 Tensors = Sequence[torch.Tensor]
@@ -188,5 +188,5 @@ def _order_by_rank(wholes: Sequence[torch.Tensor | Tensors], shards: Tensors, wo
             return [whole]  # it is in this order already
         else:
             for rank in range(world):
-                parts_by_rank[rank] += blocks(whole.data, rank * numel, (rank + 1) * numel)
+                parts_by_rank[rank] += slice_elements(whole.data, rank * numel, (rank + 1) * numel)
     return list(chain.from_iterable(parts_by_rank))

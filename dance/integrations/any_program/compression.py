@@ -6,10 +6,10 @@ import warnings
 from contextlib import ExitStack
 
 from dance.codecs import Like
-from dance.distributed.connections import path_of
+from dance.distributed.connections import estimate_path
 from dance.integrations.any_program import operators
 from dance.integrations.any_program.routes import PROBED_MBPS
-from dance.integrations.any_program.rules import Rules, rules_of
+from dance.integrations.any_program.rules import Rules, make_rules
 from dance.integrations.any_program.traffic import Counter, Traffic
 
 _RULES_STACK: list[tuple[Rules, Counter]] = []  # the last one applies
@@ -44,8 +44,8 @@ def compress_all(
         ValueError: A codec is unknown or sparse, or ``copies`` is lossy. Ranks with different rules get a
             ValueError from their first large call.
     """
-    rules = rules_of(sums=sums, pairs=pairs, copies=copies, always=always)
-    if rules.codecs["sums"] is not None and not operators.reads_operations():
+    rules = make_rules(sums=sums, pairs=pairs, copies=copies, always=always)
+    if rules.codecs["sums"] is not None and not operators.can_read_reduce_op():
         warnings.warn(
             "dance: sums stay uncompressed, because this version of torch does not tell Python the operation "
             "of a reduction; upgrade torch, or pass sums='none'",
@@ -118,7 +118,7 @@ class Compression:
 
     def _describe_link(self) -> str:
         """Returns the clause of the summary about the link; empty if nothing was measured."""
-        path = path_of(None)
+        path = estimate_path(None)
         if path is not None and path.is_distant and path.rate_mbps:  # a probe is too short for such a link
             return (
                 f"the link has {'at least ' if path.is_lower_bound else ''}{path.rate_mbps:,.1f} Mbit/s, a "

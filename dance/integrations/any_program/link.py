@@ -15,7 +15,7 @@ import torch.distributed as dist
 from dance.distributed.direct import torch_all_gather
 from dance.distributed.settings_check import GroupGather
 from dance.distributed.streams import Stopwatch, record_event
-from dance.distributed.torch_internals import timeout_of
+from dance.distributed.torch_internals import get_timeout
 from dance.integrations.any_program import tags
 from dance.integrations.any_program.agreement import gather_by_messages
 from dance.integrations.any_program.background import Task
@@ -40,7 +40,7 @@ class Probe:
         self._group = group
         self._peer = peer
         self._tag = tag
-        self._timeout = timeout_of(group)
+        self._timeout = get_timeout(group)
         self._message = torch.ones(_PROBE_NBYTES, dtype=torch.uint8, device="cpu")
 
     def wait_for_peer(self) -> None:

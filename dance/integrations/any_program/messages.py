@@ -31,9 +31,9 @@ from dance.codecs.coding import decode, encode
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet, wrap_payload
 from dance.distributed.lifetime import interrupt
-from dance.distributed.request import dtype_text
+from dance.distributed.request import format_dtype
 from dance.distributed.temporaries import new_temporary
-from dance.distributed.torch_internals import timeout_of
+from dance.distributed.torch_internals import get_timeout
 from dance.errors import FrameError, NonFiniteError
 from dance.integrations.any_program import tags
 from dance.integrations.any_program.agreement import make_mismatch_error
@@ -136,7 +136,7 @@ class _EncodedPiece:
     """A packet of ``nbytes`` whose payload lies behind room for its header, so that it is never copied."""
 
     def __init__(self, values: torch.Tensor, codec: Codec) -> None:
-        dtype_index = DTYPES.index(dtype_text(values.dtype))
+        dtype_index = DTYPES.index(format_dtype(values.dtype))
         _, max_payload_nbytes, _ = codec.layout(len(values), dtype_index)
         self._memory = new_temporary(HEADER_NBYTES + max_payload_nbytes, torch.uint8, values.device)
         self._packet = wrap_payload(codec, len(values), dtype_index, self._memory[HEADER_NBYTES:])
@@ -215,7 +215,7 @@ class _MessageWork(Pending):
     def __init__(self, message: Message, transfer: Callable[[Callable[[dist.Work], None]], int]) -> None:
         super().__init__([message.tensor])
         self._group = weakref.ref(message.group)
-        self._group_timeout = timeout_of(message.group)
+        self._group_timeout = get_timeout(message.group)
         self._transfers = [transfer]  # emptied when it runs, because it holds the group
         self._lock = threading.Lock()
         self._task: Task | None = None

@@ -42,7 +42,7 @@ _KEY = torch._C.DispatchKey.BackendSelect
 _SUM_OPS = {op.value: op for op in (dist.ReduceOp.SUM, dist.ReduceOp.AVG)}
 
 
-def reads_operations() -> bool:
+def can_read_reduce_op() -> bool:
     """Returns whether a kernel can tell a sum from other reductions; torch 2.6 hides that from Python."""
     with suppress(RuntimeError):
         return hasattr(torch.classes.c10d.ReduceOp(), "op")
@@ -80,7 +80,7 @@ class _Kernel:
         self._positions = {argument.name: position for position, argument in enumerate(schema.arguments)}
         self._group_position = self._positions["process_group"]
         self._returns_tensors = len(schema.returns) == 2  # its first argument, beside the handle
-        self._hides_operation = "reduce_op" in self._positions and not reads_operations()
+        self._hides_operation = "reduce_op" in self._positions and not can_read_reduce_op()
 
     @torch_internals.hide_from_compiler
     def dispatch(self, keys: _KeySet, *args: Any) -> object:

@@ -20,9 +20,9 @@ import torch.distributed as dist
 
 import dance
 from dance.codecs import Codec
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_group_and_state
 from dance.distributed.settings_check import check_same, has_gloo, has_nccl
-from dance.distributed.torch_internals import is_registered, store_of
+from dance.distributed.torch_internals import get_store, is_registered
 from dance.integrations.any_program import agreement, tags
 from dance.integrations.any_program.background import Task
 from dance.integrations.any_program.calls import Call
@@ -60,7 +60,7 @@ class Route:
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
-        _, self._state = group_and_state(group)
+        _, self._state = get_group_and_state(group)
         self._has_gloo = has_gloo(group)
         self._has_nccl = has_nccl(group)
         self.local_peers = find_local_peers(group)
@@ -135,7 +135,7 @@ class Route:
             return Reason.WIDE_BROADCAST
         over_gloo = self.is_over_gloo(call.device)
         if not over_gloo:
-            coding_device, _ = self._state.route(call.device)
+            coding_device, _ = self._state.choose_backend(call.device)
             if coding_device != call.device:
                 return Reason.NO_KERNELS
         if codec != LOSSLESS or is_forced:
@@ -166,7 +166,7 @@ class Route:
             self._ring_probe.wait()
         self._num_rate_votes += 1
         key = f"dance/rate/{self._num_rate_votes}"
-        self._agreed_mbps = float(store_of(group).compare_set(key, "", str(self._measured_mbps)))
+        self._agreed_mbps = float(get_store(group).compare_set(key, "", str(self._measured_mbps)))
         if self._agreed_mbps:
             self._policy.believe(rate_mbps=self._agreed_mbps)
 

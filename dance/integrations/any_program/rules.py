@@ -34,7 +34,7 @@ class Rules:
         return texts
 
 
-def rules_of(*, sums: Like, pairs: Like, copies: Like, always: bool) -> Rules:
+def make_rules(*, sums: Like, pairs: Like, copies: Like, always: bool) -> Rules:
     """Returns the rules for the arguments of `compress_all`; raises ValueError for invalid ones."""
     codecs = {
         "sums": _parse_rule("sums", sums),

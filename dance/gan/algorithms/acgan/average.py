@@ -29,7 +29,7 @@ from dance.distributed.exchange import Message
 from dance.distributed.pcie import move_packet
 from dance.distributed.pieces import divide_exactly
 from dance.gan.algorithms.acgan.gossip import MOMENT
-from dance.gan.nodes.network import HUB, Edge, Network, addressed, content
+from dance.gan.nodes.network import HUB, Edge, Network, address_packets, decode_packet
 from dance.gan.nodes.node import DNode, GNode
 from dance.gan.skew import SIZE, Sketcher, skew
 
@@ -112,14 +112,14 @@ class FeedbackAverage:
         edges = [(HUB, node) for node in targets]
         if HUB in network.local_nodes:
             reply = self._reduce_at_hub(inbox, turn, weights, receivers)
-            self._deliver(self.reply_kind, addressed(HUB, targets, reply), edges, turn)
+            self._deliver(self.reply_kind, address_packets(HUB, targets, reply), edges, turn)
         else:
             inbox = self._deliver(self.reply_kind, [], edges, turn)
             reply = {message.kind: message.packet for message in inbox}  # equal at all receivers
         if not reply:
             return None
-        self.moment = content(reply[MOMENT], network.device) if self.num_moments else None
-        return content(reply[self.reply_kind], network.device)
+        self.moment = decode_packet(reply[MOMENT], network.device) if self.num_moments else None
+        return decode_packet(reply[self.reply_kind], network.device)
 
     def _encode_at_workers(
         self, vectors: Mapping[int, Tensor], moments: Mapping[int, Tensor] | None, turn: int
@@ -137,10 +137,10 @@ class FeedbackAverage:
             if moments is not None and self.num_moments:
                 packets[MOMENT] = network.packet(MOMENT, moments[node], node, [HUB], turn)
             if self._sketcher is not None:
-                with network.computing(node):
+                with network.charge_time(node):
                     sketch = self._sketcher(vector)
                 packets[SKETCH] = network.packet(SKETCH, sketch, node, [HUB], turn)
-            outbox += addressed(node, [HUB], packets)
+            outbox += address_packets(node, [HUB], packets)
         return outbox
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
@@ -190,7 +190,7 @@ class FeedbackAverage:
         messages: dict[str, list[Message]] = defaultdict(list)
         for message in inbox:
             messages[message.kind].append(message)
-        with self.network.computing(HUB):
+        with self.network.charge_time(HUB):
             total = torch.zeros(self.numel, device=self.network.device)
             for message in messages[self.kind]:
                 weight = 1.0 if weights is None else weights[message.source]
@@ -199,11 +199,11 @@ class FeedbackAverage:
                 divide_exactly(total, len(messages[self.kind]))
         packets = {self.reply_kind: self._encode(self.reply_kind, total, HUB, receivers, turn)}
         if messages[MOMENT]:
-            mean = torch.stack([content(message.packet) for message in messages[MOMENT]]).mean(0)
+            mean = torch.stack([decode_packet(message.packet) for message in messages[MOMENT]]).mean(0)
             packets[MOMENT] = self.network.packet(MOMENT, mean, HUB, receivers, turn)
         if self.measures:
             old_sketches = self.sketches
-            self.sketches = torch.stack([content(message.packet) for message in messages[SKETCH]])
+            self.sketches = torch.stack([decode_packet(message.packet) for message in messages[SKETCH]])
             self.skew = None if old_sketches is None else skew(old_sketches, self.sketches)
         return packets
 
@@ -214,12 +214,12 @@ class FeedbackAverage:
         network = self.network
         expected = []
         for edge in edges:
-            expected += network.expected(kind, [edge], (self.numel,), turn)
+            expected += network.describe_incoming(kind, [edge], (self.numel,), turn)
             if self.num_moments:
-                expected += network.expected(MOMENT, [edge], (self.num_moments,), turn)
+                expected += network.describe_incoming(MOMENT, [edge], (self.num_moments,), turn)
             _, target = edge
             if self.measures and target == HUB:
-                expected += network.expected(SKETCH, [edge], (SIZE,), turn)
+                expected += network.describe_incoming(SKETCH, [edge], (SIZE,), turn)
         # Rare messages always carry the link reports that "auto" needs; None leaves it to the schedule.
         reports = network.is_auto if self.every > 1 else None
         return network.deliver(outbox, expected, turn, edges, reports=reports)

@@ -32,8 +32,8 @@ from dance.gan.algorithms.acgan.recipes import (
     RecipeTable,
     read_recipes,
 )
-from dance.gan.config import POINT, RunConfig
-from dance.gan.nodes.network import HUB, Network, addressed, codec_named, content
+from dance.gan.config import POINT_NUMEL, RunConfig
+from dance.gan.nodes.network import HUB, Network, address_packets, decode_packet, parse_image_codec
 
 DWELL = 30  # a multiple of every period, so that each window has as many gossips per round
 RECIPE = "recipe"
@@ -70,7 +70,7 @@ def make_guide(
             if texts[kind] == "auto":
                 codecs[kind] = recipe_codec(recipe, kind, image_numel)
             else:
-                codecs[kind] = codec_named(texts[kind], image_numel)
+                codecs[kind] = parse_image_codec(texts[kind], image_numel)
         # The config's own codecs can make recipes equal: then the one that needs the most rounds counts.
         signature = (*map(str, codecs.values()), str(recipe.period))
         if signature in signatures:
@@ -93,23 +93,23 @@ def _with_cautious_rate(link: LinkEstimate) -> LinkEstimate:
 def recipe_codec(recipe: Recipe, kind: str, image_numel: int) -> Codec:
     """Returns a recipe's codec of one kind of message, for images of `image_numel` elements."""
     text = getattr(recipe, kind)
-    if kind == "image" and image_numel <= POINT and text == "int4":
+    if kind == "image" and image_numel <= POINT_NUMEL and text == "int4":
         text = "int8"  # the data are points in the plane, where 16 levels per axis would show
-    return codec_named(text, image_numel)
+    return parse_image_codec(text, image_numel)
 
 
 class Controller:
     """Sets a network's codecs that are left to "auto", at first to a cautious recipe."""
 
     def __init__(self, config: RunConfig, network: Network, image_numel: int, theta_numel: int) -> None:
-        guide = make_guide(config, network.texts, image_numel, theta_numel)
+        guide = make_guide(config, network.codec_names, image_numel, theta_numel)
         self.guide = guide
         self.forecast = guide if isinstance(guide, Forecast) else None
         self.network = network
         self.image_numel = image_numel
         self.index = guide.initial_index
         # No messages of other kinds follow, for which a policy would need measured links.
-        network.texts = {kind: network.texts[kind] for kind in KINDS}
+        network.codec_names = {kind: network.codec_names[kind] for kind in KINDS}
         self._apply_recipe()
 
     @property
@@ -139,10 +139,10 @@ class Controller:
         if HUB in network.local_nodes:
             decision = torch.tensor([self.index, self.guide.digest], dtype=torch.float32)
             packet = network.packet(RECIPE, decision, HUB, targets, round_index)
-            outbox = addressed(HUB, targets, {RECIPE: packet})
-        expected = network.expected(RECIPE, [(HUB, node) for node in targets], (2,), round_index)
+            outbox = address_packets(HUB, targets, {RECIPE: packet})
+        expected = network.describe_incoming(RECIPE, [(HUB, node) for node in targets], (2,), round_index)
         for message in network.exchange.deliver(outbox, expected):
-            index, digest = map(int, content(message.packet).tolist())
+            index, digest = map(int, decode_packet(message.packet).tolist())
             if digest != self.guide.digest or not 0 <= index < len(self.guide.recipes):
                 raise PeerError(
                     f"node {message.target} and node {HUB} know different recipes; give all the same --table "
@@ -172,7 +172,7 @@ class Controller:
         meters = self.network.exchange.links
         estimates = [meters[node, HUB].estimate() for node in self.network.d_ids if (node, HUB) in meters]
         uplinks = [link for link in estimates if link is not None]
-        downlinks = list(self.network.reported[HUB].values())
+        downlinks = list(self.network.link_reports[HUB].values())
         if not uplinks and not downlinks:
             return None
         if not uplinks:
@@ -185,8 +185,8 @@ class Controller:
 
     def _apply_recipe(self) -> None:
         for kind in KINDS:
-            if self.network.texts[kind] == "auto":
-                self.network.fixed[kind] = recipe_codec(self.recipe, kind, self.image_numel)
+            if self.network.codec_names[kind] == "auto":
+                self.network.fixed_codecs[kind] = recipe_codec(self.recipe, kind, self.image_numel)
 
     def state_dict(self) -> ControllerState:
         forecast = None if self.forecast is None else self.forecast.state_dict()

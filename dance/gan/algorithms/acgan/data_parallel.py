@@ -26,7 +26,7 @@ from dance.gan.algorithms.acgan.gossip import Gossip
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import ABSORB, GENERATE
-from dance.gan.nodes.node import build_generator, discriminator_net
+from dance.gan.nodes.node import build_discriminator_net, build_generator
 from dance.gan.nodes.node_data import NodeData
 
 
@@ -50,7 +50,7 @@ class DataParallel(Algorithm):
         }
         if g_sync in ("delta", "choco") and config.has_hub:
             self._warn_if_untrained(self.period, ", a smaller --acgan.sync-period or --layout model-parallel")
-        initial_d = discriminator_net(config, self.shape)
+        initial_d = build_discriminator_net(config, self.shape)
         initial_g = build_generator(config, self.shape, 0).net
         self.team = SyncedDiscriminators(
             config, network, self.discriminators, initial_d, aggregates=aggregates
@@ -83,7 +83,7 @@ class DataParallel(Algorithm):
     def round(self, round_index: int) -> None:
         fakes = {}
         for node, discriminator in self.discriminators.items():
-            with self.network.computing(node, share=GENERATE):
+            with self.network.charge_time(node, share=GENERATE):
                 fakes[node] = self.generators[node].generate_for(discriminator, round_index)
         self.team.update(round_index, fakes)
         is_exchange_due = self.exchanges(round_index)
@@ -92,7 +92,7 @@ class DataParallel(Algorithm):
         feedback = self.team.feedback({node: [batch] for node, batch in fakes.items()})
         for node in self.discriminators:
             generator = self.generators[node]
-            with self.network.computing(node, share=ABSORB):
+            with self.network.charge_time(node, share=ABSORB):
                 generator.differentiate({node: feedback[node][0]}, len(fakes[node]))
                 if self.average is None:
                     generator.step(round_index)
@@ -111,7 +111,7 @@ class DataParallel(Algorithm):
             self.delta.copy_to_workers(self.generators, self.discriminators, nodes)
 
     def communicates(self, round_index: int) -> bool:
-        return self.delta is None or self.exchanges(round_index) or self.begins(round_index)
+        return self.delta is None or self.exchanges(round_index) or self.needs_sketches(round_index)
 
     def exchanges(self, round_index: int) -> bool:
         """Returns whether models, or their gossip, travel at the end of this round."""
@@ -135,6 +135,6 @@ class DataParallel(Algorithm):
         mean = average.mean(gradients, round_index)
         assert mean is not None  # every node receives the mean, G-Nodes too
         for node, generator in self.generators.items():
-            with self.network.computing(node):
+            with self.network.charge_time(node):
                 generator.net.gradient.copy_(mean)
                 generator.step(round_index)

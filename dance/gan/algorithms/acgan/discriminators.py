@@ -26,7 +26,7 @@ from dance.gan.nodes.network import Network
 from dance.gan.nodes.node import DNode
 from dance.gan.nodes.optimizers import BlockAdam
 from dance.gan.nodes.stacked import DiscriminatorGroup
-from dance.gan.nodes.state import prefixed, under
+from dance.gan.nodes.state import add_prefix, strip_prefix
 
 
 class SyncedDiscriminators(DiscriminatorGroup):
@@ -79,13 +79,13 @@ class SyncedDiscriminators(DiscriminatorGroup):
             return
         for step in range(self.local_steps):
             for node, discriminator in self.nodes.items():
-                with self.network.computing(node, share=UPDATE / self.local_steps):
+                with self.network.charge_time(node, share=UPDATE / self.local_steps):
                     discriminator.differentiate(round_index, step, fakes[node])
             gradients = {node: discriminator.net.gradient for node, discriminator in self.nodes.items()}
             mean = self.average.mean(gradients, round_index * self.local_steps + step)
             for node, discriminator in self.nodes.items():
                 assert mean is not None
-                with self.network.computing(node):
+                with self.network.charge_time(node):
                     discriminator.net.gradient.copy_(mean)
                     discriminator.step(round_index)
 
@@ -115,14 +115,14 @@ class SyncedDiscriminators(DiscriminatorGroup):
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         if self.average is not None:
             tensors, meta = self.average.state(node)
-            return prefixed("d-gradient.", tensors), meta
+            return add_prefix("d-gradient.", tensors), meta
         if self.gossip is not None:
             return self.gossip.state(node)
         return {}, {}
 
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
         if self.average is not None:
-            self.average.restore(node, under("d-gradient.", tensors), meta)
+            self.average.restore(node, strip_prefix("d-gradient.", tensors), meta)
         if self.gossip is not None:
             self.gossip.restore(node, tensors, meta)
 

@@ -22,9 +22,9 @@ from dance import topology
 from dance.codecs import Codec
 from dance.distributed.exchange import Expected, Message
 from dance.gan.config import RunConfig
-from dance.gan.nodes.network import HUB, Edge, Network, addressed, content
+from dance.gan.nodes.network import HUB, Edge, Network, address_packets, decode_packet
 from dance.gan.nodes.optimizers import BlockAdam
-from dance.gan.nodes.state import prefixed, under
+from dance.gan.nodes.state import add_prefix, strip_prefix
 from dance.gossip import AGREE_EVERY, GossipNode, GossipOptions, HubNode, HubRelay, default_step_size
 
 MOMENT = "moment"
@@ -60,13 +60,13 @@ class Gossip:
         ids = network.d_ids
         self.graph = None if config.topology == "hub" else _build_graph(config, len(ids))
         step_size: float | str = "auto" if config.acgan.step_size is None else config.acgan.step_size
-        if step_size == "auto" and kind not in network.fixed:
+        if step_size == "auto" and kind not in network.fixed_codecs:
             # Nodes may choose different codecs, and steps that differ would not preserve the mean.
             step_size = min(
                 default_step_size(candidate, self.graph) for candidate in network.candidates[kind]
             )
         # With auto the first packets are the smallest; the codec is set again before every packet.
-        codec = network.fixed.get(kind) or "sign"
+        codec = network.fixed_codecs.get(kind) or "sign"
         options = GossipOptions(codec=codec, step_size=step_size, run_seed=config.seed, key=kind)
         self.thetas = dict(thetas)
         self.nodes: dict[int, HubNode | GossipNode] = {}
@@ -101,17 +101,17 @@ class Gossip:
         for node, gossip in self.nodes.items():
             peers = [HUB] if isinstance(gossip, HubNode) else gossip.peers
             gossip.codec = self._choose_codec(node, peers, round_index)
-            with self.network.computing(node):
+            with self.network.charge_time(node):
                 gossip.theta.copy_(self.thetas[node])  # a no-op if both share memory
                 if isinstance(gossip, HubNode):
-                    outbox += addressed(node, peers, {self.kind: gossip.encode()})
+                    outbox += address_packets(node, peers, {self.kind: gossip.encode()})
                 else:
                     outbox += gossip.messages(self.kind)
                     expected += gossip.expected(self.kind)
             if self.num_moments:
                 moment = self.optimizers[node].local_second_moment()
                 packet = self.network.packet(MOMENT, moment, node, peers, round_index)
-                outbox += addressed(node, peers, {MOMENT: packet})
+                outbox += address_packets(node, peers, {MOMENT: packet})
             if isinstance(gossip, GossipNode):
                 expected += self._expect([(peer, node) for peer in peers], round_index, with_vectors=False)
         if self.relay is not None:
@@ -144,12 +144,12 @@ class Gossip:
         meta = {name: value for name, value in state.items() if name not in tensors}
         if isinstance(participant, HubRelay):
             meta["ids"] = self.network.d_ids  # of the copies, in their order
-        return prefixed(f"{self.kind}.", tensors), {"turn": self.index, **meta}
+        return add_prefix(f"{self.kind}.", tensors), {"turn": self.index, **meta}
 
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
         self.index = int(meta["turn"])
         participant = self._participant(node)
-        vectors = under(f"{self.kind}.", tensors)
+        vectors = strip_prefix(f"{self.kind}.", tensors)
         if isinstance(participant, HubRelay):
             # The relay numbers its copies by position, which changes when nodes leave or join.
             first_id = self.network.all_d_ids[0]
@@ -219,19 +219,21 @@ class Gossip:
         outbox: list[Message] = []
         if self.relay is not None:
             self.relay.codec = self._choose_codec(HUB, ids, round_index)
-            with network.computing(HUB):
+            with network.charge_time(HUB):
                 self.relay.receive([message.packet for message in inbox if message.kind != MOMENT])
                 packets = {self.kind: self.relay.encode()}
-            moments = [content(message.packet) for message in inbox if message.kind == MOMENT]
+            moments = [decode_packet(message.packet) for message in inbox if message.kind == MOMENT]
             if moments:
                 mean = torch.stack(moments).mean(0)
                 packets[MOMENT] = network.packet(MOMENT, mean, HUB, ids, round_index)
-            outbox = addressed(HUB, ids, packets)
+            outbox = address_packets(HUB, ids, packets)
         expected = self._expect([(HUB, node) for node in self.nodes], round_index)
         for message in network.deliver(outbox, expected):
-            with network.computing(message.target):
+            with network.charge_time(message.target):
                 if message.kind == MOMENT:
-                    self.optimizers[message.target].set_second_moment(content(message.packet, network.device))
+                    self.optimizers[message.target].set_second_moment(
+                        decode_packet(message.packet, network.device)
+                    )
                 else:
                     gossip = self.nodes[message.target]
                     assert isinstance(gossip, HubNode)
@@ -242,7 +244,7 @@ class Gossip:
         for node, gossip in self.nodes.items():
             assert isinstance(gossip, GossipNode)
             messages = [message for message in inbox if message.target == node]
-            with self.network.computing(node):
+            with self.network.charge_time(node):
                 weights = gossip.topology.weights(gossip.round)[gossip.position]
                 gossip.receive(
                     {message.source: message.packet for message in messages if message.kind != MOMENT}
@@ -254,7 +256,7 @@ class Gossip:
                     for message in messages:
                         if message.kind == MOMENT:
                             weight = weights[self.network.d_ids.index(message.source)]
-                            mixed_moment += content(message.packet, mixed_moment.device) * float(weight)
+                            mixed_moment += decode_packet(message.packet, mixed_moment.device) * float(weight)
                     optimizer.set_second_moment(mixed_moment)
 
     def _agree_on_step_size(self) -> None:
@@ -274,9 +276,9 @@ class Gossip:
         expected = []
         for edge in edges:
             if with_vectors:
-                expected += self.network.expected(self.kind, [edge], (self.numel,), self.index)
+                expected += self.network.describe_incoming(self.kind, [edge], (self.numel,), self.index)
             if self.num_moments:
-                expected += self.network.expected(MOMENT, [edge], (self.num_moments,), round_index)
+                expected += self.network.describe_incoming(MOMENT, [edge], (self.num_moments,), round_index)
         return expected
 
     def _participant(self, node: int) -> HubNode | GossipNode | HubRelay | None:

@@ -26,7 +26,7 @@ from dance.codecs.packet import derive_seed
 from dance.ddp.powersgd import PowerSGD, make_orthonormal
 from dance.gan.algorithms.acgan.average import FeedbackAverage
 from dance.gan.models import FlatModule
-from dance.gan.nodes.network import HUB, Network, content
+from dance.gan.nodes.network import HUB, Network, decode_packet
 
 LEFT = "d-factor-p"
 RIGHT = "d-factor-q"
@@ -91,7 +91,7 @@ class LowRankAverage:
         node_matrices: dict[int, list[Tensor]] = {}
         matrix_shapes = [(shape.rows, shape.columns) for shape in self.shapes]
         for node, vector in vectors.items():
-            with self.network.computing(node):
+            with self.network.charge_time(node):
                 grad = vector.to(self.network.device) + self.residuals[node]
                 node_matrices[node] = _unflatten(grad, matrix_shapes)
         left_factors = self._average_left_factors(node_matrices, turn)
@@ -102,8 +102,8 @@ class LowRankAverage:
             return None
 
         for node, matrices in node_matrices.items():
-            with self.network.computing(node):
-                message = content(self._right_average.last_packets[node], self.network.device)
+            with self.network.charge_time(node):
+                message = decode_packet(self._right_average.last_packets[node], self.network.device)
                 sent_grad = self._multiply(left_factors, _unflatten(message, self._right_shapes))
                 torch.sub(_flatten(matrices), sent_grad, out=self.residuals[node])
         for index, q in enumerate(right_factors):
@@ -120,7 +120,7 @@ class LowRankAverage:
             return _unflatten(torch.empty(0), self._left_shapes)
         messages = {}
         for node, matrices in node_matrices.items():
-            with self.network.computing(node):
+            with self.network.charge_time(node):
                 pairs = zip(self.directions, matrices, strict=True)
                 messages[node] = _flatten(q @ matrix.T for q, matrix in pairs if len(q))
         mean = self._left_average.mean(messages, turn)
@@ -136,7 +136,7 @@ class LowRankAverage:
         """Returns Q of every matrix; None if no local node receives the mean."""
         messages = {}
         for node, matrices in node_matrices.items():
-            with self.network.computing(node):
+            with self.network.charge_time(node):
                 factors = []
                 for p, matrix in zip(left_factors, matrices, strict=True):
                     factors.append(p @ matrix if len(p) else matrix)

@@ -36,8 +36,13 @@ from dance.gan.attached.sectors import Sectors
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import ABSORB, FEEDBACK, GENERATE
 from dance.gan.models.losses import Weighting, loss_named
-from dance.gan.nodes.network import Edge, addressed, content
-from dance.gan.nodes.node import GNode, build_generator, discriminator_net, discriminator_optimizer
+from dance.gan.nodes.network import Edge, address_packets, decode_packet
+from dance.gan.nodes.node import (
+    GNode,
+    build_discriminator_net,
+    build_discriminator_optimizer,
+    build_generator,
+)
 from dance.gan.nodes.node_data import NodeData
 
 # Replaces the D-Node's id in the noise seed when all D-Nodes get the same batch.
@@ -63,7 +68,7 @@ class ModelParallel(Algorithm):
         old_network = None if previous_layout is None else previous_layout.network
         super().__init__(config, exchange, parts, network=old_network)
         network = self.network
-        initial_net = discriminator_net(config, self.shape)
+        initial_net = build_discriminator_net(config, self.shape)
         averages = config.aggregation != "parameters"
         if previous_layout is None:
             local_g_ids = [node for node in network.g_ids if node in network.local_nodes]
@@ -81,7 +86,7 @@ class ModelParallel(Algorithm):
                 weights = dict.fromkeys(network.all_d_ids, 1.0)  # a lost node keeps its sector
                 generator.noise_sources = {node: Sectors(node, weights).randn for node in weights}
         for discriminator in self.discriminators.values():
-            discriminator.fakes_of_one = fake_batch_size
+            discriminator.fakes_per_g_node = fake_batch_size
 
         self.controller: Controller | None = None
         if config.follows_recipes:
@@ -108,7 +113,7 @@ class ModelParallel(Algorithm):
             # D-Nodes take equal steps from here on, so the states of their optimizers must be equal.
             name = self.config.choose_d_optimizer(averages=True)
             for discriminator in self.discriminators.values():
-                discriminator.optimizer = discriminator_optimizer(self.config, name, discriminator.net)
+                discriminator.optimizer = build_discriminator_optimizer(self.config, name, discriminator.net)
 
     @property
     def waits_first(self) -> bool:
@@ -168,15 +173,15 @@ class ModelParallel(Algorithm):
             if not d_ids:  # more G-Nodes than D-Nodes are left
                 continue
             batch_ids = d_ids if self.weighting is None else [_SHARED_BATCH]
-            with network.computing(g_id, share=GENERATE):
+            with network.charge_time(g_id, share=GENERATE):
                 batches = generator.generate(round_index, batch_ids)
             if self.weighting is None:
                 outbox += [network.message("image", batches[d_id], g_id, d_id, round_index) for d_id in d_ids]
             else:
                 packet = network.packet("image", batches[_SHARED_BATCH], g_id, d_ids, round_index)
-                outbox += addressed(g_id, d_ids, {"image": packet})
-        expected = network.expected("image", edges, self.batch_shape, round_index)
-        return network.decoded(network.deliver(outbox, expected, round_index, edges), network.device)
+                outbox += address_packets(g_id, d_ids, {"image": packet})
+        expected = network.describe_incoming("image", edges, self.batch_shape, round_index)
+        return network.decode_inbox(network.deliver(outbox, expected, round_index, edges), network.device)
 
     def _prepare_answers(
         self, round_index: int, images: Mapping[Edge, Tensor], edges: Sequence[Edge]
@@ -187,15 +192,15 @@ class ModelParallel(Algorithm):
         batches = {}
         for d_id, g_ids in attachments.items():
             batches[d_id] = [images[g_id, d_id] for g_id in g_ids]
-        expected = network.expected("feedback", edges, self.batch_shape, round_index)
+        expected = network.describe_incoming("feedback", edges, self.batch_shape, round_index)
         outbox: list[Message] = []
         if self.weighting is None:
             gradients = self.team.feedback(batches)
         else:
-            expected += network.expected(_LOGIT, edges, self.batch_shape[:1], round_index)
+            expected += network.describe_incoming(_LOGIT, edges, self.batch_shape[:1], round_index)
             gradients = {}
             for d_id, discriminator in self.discriminators.items():
-                with network.computing(d_id, share=FEEDBACK):
+                with network.charge_time(d_id, share=FEEDBACK):
                     answers = [discriminator.logit_gradients(batch) for batch in batches[d_id]]
                 gradients[d_id] = []
                 for g_id, (gradient, logits) in zip(attachments[d_id], answers, strict=True):
@@ -209,7 +214,7 @@ class ModelParallel(Algorithm):
     def _step_generators(self, inbox: Sequence[Message]) -> None:
         """Steps each G-Node along the answers of its D-Nodes."""
         for g_id, generator in self.generators.items():
-            with self.network.computing(g_id, share=ABSORB):
+            with self.network.charge_time(g_id, share=ABSORB):
                 self._step_generator(generator, [message for message in inbox if message.target == g_id])
 
     def _step_generator(self, generator: GNode, answers: Sequence[Message]) -> None:
@@ -217,7 +222,7 @@ class ModelParallel(Algorithm):
         gradients = {}
         logits = {}
         for message in answers:
-            tensor = content(message.packet, self.network.device)
+            tensor = decode_packet(message.packet, self.network.device)
             if message.kind == _LOGIT:
                 logits[message.source] = tensor
             else:
@@ -231,7 +236,7 @@ class ModelParallel(Algorithm):
         num_images = sum(self.image_counts[d_id] for d_id in gradients)
         shares = [self.image_counts[d_id] / num_images for d_id in gradients]
         weighting = replace(self.weighting, shares=shares)
-        gradient = weighting.joined(list(gradients.values()), [logits[d_id] for d_id in gradients])
+        gradient = weighting.combine_feedback(list(gradients.values()), [logits[d_id] for d_id in gradients])
         generator.step_from_feedback({_SHARED_BATCH: gradient}, batch_size)
 
     def codecs(self, node: int) -> dict[str, str]:

@@ -22,7 +22,7 @@ import numpy.typing as npt
 import dance
 from dance.bandwidth import LinkEstimate
 from dance.gan.config import codec_text
-from dance.policy.table import checked_seconds, interpolate, read_table, table_json
+from dance.policy.table import format_table_json, interpolate, read_table, validate_seconds
 
 FORMAT = "dance gan calibration"
 KINDS = ("gossip", "image", "feedback")
@@ -81,7 +81,7 @@ class RecipeTable:
     about: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "seconds", checked_seconds(self, ("mbps", "deviations"), self.recipes))
+        object.__setattr__(self, "seconds", validate_seconds(self, ("mbps", "deviations"), self.recipes))
 
     def at(self, mbps: float, deviation: float) -> Array:
         """Returns the seconds of each recipe, interpolated in log rate, log seconds and deviation.
@@ -108,7 +108,7 @@ class RecipeTable:
 
     def to_json(self) -> str:
         recipes = [asdict(recipe) for recipe in self.recipes]
-        return table_json(FORMAT, self, mbps=self.mbps, deviations=self.deviations, recipes=recipes)
+        return format_table_json(FORMAT, self, mbps=self.mbps, deviations=self.deviations, recipes=recipes)
 
 
 def short_digest(text: str) -> int:

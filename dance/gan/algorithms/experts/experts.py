@@ -26,7 +26,7 @@ from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import model_of
 from dance.gan.config.simulation import WHOLE
-from dance.gan.nodes.network import HUB, NONE, content
+from dance.gan.nodes.network import HUB, NONE, decode_packet
 from dance.gan.nodes.node_data import NodeData
 
 MAX_PENDING_ROUNDS = 10  # rounds that a simulated node trains in a row, with its weights in the CPU cache
@@ -71,7 +71,7 @@ class Experts(Algorithm):
         return expert
 
     @property
-    def evaluated(self) -> Hub:
+    def evaluated_generator(self) -> Hub:
         return self.hub
 
     def communicates(self, round_index: int) -> bool:
@@ -91,7 +91,7 @@ class Experts(Algorithm):
         network = self.network
         summaries = {}
         for node, expert in self.experts.items():
-            with network.computing(node):
+            with network.charge_time(node):
                 summaries[node] = expert.summary
         by_features = self.config.experts.plan == "features"
         numel = SIZE + CLASS_SIZE if by_features else math.prod(thumbnail_shape(self.shape))
@@ -101,11 +101,11 @@ class Experts(Algorithm):
         counts = network.to_hub(COUNT, local_counts, (CLUSTERS,))
         plan = {}
         if HUB in network.local_nodes:
-            with network.computing(HUB):
+            with network.charge_time(HUB):
                 plan = self.hub.plan({node: Summary(centres[node], counts[node]) for node in centres})
             self.plans = {node: weights.tolist() for node, weights in plan.items()}
         for node, weights in network.from_hub(WEIGHT, plan, (CLUSTERS,)).items():
-            self.experts[node].follow(weights)
+            self.experts[node].follow_plan(weights)
 
     def _train_pending(self) -> None:
         """Trains the pending rounds. Call it before reading anything that training changes."""
@@ -124,7 +124,7 @@ class Experts(Algorithm):
         if expert.rounds_done is None:
             return
         for round_index in range(expert.rounds_done, rounds):
-            with self.network.computing(expert.node, share=WHOLE):
+            with self.network.charge_time(expert.node, share=WHOLE):
                 local_round(expert.g, expert.d, round_index)
             expert.rounds_done = round_index + 1
 
@@ -150,7 +150,7 @@ class Experts(Algorithm):
         if not torch.equal(weights, old_weights):
             expert = self._build_expert(expert.node, expert.data)
             if weights.any():
-                expert.follow(weights)
+                expert.follow_plan(weights)
         if expert.rounds_done is None:
             expert.rounds_done = 0
 
@@ -167,8 +167,8 @@ class Experts(Algorithm):
             for expert in self.experts.values():
                 self._train_until(expert, round_index)
         network = self.network
-        codec = network.fixed.get(EXPERT, NONE)
-        deltas = {node: expert.change(codec) for node, expert in self.experts.items()}
+        codec = network.fixed_codecs.get(EXPERT, NONE)
+        deltas = {node: expert.make_delta(codec) for node, expert in self.experts.items()}
         if when == "preview" and not self.config.experts.previews:
             return self._preview_locally(deltas, codec)
 
@@ -197,7 +197,7 @@ class Experts(Algorithm):
         decoded_deltas = {}
         for node, delta in deltas.items():
             packet = dance.encode(delta, codec, seed=node)  # the preview includes the codec's error
-            decoded_deltas[node] = content(packet)
+            decoded_deltas[node] = decode_packet(packet)
             self.hub.fits[node] = self.experts[node].fitted
         self.hub.receive(decoded_deltas, keep=False)
         return True
@@ -205,7 +205,7 @@ class Experts(Algorithm):
     def finish(self, print_line: Callable[[str], None]) -> bool:
         if not self.config.experts.distil or HUB not in self.network.local_nodes:
             return False
-        with self.network.computing(HUB):
+        with self.network.charge_time(HUB):
             return self.hub.finish(print_line)
 
     def metrics(self) -> dict[str, Any]:
@@ -254,4 +254,4 @@ class Experts(Algorithm):
             expert.rounds_done = meta.get("trained")
             if "plan.weights" in tensors:
                 expert.summary = Summary(tensors["plan.centres"], tensors["plan.counts"])
-                expert.follow(tensors["plan.weights"])
+                expert.follow_plan(tensors["plan.weights"])

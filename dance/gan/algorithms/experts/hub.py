@@ -33,11 +33,11 @@ from dance.gan.models.from_noise import Choice, FromNoise, by_expert
 from dance.gan.models.manual_backward import manual_generator
 from dance.gan.models.painter import Fit, Sketched
 from dance.gan.models.torch_defaults import rng, seeded
-from dance.gan.nodes.labels import shown_labels
+from dance.gan.nodes.labels import cycle_labels
 from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node import build_generator
-from dance.gan.nodes.optimizers import Rates, decayed, make_optimizer
-from dance.gan.nodes.state import G_STATE, fits_in, fits_state, prefixed, under
+from dance.gan.nodes.optimizers import Rates, compute_lr_scale, make_optimizer
+from dance.gan.nodes.state import G_STATE, add_prefix, flatten_fits, strip_prefix, unflatten_fits
 
 BATCH = 128
 # Factor on the GAN's learning rate: unlike a discriminator, the distillation target is fixed.
@@ -60,7 +60,7 @@ class Hub:
         self.shares = [size / sum(self.sizes) for size in self.sizes]
         generator = build_generator(config, shape, HUB)
         self.initial_theta = generator.net.theta.cpu()
-        self._sample_batch_size = generator.at_once
+        self._sample_batch_size = generator.sample_batch_size
         # The initial buffers and the frozen parameters, which no node sends.
         self._fixed_state = {name: tensor.cpu() for name, tensor in generator.net.state().items()}
         self.fits: dict[int, Fit] = {}  # the sketches of painters
@@ -145,21 +145,21 @@ class Hub:
         noise = torch.cat([noise, even_column(num_images).unsqueeze(1)], 1)
         inputs = [noise[:, : module.noise_size]]  # not every module takes the column that chooses the expert
         if config.conditional:
-            inputs.append(shown_labels(num_images, config.num_classes))
+            inputs.append(cycle_labels(num_images, config.num_classes))
         with torch.no_grad(), seeded(config.seed, device):
             splits = [torch.split(tensor.to(device), self._sample_batch_size) for tensor in inputs]
             images = [module(*batch) for batch in zip(*splits, strict=True)]
             return torch.cat(images).cpu()
 
     def state_dict(self) -> dict[str, Tensor]:
-        state = {"shares": torch.tensor(self.shares, dtype=torch.float64), **fits_state(self.fits)}
+        state = {"shares": torch.tensor(self.shares, dtype=torch.float64), **flatten_fits(self.fits)}
         if self.received_thetas:
             state["received"] = torch.stack([*self.received_thetas.values()])
             if len(self.received_thetas) < len(self.sizes):
                 state["received.nodes"] = torch.tensor([*self.received_thetas])
         if self.student is not None:
-            state |= {"student": self.student.theta, **prefixed(f"student.{G_STATE}", self.student.state())}
-        return state | prefixed(G_STATE, self._fixed_state)
+            state |= {"student": self.student.theta, **add_prefix(f"student.{G_STATE}", self.student.state())}
+        return state | add_prefix(G_STATE, self._fixed_state)
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Loads a state, also one of more or fewer nodes; new nodes are weighted by their images."""
@@ -171,8 +171,8 @@ class Hub:
             scale = sum(self.shares[: len(saved_shares)]) / sum(saved_shares[:num_nodes])
         for index, share in enumerate(saved_shares[:num_nodes]):
             self.shares[index] = scale * share
-        self.fits = fits_in(state)
-        self._fixed_state = {name: tensor.clone() for name, tensor in under(G_STATE, state).items()}
+        self.fits = unflatten_fits(state)
+        self._fixed_state = {name: tensor.clone() for name, tensor in strip_prefix(G_STATE, state).items()}
         if "received" in state:
             all_nodes = torch.arange(len(saved_shares)) + 1
             nodes = state.get("received.nodes", all_nodes).tolist()
@@ -181,7 +181,7 @@ class Hub:
             self.thetas = self.received_thetas
         if "student" in state and len(saved_shares) == num_nodes:
             self.student = new_student(self.config, self.shape, len(self.received_thetas))
-            self.student.load(state["student"], under(f"student.{G_STATE}", state))
+            self.student.load(state["student"], strip_prefix(f"student.{G_STATE}", state))
 
 
 def new_student(config: RunConfig, image_shape: Sequence[int], num_experts: int) -> FlatModule:
@@ -222,7 +222,7 @@ def distill(mixture: Mixture, config: RunConfig, image_shape: Sequence[int]) -> 
         else:
             images = net.module(latents, expert_ids)
             net.backward(images, (images.detach() - targets).sign_() / BATCH)
-        optimizer.step(net.theta, net.gradient, decayed(round_index, rounds))
+        optimizer.step(net.theta, net.gradient, compute_lr_scale(round_index, rounds))
     return net
 
 

@@ -78,16 +78,16 @@ class Expert:
     @property
     def fitted(self) -> Fit:
         """The Gaussians that a painter needs beside its weights; empty for other networks."""
-        return self.d.fitted if isinstance(self.d, CriticNode) else {}
+        return self.d.sketch_fit if isinstance(self.d, CriticNode) else {}
 
-    def follow(self, weights: Tensor) -> None:
+    def follow_plan(self, weights: Tensor) -> None:
         """Samples each cluster as often as the plan's weights say."""
         self.weights = weights
         sampling_weights = image_weights(self._embeddings, self.summary, weights)
         self.d.batches = replace(self.d.batches, weights=sampling_weights)
         del self._embeddings  # frees the cached tensor
 
-    def change(self, codec: Codec) -> Tensor:
+    def make_delta(self, codec: Codec) -> Tensor:
         """Returns the message: the averaged generator, scaled and rounded, minus the initial weights."""
         config = self.config
         batches = self.d.batches

@@ -132,7 +132,7 @@ def _find_groups(centres: Tensor, counts: Tensor, k: int, seed: int) -> Tensor:
 
 
 def _optimize_shares(problem: _Problem, num_nodes: int, seed: int) -> Floats:
-    """Returns the cheapest shares over several choices of targets: the nodes' means, then distant clusters."""
+    """Returns the cheapest shares over several targets: the nodes' means, then distant clusters."""
     rng = np.random.default_rng(seed)
     node_means = _expert_means(problem, problem.mass, num_nodes)
     best_shares, best_cost = _solve_transport(problem, node_means)

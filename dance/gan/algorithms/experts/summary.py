@@ -20,13 +20,13 @@ from torch import Tensor, nn
 from torch.nn.functional import adaptive_avg_pool2d
 
 from dance.gan.metrics.network import photograph_network
-from dance.gan.models.gaussians import grouped, k_means
+from dance.gan.models.gaussians import assign_clusters, k_means
 from dance.gan.nodes.node_data import NodeData
 
 CLUSTERS = 32  # of a node, at most
 SUMMARY_SEED = 0  # fixed for all runs and nodes: a summary may be made before its run
 # The minimum number of images per cluster: a mean of few images reveals those images.
-LEAST = 100
+MIN_CLUSTER_SIZE = 100
 # The most images that k-means sees; all images are then assigned to its clusters.
 _MAX_K_MEANS_IMAGES = 4000
 _MAX_THUMBNAIL_SIDE = 16
@@ -44,7 +44,7 @@ class Summary(NamedTuple):
     """A node's message: a row for each cluster; rows without images are zero."""
 
     centres: Tensor
-    """(clusters, d), float32: means of at least `LEAST` images each, as thumbnails or features."""
+    """(clusters, d), float32: means of at least `MIN_CLUSTER_SIZE` images each, as thumbnails or features."""
     counts: Tensor
     """(clusters,), float32."""
 
@@ -68,15 +68,17 @@ def thumbnails(images: Tensor) -> Tensor:
 
 
 def summarise(rows: Tensor, clusters: int, seed: int) -> Summary:
-    """Groups rows (n, d), one per image, into at most `clusters`; fewer than `LEAST` images give zeros."""
+    """Groups rows (n, d), one per image, into at most `clusters`; too few images give zeros."""
     summary = Summary(torch.zeros(clusters, rows.shape[1]), torch.zeros(clusters))
-    num_clusters = min(clusters, len(rows) // LEAST)
+    num_clusters = min(clusters, len(rows) // MIN_CLUSTER_SIZE)
     if not num_clusters:
         return summary
     generator = torch.Generator().manual_seed(seed)
     subset = rows[torch.randperm(len(rows), generator=generator)[:_MAX_K_MEANS_IMAGES]]
     centres = k_means(subset, num_clusters, generator)
-    cluster_ids = grouped(rows, centres, LEAST)  # no cluster keeps fewer than `LEAST` images
+    cluster_ids = assign_clusters(
+        rows, centres, MIN_CLUSTER_SIZE
+    )  # no cluster keeps fewer than `MIN_CLUSTER_SIZE` images
     counts = torch.bincount(cluster_ids)
     sums = torch.zeros(len(counts), rows.shape[1]).index_add_(0, cluster_ids, rows)
     summary.centres[: len(counts)] = sums / counts.unsqueeze(1)

@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
-from dance.base.write_text import in_shell, visible
+from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.data.folder_tree import LEDGER
 from dance.errors import DanceError
 from dance.gan.algorithms.moments.budget import LEAST_EPSILON, compose, epsilon_of, noise_for
@@ -42,13 +42,13 @@ class Account:
     """The ledgers that concern the images in a folder or file. Raises DanceError for a damaged one.
 
     `ledgers` has them by place. `places_by_path` has every path whose images may have a history of their own,
-    with the places whose ledgers apply to it. `linked` has the files and folders elsewhere that links lead
-    to.
+    with the places whose ledgers apply to it. `link_targets` has the files and folders elsewhere that links
+    lead to.
     """
 
     def __init__(self, data: str | Path) -> None:
         self.place = os.path.realpath(data)
-        self.linked: set[str] = set()
+        self.link_targets: set[str] = set()
         self.places_by_path: dict[str, set[str]] = {}
         self._read_ledger = cache(read_ledger)
         # Limits above a link count as well as those above its target.
@@ -60,7 +60,7 @@ class Account:
                 self.ledgers[place] = ledger
 
     def _walk(self, parents: set[str]) -> None:
-        """Fills `places_by_path` and `linked`. A path inherits the ledgers of every route to it."""
+        """Fills `places_by_path` and `link_targets`. A path inherits the ledgers of every route to it."""
         stack = [(self.place, parents, False)]
         while stack:
             path, inherited_places, is_hidden = stack.pop()
@@ -92,7 +92,7 @@ class Account:
                     if not is_hidden and os.path.exists(entry.path):  # the reader follows no others
                         target = os.path.realpath(entry.path)
                         if self.place not in _path_and_parents(target):
-                            self.linked.add(target)
+                            self.link_targets.add(target)
                         yield target, False
                 elif entry.is_dir():
                     yield entry.path, is_hidden
@@ -125,7 +125,7 @@ class Account:
             return 0.0
         return epsilon_of(min(total_noises), delta)
 
-    def left(self, delta: float) -> float:
+    def remaining_epsilon(self, delta: float) -> float:
         """Returns the largest epsilon, for this delta, of one more run on all of the images."""
         budget, _ = _find_tightest_limit([self])
         return _largest_epsilon(budget, delta)
@@ -141,12 +141,12 @@ class Account:
     def entries(self) -> dict[str, frozenset[str] | None]:
         """Returns the places whose ledgers record a run on these images, each with its `RunRecord.files`."""
         files: dict[str, set[str]] = {}
-        for path in filter(os.path.isfile, self.linked):
+        for path in filter(os.path.isfile, self.link_targets):
             files.setdefault(os.path.dirname(path), set()).add(os.path.basename(path))
         entries: dict[str, frozenset[str] | None] = {
             folder: frozenset(names) for folder, names in files.items()
         }
-        linked_folders = filter(os.path.isdir, self.linked)
+        linked_folders = filter(os.path.isdir, self.link_targets)
         # Ledgers further down get the run too, for they go with their folder when that is moved.
         inner_places = self.ledgers.keys() & self.places_by_path.keys()
         for place in {self.place, *linked_folders, *inner_places}:
@@ -200,7 +200,7 @@ def _largest_epsilon(budget: float, delta: float) -> float:
     return float(f"{math.floor(epsilon / third_digit) * third_digit:.3g}")
 
 
-def allow(data: str | Path, limit: tuple[float, float] | None) -> None:
+def set_limit(data: str | Path, limit: tuple[float, float] | None) -> None:
     """Sets the epsilon and delta that each image in a folder or file may reach; None: no limit."""
     place = os.path.realpath(data)
     new_limit = None if limit is None else Limit(*limit)
@@ -237,8 +237,8 @@ def _check_accounts(accounts: Sequence[Account], params: PrivacyParams | None) -
             reason += f"; with --secure-sums a run counts as {params.node_epsilon:.3g}, by a node's own noise"
     remedy = f"take --epsilon {max_epsilon:g} or less, or ask" if max_epsilon else "ask"
     raise DanceError(
-        f"{visible(ledger.place)}: its owner allows epsilon {ledger.limit.epsilon:g} for all runs together, "
-        f"and {reason}; {remedy} the owner (`dance data spent {in_shell(ledger.place)}`)"
+        f"{escape_invisible(ledger.place)}: its owner allows epsilon {ledger.limit.epsilon:g} for all runs "
+        f"together, and {reason}; {remedy} the owner (`dance data spent {quote_for_shell(ledger.place)}`)"
     )
 
 
@@ -293,6 +293,11 @@ def _is_writable(place: str, account: Account) -> bool:
     if os.access(os.path.dirname(os.path.realpath(ledger_path(place))), os.W_OK):
         return True
     if place == account.place or _is_under_limit(place):
-        raise DanceError(f"{visible(ledger_path(place))} cannot be written; get permission to write there")
-    say(f"{visible(place)} is read-only: only the ledger of {visible(account.place)} shows this run")
+        raise DanceError(
+            f"{escape_invisible(ledger_path(place))} cannot be written; get permission to write there"
+        )
+    say(
+        f"{escape_invisible(place)} is read-only: only the ledger of {escape_invisible(account.place)} shows "
+        f"this run"
+    )
     return False

@@ -191,7 +191,7 @@ class Fit:
         variances = torch.cat([band.mean().expand(len(band)) for band in bands])
         target = torch.diag(variances.clamp(min=min_variance))
         correction = _shrink_matrices((covariance - target).unsqueeze(0), error.view(1), _FREQUENCY_BAND)[0]
-        factor = root(target + correction)
+        factor = covariance_root(target + correction)
         return factor @ factor.T
 
     def _find_initial_centres(self, covariance: Tensor) -> Tensor:
@@ -199,7 +199,7 @@ class Fit:
         class_means = self.means @ self.directions
         if self.sizes.parts == 1:
             return class_means.unsqueeze(1)
-        factor = root(covariance)
+        factor = covariance_root(covariance)
         centres = []
         for mean in class_means:
             normals = torch.randn(
@@ -249,7 +249,7 @@ class Fit:
         covariances = sums.products / part_sizes.view(-1, 1, 1) - shifts.unsqueeze(2) * shifts.unsqueeze(1)
         errors = product_noise * self.num_holders.sqrt() / part_sizes
         covariances = _shrink_covariances(covariances, errors, shares)
-        factors = torch.stack([root(covariance) for covariance in covariances])
+        factors = torch.stack([covariance_root(covariance) for covariance in covariances])
 
         used_basis = basis[:, : len(self.directions)]
         mean_images = self.classes.means / self.weights @ basis.T
@@ -283,7 +283,7 @@ def _shrink_covariances(covariances: Tensor, errors: Tensor, shares: Tensor) -> 
     return estimate
 
 
-def root(matrix: Tensor) -> Tensor:
+def covariance_root(matrix: Tensor) -> Tensor:
     """Returns a factor f of the covariance f f^T that is nearest to a noisy one and has its trace.
 
     Noise makes some eigenvalues negative and inflates others; all are lowered equally and clamped at 0.

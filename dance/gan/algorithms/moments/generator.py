@@ -12,7 +12,7 @@ from dance.errors import DanceError
 from dance.gan.config import RunConfig
 from dance.gan.models.from_noise import FromNoise
 from dance.gan.models.torch_defaults import rng
-from dance.gan.nodes.labels import shown_labels
+from dance.gan.nodes.labels import cycle_labels
 from dance.gan.nodes.network import HUB
 
 _BATCH_SIZE = 1000
@@ -91,7 +91,7 @@ class PrivateGenerator:
         noise_rng = rng(self.config.seed, 0, HUB, "noise", "sample")
         images = []
         with torch.no_grad():
-            for labels in torch.split(shown_labels(num_images, self.config.num_classes), _BATCH_SIZE):
+            for labels in torch.split(cycle_labels(num_images, self.config.num_classes), _BATCH_SIZE):
                 noise = torch.randn(len(labels), module.noise_size, generator=noise_rng)
                 images.append(module(noise, labels))
         return torch.cat(images)

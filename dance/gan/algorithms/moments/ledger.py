@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dance.base.files import write_atomic
-from dance.base.write_text import visible
+from dance.base.write_text import escape_invisible
 from dance.data.folder_tree import LEDGER
 from dance.errors import DanceError
 
@@ -78,8 +78,8 @@ def read_ledger(place: str) -> Ledger | None:
         return Ledger(place, runs, Limit(float(limit["epsilon"]), float(limit["delta"])))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DanceError(
-            f"{visible(path)} cannot be read ({error}), so the budget of these images is unknown; restore it "
-            "from a copy"
+            f"{escape_invisible(path)} cannot be read ({error}), so the budget of these images is unknown; "
+            f"restore it from a copy"
         ) from None
 
 
@@ -108,7 +108,7 @@ def write_ledger(ledger: Ledger) -> None:
         write_atomic(Path(os.path.realpath(path)), f"{text}\n".encode())
     except DanceError as error:
         raise DanceError(
-            f"{visible(path)} cannot be written ({error.__cause__}); get permission to write there"
+            f"{escape_invisible(path)} cannot be written ({error.__cause__}); get permission to write there"
         ) from error
 
 
@@ -121,7 +121,7 @@ def lock_ledgers(places: Iterable[str]) -> Iterator[None]:
             try:
                 handle = os.open(folder, os.O_RDONLY)
             except OSError as error:
-                text = f"{visible(folder)} cannot be opened ({error.strerror}); check the path"
+                text = f"{escape_invisible(folder)} cannot be opened ({error.strerror}); check the path"
                 raise DanceError(text) from None
             stack.callback(os.close, handle)
             with suppress(OSError):

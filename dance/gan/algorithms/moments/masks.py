@@ -24,7 +24,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dance.base.site_names import INVITATION, is_invited
+from dance.base.site_names import INVITATION_VARIABLE, is_invited
 from dance.errors import DanceError, UnavailableError
 
 _X25519_NBYTES = 32
@@ -61,7 +61,7 @@ class Masks:
         if is_invited():
             from dance.sites.invitation import read
 
-            self._invitation = read(Path(os.environ[INVITATION]))
+            self._invitation = read(Path(os.environ[INVITATION_VARIABLE]))
             self.public_key += self._invitation.sign(_PURPOSE + self.public_key)
 
     def agree(self, keys: Sequence[bytes]) -> None:

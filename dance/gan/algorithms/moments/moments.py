@@ -27,7 +27,7 @@ from dance.gan.algorithms.moments.masks import KEY_NBYTES, Masks, fingerprint, s
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw, from_system, pack, unpack
 from dance.gan.algorithms.moments.stages import Sizes
-from dance.gan.algorithms.moments.terms import params_of, promise
+from dance.gan.algorithms.moments.terms import describe_guarantee, params_of
 from dance.gan.config import RunConfig
 from dance.gan.config.process import say
 from dance.gan.config.simulation import WHOLE
@@ -63,7 +63,7 @@ class Moments(Algorithm):
         nodes = {}
         for node in network.d_ids:
             if node in network.local_nodes:
-                with network.computing(node, share=WHOLE):
+                with network.charge_time(node, share=WHOLE):
                     nodes[node] = Node(self.parts[node], params, self.draw)
         masks = self._agree_on_masks(list(nodes)) if params.secure else {}
         names = self.parts[network.d_ids[0]].class_names or [str(label) for label in range(params.classes)]
@@ -106,7 +106,7 @@ class Moments(Algorithm):
             sums = sums[:1]  # nodes without images only keep in step; the hub leaves their noise out
         answers = {}
         if hub is not None:
-            with network.computing(HUB):
+            with network.charge_time(HUB):
                 hub.hear(sums)
                 if hub.fitted is None:
                     answers = dict.fromkeys(network.d_ids, hub.answer())
@@ -114,7 +114,7 @@ class Moments(Algorithm):
             return
         answer_shape = (self.params.answer_numel(stage, sizes),)
         for node, answer in network.from_hub(ANSWER, answers, answer_shape, codec=FP16).items():
-            with network.computing(node):
+            with network.charge_time(node):
                 nodes[node].hear(answer)
 
     def _spend(self, parts: Sequence[NodeData]) -> None:
@@ -153,7 +153,7 @@ class Moments(Algorithm):
         """Sends the nodes' next sums. Returns only their total at the hub, and an empty list elsewhere."""
         outbox = {}
         for node in nodes:
-            with self.network.computing(node):
+            with self.network.charge_time(node):
                 outbox[node] = masks[node].apply(nodes[node].next_sum(), stage_index)
         inbox = self.network.to_hub(SUM, outbox, shape)
         if not inbox:
@@ -165,7 +165,7 @@ class Moments(Algorithm):
         network = self.network
         payloads = {}
         for node in nodes:
-            with network.computing(node):
+            with network.charge_time(node):
                 payloads[node] = pack(nodes[node].next_sum())
         # Packed sums differ in length, which the hub must know before it can receive them.
         local_lengths = {node: torch.tensor([float(len(payload))]) for node, payload in payloads.items()}
@@ -179,16 +179,16 @@ class Moments(Algorithm):
                     f"moments: node {node} announces {length.item():g} numbers; use the same version of "
                     "dance everywhere"
                 )
-            expected += network.expected(SUM, [(node, HUB)], (int(length.item()),), 0)
-        inbox = network.decoded(network.deliver(outbox, expected, reports=False))
+            expected += network.describe_incoming(SUM, [(node, HUB)], (int(length.item()),), 0)
+        inbox = network.decode_inbox(network.deliver(outbox, expected, reports=False))
         return [unpack(payload, numel).view(shape) for payload in inbox.values()]
 
     @property
-    def evaluated(self) -> PrivateGenerator:
+    def evaluated_generator(self) -> PrivateGenerator:
         return self._generator
 
     def metrics(self) -> dict[str, Any]:
-        return promise(self.config) | self._key_metrics
+        return describe_guarantee(self.config) | self._key_metrics
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Returns at the hub the generator, and nothing of a node's images."""

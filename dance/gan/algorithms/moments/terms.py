@@ -13,7 +13,7 @@ from dataclasses import replace
 from numbers import Real
 from typing import Any
 
-from dance.data.images import shape_text
+from dance.data.images import format_shape
 from dance.gan.algorithms.moments.budget import LEAST_EPSILON
 from dance.gan.algorithms.moments.stages import PrivacyParams
 from dance.gan.config import RunConfig, under_torchrun
@@ -24,7 +24,7 @@ EPSILON = 1.0  # where none is given
 MOST_DELTA = 1e-3
 
 
-def settled(config: RunConfig) -> RunConfig:
+def apply_implied_settings(config: RunConfig) -> RunConfig:
     """Returns the config with the settings that its algorithm implies, such as those of a private run.
 
     Raises ValueError for an algorithm that adds no noise, and for settings that are not private.
@@ -78,7 +78,7 @@ def checked_delta(delta: object) -> float:
 
 
 def params_of(config: RunConfig, image_shape: Sequence[int]) -> PrivacyParams:
-    """Returns the privacy parameters of a config from `settled` whose `num_classes` is set."""
+    """Returns the privacy parameters of a config from `apply_implied_settings` whose `num_classes` is set."""
     assert config.epsilon is not None
     secure = config.d_nodes if config.secure_sums else 0
     return PrivacyParams(tuple(image_shape), config.num_classes, config.epsilon, config.delta, secure)
@@ -87,14 +87,15 @@ def params_of(config: RunConfig, image_shape: Sequence[int]) -> PrivacyParams:
 def check_private(config: RunConfig) -> None:
     """Raises ValueError if the config promises privacy with an algorithm that adds no noise.
 
-    `settled` treats the default algorithm as unset; only `resolve` knows whether the user named it.
+    `apply_implied_settings` treats the default algorithm as unset; only `resolve` knows whether the user
+    named it.
     """
     if config.epsilon is not None and config.algorithm != "moments":
         text = f"{config.algorithm} adds no noise to its messages; drop it, or use --algorithm moments"
         raise refusal("epsilon", text)
 
 
-def promise(config: RunConfig) -> dict[str, Any]:
+def describe_guarantee(config: RunConfig) -> dict[str, Any]:
     """Returns the privacy entries of metrics.jsonl and summary.json."""
     params = params_of(config, ())
     factor = math.exp(min(params.epsilon, 700.0))  # a much larger exponent would overflow
@@ -126,9 +127,9 @@ def promise(config: RunConfig) -> dict[str, Any]:
     }
 
 
-def unprotected(shape: tuple[int, ...], classes: int) -> str:
+def describe_unprotected(shape: tuple[int, ...], classes: int) -> str:
     """Returns a line that names the information which leaves a node without noise."""
     return (
-        f"not covered by epsilon: the shape ({shape_text(shape)}) and the list of {classes} classes; one "
+        f"not covered by epsilon: the shape ({format_shape(shape)}) and the list of {classes} classes; one "
         "image can decide them, unless --image-size, --image-channels and class folders or --num-classes do"
     )
