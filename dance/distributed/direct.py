@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from copy import copy
+from functools import partial
 from typing import Any
 
 import torch
@@ -21,6 +22,7 @@ from dance.distributed.group import get_state
 from dance.distributed.request import Request
 from dance.distributed.settings_check import has_nccl
 from dance.distributed.streams import Stopwatch
+from dance.distributed.torch_internals import get_timeout, start_with_timeout
 from dance.distributed.transport import Transport
 from dance.distributed.work import CallStats, Pending, Work
 from dance.plan import Span, broadcast_sends, direct_nbytes
@@ -65,12 +67,16 @@ class Direct(Transport):
             wire = self._find_distant_wire(x)
         if wire is not None:
             if request.collective == "all_gather":
-                return gather_at_once(out, x, group)
+                return gather_at_once(out, x, group, request.timeout_s)
             combine = None if op is None else find_combine(op, x.dtype)
             if combine is not None:
                 work = Work(self.stats, [out])
-                ExactReduction(wire, x, out, combine, work).start(wait=not (request.async_op and x.is_cpu))
+                timeout_s = request.timeout_s or get_timeout(group).total_seconds()
+                reduction = ExactReduction(wire, x, out, combine, work, timeout_s)
+                reduction.start(wait=not (request.async_op and x.is_cpu))
                 return work
+        if request.timeout_s:
+            return self._start_with_timeout(request, op, x, out)
         match request.collective:
             case "all_reduce":
                 return dist.all_reduce(x, op, group=group, async_op=True)
@@ -85,6 +91,22 @@ class Direct(Transport):
         return dist.all_to_all_single(
             out, x, output_split_sizes, input_split_sizes, group=group, async_op=True
         )
+
+    def _start_with_timeout(
+        self, request: Request, op: object, x: torch.Tensor, out: torch.Tensor
+    ) -> dist.Work:
+        assert request.timeout_s is not None
+        start = partial(start_with_timeout, self._group, request.collective, request.timeout_s)
+        match request.collective:
+            case "all_reduce":
+                return start([x], reduceOp=op)
+            case "reduce_scatter":
+                return start(out, x, reduceOp=op)
+            case "all_gather":
+                return start(_make_sendable(out), _make_sendable(x))
+            case "broadcast":
+                return start([_make_sendable(x)], rootRank=request.source)
+        return start(out, x, _split_sizes(request.recv_spans), _split_sizes(request.send_spans))
 
     def _find_distant_wire(self, x: torch.Tensor) -> Wire | None:
         """Returns the wire of the group if gloo would carry ``x`` between distant ranks."""
@@ -114,9 +136,13 @@ class Direct(Transport):
         return num_bytes, num_bytes
 
 
-def gather_at_once(out: torch.Tensor, x: torch.Tensor, group: dist.ProcessGroup) -> Any:
+def gather_at_once(
+    out: torch.Tensor, x: torch.Tensor, group: dist.ProcessGroup, timeout_s: float | None = None
+) -> Any:
     """Starts an all-gather of the vector ``x`` that takes one round trip, where gloo's ring takes N - 1."""
     copies = view_as_bytes(x).repeat(group.size())
+    if timeout_s:
+        return start_with_timeout(group, "all_to_all", timeout_s, view_as_bytes(out), copies, [], [])
     return dist.all_to_all_single(view_as_bytes(out), copies, group=group, async_op=True)
 
 

@@ -28,6 +28,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 from dance.base.tcp.connection import Address, normalize_address
 
+_METHODS_AND_OPTIONS = {
+    "all_reduce": ("allreduce", "AllreduceOptions"),
+    "reduce_scatter": ("_reduce_scatter_base", "ReduceScatterOptions"),
+    "all_gather": ("_allgather_base", "AllgatherOptions"),
+    "broadcast": ("broadcast", "BroadcastOptions"),
+    "all_to_all": ("alltoall_base", "AllToAllOptions"),
+}
+
 
 def default_group() -> dist.ProcessGroup:
     """Returns the default group; ValueError if there is none."""
@@ -70,6 +78,22 @@ def set_timeout(group: dist.ProcessGroup, timeout: timedelta) -> None:
     """Sets the timeout of the group's operations on the CPU."""
     backend: Any = group._get_backend(torch.device("cpu"))
     backend._set_default_timeout(timeout)
+
+
+def start_with_timeout(
+    group: dist.ProcessGroup, collective: str, timeout_s: float, *arguments: object, **fields: object
+) -> dist.Work:
+    """Starts a collective with its own timeout, which torch's public functions do not take.
+
+    ``arguments`` are those of the group's method, and ``fields`` those of its options, such as ``reduceOp``.
+    """
+    method_name, options_name = _METHODS_AND_OPTIONS[collective]
+    options = getattr(torch._C._distributed_c10d, options_name)()
+    options.timeout = timedelta(seconds=timeout_s)
+    for name, value in fields.items():
+        setattr(options, name, value)
+    work: dist.Work = getattr(group, method_name)(*arguments, options)
+    return work
 
 
 def new_group(

@@ -8,6 +8,7 @@ ranks exchange their whole tensors, in one.
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable
 
 import torch
@@ -56,10 +57,13 @@ def _split_as_ring(values: torch.Tensor, world: int) -> list[torch.Tensor]:
 class ExactReduction:
     """Reduces the vector ``x`` of all ranks into ``out``, and then completes ``work``.
 
-    A shorter ``out`` receives this rank's part, as in a reduce-scatter.
+    A shorter ``out`` receives this rank's part, as in a reduce-scatter. Each message may take ``timeout_s``.
     """
 
-    def __init__(self, wire: Wire, x: torch.Tensor, out: torch.Tensor, combine: Combine, work: Work) -> None:
+    def __init__(
+        self, wire: Wire, x: torch.Tensor, out: torch.Tensor, combine: Combine, work: Work, timeout_s: float
+    ) -> None:
+        self._timeout_s = timeout_s
         self._wire = wire
         self._out = out.detach()
         self._combine = combine
@@ -135,4 +139,4 @@ class ExactReduction:
     def _wait(self, *, phase: int) -> None:
         collective = self._work.stats().collective
         for transfer, peer in self._transfers[phase]:
-            self._wire.wait_for_message(transfer, collective, "exchange with", peer)
+            self._wire.wait(transfer, time.monotonic() + self._timeout_s, collective, "exchange with", peer)

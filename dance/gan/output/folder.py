@@ -44,7 +44,7 @@ STEPS = 10  # from one image of an interpolation to the other
 
 
 class Guard(Protocol):
-    """Says how a request to stop affects a block: `saving` is finished, `allow_interruption` is interrupted."""
+    """Lets a stop request interrupt slow work, by raising an exception inside the block."""
 
     def saving(self) -> AbstractContextManager[None]: ...
 
