@@ -62,8 +62,8 @@ def launch(
 
     The processes get torchrun's variables (RANK, WORLD_SIZE and so on) and those of `environment`, share this
     terminal and inherit the open `files`. SIGINT, SIGTERM and SIGHUP are forwarded to them. `poll` is called
-    many times a second, and once after they have ended. A process killed by any other signal is restarted up
-    to `restarts` times, unless the launcher was told to stop.
+    many times per second, and once after they have ended. A process killed by any other signal is restarted
+    up to `restarts` times, unless the launcher was told to stop.
     Raises NonFiniteError if training diverged in one of them, DanceError if one failed.
     """
     from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but not in the stubs

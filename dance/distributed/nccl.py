@@ -300,7 +300,11 @@ class Nccl(Transport):
         return packets
 
     def _collect_shard(self, buffer: EncodeBuffer, spans: Sequence[Span], *, feedback: bool) -> list[Packet]:
-        """Sends span r to rank r; returns the packets of this rank's span from all ranks, its own exact."""
+        """Sends span r to rank r; returns the packets of this rank's span from all ranks, its own exact.
+
+        With ``feedback`` this rank's own part includes its residual. An all-reduce adds that later instead,
+        when it encodes the sum.
+        """
         numel = _count_elements(spans[self.rank])
         payload = buffer.values.new_empty(numel * buffer.values.element_size(), dtype=torch.uint8)
         exact_packet = wrap_payload(EXACT, numel, buffer.dtype, payload)

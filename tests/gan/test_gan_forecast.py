@@ -85,7 +85,9 @@ def test_the_queue_stays_within_what_is_possible_and_links_that_change_tell_it_t
 def test_one_long_stall_does_not_change_what_a_round_takes() -> None:
     found, fast = forecast(), link(1e9)
     found.begin(0, 0.0)
-    for turn, clock_s in enumerate([20.0, 40.0, 1000.0, 1020.0]):  # 960 s among three times a second a round
+    for turn, clock_s in enumerate(
+        [20.0, 40.0, 1000.0, 1020.0]
+    ):  # 960 s among three times per second a round
         found.note(20 * (turn + 1), clock_s, 0, fast, fast)
     np.testing.assert_allclose(found.seconds_over(fast, fast), [1.0, 2.0], rtol=1e-6)
 

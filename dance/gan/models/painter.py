@@ -102,7 +102,7 @@ class Generator(nn.Module):
         sides = PAINTER_SPEC.sides
         if sides and not PAINTER_SPEC.suits(shape.image):
             raise ValueError(
-                f"model painter: takes grey or colour images of {sides[0]} to {sides[-1]} pixels a side, "
+                f"model painter: takes grey or colour images of {sides[0]} to {sides[-1]} pixels per side, "
                 f"got {width} x {height} with {channels} channels; add --image-size 64, or use --model dcgan"
             )
         self.shape = shape

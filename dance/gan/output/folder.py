@@ -44,7 +44,7 @@ STEPS = 10  # from one image of an interpolation to the other
 
 
 class Guard(Protocol):
-    """Lets a stop request interrupt slow work, by raising an exception inside the block."""
+    """Says how a request to stop affects a block: it waits for `saving`, and may interrupt the other."""
 
     def saving(self) -> AbstractContextManager[None]: ...
 

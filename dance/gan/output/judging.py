@@ -95,7 +95,7 @@ def evaluate(
         count: The maximum number of images per set.
         side: DINOv2's input size in pixels, a multiple of 14; None: about the images' size.
         seed: The seed of the generators' noise.
-        image_size: Resize and crop generated images in files to this many pixels a side.
+        image_size: Resize and crop generated images in files to this many pixels per side.
         image_fit: Crop or pad images in files that are resized; None: crop, real ones as the first run.
         image_range: The (black, white) values in all files of generated images; others are clipped.
         data_range: Those in the files of `data`; None: as in the first run, or inferred.

@@ -1,7 +1,7 @@
 """Stops all nodes after the same round when one of them receives a signal.
 
 Rounds and files are finished first; only an evaluation or the training of a classifier is interrupted at
-once. Between processes a request travels by the process group's store, which a thread reads once a second,
+once. Between processes a request travels by the process group's store, which a thread reads once per second,
 so that it also reaches nodes that wait for messages in C++, and rounds cost no more. Every node then
 publishes the number of rounds it has begun, and all train up to the largest.
 
