@@ -27,7 +27,7 @@ def show(out: Path, script: dict[str, Any]) -> None:
     labels = script["labels"]
     order = torch.randperm(len(labels))
     columns = [order[labels[order] == digit][:SAMPLES_PER_DIGIT] for digit in range(10)]
-    held_out = torch.stack(columns, dim=1).flatten()
+    held_out = torch.stack(columns, dim=1).flatten()  # their labels equal DIGITS
     references = order[~torch.isin(order, held_out)]
     panels = generate(out, script)
     panels["real"] = images[held_out]
@@ -44,6 +44,8 @@ def show(out: Path, script: dict[str, Any]) -> None:
     print("A sample passes if the nearest real image is close and shows the digit that was asked for.")
     print(f"A digit counts if {PASS_MARK:.0%} of its samples pass. The noise is scaled by {NOISE_SCALE}.")
 
+    # A history has `gan.stats()` of each step, and as "true_mbps" the rate of the emulated link. Its "links"
+    # hold, by peer, the estimated rate and the codec of each kind of message.
     main_history = json.loads((out / "rank-0.json").read_text())
     site_history = json.loads((out / "rank-1.json").read_text())
     draw_link(bottom, main_history, site_history)
@@ -56,6 +58,7 @@ def generate(out: Path, script: dict[str, Any]) -> dict[str, torch.Tensor]:
     """Asks the generators of all runs for ``DIGITS``, with the same noise."""
     generator = script["generator"].eval()
     noise = NOISE_SCALE * torch.randn(len(DIGITS), script["NOISE_SIZE"])
+    # A digit's code is the generator's condition.
     latents = torch.cat([noise, script["DIGIT_CODES"][DIGITS]], dim=1)
     samples = {}
     for file, name in RUNS.items():
@@ -71,7 +74,7 @@ def judge(samples: torch.Tensor, references: torch.Tensor, labels: torch.Tensor)
     distances from a reference to its nearest neighbour.
     """
     references = references.flatten(1)
-    spacings = torch.cdist(references, references).kthvalue(2).values
+    spacings = torch.cdist(references, references).kthvalue(2).values  # the nearest is the image itself
     distances, neighbours = torch.cdist(samples.flatten(1), references).min(1)
     passes = (labels[neighbours] == DIGITS) & (distances <= spacings.quantile(0.99))
     return passes.view(-1, 10).float().mean(0)

@@ -25,9 +25,11 @@ discriminator = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 1)).to(
 g_optimizer = accelerator.prepare(torch.optim.Adam(generator.parameters(), 1e-3, (0.5, 0.999)))
 d_optimizer = accelerator.prepare(torch.optim.Adam(discriminator.parameters(), 4e-3, (0.5, 0.999)))
 
+# With `main_has_data`, rank 0 is a site too, and trains on data of its own.
 gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer, main_has_data=True)
 for _ in range(6):
-    for real in gan.batches(loader):
+    for real in gan.batches(loader):  # keeps the sites in step
+        # Each site draws from its own sector of the normal distribution; together they cover all of it.
         fake = generator(gan.randn(len(real), 4, device=device))
         d_losses = softplus(-discriminator(real)) + softplus(discriminator(fake.detach()))
         d_optimizer.zero_grad()

@@ -168,7 +168,7 @@ class LinkMeter:
         self._times: deque[float] = deque(maxlen=window)
         self._detector = ChangeDetector()
         self._reference: LinearTimeModel | None = None  # the detector's values are relative to it
-        self._latency_s = 0.0  # from before the last change
+        self._latency_s = 0.0  # from before the last change; `fit` takes it as its prior
         self._line: LinearTimeModel | None = None  # the fit; None: out of date
         self._now: LinearTimeModel | None = None  # the fit with the drift
         self._num_observations = 0
@@ -246,7 +246,7 @@ class LinkMeter:
             rate_deviation_mbps=rate_mbps * uncertainty.slope_s / line.slope_s,
             deviation=uncertainty.delivery,
             burst_bytes=max(0.0, -line.intercept_s / line.slope_s),
-            peak_mbps=mbps_of(line.least_s),
+            peak_mbps=mbps_of(line.least_s),  # from the seconds per byte of the fastest delivery
             center_bytes=uncertainty.center_bytes,
             center_deviation_s=uncertainty.center_s,
         )

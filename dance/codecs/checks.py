@@ -24,8 +24,9 @@ def open_state(name: str, state: Array, input_memory: Memory) -> tuple[int, int]
 
     It must have the size and device of the input, and memory of its own.
     """
+    # The kind is the adapter of the array's library. Reading the cache of `kind_of` saves a call.
     kind = KINDS.get(type(state)) or kind_of(state, name)
-    memory = kind.write(state, name)
+    memory = kind.write(state, name)  # writes nothing; raises unless the array is contiguous and writable
     address, numel, device, _, dtype = memory
     input_address, input_numel, input_device, _, _ = input_memory
     if numel != input_numel or device != input_device:

@@ -2,6 +2,8 @@
 
 Each key, usually the name of a parameter, has a residual, a count of its encodes, and with momentum a
 velocity. `unwrap_snapshot` removes the packing that ``state_dict`` adds for checkpoint libraries.
+
+`kind_of` returns the adapter of an array's library; its second argument is a label for errors.
 """
 
 from __future__ import annotations
@@ -90,7 +92,7 @@ def _load_arrays(snapshot: Mapping[str, object], name: str, expected_dtype: int)
     for key, array in slots_of(snapshot, PLURAL[name], name).items():
         label = f"{name} of {key!r}"
         copy = kind_of(array, label).copy(array)
-        *_, dtype = kind_of(copy, label).write(copy, label)  # only checks that it is writable
+        *_, dtype = kind_of(copy, label).write(copy, label)  # checks that it is writable; writes nothing
         if dtype != expected_dtype:
             raise refused(
                 f"its {label} is {DTYPES[dtype]}, residuals here are {DTYPES[expected_dtype]}; "

@@ -40,7 +40,7 @@ def outer_step(
 
 
 def _describe_payload(packet: Packet) -> tuple[_native.Spec, int, int, int]:
-    """Returns a packet in the form that the core takes."""
+    """Returns a packet as the compiled kernels take it: codec settings, seed, address and bytes."""
     return packet._spec, packet.seed, packet._address, packet._payload_nbytes
 
 

@@ -2,6 +2,8 @@
 
 A key names the residual of one tensor. Collectives keep the residuals of many keys in one flat array, which
 is then copied as a whole. ``name`` is "residual" or "velocity".
+
+`kind_of` returns the adapter of an array's library; its second argument is a label for errors.
 """
 
 from __future__ import annotations
@@ -82,7 +84,7 @@ def restore_arrays(arrays: Sequence[Array], flat_copy: Array, fraction: float) -
         stop = start + prod(array.shape)
         backup = flat_copy[start:stop].reshape(array.shape)
         if fraction == 0.0:
-            kind_of(array, "forget_step").assign(array, backup)
+            kind_of(array, label="forget_step").assign(array, backup)
         else:
             array *= fraction
             array += backup * (1.0 - fraction)

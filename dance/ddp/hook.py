@@ -3,6 +3,9 @@
 DDP passes a `GradBucket` without names. A `Bucket` is this package's description of it, with the names and
 places of its gradients, and a `Batch` adds the values of one step. Residuals are the errors of compression,
 which the `CompressionState` keeps for the next step.
+
+Results depend on which gradients share a bucket, so ``state.layout`` records that for checkpoints. In the
+first step of a resumed run it *holds* all buckets back, and *regroups* their gradients into the saved ones.
 """
 
 # No `from __future__ import annotations`: DDP compares the annotations of a hook with these types.
@@ -72,7 +75,7 @@ def attach(
     elif options or codec != "auto":
         raise ValueError("attach: state has a codec and options of its own; pass no others, set state.codec")
     try:
-        state.check_loaded(ddp)
+        state.check_loaded(ddp)  # raises if the state does not fit the model or its ranks
     except ValueError as error:
         if copied_state is None:
             raise
@@ -83,6 +86,7 @@ def attach(
 
     device = next(ddp.parameters()).device
     check_same("attach", state.settings(), ddp.process_group, device)
+    # Over NCCL all ranks take the seed of rank 0.
     state.seed = common_seed(state.seed, ddp.process_group, device)
     _register_hook(ddp, state)
     state.bind(ddp)
@@ -138,6 +142,7 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
     description = _describe_bucket(state, bucket, parameters)
     _, group_state = get_group_and_state(state.module.group)
     with group_state.use_side_stream(parameters[0].device):  # on a GPU, in the group's side stream
+        # The first bucket begins the step. The parameter tells whether gradients are being accumulated.
         state.begin(parameters[0])
         if description is None:
             future = _reduce_uncompressed(state.module.group, bucket)
@@ -156,7 +161,8 @@ def _reduce_bucket(state: CompressionState, bucket: Bucket, buffer: torch.Tensor
         return state.layout.hold(batch, buffer)
     state.layout.arrived_buckets.append(list(bucket.names))
     futures = reduce_batch(state, batch)
-    return run_after(futures, partial(bucket.order_as_parameters, buffer), buffer)
+    restore_order = partial(bucket.order_as_parameters, buffer)
+    return run_after(futures, restore_order, result=buffer)
 
 
 def _finish_step(state: CompressionState) -> None:
@@ -165,7 +171,7 @@ def _finish_step(state: CompressionState) -> None:
         futures = []
         for batch in state.layout.regroup():
             futures.extend(reduce_batch(state, batch))
-        state.layout.release(futures)
+        state.layout.release(futures)  # completes the futures of the held buckets once these are done
     if state.has_factors():
         state.factors.finish()
     state.end_step()

@@ -36,6 +36,6 @@ def check_tensors(caller: str, *tensors: object) -> None:
 def check_op(caller: str, op: object) -> None:
     """Raises ValueError for anything but a reduction of torch, such as a codec passed in its place."""
     if not isinstance(op, _OPS):
-        is_codec = isinstance(op, (str, Codec)) or hasattr(op, "choose")
+        is_codec = isinstance(op, (str, Codec)) or hasattr(op, "choose")  # a policy has `choose`
         remedy = f"; a codec is passed by name: codec={op!r}" if is_codec else ""
         raise ValueError(f"{caller}: expected an op such as ReduceOp.SUM, got {op!r}{remedy}")

@@ -1,10 +1,12 @@
 """Finds the TCP connections of a process group, and gives them to a `Monitor`.
 
 gloo does not show its sockets, but each of its connections has one end at an address that a rank has
-published in the group's store. NCCL publishes none, so its connections are guessed, and are only read.
+published in the group's store. NCCL publishes none, so its connections are guessed, and never get BBR.
 
 BBR is the TCP congestion control that tolerates packet loss. In a *star* network, all traffic passes through
 a tunnel to rank 0's machine, which makes its own measurements.
+
+A group `is_registered` until it is destroyed.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ def watch_connections(group: dist.ProcessGroup | None) -> None:
     if group.size() > 1 and not NETWORK.is_star and is_registered(group) and remote_connections():
         with_nccl = "nccl" in dist.get_backend_config(group)
         search = partial(_add_connections, listeners=gloo_listeners(group), with_nccl=with_nccl)
-        monitor = Monitor(search)
+        monitor = Monitor(search)  # it repeats the search every few seconds
         search(monitor)
         monitor.start()
         weakref.finalize(group, monitor.close)
@@ -96,6 +98,7 @@ def link_stats(group: dist.ProcessGroup | None) -> dict[str, float | None]:
 
 
 def _add_connections(monitor: Monitor, *, listeners: set[Address], with_nccl: bool) -> None:
+    """Gives ``monitor`` the connections at gloo's ``listeners``, and those that may be NCCL's."""
     connections = remote_connections()
     monitor.add(conn for conn in connections if conn.local in listeners or conn.peer in listeners)
     if with_nccl:
@@ -103,7 +106,10 @@ def _add_connections(monitor: Monitor, *, listeners: set[Address], with_nccl: bo
 
 
 def _may_be_distant_rank(connection: Connection) -> bool:
-    """Ranks listen on ports that the system chooses, unlike stores, trackers and other services."""
+    """Returns whether the connection has a long round trip, and an ephemeral port at both ends.
+
+    Ranks listen on ports that the system chooses, unlike stores, trackers and other services.
+    """
     counters = connection.read()
     if counters is None or counters.min_round_trip_s < DISTANT_ROUND_TRIP_S or not _PORT_RANGE.exists():
         return False

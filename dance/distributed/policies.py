@@ -88,7 +88,8 @@ def ask(
         bundles.append(bundle)
         choices.append(choice)
         if bundle.uncompressed and request.allows_direct:
-            # For all bundles: if large ones gain nothing, a second message won't pay.
+            # The whole call becomes direct. If compression gains nothing for this bundle, it will not pay
+            # for the separate message that the others would need.
             direct_reason = "policy"
 
     if len(bundles) > 1:
@@ -105,10 +106,11 @@ def _choose_codec(
     if policy not in state.agreements:
         state.agreements[policy] = Agreement(policy)
     call_number = state.agreements[policy].begin()
+    # The choice must be the same at all ranks, so it assumes the device on which all of them can encode.
     common_device = state.choose_backend(request.first_tensor.device).common_device
     send = Send(
         kind=request.collective,
-        target=bundle.keys[0] or "",
+        target=bundle.keys[0] or "",  # the key of an unnamed tensor is None
         round=call_number,
         numel=math.ceil(bundle.numel / num_shares),
         world=state.world,
@@ -143,7 +145,7 @@ class Choice:
     policy: Policy
     send: Send
     codec: Codec
-    path: PathEstimate | None
+    path: PathEstimate | None  # the kernel's measurements of the TCP connections
     share: float = 1.0
 
     def report(self, stats: CallStats) -> None:
@@ -171,7 +173,7 @@ class _PendingExchange:
 
     due_call: int
     work: dist.Work | None  # None on a GPU, whose stream waits for it
-    measurements: Download
+    measurements: Download  # their copy to the host, which `wait` returns
 
     def wait(self) -> None:
         with _as_peer_error():
@@ -203,7 +205,7 @@ class Agreement:
         due_exchanges = []
         while self._pending and self._pending[0].due_call <= self._calls:
             due_exchanges.append(self._pending.popleft())
-        for exchange in reversed(due_exchanges):  # the others have arrived before the last
+        for exchange in reversed(due_exchanges):  # newest first, so that only one wait blocks
             exchange.wait()
         for exchange in due_exchanges:
             rows = exchange.measurements.wait().numpy()
@@ -235,6 +237,7 @@ class Agreement:
 def _start_exchange(measurements: torch.Tensor, group: dist.ProcessGroup) -> tuple[dist.Work, torch.Tensor]:
     """Returns torch's work, and rows that then have the same maximum as all ranks' ``measurements``."""
     state = get_state(group)
+    # Between distant ranks a ring is slow, and this all-gather takes only one round trip.
     if state.has_gloo and state.wire.is_distant:
         rows = measurements.new_empty(state.world, *measurements.shape)
         return gather_at_once(rows.view(-1), measurements.view(-1), group), rows

@@ -54,7 +54,7 @@ def make_bundle(tensor: torch.Tensor, codec: CodecLike, key: str | None) -> Bund
 
 def join_bundles(bundles: Sequence[Bundle], codec: CodecLike) -> Bundle:
     """Returns the tensors of all bundles in one."""
-    if len(bundles) == 1:  # keeps the tuples, by which `residuals` finds residuals again
+    if len(bundles) == 1:  # reuses the tuples, which are compared when residuals are looked up
         return Bundle(codec, bundles[0].tensors, bundles[0].keys, bundles[0].shapes)
     return Bundle(
         codec,
@@ -128,7 +128,10 @@ class Request:
         return max(self.input_numel(), output_numel)
 
     def may_have_levels(self) -> bool:
-        """Returns whether the call runs in two levels if its group has sites."""
+        """Returns whether the call runs in two levels if its group has sites.
+
+        A site is a set of ranks with fast links. One level runs within each site, the other between them.
+        """
         dtype = self.first_tensor.dtype
         if not (self.hierarchical and self.compressible):
             return False
@@ -174,6 +177,7 @@ class Request:
         if isinstance(codec, Uncompressed):
             return
         dtype = self.first_tensor.dtype
+        # With `Lossless`, other dtypes are left to torch's own collective.
         if dtype not in FLOATS and not (isinstance(codec, Lossless) and self.allows_direct):
             raise ValueError(
                 f"{self.collective}: {codec} takes float32, float16 or bfloat16, got "

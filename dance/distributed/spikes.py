@@ -21,7 +21,8 @@ class Spikes:
     """
 
     def __init__(self) -> None:
-        self._usual: dict[Hashable, tuple[torch.Tensor, torch.Tensor]] = {}  # and its largest next growth
+        # By key: the usual size, and the largest factor by which the next spike may raise it.
+        self._usual: dict[Hashable, tuple[torch.Tensor, torch.Tensor]] = {}
 
     def accept_size(self, key: Hashable, size: torch.Tensor) -> torch.Tensor:
         """Returns whether ``size`` is at most 30 times the usual one, and updates that; elementwise.

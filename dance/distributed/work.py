@@ -44,7 +44,8 @@ class Work:
         self._error: BaseException | None = None
         self._lock = threading.Lock()
         self._future: torch.futures.Future[list[torch.Tensor]] | None = None
-        self._event: torch.cuda.Event | Enqueued | None = None  # when results are on the GPU
+        # It completes when the results are ready on the GPU; an `Enqueued` is used like an event.
+        self._event: torch.cuda.Event | Enqueued | None = None
         self.check: Callable[[], object] | None = None  # waits for the GPU, and raises errors found there
         self.codecs: Sequence[tuple[Sequence[str | None], Codec]] = ()  # keys and their codec
 
@@ -64,7 +65,7 @@ class Work:
         return True
 
     def _has_ended(self) -> bool:
-        """The callbacks of the future see the end first, so that they may call `wait`."""
+        """Returns whether it is done; already True in the future's callbacks, which may call `wait`."""
         return self._is_done or self._finishing_thread == threading.get_ident()
 
     def _wait_until_done(self, timeout_s: float | None) -> bool:
@@ -155,7 +156,8 @@ class Work:
 
     def _complete_future(self, future: torch.futures.Future[list[torch.Tensor]]) -> None:
         if self._find_error() is not None:
-            # The future lives in C++, where the garbage collector cannot find a reference cycle.
+            # This is `set_exception`, except that a copy is raised. A traceback on the stored error would
+            # form a reference cycle through C++, where the garbage collector cannot find it.
             torch._C.Future._set_unwrap_func(future, _raise_copy)
             future.set_result(self._error)  # type: ignore[arg-type]
             return

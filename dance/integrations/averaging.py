@@ -7,6 +7,8 @@ may be at other steps or gone, so a rank uses its own model.
 *Extra steps* are uncounted optimizer steps that a rank takes while an average of local SGD is late. With
 ``members``, independently started processes (*nodes*) train together, and may leave or join. The argument
 ``call`` names a call of the program, such as "save_model", for notices.
+
+A *state* is the `LocalSGD` object of one model.
 """
 
 from __future__ import annotations
@@ -225,9 +227,10 @@ class Averaging:
         """Averages the models of ``local_sgds`` now; all ranks call it with the same ones."""
         if not local_sgds:
             return
+        # If this block fails at this rank alone, later calls count as an emergency.
         with self.emergencies.communicating():
             for local in local_sgds:
-                sharded.reshard(self.models[local])
+                sharded.reshard(self.models[local])  # under FSDP, returns from whole parameters to shards
                 self.forget_changes(local)
                 self._num_syncs += 1
                 local.sync()

@@ -41,7 +41,7 @@ class Checkpointing:
         self._trainer = trainer
         self._run = run
         self._rank_files: dict[str, str] = {}  # by this rank's name for the checkpoint
-        self._saving_alone = Flag()
+        self._saving_alone = Flag()  # true within a `with` block on it
         around(trainer, "save_checkpoint")(self._save)
         around(trainer.strategy, "remove_checkpoint")(self._remove)
         if run.is_local:
@@ -74,7 +74,7 @@ class Checkpointing:
     ) -> None:
         """Saves the checkpoint and the rank file: after an average or, in an emergency, alone."""
         run = self._run
-        has_rank_file = bool(run.states) and not weights_only
+        has_rank_file = bool(run.states) and not weights_only  # there is a state for each attached model
         if run.is_local and self.is_emergency():
             run.averaging.linger_at_exit()
             with self._saving_alone:  # the model first, in case the process is killed soon
@@ -82,13 +82,14 @@ class Checkpointing:
             if has_rank_file:
                 self._write_rank_file(filepath, timeout_s=GRACE_S)
             return
-        run.averaging.sync_if_all("save_checkpoint")
+        run.averaging.sync_if_all("save_checkpoint")  # averages the models if all ranks are saving
         if has_rank_file:
             folder, name = os.path.split(filepath)
             if run.averaging.in_sync and not self.is_emergency():
                 name = self._trainer.strategy.broadcast(name)  # it may hold a metric that differs by rank
             self._rank_files[os.fspath(filepath)] = self._write_rank_file(os.path.join(folder, name))
         original(filepath, weights_only, *args, **kwargs)
+        # The collectives of saving must not trigger the warning about collectives in every step.
         run.restart_watch()
 
     def _write_rank_file(self, checkpoint: str | Path, timeout_s: float | None = None) -> str:

@@ -66,7 +66,7 @@ def prepare_if_sharded(model: torch.nn.Module, *, is_local: bool) -> None:
     if not is_sharded(model):
         return
     if is_local:
-        separate_replicas(model)
+        separate_replicas(model)  # FSDP then reduces gradients only within a replica
         find_site_group(model)  # raises ValueError if there is only one site
     if not vars(model).get("_dance_loads_whole"):
         vars(model)["_dance_loads_whole"] = True
@@ -104,7 +104,7 @@ def gather_state(model: torch.nn.Module, *, keeps_state: bool) -> dict[str, torc
     """
     state = {}
     for name, tensor in model.state_dict().items():
-        with bypass():
+        with bypass():  # keeps `compress_all` from compressing this all-gather
             full_tensor = tensor.full_tensor() if is_dtensor(tensor) else tensor
         if keeps_state:
             state[name] = full_tensor.cpu()

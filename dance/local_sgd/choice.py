@@ -8,6 +8,10 @@ A *round* is the ``every`` optimizer steps between two averages of the model. A 
 the ranks' updates; with a ``delay`` it travels while they train on. A *residual* is the part of an update
 that a codec has not sent yet; it is added to the next update. The *staleness* of an update is the number of
 steps until the other ranks have it.
+
+`plan` counts the traffic of the busiest rank: its bytes, the elements that it encodes and decodes, the
+*phases* in which it waits for its peers, and the *chunks* of a phase. With ``two_hops``, each rank adds up
+one shard of the updates, and encodes that sum again for its way back.
 """
 
 from __future__ import annotations
@@ -193,7 +197,10 @@ def _predict_cost(choice: Choice, situation: Situation) -> _Cost:
 
 
 def predict_wait_s(choice: Choice, situation: Situation) -> float:
-    """Returns the seconds that messages add to a step."""
+    """Returns the seconds that messages add to a step.
+
+    With a delay, a round sends the model in several parts, one after another.
+    """
     num_parts = max(1, choice.every // choice.delay) if choice.delay else 1
     part_numel = math.ceil(sum(situation.sizes) / num_parts)
     # The training thread does the arithmetic or, with a delay, about as much work in copying and applying.

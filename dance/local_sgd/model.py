@@ -8,6 +8,9 @@ others are *frozen*, and are only watched for changes. A complex number counts a
 
 Three values show such a change, at rising cost: the *stamp* (address and version counter), the *probes* (a
 few elements) and the *digest* (a hash of all elements). Together they are the parameter's *mark*.
+
+`get_real_values` returns a detached, real view of a tensor or of this rank's shard. `drop_tied` sorts tensors
+by name, and keeps one of those that are tied. `is_frozen` is True for a Parameter without ``requires_grad``.
 """
 
 from __future__ import annotations
@@ -267,8 +270,10 @@ class TrackedModel:
     def _find_changed_frozen(self, present_names: set[str], *, may_lag: bool) -> dict[str, int]:
         """Returns the digests of the frozen parameters among ``present_names`` that have changed."""
         params = {name: self.frozen[name] for name in self._marks if name in present_names}
-        # Once they change, all ranks must notice that in the same message, with or without a GPU.
+        # Only a GPU lags. Once a frozen parameter has changed, all ranks must notice further changes in the
+        # same message, so none may lag any more.
         may_lag = may_lag and not self._has_moving_frozen
+        # The watcher compares the probes on the GPU, which saves copying them to the host.
         if self._probe_watcher is not None and not self._probe_watcher.sees_change(params, may_lag=may_lag):
             return {}
         changed_digests = self._compare_with_marks(params)

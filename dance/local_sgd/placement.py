@@ -1,7 +1,7 @@
 """`Placement`: the process groups in which a rank of local SGD sends, and the bytes that it has sent.
 
 A *lane* is a group with one rank of each site. The lanes divide the traffic between sites among the ranks of
-a site.
+a site. In a `Hierarchy`, ``size`` is the number of ranks in this rank's site, and ``index`` its place there.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ class Placement:
 
     def divide(self, sites: GroupLike) -> None:
         """Divides the ranks into ``sites``, or else into machines, unless all or none share a site."""
+        # The sites' groups get the backends and the timeout of the present group.
         sites_in_group = SitesOver(parse_sites(sites), self.group)
         levels = get_hierarchy(sites_in_group, self.model.device)
         if levels is None or not 1 < len(levels.sites) < levels.world:

@@ -57,7 +57,10 @@ class Schedule:
         return ended_slots if ended_before < ended_slots <= num_slots else 0
 
     def parts(self, spans: Spans, slots: int, *, may_split_tensors: bool) -> list[Spans]:
-        """Divides ``spans`` into at most ``slots`` parts; the latest result is cached."""
+        """Divides ``spans`` into at most ``slots`` parts; the latest result is cached.
+
+        `even_parts` cuts tensors to get equal sizes, and `whole_parts` cuts only between tensors.
+        """
         divide = even_parts if may_split_tensors and not self.whole_tensors else whole_parts
         key = (slots, divide, spans)
         if key != self._cache_key:

@@ -2,8 +2,9 @@
 
 The call has two stages. First each rank checks its input and sends all others a note of 64 bits; unless all
 notes are equal the call ends there, with nothing changed at any rank. Then one all-reduce reads, encodes,
-adds and stores the vectors span by span. Uncompressed vectors are sent in packets, too. Over NCCL the
-expected message of a `Routine` does not wait for the notes, and is rolled back if they differ.
+adds and stores the vectors span by span. Uncompressed vectors are sent in packets, too. Over NCCL a
+`DeviceCall` runs both stages. If earlier messages predict this one, it is sent without waiting for the notes,
+and is rolled back if they differ.
 
 If the ranks form sites, a *lane* is a group with one rank of each site, and carries part of the message. In
 a *star* all traffic passes through rank 0, which therefore adds up everything.
@@ -165,14 +166,16 @@ class StreamedMean:
         del self._group  # the group's thread must not hold the last reference to the group
         self._correct_stats(numel)
         self._request.async_op = not wait
-        # Without keys: ranks that differ in them find that out by their notes.
+        # Peers check this identity of the call. It has no keys, since the notes reveal a difference in those.
+        # If sites first add up their own ranks, the lanes carry sums instead of means.
         call = self._state.next_call(self._request, ())._replace(mean=not self._adds_within_site)
         if self.stream is not None and self.device.type == "cpu":
             body = partial(self._run_staged, buffers, note)
         elif execution.route.over_gloo:
             body = partial(self._run_over_gloo, buffers, note)
         else:
-            execution.work.check = execution.stats.found_nonfinite  # completes the statistics
+            # `Work.wait` calls this, which waits for the report of the GPU and so completes the statistics.
+            execution.work.check = execution.stats.found_nonfinite
             device_call = DeviceCall(
                 execution=execution,
                 group=group,
@@ -183,9 +186,10 @@ class StreamedMean:
                 average=partial(self._average, buffers=buffers),
             )
             body = partial(device_call.run, note)
+        # An accelerator other than CUDA is synchronized before and after the block.
         with self._state.use_side_stream(self.device), synchronize_if_staged(self._model_device):
-            execution.start(group, call, body, held=buffers)
-            execution.sync_policy_stats(group)
+            execution.start(group, call, body, held=buffers)  # they are kept alive until the device is done
+            execution.sync_policy_stats(group)  # shares a policy's measurements among the ranks, if due
         return execution.work
 
     def _correct_stats(self, numel: int) -> None:
@@ -201,6 +205,7 @@ class StreamedMean:
             stats.numel = numel
             stats.raw_bytes = plan("all_reduce", "none", sent_numel, self._state.world).bytes_sent
         is_uncompressed = all(bundle.uncompressed for bundle in execution.bundles)
+        # A policy learns from an uncompressed call only if that is reported as "direct".
         stats.algorithm = "direct" if is_uncompressed else "streamed"
 
     def _run_staged(self, buffers: Sequence[EncodeBuffer], note: Note, transport: Transport) -> None:

@@ -44,7 +44,7 @@ class Send:
         world: Ranks of a collective.
         feedback: Whether it has error feedback.
         device: Where the codec runs, "cpu" or "cuda".
-        two_hops: As for `dance.plan.plan`.
+        two_hops: Whether sums of sparse or small packets are encoded again; see `dance.plan.plan`.
 
     Raises:
         ValueError: ``numel`` is not an integer of at least 0, or ``world`` of at least 1.
@@ -133,7 +133,8 @@ class Outcome:
         seconds: From its first action to its result, without the time it was queued behind others.
         encode_s, decode_s: Time in the codec, including what overlapped the wire.
         wire_bytes: Payload bytes received.
-        wire_s: Time in which any payload was being received; None for direct calls, timed as a whole.
+        wire_s: Time in which any payload was being received; None for torch's own collectives, which are
+            timed as a whole.
         path: What the kernel has measured of the connections; None within one machine.
     """
 

@@ -2,6 +2,10 @@
 
 Each method views its arguments as NumPy arrays, and leaves the work to NumPy's adapter. NumPy has no
 bfloat16, so such a view has the placeholder dtype `BITS`.
+
+`read`, `write` and `payload` return the `Memory` of an input, of an array to update in place, and of the
+bytes of a packet: (address, number of elements, device, owning array, number of the dtype). A ``label`` names
+the array in errors.
 """
 
 from __future__ import annotations
@@ -35,14 +39,14 @@ class DlpackKind(NumpyKind):
         device_code, _ = x.__dlpack_device__()
         device_type = int(device_code)
         if device_type == _DL_CUDA:
-            check_cuda(label)
+            check_cuda(label)  # raises a more specific error if CUDA is unavailable
         if device_type not in (_DL_CPU, _DL_CUDA_HOST):
             raise make_device_error(label, f"of DLPack type {device_type}")
         try:
             return np.from_dlpack(x)
         except (RuntimeError, BufferError) as error:
             with contextlib.suppress(RuntimeError, BufferError):
-                return bits_of(x)
+                return bits_of(x)  # succeeds only for bfloat16
             dtype = str(getattr(x, "dtype", "another dtype"))
             _, _, dtype_name = dtype.rpartition(".")
             if dtype_name in _READABLE_DTYPES:

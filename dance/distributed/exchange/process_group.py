@@ -7,7 +7,8 @@ used to poll. A send does not complete before its receive is posted, and ``is_co
 ``wait``. Every message of a group has its own tags, so a message that a faulty peer left unreceived is never
 taken for a later one.
 
-A *phase* is one call of `deliver` or `any`, which all nodes make together.
+A *phase* is one call of `deliver` or `any`, which all nodes make together. *Raw* bytes are those that a
+message would have uncompressed. The *twin* of a group with NCCL alone is a gloo group of the same ranks.
 """
 
 from __future__ import annotations
@@ -117,6 +118,7 @@ class ProcessGroupExchange:
     def __reduce__(self) -> tuple[Callable[[], ProcessGroupExchange], tuple[()]]:
         """Makes a copy, or pickle, a new exchange over the default group of its process."""
         default_twin = _TWINS.get(default_group()) if dist.is_initialized() else None
+        # This raises TypeError for any group but None, which stands for the default one.
         check_default_group(None if self._group is default_twin else self._group, "exchange")
         return partial(ProcessGroupExchange, timeout_s=self._requested_timeout_s), ()
 
@@ -150,8 +152,8 @@ class ProcessGroupExchange:
         return self._links
 
     def deliver(self, outbox: Sequence[Message], expected: Sequence[Expected]) -> list[Message]:
-        """See `Exchange.deliver`."""
-        check_boxes(outbox, expected, self.nodes, self.num_nodes)
+        """Sends ``outbox``, and returns the ``expected`` messages in their order; see `Exchange.deliver`."""
+        check_boxes(outbox, expected, self.nodes, self.num_nodes)  # validates their sources and targets
         sends = _prepare_sends(outbox)  # may raise, so before anything is posted
         self._begin_phase()
         receives = self._post_receives(expected)
@@ -172,7 +174,7 @@ class ProcessGroupExchange:
         return [make_received(receive.expect, receive.packet) for receive in receives if receive.packet]
 
     def any(self, flag: bool) -> bool:
-        """See `Exchange.any`. Sends one byte from every node to node 0, and one back."""
+        """Returns whether any node has raised ``flag``. Each sends one byte to node 0, and gets one back."""
         self._begin_phase()
         node = self.nodes[0]
         if node != 0:
@@ -188,7 +190,7 @@ class ProcessGroupExchange:
         return time.monotonic() - self._start_s
 
     def compute(self, node: int, seconds: float, share: float = 0.0) -> None:
-        """Does nothing: `elapsed_s` is real time."""
+        """Does nothing. A simulated exchange advances its clock here, but `elapsed_s` is real time."""
 
     def _post_send(self, send: _Outgoing) -> None:
         message = send.message
@@ -249,7 +251,8 @@ class ProcessGroupExchange:
         if thread_awaits_sends:
             last_source = next(reversed(by_source), self.nodes[0])
             tasks[last_source] = partial(self._complete, by_source[last_source], sends)
-        if not self._waiters.run(tasks):
+        have_all_finished = self._waiters.run(tasks)
+        if not have_all_finished:
             self._mark_broken("a message", RuntimeError("the process group has ended"))
         elif not thread_awaits_sends:
             self._complete((), sends)
@@ -290,8 +293,10 @@ class ProcessGroupExchange:
         try:
             expect.check(header)
         except PeerError as error:
-            if not expect.drains(header.payload_nbytes):
-                raise  # too large to receive and drop; the sender will run into its timeout
+            # A rejected payload is still received and dropped, so that its sender is not blocked.
+            is_small_enough = expect.drains(header.payload_nbytes)
+            if not is_small_enough:
+                raise  # the sender will run into its timeout
             rejection = error
         payload = self._payload_buffer(receive.slot, header.payload_nbytes)
         if header.payload_nbytes:
@@ -364,10 +369,10 @@ def _prepare_sends(outbox: Sequence[Message]) -> list[_Outgoing]:
     """Returns the messages with their bytes on the host, from where gloo sends, in the canonical order."""
     for message in outbox:
         message.packet.sender = message.source
-    downloads = Downloads(message.packet for message in outbox)
+    host_copies = Downloads(message.packet for message in outbox)
     sends = []
     for message in outbox:
-        header_bytes, payload = downloads.get_packet(message.packet)._to_host_parts()
+        header_bytes, payload = host_copies.get_packet(message.packet)._to_host_parts()
         header = torch.frombuffer(bytearray(header_bytes), dtype=torch.uint8)
         if not payload.flags.writeable:  # torch does not accept read-only memory
             payload = payload.copy()

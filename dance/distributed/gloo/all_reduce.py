@@ -11,7 +11,11 @@ reuse one piece of memory for their packets, at the cost of two round trips each
 
 A window consists of *rows*. A row has a *part* for each rank: the chunks that this rank adds up, which reach
 it in one message from each peer. The parts of a *sharded* (two-shot) row differ; otherwise all are the same.
-The *stager* moves packets between a GPU and the messages.
+The *stager* moves packets between a GPU and the messages, whose reusable memory comes from an *arena*.
+
+A *buffer* is a vector with its codec and residual. One that ``gathers`` gets the vectors of all ranks instead
+of their sum. A received packet that fails its checks is *refused*, and appears as None. A message that
+``is_only`` has no others in its phase, so the sender may save the round trip of a separate header.
 """
 
 from __future__ import annotations
@@ -63,18 +67,21 @@ class AllReduce:
             window_nbytes=request.window_nbytes,
         )
         for buffer, codec in zip(buffers, codecs, strict=True):
-            buffer.codec = codec
+            buffer.codec = codec  # two-shot divides the bytes of a sparse codec between its phases
 
     def run(self) -> None:
+        """Runs all windows, waits for their last messages, and raises the errors of the call."""
         self._call.run(self._run_windows, self._buffers)
 
     def _run_windows(self) -> None:
         self._start_window(self._windows[0])
         for buffer in self._buffers:
+            # If error feedback has momentum, this adds the decayed velocity to the residual, and the input to
+            # the velocity. It must precede the first encode.
             buffer.correct_momentum()
         self._run_window()
         for rows in self._windows[1:]:
-            self._call.next_window()
+            self._call.next_window()  # waits for all messages so far, whose memory is then reused
             self._start_window(rows)
             self._run_window()
 
@@ -83,7 +90,7 @@ class AllReduce:
         self._rows = rows
         self._addends: list[dict[int, Sequence[Packet | None]]] = [{} for _ in rows]  # by row and rank
         receiver = self._call.receiver
-        targets = set()
+        targets = set()  # the peers that get an input message; the others get an empty header
         for peer in self._peers:
             for index, row in enumerate(rows):
                 if part := row.parts[self._rank]:
@@ -113,6 +120,7 @@ class AllReduce:
         return not self._rows[index].sharded and self._call.receiver.has_arrived(_INPUT_PHASE, index)
 
     def _accept(self, message: Incoming) -> None:
+        """Keeps a peer's input as an addend, or stores its sums; the receiving threads call it."""
         if message.phase == _INPUT_PHASE:
             self._addends[message.index][message.source] = message.packets
         elif part := self._rows[message.index].parts[message.source]:
@@ -159,9 +167,10 @@ class AllReduce:
         self._addends[index][self._rank] = packets
 
     def _flag_nonfinite(self, part: Part, packets: Sequence[Packet]) -> None:
+        """Sets the non-finite flag in all later headers if encoding ``packets`` met NaN or infinity."""
         for (buffer_index, span), packet in zip(part.chunks, packets, strict=True):
             buffer = self._buffers[buffer_index]
-            buffer.read_kernel_report(span, packet)
+            buffer.read_kernel_report(span, packet)  # waits for a GPU, and records what it has found
             self._call.flag_nonfinite(buffer)
 
     def _sum_row(self, index: int) -> None:

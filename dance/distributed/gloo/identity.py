@@ -3,6 +3,10 @@
 The `round` field of every packet's header holds a `CallId` and two flags, so that ranks in different calls
 refuse each other's packets. Tags follow from the number of the call, so that a later call never receives the
 stray messages of a faulty peer. The first message of a phase has the same tag in every collective.
+
+A call sends in one or two *phases*. The first message of each is *announced*: its header travels alone, and
+is checked before the rest is received. An *eager* call does not wait for that check. Its payload tags depend
+on its identity instead, so that the payload of a different call finds no receive.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ _EAGER_TAG_PERIOD = 1 << 17
 
 
 class CallIdentity:
-    """The header ``bits`` and the tags of a call. `call` explains eager calls and announced messages."""
+    """The header ``bits`` and the tags of a call."""
 
     def __init__(self, call: CallId, *, is_eager: bool) -> None:
         self.collective = call.collective
@@ -45,7 +49,7 @@ class CallIdentity:
         self._first_payload_tag = self._first_header_tag
         if is_eager:
             digest = zlib.crc32(repr((call.number, self.bits)).encode())
-            slot = digest * CHANNELS + call.number % CHANNELS  # no two channels share one
+            slot = digest * CHANNELS + call.number % CHANNELS  # differs among the calls in flight
             self._first_payload_tag = _FIRST_EAGER_TAG + slot % _EAGER_TAG_PERIOD * _TAGS_PER_CALL
 
     def header_tag(self, phase: int) -> int:

@@ -31,7 +31,7 @@ class Gloo(Transport):
     With ``must_measure`` the call is timed on the wire, even if it repeats an earlier one.
     """
 
-    works_in_spans = True
+    works_in_spans = True  # it reads and writes one range of elements at a time, in bounded memory
 
     def __init__(self, wire: Wire, call: CallId, stats: CallStats, *, must_measure: bool = False) -> None:
         self._wire = wire
@@ -48,6 +48,7 @@ class Gloo(Transport):
         future: Future[object] = Future()
 
         def task() -> None:
+            # Both wires use the same connections; `broken` says why those are unusable, or is None.
             wire.broken = wire.broken or self._wire.broken
             try:
                 future.set_result(body(Gloo(wire, self._call, self.stats, must_measure=self._must_measure)))
@@ -65,8 +66,8 @@ class Gloo(Transport):
         call = WireCall(
             self._wire, call_id, self.stats, request.nonfinite, must_measure=self._must_measure, eager=eager
         )
-        output = make_output(request, buffers[0], out)
-        if request.op is None:
+        output = make_output(request, buffers[0], out)  # None if the results replace the input
+        if request.op is None:  # data is only moved, not reduced
             Gather(call, request, buffers[0], output or buffers[0]).run()
         else:
             AllReduce(call, request, buffers, output).run()

@@ -2,6 +2,9 @@
 
 A *generation* is the membership from one regrouping to the next. Its ``starts`` map each node to the number
 of its process, which changes when the node is restarted.
+
+The ``closed_s`` of a process is the time at which the connection to it closed, and otherwise infinite. If it
+then proves to be alive, the connection ``was_reset``; if it does not do so soon, it ``has_ended``.
 """
 
 from __future__ import annotations
@@ -66,11 +69,11 @@ class Liveness:
         process = self.heartbeats.processes.get(number)
         if number in self.heartbeats.replaced or (process is not None and process.has_ended):
             return "its process has ended"  # "replaced": a newer process of the node has started
-        if process is None or number == self.heartbeats.number:
+        if process is None or number == self.heartbeats.number:  # not seen yet, or this very process
             return ""
         if process.has_left:
             return "it has left"
-        limit_s = max(self.timeout_s, process.patience_s)
+        limit_s = max(self.timeout_s, process.patience_s)  # a process with a saturated link asks for more
         return f"no heartbeat for {process.silent_s:.1f} s" if process.silent_s >= limit_s else ""
 
     def may_block(self, number: int) -> bool:

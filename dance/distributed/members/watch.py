@@ -51,11 +51,12 @@ class Watch:
         self._closed = True
         with suppress(RuntimeError), without_store_logging():  # the store may be gone
             self._store.set(f"closed/{self._node}", "")
-        interrupt(self._group)
+        interrupt(self._group)  # closes its connections, which ends the threads' waits
         for thread in self._threads:
             thread.join()
 
     def _wait(self, rank: int, node: int) -> None:
+        """Waits for a message that is never sent; the wait fails when the connection closes."""
         try:
             wait_for_nothing(self._group, rank, timedelta(days=365))
         except RuntimeError:

@@ -91,8 +91,9 @@ class DiscriminatorGossip:
         graph = ring(len(sites))
         # All sites need one step size, and each may choose the coarsest codec.
         step_size = min(_STEP_SIZE, default_step_size(self._links.codecs.get_coarsest(_KIND), graph))
+        # The node keeps a copy of each neighbour, and has no guard that lowers its step size on divergence.
         options = GossipOptions(step_size=step_size, guard=False, memory="copies")
-        reference = theta if self._knows_copies else torch.zeros_like(theta)
+        reference = theta if self._knows_copies else torch.zeros_like(theta)  # the first value of the copies
         position = sites.index(self._links.node)
         self._node = GossipNode(theta, graph, position, options, reference=reference, ids=sites)
         self._listeners = list(self._node.peers)
@@ -108,11 +109,12 @@ class DiscriminatorGossip:
         donors = {site: donor for site in sites if site in roster.joined and site != donor}
         tensors = {str(index): tensor.data for index, tensor in enumerate(self._models.tensors())}
         group = roster.group.process_group
+        # The donor learns from digests what the receivers lack. `transfer` returns None except at those.
         missing_tensors = lacking(group, roster.nodes, donors, tensors)
         max_nbytes = sum(tensor.nbytes + _TENSOR_OVERHEAD_NBYTES for tensor in tensors.values())
         donor_tensors = transfer(group, roster.nodes, donors, lambda: missing_tensors, max_nbytes)
         if donor_tensors is not None:
-            take_finite(tensors, donor_tensors)
+            take_finite(tensors, donor_tensors)  # copies the finite elements into `tensors`
 
     def step(self, step: int) -> None:
         """Finishes the last round and starts the next one, if one is due before the batch of ``step``."""
@@ -140,7 +142,7 @@ class DiscriminatorGossip:
         host_packet = Downloads([packet]).get_packet(packet)
         data = torch.frombuffer(bytearray(host_packet.to_bytes()), dtype=torch.uint8)
         self._knows_copies = True
-        messages = {peer: [Part(data)] for peer in node.peers}
+        messages = {peer: [Part(data)] for peer in node.peers}  # by default a part is sent as it is
         self._links.send(messages, saved_nbytes=node.theta.nbytes - len(data), is_gossip=True)
 
     def finish_round(self) -> None:
@@ -154,7 +156,7 @@ class DiscriminatorGossip:
         if packets and not self._has_stopped:
             node.receive(packets)
         if not are_finite([change]):
-            weights.reset_after_nan(self._models, self._links.node)
+            weights.reset_after_nan(self._models, self._links.node)  # warns; resets optimizers and buffers
             weights.assign(parameters, node.theta)
         elif self._has_stopped:
             node.theta.copy_(weights.flatten(parameters))  # a backup to return to after a NaN

@@ -5,7 +5,8 @@ each batch whether the epoch is over. A site is a rank with data; one with a sho
 all sites are done. The body is the script's code inside ``for batch in gan.batches(loader)``. If the script
 leaves the loop early, by ``break`` or an exception, its rank must still follow the others to the epoch's end.
 
-A `Position` is the epoch, step and batch of a checkpoint. The `ScriptWatch` only warns about mistakes.
+A `Position` is the epoch, step and batch of a checkpoint. The `ScriptWatch` detects mistakes of the
+script. Within its `announce_leaving`, peers can see that this rank will join no collective of their bodies.
 """
 
 from __future__ import annotations
@@ -71,6 +72,7 @@ class Loop:
         try:
             self.finish()
             if self._checkpoints is not None:
+                # The first call restores the random state and the schedulers of a loaded checkpoint.
                 self._checkpoints.begin_training(self._get_position())
             self._save_epoch()  # again, since the script has stepped its schedulers and drawn samples
             until_step = self._begin_epoch(length, weight)
@@ -91,8 +93,8 @@ class Loop:
         self._first_step = self._progress.step - self._resumed_batches
         remaining_batches = max(1, length - self._resumed_batches) if length else 0
         self._resumed_batches = 0
-        if not self._role.is_behind_run:
-            self._watch.idle_epochs.check(self._progress.step)
+        if not self._role.is_behind_run:  # a rank that is behind skips epochs on purpose
+            self._watch.idle_epochs.check(self._progress.step)  # raises after many epochs without a step
         first_step = self._progress.step
         try:
             until_step = self._role.begin_epoch(remaining_batches, weight)
@@ -133,7 +135,8 @@ class Loop:
                 batch = next(batches)
                 must_find_end = batch is not _Marker.NO_BATCH
             is_done = length == 0 or (not must_find_end and progress.step >= until_step)
-            if self._role.advance(is_done):
+            is_over = self._role.advance(is_done)
+            if is_over:
                 self._end_epoch()
                 return
             self.save_if_due()
@@ -218,7 +221,8 @@ class Loop:
             if not self._must_report_exit:  # otherwise `_leave_loop` has counted this step
                 self._progress.step += 1
             self._must_report_exit = False
-            if self._role.advance(is_done=True):
+            is_over = self._role.advance(is_done=True)
+            if is_over:
                 self._end_epoch()
         self._exit_position = None
 

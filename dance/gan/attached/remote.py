@@ -6,6 +6,9 @@ stand-ins, tensors without values. The modes of a call are settings such as ``ev
 Only a call waits for an answer. The gradients at its outputs (the feedback) collect in `RemoteGradients`, and
 leave together with the step and the next call. A step therefore costs one round trip. With ``noise_only``,
 the script promises that any noise will do as input, so all calls of a batch can share that round trip.
+
+A run ``is_exact`` if it has one site and no compression; it must then give the results of the plain script.
+`trees.split` separates a nested value into its structure and its tensors, and `trees.join` reverses that.
 """
 
 from __future__ import annotations
@@ -168,7 +171,7 @@ class RemoteGenerator:
 
     def _forward(self, *args: object, **kwargs: object) -> object:
         """Runs a call of ``generator.forward`` at the G-Node, and returns a differentiable output."""
-        self.gradients.end_backward_pass()
+        self.gradients.end_backward_pass()  # feedback after this call belongs to a new backward pass
         inputs = (list(args), kwargs)
         try:
             input_tensors = trees.list_tensors(inputs)

@@ -3,6 +3,8 @@
 The G-Node is rank 0, and the sites are the ranks with data. The outputs of a call are kept with their
 autograd graph until the site sends feedback, the gradient of its loss at those outputs. The modes of a call
 are the settings of the site's script, such as ``eval()``, autocast and frozen parameters.
+
+`trees.split` separates a nested value into its structure and its tensors, and `trees.join` reverses that.
 """
 
 from __future__ import annotations
@@ -61,7 +63,7 @@ class ServedGenerator:
         outputs: dict[int, object] = {}
         for group in _group_joinable_calls(calls, self._modes):
             first_call = next(iter(group.values()))
-            self._modes.freeze(first_call.modes)
+            self._modes.freeze(first_call.modes)  # sets `requires_grad` of each parameter as at the site
             outputs.update(self._forward_group(group))
         return {site: self._record_output(site, call, outputs[site]) for site, call in calls.items()}
 
@@ -156,7 +158,7 @@ class ServedGenerator:
         if _are_finite(grads):
             return True
         self._generator.zero_grad()
-        if inverse_scale == 1.0:  # GradScaler provokes overflows
+        if inverse_scale == 1.0:  # with a GradScaler, overflows are expected
             LOG.warning("dance.gan: the generator's gradients have NaN or infinity; it skips this step")
         return False
 
@@ -218,7 +220,7 @@ class ServedGenerator:
         for index, method, arguments in first_request.operations:
             grad = self._parameters[index].grad
             if grad is not None:
-                getattr(grad, method)(*arguments)  # the decoder admits only `stand_ins.CHANGES`
+                getattr(grad, method)(*arguments)  # checked on receipt against `stand_ins.CHANGES`
 
     def step(self, requests: Mapping[int, Step], loader_lengths: Mapping[int, int]) -> None:
         """Steps with the learning rates of the site with the longest loader, whose length is an epoch's.
@@ -251,6 +253,8 @@ def _group_joinable_calls(calls: Mapping[int, Call], modes: Modes) -> list[dict[
         structure, inputs = trees.split(call.inputs)
         if _is_batch(inputs) and _are_finite(inputs):
             row_types = [(tensor.shape[1:], tensor.dtype, tensor.device) for tensor in inputs]
+            # Modes also carry module attributes that a site has set. Those that would change nothing here
+            # must not separate the calls.
             key = str((structure, row_types, modes.drop_current_attributes(call.modes)))
         else:
             key = str(site)  # a group of its own

@@ -4,7 +4,7 @@ Ranks may have resumed from different checkpoints, those of dance or the script'
 site is a rank with data. In the model parallel layout only rank 0 trains the generator, and the sites train
 discriminators; in the data parallel layout all train both. `Members` tracks the live ranks (nodes) of a
 fault-tolerant run, and regroups: it forms a new process group of them. Its flag ``joins`` says that this rank
-has been restarted, or has come late.
+has been restarted, or has come late; a group's ``joined`` lists all ranks with that flag.
 """
 
 from __future__ import annotations
@@ -145,9 +145,8 @@ def _regroup(members: Members) -> Group:
     """
     if members.joins:
         world_size = int(os.environ.get("WORLD_SIZE", "1"))
-        ranks = (
-            set(range(world_size)) - get_withdrawn_ranks()
-        )  # ranks whose invitations were withdrawn will not come
+        # A rank whose invitation to the run was withdrawn will not come.
+        ranks = set(range(world_size)) - get_withdrawn_ranks()
         LOG.warning(
             f"dance.gan: rank {members.node} joins the run, or waits up to {_RESTART_S:g} s for all ranks"
         )

@@ -75,7 +75,7 @@ class Probe:
     def start_answering(self) -> Task:
         """Acknowledges the peer's messages in the background, until one begins with 0."""
         task = Task(self._group)
-        task.is_needed = True
+        task.is_needed = True  # the peer waits for the answers, so an exiting process completes them
         task.start(self._answer)
         return task
 
@@ -107,5 +107,6 @@ def measure_nccl(group: dist.ProcessGroup, device: torch.device) -> float:
         watch.lap()
     record_event(device).synchronize()
     seconds = torch.tensor([min(watch.seconds())], dtype=torch.float64, device="cpu")
-    slowest_s = float(GroupGather(group, device)(seconds).max())
+    seconds_by_rank = GroupGather(group, device)(seconds)
+    slowest_s = float(seconds_by_rank.max())
     return _MEGABITS_PER_BYTE * _NCCL_PROBE_NBYTES / max(slowest_s, 1e-9)

@@ -5,7 +5,10 @@ The codec of a collective may depend only on what is equal at all ranks. Over gl
 The *rules* are the arguments of `compress_all`: a codec for each of sums (reductions), pairs (send, receive
 and all-to-all) and copies (gathers and broadcast). A `Reason` says why a call is left to torch, uncompressed.
 A `Task` is a piece of work in another thread. A *probe* measures the rate of a link; `lossless` pays only on
-a slow one.
+a slow one, but ``rules.always`` forces it on any.
+
+A rank is *present* if it has announced in the group's store that it has rules. A call ``is_even`` if all
+ranks are known to pass the same sizes. Its *signature* holds the arguments that decide on its codec.
 """
 
 from __future__ import annotations
@@ -106,6 +109,7 @@ class Route:
                 check_same("compress_all", rules.describe(), group, call.device)
                 self._agreed_rules.add(rules)
                 return None
+            # An asynchronous call starts before the verdict, so a mismatch has to abort it.
             compare = partial(agreement.compare_rules, group, rules, has_started=call.is_async)
             self._comparisons[rules] = self._queue(group, compare)
         comparison = self._comparisons[rules]
@@ -168,7 +172,7 @@ class Route:
         key = f"dance/rate/{self._num_rate_votes}"
         self._agreed_mbps = float(get_store(group).compare_set(key, "", str(self._measured_mbps)))
         if self._agreed_mbps:
-            self._policy.believe(rate_mbps=self._agreed_mbps)
+            self._policy.believe(rate_mbps=self._agreed_mbps)  # its assumption until it has timed a call
 
     def _measure_ring(self, group: dist.ProcessGroup) -> None:
         """Probes the links between neighbouring ranks, and records the slowest; all ranks call it."""
@@ -204,7 +208,7 @@ class Route:
             rule = rules.describe()["pairs"]
             if choice is Reason.NO_KERNELS:
                 rule += " without CUDA kernels"
-            agreement.compare_pair_rule(group, peer, rule)
+            agreement.compare_pair_rule(group, peer, rule)  # on a mismatch, the later of the two raises
         return choice
 
     def _choose_by_pair_rule(self, rules: Rules, peer: int | None, device: torch.device) -> Codec | Reason:
