@@ -105,6 +105,7 @@ def run_rank(out: Path, epochs: int) -> None:
             link.mbps = SLOW_MBPS if stats["steps"] >= epochs * STEPS_PER_EPOCH // 2 else FAST_MBPS
             history.append({**stats, "true_mbps": link.mbps})
             if gan.is_main and stats["steps"] % 100 == 1:
+                # This is the name of the codec in which rank 0 sends generated images to rank 1.
                 codec = stats["links"][1]["codecs"]["image"].partition(":")[0]
                 print(f"step {stats['steps']}: {link.mbps:g} Mbit/s, samples in {codec}", file=sys.stderr)
 
@@ -119,7 +120,7 @@ def run_rank(out: Path, epochs: int) -> None:
     (out / f"rank-{gan.rank}.json").write_text(json.dumps(history))
     dist.destroy_process_group()
     dance.gan.attach = original_attach
-    os.environ["WORLD_SIZE"] = "1"
+    os.environ["WORLD_SIZE"] = "1"  # makes the second run train alone
     run_example("--epochs", epochs, "--out", out / f"site-{gan.rank}.pt")
 
 
@@ -133,10 +134,12 @@ def main() -> None:
     options.out.mkdir(parents=True, exist_ok=True)
     print("Three sites with different digits train a DCGAN; then each site trains alone.")
     path = os.pathsep.join(filter(None, [str(EXAMPLE.parent), os.environ.get("PYTHONPATH")]))
+    # `launch` runs this module once per rank, and returns True if Ctrl-C or a signal has ended them.
     if launch("demo", sys.argv[1:], num_processes=len(SITES), environment={"PYTHONPATH": path}):
         sys.exit(130)
     from demo_results import show  # here, so that the ranks do not load matplotlib
 
+    # A run of no epochs only defines the example's data and networks.
     return show(options.out, run_example("--epochs", 0))
 
 

@@ -34,7 +34,7 @@ def train(location: str) -> None:
         loss = cross_entropy(logits, (tokens + 1) % VOCABULARY)
         loss.backward()
         optimizer.step()
-        publisher.publish()
+        publisher.publish()  # writes the next version of the weights to the location
     print(f"the trainer ends with {digest(model.bfloat16().state_dict())}")
 
 
@@ -43,12 +43,13 @@ def serve(location: str) -> None:
     embedding = torch.zeros(PADDED_VOCABULARY, WIDTH, dtype=torch.bfloat16)
     views = {"gate": gate_up[:WIDTH], "up": gate_up[WIDTH:], "embedding": embedding[:VOCABULARY]}
     follower = Follower(views, location)
-    follower.update(timeout=float("inf"))
+    follower.update(timeout=float("inf"))  # waits for a first version, and writes it into the views
     while follower.version < STEPS:
         gate, up = (embedding[7] @ gate_up.T).chunk(2)  # answers a request
         logits = embedding[:VOCABULARY] @ (silu(gate) * up)
         answer = int(logits.argmax())
         with contextlib.suppress(OSError):  # serving goes on while the store is out of reach
+            # `prefetch` returns at once, with True if a new version has arrived for `apply` to write.
             if follower.prefetch():
                 print(f"version {follower.version} answered with token {answer}")
                 follower.apply()

@@ -1,6 +1,7 @@
 """Reads Mahimahi's traces: each line is a millisecond at which the link can deliver one packet.
 
-A file comes as blocks of `Rows`; ``rows.fail(index, expected)`` raises the error for a row.
+A file comes as blocks of `Rows`; ``rows.fail(index, expected)`` raises the error for a row. The text of a
+`FileError` starts with a colon, because the caller puts the file's name before it.
 """
 
 from __future__ import annotations
@@ -36,9 +37,10 @@ def read_mahimahi(blocks: Iterable[Rows], bin_s: float) -> Trace:
     if times_s[-1] > _MAX_BINS * bin_s:
         raise FileError(f": expected at most {_MAX_BINS} bins of {bin_s:g} s, got {last_ms} ms; raise bin_s")
 
-    num_bins = max(2, round(times_s[-1] / bin_s))  # two, because the last one is as long as the one before
+    # A `Trace` takes the width of its last bin from the bin before, so it needs two.
+    num_bins = max(2, round(times_s[-1] / bin_s))
     width_s = times_s[-1] / num_bins
-    # An opportunity at the end of a bin belongs to it.
+    # A packet exactly at the end of a bin belongs to that bin.
     bin_indices = np.ceil(times_s / width_s - 1e-9).astype(int) - 1
     counts = np.bincount(np.clip(bin_indices, 0, num_bins - 1), minlength=num_bins)
     rates = counts * (_PACKET_NBYTES / BYTES_PER_MEGABIT) / width_s

@@ -94,7 +94,7 @@ class Codec:
     def accepts(self, spec: _native.Spec, numel: int) -> bool:
         """Returns whether this codec can have produced a packet with these parameters."""
         expected_spec, _, _ = self.layout(numel)
-        return expected_spec.decodes_like(spec)
+        return expected_spec.decodes_like(spec)  # ignores parameters that only the encoder uses
 
     def layout(self, numel: int, dtype: int = 0) -> Layout:
         """Returns (parameters, maximum payload bytes, whether the size is fixed), cached by ``numel``."""

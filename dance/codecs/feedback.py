@@ -4,7 +4,8 @@ Momentum correction, masking and warm-up are those of deep gradient compression 
 
 Each key, usually the name of a parameter, has a residual (the error so far), a count of its encodes, and with
 momentum a velocity. The undo log (`Before`) holds these arrays as they were when the training step began, so
-that a skipped step can be taken back. A `Kind` is the adapter of an array library.
+that a skipped step can be taken back. Its ``keys`` are those that the step has changed, ``copies`` says
+whether it keeps their arrays at all, and ``begin()`` empties it. A `Kind` is the adapter of an array library.
 """
 
 from __future__ import annotations
@@ -150,7 +151,7 @@ class ErrorFeedback(HasRankState):
         """
         if key is not None and not isinstance(key, str):
             raise ValueError(f"ErrorFeedback: expected a text or None as key, got {type(key).__name__}")
-        kind = KINDS.get(type(x)) or kind_of(x, "ErrorFeedback")  # reading its cache saves a call
+        kind = KINDS.get(type(x)) or kind_of(x, "ErrorFeedback")  # KINDS is the cache of `kind_of`
         residual = self._residuals.get(key)
         if residual is None:
             residual = kind.zeros(x, self._dtype)
@@ -170,6 +171,8 @@ class ErrorFeedback(HasRankState):
             if velocity is None:
                 velocity = kind.zeros(residual, self._dtype)
             correction = MomentumCorrection(kind, residual, velocity, self.momentum, x)
+            # The encode calls this after its checks. It returns residual + momentum * velocity as a new
+            # array, which the encode updates instead of the residual; `commit` copies it back.
             prepare_residual = correction.prepare
         if self._before is not None:
             self.save([key], residual, velocity)
@@ -225,6 +228,7 @@ class ErrorFeedback(HasRankState):
         for name, keys, flat_copy in self._before.iterate_copies():
             slots = self._get_slots(name)
             arrays = [slots[key] for key in keys if key in slots]  # a key's first encode may have raised
+            # Each array becomes fraction * array + (1 - fraction) * its copy.
             restore_arrays(arrays, flat_copy, fraction)
         self._empty -= self._before.keys
         self._before.begin()
@@ -375,7 +379,7 @@ class ErrorFeedback(HasRankState):
         """
         if not isinstance(state, Mapping):
             raise refused(f"expected what state_dict gave, got {type(state).__name__}")
-        if "ranks" in state:  # from `full_state_dict`
+        if "ranks" in state:  # `full_state_dict` has saved all ranks; take this rank's share
             state = reshard(state["ranks"], *rank_and_world())
         check_snapshot_rank(state, "ErrorFeedback")
         new_state = FeedbackState.from_snapshot(

@@ -15,6 +15,9 @@ elementwise operations, which have the same bits on every CPU.
 In the code V is ``value``, P is ``left`` and Q is ``right``; the rows of Q are the directions. k matrices of
 one shape (n, m) are computed together, as a stack. A spike is a gradient far larger than the recent ones; a
 matrix is ordinary if it is finite and no spike. A site is a set of ranks with fast links between them.
+
+`Stacks` keeps one tensor per name. Its ``get`` returns those of several names as a stack, and calls its last
+argument to make any that is missing or has another shape. A `Download` is an asynchronous copy to the host.
 """
 
 from __future__ import annotations
@@ -121,6 +124,7 @@ class LowRank(Copyable):
     (`dance.distributed.spikes.Spikes`).
     """
 
+    # Copies and pickles leave these attributes out, and make new ones.
     _attribute_factories: ClassVar = {
         "_lock": threading.Lock,
         "_group": GroupRef,
@@ -267,8 +271,9 @@ class LowRank(Copyable):
         scale = _left_scale(factors.matrices.rows)
         magnitudes = torch.linalg.vector_norm(factors.right, ord=math.inf, dim=(1, 2))  # NaN if any is
         is_finite: torch.Tensor = magnitudes <= _LARGEST * scale
-        is_ordinary = is_finite & self._spikes.accept_size(names, magnitudes)
-        factors.left *= scale**-2  # `finish` has put the scale into both factors
+        is_ordinary = is_finite & self._spikes.accept_size(names, magnitudes)  # False for a spike
+        # `_compute_right_factors` has put the scale into both factors.
+        factors.left *= scale**-2
         _decode(factors, self._share, is_finite, is_ordinary)
 
         last_directions = self._get_last_directions(names, factors.right)
@@ -277,16 +282,16 @@ class LowRank(Copyable):
         return is_finite
 
     def _all_reduce(self, message: torch.Tensor) -> dist.Work | Work:
-        """Starts an exact sum: torch's own, unless the ranks form sites or are distant."""
+        """Starts an exact sum: torch's own, unless the ranks form sites or have long round trips."""
         num_bytes = self.ring_nbytes(message.numel())
         self._count(bytes_sent=num_bytes, bytes_received=num_bytes)
         _, state = get_group_and_state(self.group)
         work: dist.Work | Work | None
         if self._find_site_place() is None and not (state.has_gloo and state.wire.is_distant):
-            with bypass():
+            with bypass():  # keeps `compress_all` from intercepting the call
                 work = dist.all_reduce(message, group=self.group, async_op=True)
         else:
-            inputs = [make_bundle(message, "none", None)]
+            inputs = [make_bundle(message, codec="none", key=None)]
             request = Request(
                 collective="all_reduce",
                 inputs=inputs,
@@ -355,7 +360,8 @@ class LowRank(Copyable):
 
         def draw(index: int) -> torch.Tensor:
             # Uniform numbers have the same bits everywhere; torch's normal numbers depend on the CPU.
-            seed = derive_seed(self._seed, 0, 0, names[index], "powersgd") >> 1  # fits an int64
+            seed = derive_seed(self._seed, step=0, sender=0, key=names[index], phase="powersgd")
+            seed >>= 1  # fits an int64
             generator = torch.Generator().manual_seed(seed)
             noise = torch.rand(template.shape[1:], generator=generator, dtype=torch.float32, device="cpu")
             return _normalize_rows(noise.mul_(2.0).sub_(1.0))

@@ -1,4 +1,7 @@
-"""The public reductions. Each checks its shapes, and passes a `Request` to `submit`."""
+"""The public reductions. Each checks its shapes, and passes a `Request` to `submit`.
+
+The inputs of a request are bundles: tensors with their codec and the keys of their residuals.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +68,8 @@ def all_reduce(
         >>> import dance.distributed as dd
         >>> dd.all_reduce(grad, dist.ReduceOp.AVG, codec="int8")
     """
+    # This is a fast path: `remember` keeps the decisions of a call, and `repeat` runs a later call with equal
+    # arguments from them. `repeat` returns False, and sends nothing, if it cannot do so.
     may_repeat = not async_op and feedback is None
     arguments = op, codec, key, min_bytes, seed, nonfinite, hierarchical
     if may_repeat and repeat(tensor, group, arguments):

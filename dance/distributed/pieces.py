@@ -65,7 +65,8 @@ class FlatBuffer:
             self._write()
             return None
         device = self._tensors[0].device
-        # A thread begins on GPU 0, and returning to it would cost half a gigabyte there.
+        # A new thread's current device is GPU 0. Without this block, leaving the stream would switch back
+        # to it, and create a CUDA context of half a gigabyte there.
         with torch.cuda.device(device):
             stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
             assert self._event is not None

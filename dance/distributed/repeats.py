@@ -1,6 +1,10 @@
 """The one fast path: a synchronous all-reduce that repeats an earlier one reuses its checks and decisions.
 
 Checking a call and choosing its codec and transport take as long as all-reducing 64 KiB on a fast link.
+
+A *direct* call is torch's own uncompressed collective; any other sends encoded packets. A request is
+*compressible* if its op is SUM or AVG. Calls whose codec a policy chooses, and calls with a *hierarchy* (one
+level within sites, and one between them), are not remembered.
 """
 
 from __future__ import annotations
@@ -59,6 +63,7 @@ def remember(request: Request, group: GroupLike, arguments: Hashable) -> None:
     if state.has_gloo:
         if len(state.repeats) >= _MAX_REPEATS:
             state.repeats.clear()
+        # The placeholder takes no memory. Constructing an `Execution` decides, but sends nothing.
         vector = make_placeholder(tensor.numel(), tensor.dtype, tensor.device)
         request = replace(request, inputs=[make_bundle(vector, bundle.codec, bundle.keys[0])])
         state.repeats[arguments, tensor.numel(), tensor.dtype] = _Repeat(Execution(request, state))
@@ -91,7 +96,8 @@ class _Repeat:
             self._run_encoded(buffer, stats, state)
 
     def _run_encoded(self, buffer: EncodeBuffer, stats: CallStats, state: GroupState) -> None:
-        call = state.next_call(self._request, self._keys)
+        call = state.next_call(self._request, self._keys)  # the identity by which the ranks match this call
+        # These four determine the random numbers of a stochastic codec.
         buffer.key = self._keys[0] or ""
         buffer.seed = self._request.seed or 0
         buffer.step = call.number
@@ -115,11 +121,12 @@ class _Repeat:
         if self._request.mean:
             with torch.inference_mode(x.is_inference()):
                 x.div_(state.world)
+        # If this call overlapped the previous one, the timer divides their time by their bytes.
         stats.seconds = state.direct_timer.duration_s(start_s, time.monotonic(), stats.raw_bytes)
         state.totals.add(stats, failed=False)
 
     def _send(self, transport: Gloo, buffer: EncodeBuffer, errors: list[BaseException]) -> None:
-        """Runs on the group's thread if earlier calls are still there, so it hands its error back."""
+        """Runs the all-reduce. An error goes into ``errors``, as this may run on the group's thread."""
         start_s = time.monotonic()
         try:
             transport.run(self._request, [buffer], buffer.values)

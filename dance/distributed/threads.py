@@ -36,7 +36,8 @@ class Worker:
         if torch.is_inference_mode_enabled():  # outside of it torch refuses to write to its tensors
             task = torch.inference_mode()(task)
         if threading.current_thread() is threading.main_thread():
-            _native.sync_threads_with_torch()  # slow in other threads
+            # The codecs adopt torch's number of threads here, because reading it is slow in other threads.
+            _native.sync_threads_with_torch()
         with self._lock:
             self._pending += 1
             if self._thread is None:

@@ -26,7 +26,10 @@ def keep_group(work: Work, group: dist.ProcessGroup, worker: Worker) -> None:
 
 
 def release_group(work: Work) -> None:
-    """Call it before ``work`` completes, so that a program that waited destroys its group by itself."""
+    """Drops the reference to the group of ``work``.
+
+    Call it before ``work`` completes, so that a program that has waited holds the last reference.
+    """
     _GROUPS.pop(work, None)
 
 

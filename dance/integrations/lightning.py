@@ -6,6 +6,12 @@ instead of a part. *Extra steps* are uncounted optimizer steps that a rank takes
 is late. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its
 first argument. ``run.restart_watch()`` excuses the collectives so far from the warning about collectives in
 every step.
+
+``run.averaging.sync(call)`` averages the ranks' models now; ``call`` names the occasion in notices.
+``sync_learned`` does so too, but skips models into which the program has *swapped* other weights, such as a
+moving average, and does nothing if the peers may be gone. ``run.interrupt(reason)`` makes
+``run.poll_interruption()`` return that reason at all ranks after the same step; it returns False unless the
+run is listening.
 """
 
 from __future__ import annotations
@@ -48,7 +54,7 @@ def install(trainer: Trainer, run: Run) -> None:
     base_class = next(cls for cls in reversed(type(trainer).__mro__) if cls.__name__ == "Trainer")
     package, _, _ = base_class.__module__.partition(".trainer")
     strategies = import_module(f"{package}.strategies")
-    if run.members is not None:
+    if run.members is not None:  # the option for processes that may leave or join
         raise ValueError(
             "attach: members work with transformers and Accelerate; under Lightning restart with torchrun "
             "--max-restarts, and resume from the last checkpoint"
@@ -127,7 +133,7 @@ class _Hooks:
         shares = compare_datasets(self._run, loader.dataset, size)
         if not shares.has_own_data:
             return sampler
-        sampler.rank, sampler.num_replicas = shares.locate(rank)
+        sampler.rank, sampler.num_replicas = shares.locate(rank)  # among the ranks with this dataset
         if mode == "predict":  # its sampler repeats nothing
             sampler.num_samples = len(range(sampler.rank, size, sampler.num_replicas))
             sampler.total_size = size
@@ -154,6 +160,7 @@ class _Hooks:
             )
         run.clear()
         for optimizer in trainer.optimizers:
+            # The second argument averages the weights that ``eval()`` of a schedule-free optimizer swaps in.
             run.add_optimizer(optimizer, run.averaging.sync_after_optimizer_eval)
         # With several optimizers, max_steps adds up the steps of all of them.
         knows_steps = trainer.max_steps > 0 and len(trainer.optimizers) == 1
@@ -168,7 +175,7 @@ class _Hooks:
         self._global_step = trainer.global_step
         self._end_step(trainer)
         if trainer._logger_connector.should_update_logs:
-            figures = report.make_log_entries(self._run.stats(), texts=False)
+            figures = report.make_log_entries(self._run.stats(), texts=False)  # loggers take only numbers
             for logger in trainer.loggers:
                 logger.log_metrics(figures, step=trainer.fit_loop.epoch_loop._batches_that_stepped)
 
@@ -224,7 +231,7 @@ class _LocalHooks(_Hooks):
             return
         self._metrics.begin_batch()
         if batch_idx == 0:  # SWA puts its average into the model for a last epoch
-            self._run.averaging.find_swaps()
+            self._run.averaging.find_swaps()  # notes the swap, so that it is averaged uncompressed
 
     def on_train_batch_end(self, trainer: Trainer, *args: object) -> None:
         """Ends the step, and reduces the logged values if a checkpoint may depend on them."""
@@ -250,6 +257,7 @@ class _LocalHooks(_Hooks):
             self._all_stop = True
         if reason == "SIGTERM":
             run.averaging.sync_learned("the checkpoint after SIGTERM")
+            # The checkpoint may count on the peers, unless one has not answered the request to stop.
             self._checkpointing.stops_together = not run.averaging.is_alone
             trainer._signal_connector.received_sigterm = True
         elif reason == "requeue":
@@ -260,7 +268,8 @@ class _LocalHooks(_Hooks):
         if not trainer.should_stop:
             self._all_stop = False
         elif not self._all_stop:
-            self._all_stop = self._run.averaging.all_ranks_arrive("should_stop", "stop")
+            # This waits for a limited time, and tells whether all ranks have come here after this step.
+            self._all_stop = self._run.averaging.all_ranks_arrive(call="should_stop", purpose="stop")
             if not self._all_stop:
                 trainer.should_stop = False
                 self._run.interrupt("stop")

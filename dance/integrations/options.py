@@ -24,7 +24,7 @@ def check_options(codec: object, every: object, options: Mapping[str, Any]) -> d
     """Returns the keyword arguments of `LocalSGD` or, without ``every``, those for gradients."""
     _check_names(options.keys(), is_local=every is not None)
     kwargs = dict(options)
-    own_data = kwargs.pop("own_data", None)
+    own_data = kwargs.pop("own_data", None)  # whether the ranks' datasets differ; only adapters use it
     if own_data not in (None, True, False):
         raise ValueError(f"attach: expected own_data to be True, False or None, got {own_data!r}")
     if codec is not None:
@@ -63,7 +63,8 @@ def _check_local_sgd_values(kwargs: Mapping[str, Any]) -> None:
     every = kwargs["every"]
     delay = kwargs.get("delay")
     as_codec(kwargs.get("codec"))  # raises ValueError for an invalid string
-    steps = kwargs.get("steps", 1 if every == "auto" else None)  # the trainer may know them later
+    # With "auto" the trainer may supply the number of steps later, so 1 stands in for it here.
+    steps = kwargs.get("steps", 1 if every == "auto" else None)
     limits = Limits.parse(steps, kwargs.get("deadline"), kwargs.get("budget"), time.time())
     feedback = kwargs.get("feedback", True)
     check_arguments(every, delay, kwargs.get("decay"), kwargs.get("outer_optimizer"), feedback, limits)

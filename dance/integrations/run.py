@@ -5,6 +5,11 @@ steps* are uncounted optimizer steps that a rank takes while an average of local
 connects one kind of trainer to a run. ``is_local`` says that the run uses local SGD instead of compressed
 gradients, and ``states`` holds the object that does either for each model. The *watch* looks for collectives
 that the program calls in every step, which would undo local SGD.
+
+A *site* is a set of ranks that share one sharded model. ``averaging.moved`` holds the states whose weights
+have changed outside of a step, and so need an average; ``averaging.forget_changes`` takes a state out again.
+The `SocketCounter` counts all bytes on the default group's connections, so that the last line can show the
+program's other traffic.
 """
 
 from __future__ import annotations
@@ -129,8 +134,10 @@ class Run(Attachment):
         if self.members is None:
             run_id = self.gather(secrets.token_hex(8))[0]  # all take that of rank 0
             self._store_prefix = f"dance/attach/{run_id}"
+            # Meetings tell through the store, without a collective, whether all ranks make a certain call.
             self.averaging.meetings = Meetings(self._open_store("meetings"), dist.get_world_size())
         options = dict(self._options)
+        # With lockstep, ranks that send after different numbers of steps raise an error.
         options.setdefault("lockstep", self.members is None)
         if total_steps and self.is_tuned:
             options.setdefault("steps", total_steps)
@@ -221,6 +228,7 @@ class Run(Attachment):
 
     def end_step(self, scaler: GradScaler | None, local_sgds: Iterable[LocalSGD] | None = None) -> None:
         """Ends an optimizer step, skipped or not, of all models or of those with these ``local_sgds``."""
+        # If this block fails at this rank alone, later checkpoints do not wait for the peers.
         with self.averaging.emergencies.communicating():
             if self.is_local:
                 self._step_local_sgd(self._local_sgds if local_sgds is None else local_sgds)
@@ -236,6 +244,7 @@ class Run(Attachment):
 
     def _step_local_sgd(self, local_sgds: Iterable[LocalSGD]) -> None:
         """Counts a step in each of ``local_sgds``; the watch does not count their own collectives."""
+        # The watch returns True once several steps in a row have had a collective.
         if self._watch is not None and self._watch.end_step(len(self.states)):
             self.warn_of_collective("a collective of torch.distributed, such as a barrier, in every step")
         for local in local_sgds:
@@ -297,6 +306,7 @@ class Run(Attachment):
         if self._interruptions is None:
             return None
         reason = self._interruptions.count_step()
+        # If a peer has not answered the request, this rank stops or saves without an average.
         self.averaging.is_alone = reason is not None and not self._interruptions.all_answered
         return reason
 

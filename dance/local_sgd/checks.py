@@ -4,6 +4,9 @@ The *start* holds the weights that all ranks shared after the last outer step. A
 update that a codec has not sent yet; it is added to the next update. A *site* is a set of ranks that train
 one model together, or that share fast links. A *sample* is a few thousand elements of the model, always at
 the same positions.
+
+``shared.tensors`` is the start by parameter name, and ``shared.initial_sample`` a sample of the first start.
+``model.loaded`` holds the weights that ``load_state_dict`` has loaded since the ranks last compared theirs.
 """
 
 from __future__ import annotations
@@ -159,7 +162,11 @@ class Checks:
             self.has_ddp = check_ddp(ddp, shared.placement.group, automatic=self.automatic)
 
     def inspect_first_step(self, shared: SharedModel, *, is_first_of_run: bool) -> None:
-        """Runs the checks of the first step after the constructor, or after a snapshot was loaded."""
+        """Runs the checks of the first step after the constructor, or after a snapshot was loaded.
+
+        Overwritten weights need no warning if ``shared.is_exact()``: one round then moves all ranks to their
+        mean, with at least the precision of int8.
+        """
         self.has_stepped = True
         resume_check = self.resume_check
         self.resume_check = None
@@ -176,6 +183,6 @@ class Checks:
         if self.has_warned_of_unsent or feedback is None or not feedback.has_any_residual(shared.tensors):
             return
         name = next(name for name in shared.tensors if feedback.residual(name) is not None)
-        residuals, _ = shared.residuals(feedback, feedback.residual(name).device)
+        residuals, _velocities = shared.residuals(feedback, feedback.residual(name).device)
         applied_change = shared.initial_sample - shared.start.sample()
         self.has_warned_of_unsent = check_unsent(applied_change, residuals.sample())

@@ -18,22 +18,22 @@ from dance.local_sgd.vectors import Vector, clone_tensors, make_full_spans
 
 
 class _SenderState(TypedDict, total=False):
-    """This rank's side of a message; `Message` explains the entries without a comment."""
+    """This rank's side of a message."""
 
     steps: int  # inner steps until it is applied
     failed: str  # the error text, if weights were not finite
-    refused: bool
+    refused: bool  # whether the ranks disagreed on what they send
     bytes_sent: int
-    raw_bytes: int
+    raw_bytes: int  # without compression
     at: int  # the step after which the rows were measured
-    seconds: float
-    wire_s: float | None
-    work_s: float
+    seconds: float  # the duration of the call
+    wire_s: float | None  # the part of it on the wire, if known
+    work_s: float  # the time of the arithmetic around the codec
     spans: dict[str, list[int]]
     infinite: bool  # whether some weights are infinite constants
-    rows: torch.Tensor | None
+    rows: torch.Tensor | None  # the measurements of all ranks, for automatic choices
     before: Tensors  # the weights as they were sent
-    buffers: Tensors
+    buffers: Tensors  # the model's buffers as they were sent
     names: list[str]  # only in version 1: the parameters, which were sent whole
     codecs: list[tuple[list[str], str]]  # only in version 1: some of those, and their codec
 
@@ -97,7 +97,7 @@ def load_message(state: MessageState | None, shared: SharedModel) -> Message | N
         Vector.from_tensors(make_full_spans(buffers), state["buffers"], device) if buffers else None
     )
     if shared.options.feedback is not None:
-        shared.options.feedback.begin_step()  # as sending the message has done
+        shared.options.feedback.begin_step()  # opens the undo log of the residuals, as sending does
     return Message(
         spans,
         update,
@@ -120,7 +120,7 @@ def _upgrade_message(state: MessageState, shared: SharedModel) -> MessageState:
     """Returns a message of version 1 in the present form, and updates the residuals of ``shared``.
 
     Version 1 applied the outer learning rate and the decay of residuals when a message arrived, and counted
-    encodes on sending.
+    encodes on sending. Its names of buffers included the prefixes of wrappers such as DDP.
     """
     feedback = shared.options.feedback
     sender_state = state["sent"].copy()
@@ -133,7 +133,7 @@ def _upgrade_message(state: MessageState, shared: SharedModel) -> MessageState:
                 if feedback is not None and feedback.residual(name) is not None:
                     feedback.residual(name).mul_(decay)
     if feedback is not None:
-        feedback.count_all(sender_state["names"], -1)  # applying the message counts them again
+        feedback.count_all(sender_state["names"], more=-1)  # applying the message counts them again
     sender_state["spans"] = {name: [0, means[name].numel()] for name in sender_state["names"]}
     sender_state["buffers"] = {
         strip_wrappers(name): buffer for name, buffer in sender_state["buffers"].items()

@@ -2,6 +2,10 @@
 
 The *start* holds the weights that all ranks shared after the last outer step. The *parts* are the objects
 that hold the state: the schedule, the placement, the options, the shared model and the checks.
+
+`Rounds` runs the parts, and holds the delayed message (all-reduce) that is ``pending``. With ``every="auto"``
+it has a *tuner*, which chooses the interval. ``model.touched`` names the parameters that a step may have
+changed since they were last sent.
 """
 
 from __future__ import annotations
@@ -78,6 +82,7 @@ def flatten(rounds: Rounds) -> dict[str, Any]:
     """Returns the state of all parts. Raises TypeError unless they use the default process group."""
     shared = rounds.shared
     placement = shared.placement
+    # The caller's group is ``user_group`` if the ranks are divided into sites, and otherwise ``group``.
     check_default_group(placement.user_group or placement.group, "local_sgd")
     state: dict[str, object] = {
         "_message": save_message(rounds.pending),  # comes first: a message changes the start as it arrives
@@ -111,7 +116,8 @@ def rebuild(flat_state: Mapping[str, Any]) -> tuple[Rounds, dict[str, Any]]:
     model = state.pop("_model")
     tuner = state.pop("_learning")
     if isinstance(model, ModelTensors):  # of version 0.2, which did not keep the module
-        model = TrackedModel((), model, state.pop("_buffers"))
+        model = TrackedModel(source=(), tensors=model, statistics=state.pop("_buffers"))
+        # That version never split a tensor between messages. The checks of the first step are skipped.
         state |= {"_whole_tensors": True, "_checked": True}
     model.touched = state.pop("_trained")
     schedule = Schedule(**_pop_attributes(state, _SCHEDULE_KEYS))

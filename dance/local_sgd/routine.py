@@ -7,7 +7,7 @@ rank with another kind waits, learns whether any peer went ahead, and if so send
 A *note* is the number with which a rank describes its next message; those of all peers must be equal.
 
 A rank *goes ahead* if it sends without waiting for the notes. Messages are of the same *kind* if their
-collectives have the same sizes.
+collectives have the same sizes. A `Download` is an asynchronous copy of a tensor to the host.
 """
 
 from __future__ import annotations
@@ -105,6 +105,7 @@ class DeviceCall:
         execution = self.execution
         routines = _ROUTINES.setdefault(execution.state, {})
         routine = routines.setdefault(self.is_sharded, Routine())
+        # With ``two_hops`` the sums of shards are encoded and sent again, which takes other collectives.
         kind = compute_digest((note.kind, execution.request.two_hops))
         is_delayed_on_gpu = execution.request.async_op and execution.device.type == "cuda"
         has_known_sizes = all(bundle.codec.fixed_size for bundle in execution.bundles)
@@ -115,6 +116,7 @@ class DeviceCall:
 
     def _send_ahead(self, note: Note, transport: Transport, routine: Routine) -> None:
         """Enqueues notes and message together; the notes are checked when the message is awaited."""
+        # ``undo`` reverts what the message changes, in case the notes turn out to forbid it.
         is_finite, undo = note.prepare_send_ahead()
         rows = self._gather_notes(note.to_number(check_finite=False), is_finite)
         self.execution.work.check = partial(_check_late, self.execution, self.check_notes, rows, undo)
@@ -136,6 +138,7 @@ class DeviceCall:
             raise
 
         collectives: list[RecordedCollective] = []
+        # `TwoLevel` wraps the transport between sites. A transport tells its observer of each collective.
         nccl = transport.inner if isinstance(transport, TwoLevel) else transport
         nccl.observer = lambda start, tensors: collectives.append(RecordedCollective(start, tensors))
         self.average(transport)
@@ -169,7 +172,7 @@ def _check_late(
 
     This is no method of `DeviceCall`, because the call's handle would then keep the group alive.
     """
-    execution.stats.found_nonfinite()  # completes the statistics
+    execution.stats.found_nonfinite()  # waits for the GPU's report, which completes the statistics
     notes, _ = rows.wait().T.tolist()
     try:
         check_notes(notes)

@@ -31,8 +31,10 @@ def collect_stats(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict
     placement = shared.placement
     codec = shared.options.codec
     recent_messages = costs.recent_messages
-    costs.waits.synchronize()
+    costs.waits.synchronize()  # blocks until the CUDA events that time the waiting have completed
     nbytes = sum(model.numel(name) * weight.element_size() for name, weight in model.weights().items())
+    # This is what an uncompressed all-reduce would send. If ranks with fast links form sites, each site
+    # counts as one sender, and each of its ranks sends a fraction of the model.
     ddp_step_bytes = direct_nbytes(
         "all_reduce", round(nbytes * placement.sent_fraction()), placement.num_senders()
     )
@@ -79,6 +81,7 @@ def _estimate_drift(messages: Sequence[Message]) -> float | None:
     """Returns the distance of the sent weights from the new shared ones, over that from the old ones."""
     if not messages:
         return None
+    # Each message has kept the same few elements of three vectors.
     samples = torch.cat([torch.stack(message.samples).cpu() for message in messages], dim=1)
     weights, old_start, new_start = samples.double()
     change = _measure_distance(weights, old_start)

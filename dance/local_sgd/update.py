@@ -10,7 +10,7 @@ a copy of a span, and ``scatter`` writes that back.
 `Spans` map the names of parameters to ranges of their elements. A *residual* is the part of an update that a
 codec has not sent yet; it is added to the next update. With ``low_memory`` that error is *folded* into the
 rank's own weights instead. A *fused* pass is one kernel of the C++ core that does the work of several torch
-operations.
+operations. Error feedback with a momentum also keeps a *velocity*, the running sum of the decayed updates.
 """
 
 from __future__ import annotations
@@ -82,6 +82,7 @@ class Update:
     def computing(self) -> Iterator[None]:
         """Times the block, and runs it in the start's inference mode; in other threads, in ``stream``."""
         start_s = time.perf_counter()
+        # On accelerators other than CUDA, such as MPS, the lock admits one thread at a time.
         with lock_if_staged(self.start.values.device), ExitStack() as contexts:
             if self._is_inference != torch.is_inference_mode_enabled():
                 contexts.enter_context(torch.inference_mode(self._is_inference))
@@ -187,7 +188,7 @@ class Update:
 class DerivedBuffer(EncodeBuffer):
     """A buffer that sends a function of the whole buffer ``source``, such as its factors, to all ranks."""
 
-    gathers = True
+    gathers = True  # the vectors of all ranks are collected instead of added up
     source: EncodeBuffer
 
     def with_source(self, share: EncodeBuffer) -> DerivedBuffer:
@@ -222,9 +223,10 @@ class Segment(EncodeBuffer):
             """Returns this segment's spans of ``vector``, if there is one."""
             return None if vector is None else vector.pieces(spans)
 
+        # ``self.values`` only has a size and a device, and takes no memory: `read` computes the elements.
         super().__init__(codec, make_placeholder(count_elements(spans), torch.float32, device))
         self.update = update
-        self.is_one_chunk = update.is_float32(spans)
+        self.is_one_chunk = update.is_float32(spans)  # whether each rank's shard travels as one packet
         self._rate = rate
         self._decay = decay
         self._folds_errors = keeps_errors and update.folds_errors
@@ -286,6 +288,7 @@ class Segment(EncodeBuffer):
         # During a delay the training uses the weights, so only the start moves.
         weights = self._weights.views(span) if self._weights_copy is None else []
         factors = (1.0 / divisor, self._rate, self.update.outer_settings["lr"])
+        # The kernel subtracts the sum times all factors from the start, and copies that to the weights.
         outer_step(packets, factors, start, weights)
         torch.autograd.graph.increment_version([start, *weights])  # the kernel has bypassed torch's counters
 
@@ -399,7 +402,9 @@ class Segment(EncodeBuffer):
         self._start.scatter(span, start)
 
         if self._weights_copy is not None:
-            if self.update.start.values.dtype != torch.float32:  # the weights keep its rounding error
+            if self.update.start.values.dtype != torch.float32:
+                # Storing the start has rounded it. `rebase_weights` subtracts the copy, so adding the error
+                # there lets the weights follow the unrounded start.
                 rounding_error = self._start.gather(span) - start
                 rounding_error.nan_to_num_(0.0, 0.0, 0.0)
                 _add_to(self._weights_copy, span, rounding_error)

@@ -14,6 +14,7 @@ Terms:
   than later ones.
 - A trial uses another codec for one call, to measure it. The dwell time is the wait after a change of codec.
 - The regime is the number of changes of the link so far. Ranks are distant if their round trips are long.
+- A send is alone if it is a collective of a single rank.
 """
 
 from __future__ import annotations
@@ -114,7 +115,10 @@ class Auto(ConsensusPolicy):
         )
 
     def _decide(self, send: Send) -> Codec:
-        """Returns the codec for ``send``; a collective's is selected anew only after new measurements."""
+        """Returns the codec for ``send``; a collective's is selected anew only after new measurements.
+
+        `_record_choice` of the base class decides whether the ranks exchange measurements after the call.
+        """
         if send.is_alone:
             return _NONE
         state = self._states.setdefault(decision_key(send), DecisionState())
@@ -129,6 +133,7 @@ class Auto(ConsensusPolicy):
             self._record_choice(send, cached_codec, changed=False)
             return cached_codec
 
+        # From now on the ranks also exchange the speeds of these codecs.
         self._history.add_codecs(self.candidates.list_for(send), send)
         state.at = num_calls
         state.agreed = num_agreed
@@ -205,6 +210,7 @@ class Auto(ConsensusPolicy):
             return 0.0
         error = relative_error(codec)
         if error > _COARSE_ERROR:  # much precision is given up only for a clear gain
+            # ``_calls`` counts the collectives of all shapes so far.
             required_share = _RAMP_SAVING if self._calls <= _RAMP_CALLS else _COARSE_SAVING
             return latency_s * required_share
         if send.world > 2:  # the large messages of precise codecs stall more often

@@ -47,7 +47,9 @@ _COLD_FACTOR = 2.0  # a first call, slowed by page faults, counts for up to this
 _MAX_COLD_FACTOR = 4.0  # ... and later ones may be faster by this factor
 _BELIEVED_NBYTES = (1 << 10, 1 << 14, 1 << 18, 1 << 22)  # sizes of the synthetic measurements in `believe`
 _UNRESOLVED_SHARE = 0.05  # share of the latency below which a transfer cannot be timed
-_REDUCTIONS = ("all_reduce", "reduce_scatter")  # other collectives time a payload from the request for it
+# Between distant ranks, only these send a payload without waiting for the receiver to request it. The wire
+# time of all other collectives includes that round trip.
+_REDUCTIONS = ("all_reduce", "reduce_scatter")
 _MIN_CORRECTED_SHARE = 0.3  # lower bound on a corrected prediction, as a share of the uncorrected one
 _TWO_HOP_ROUND_TRIPS = 1.5  # of an all-reduce among more than two ranks
 _RECENT_CALLS = 3  # the median of this many calls is compared with the prediction
@@ -160,7 +162,7 @@ class GroupModel:
         self._time = 0  # counts measurements
         self.regime = 0
         """Number of link changes detected."""
-        self.path: PathEstimate | None = None
+        self.path: PathEstimate | None = None  # the operating system's figures of the TCP connections
 
     @property
     def knows_link(self) -> bool:

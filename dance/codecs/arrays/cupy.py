@@ -2,7 +2,8 @@
 
 The adapter gives the compiled core an array's `Memory`: address, number of elements, ordinal of the GPU,
 owner, and the number of its dtype. A payload is the uint8 array of a packet, and ``label`` names the argument
-in errors.
+in errors. `check_cuda` raises if this build or machine cannot use CUDA, and `saturate` clips an array in
+place to the finite range of its dtype.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ class CupyKind(Kind):
         self._convert = convert
 
     def __reduce__(self) -> tuple[Any, ...]:
+        # A module cannot be pickled, so `of_library` imports it by name and calls the constructor.
         return of_library, (CupyKind, "cupy", self._convert)
 
     def _view(self, x: Array) -> Array:
@@ -66,6 +68,7 @@ class CupyKind(Kind):
         return int(x.data.ptr), int(x.size), int(x.device.id), x, dtype
 
     def payload(self, payload: Array, label: str) -> Memory:
+        """Returns the `Memory` of a payload; bytes have no dtype number, so that entry is 0."""
         check_cuda(label)
         payload = self._view(payload)
         if payload.dtype != UINT8 or not payload.flags.c_contiguous:

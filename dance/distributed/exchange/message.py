@@ -48,7 +48,10 @@ class Expected:
     device: torch.device | str | None = None
 
     def drains(self, payload_nbytes: int) -> bool:
-        """Returns whether to receive and drop a rejected payload, so that its sender is not blocked."""
+        """Returns whether to receive and drop a rejected payload, so that its sender is not blocked.
+
+        That is done unless the payload is much larger than the expected tensor.
+        """
         return should_drain(payload_nbytes, math.prod(self.shape))
 
     def check(self, header: Header) -> None:
@@ -120,6 +123,7 @@ def make_received(expect: Expected, packet: Packet) -> Message:
         device = torch.device(expect.device)
         if device.type == "cuda" and device.index is None:
             device = torch.device("cuda", torch.cuda.current_device())
+        # `coding_device` is the CPU if the codecs cannot run on ``device``.
         packet = move_packet(packet, coding_device(device))
     return Message(source=expect.source, target=expect.target, kind=expect.kind, packet=packet)
 

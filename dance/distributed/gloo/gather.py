@@ -5,6 +5,11 @@ every pair of ranks, so that a rank need not know how much the others send to ea
 
 A *span* is a range of elements, and a *chunk* is a span that is sent as one packet. The *stager* moves
 packets between a GPU and the messages.
+
+A request has a ``source`` only in a broadcast, and ``send_spans`` and ``recv_spans``, by rank, only in an
+all-to-all or an exchange with neighbours. ``call.wire`` is this rank's end of the group, and its *arena* is
+the reused memory of messages. Once ``call.flag_nonfinite`` sees that the buffer has met a NaN or infinity,
+all further headers tell the peers so.
 """
 
 from __future__ import annotations
@@ -71,18 +76,20 @@ class Gather:
         return self._request.recv_spans
 
     def _plan_transfers(self) -> list[_Transfer]:
+        """Returns what this rank sends to whom; nothing at the receivers of a broadcast."""
         codec = self._buffer.codec
         peers = self._call.wire.peers
         if self._is_all_to_all:
             return [_Transfer(chunks(codec, self._request.send_spans[peer]), [peer]) for peer in peers]
         spans = chunks(codec, (0, self._buffer.values.numel()))
-        if self._local_span is not None:
+        if self._local_span is not None:  # an all-gather, or the source of a broadcast
             return [_Transfer(spans, peers)]
-        if self._request.send_spans:
+        if self._request.send_spans:  # an exchange with neighbours
             return [_Transfer(spans, list(self._request.send_spans))]
         return []
 
     def run(self) -> None:
+        """Sends and receives all windows; an all-to-all then copies this rank's own part exactly."""
         self._call.run(self._run_windows, [self._buffer])
         if self._is_all_to_all:
             start, stop = self._request.send_spans[self._call.wire.rank]
@@ -98,17 +105,19 @@ class Gather:
             self._scan_input()
         for first in range(0, num_chunks, window_size):
             if first > 0:
-                self._call.next_window()
+                self._call.next_window()  # waits for all messages of the previous one
             self._window = range(first, min(first + window_size, num_chunks))
             self._start_window()
             if first == 0:
+                # Error feedback with a momentum advances its velocity once, before the first encode.
                 self._buffer.correct_momentum()
             self._send_window()
 
     def _count_chunks_per_window(self) -> int:
+        """Returns how many chunks of every sender fit into the memory of a window."""
         num_senders = 1 if self._request.source is not None else max(1, len(self._call.wire.peers))
-        row_nbytes = num_senders * self._find_layout((0, CHUNK_NUMEL)).arena_nbytes
-        return max(1, min(MAX_MESSAGES, WINDOW_NBYTES // row_nbytes))
+        nbytes_per_chunk = num_senders * self._find_layout((0, CHUNK_NUMEL)).arena_nbytes
+        return max(1, min(MAX_MESSAGES, WINDOW_NBYTES // nbytes_per_chunk))
 
     def _scan_input(self) -> None:
         """Flags a non-finite input in advance, for the peers whose part ends in an earlier window."""
@@ -118,6 +127,7 @@ class Gather:
         self._call.flag_nonfinite(self._buffer)
 
     def _start_window(self) -> None:
+        """Starts to receive the window's messages, each of which is passed to `_accept`."""
         for source, spans in self._incoming.items():
             for index, span in enumerate(spans[self._window.start : self._window.stop]):
                 self._call.receiver.expect(source, _ONLY_PHASE, index, self._find_layout(span))
@@ -151,12 +161,14 @@ class Gather:
         [packet] = self._stager.make_packets(message)
         self._buffer.encode(span, packet)
         [host_packet] = self._stager.download([packet], message)
-        self._buffer.read_kernel_report(span, host_packet)
+        self._buffer.read_kernel_report(span, host_packet)  # notes a non-finite element that a GPU found
         self._call.flag_nonfinite(self._buffer)
         return _EncodedChunk(index, transfer, span, message, packet)
 
     def _send(self, chunk: _EncodedChunk) -> None:
-        is_only = self._involves_all_ranks and len(chunk.transfer.spans) == 1  # `probe` times all messages
+        # A peer's only message may go in one piece with its header, which saves a round trip but cannot be
+        # timed. Exchanges with neighbours never do that, because `probe` measures links with them.
+        is_only = self._involves_all_ranks and len(chunk.transfer.spans) == 1
         self._call.sender.send(
             chunk.message, chunk.transfer.targets, _ONLY_PHASE, chunk.index, is_only=is_only
         )
@@ -178,6 +190,7 @@ class Gather:
         return span[0] + shift, span[1] + shift
 
     def _accept(self, message: Incoming) -> None:
+        """Decodes a received chunk into the output; a packet that failed its checks is None."""
         [packet] = message.packets
         if packet is not None:
             output_span = self._incoming[message.source][self._window[message.index]]

@@ -19,7 +19,7 @@ NO_ROUTE = (
 )
 _VARIABLE = "GLOO_SOCKET_IFNAME"
 _GET_ADDRESS = 0x8915  # SIOCGIFADDR
-_chosen: str | None = None  # the value of the variable, unless the user has set it
+_chosen: str | None = None  # what this module has put into the variable; any other value is the user's
 
 
 def choose_interface(addresses: Iterable[str]) -> None:
@@ -44,7 +44,7 @@ def _find_local_address(member_addresses: list[str]) -> str | None:
     """Returns the address from which this machine reaches the members; None if all are on it."""
     routed_addresses = [address for address in member_addresses if not is_loopback(address)]
     for address in routed_addresses:
-        source = address_towards(address, 1)
+        source = address_towards(address, port=1)  # any port will do
         if source != address:  # that member is on another machine
             return source
     # A member at a loopback address is on the machine of the store, which need not be this one.
@@ -70,11 +70,12 @@ def agree_on_interface(store: Store, rank: int, world_size: int) -> None:
 
 
 def _interface_of(address: str) -> str | None:
+    """Returns the name of the interface with the IPv4 ``address``, if there is one."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with suppress(OSError):  # it has no IPv4 address
                 ifreq = fcntl.ioctl(probe, _GET_ADDRESS, struct.pack("256s", name.encode()))
-                if socket.inet_ntoa(ifreq[20:24]) == address:
+                if socket.inet_ntoa(ifreq[20:24]) == address:  # the address field of a struct ifreq
                     return name
     return None
 

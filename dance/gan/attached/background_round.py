@@ -30,13 +30,14 @@ class BackgroundRound:
         device = averager.shared_state.weights.device
         self._start_weights = weights.flatten(averager.models.trained_parameters(), device)
         self._start_statistics = weights.flatten(averager.get_statistics(), device)
-        # `warnings.catch_warnings` is not thread-safe, so this filter stays.
+        # `sync` warns if compression leaves a part of the change unsent, but the next round sends that.
+        # The filter is permanent, because `warnings.catch_warnings` is not thread-safe.
         warnings.filterwarnings("ignore", RESIDUAL_WARNING, module=__name__)
         self.future = _run_in_thread(averager.local_sgd.sync, device)
 
     def wait(self) -> None:
         """Blocks until the round has ended, and raises its error if it has failed."""
-        with self._averager.record_round():
+        with self._averager.record_round():  # notes the wait, and the round's codec and ranks
             self.future.result()
 
     @contextmanager

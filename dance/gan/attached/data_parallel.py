@@ -9,7 +9,12 @@ With ``extra_steps`` a round runs in the background, while the site trains on ba
 steps of the epoch. A site's pace is the number of batches that it trains on per counted step.
 
 The first rounds also take two measurements for the log: the skew, which says how much the sites' data differ,
-and the traffic that the model parallel layout would have.
+and the traffic that the model parallel layout would have. The skew is computed from sketches, which are short
+summaries of the change of each site's networks.
+
+``sectors`` divides the generator's noise among the sites in proportion to their weights; a script draws from
+its site's sector with ``gan.randn``. A row's ``digest_or_wait_ms`` is a hash of the rank's random state in
+the first round of an epoch, and later the total time that it has waited.
 """
 
 from __future__ import annotations
@@ -45,7 +50,8 @@ class Worker(Role):
     """A rank of the data parallel layout. The loop calls `begin_epoch`, and `advance` before every batch.
 
     ``members`` tracks the live ranks of a fault-tolerant run, which a restarted rank can join. Such a rank
-    skips its epochs up to ``run_epoch``, the epoch that the others are in.
+    skips its epochs up to ``run_epoch``, the epoch that the others are in, and ``is_behind_run`` until then.
+    Without ``members`` the group is fixed.
     """
 
     def __init__(
@@ -91,7 +97,7 @@ class Worker(Role):
             generators, discriminators, options.codecs
         )
 
-        if self._averager.local_sgd.round > 0:
+        if self._averager.local_sgd.round > 0:  # it has taken over the state of a run in progress
             self._join_running_peers()
 
     def _join_running_peers(self) -> None:
@@ -132,6 +138,7 @@ class Worker(Role):
         self._only_site = None
         if len(sites) == 1 and self._averager.has_fixed_group:
             self._only_site = sites[0]
+        # A single site has nothing to average, so its rounds leave out the networks' weights.
         self._averager.include_weights(self._only_site is None)
         epoch_length = max(row.until_step - row.step for row in rows.values())
         self._until_step = self.progress.step + epoch_length
@@ -159,6 +166,7 @@ class Worker(Role):
             digest_or_wait_ms=advice.hash_random_state(),
         )
         rows = self._exchange_rows(row)
+        # This is the fraction of the ranks that have sent a row, whether their own or another's.
         sender_fraction = float(self._shared_state.read_sender_fraction())
         num_senders = round(len(self._averager.nodes) * sender_fraction)
         if len(rows) < num_senders:
@@ -333,6 +341,7 @@ class Worker(Role):
         """Logs the bytes per step of both layouts at rank 0, after the first round that covers any steps."""
         if self._traffic_meter is None or num_steps <= 0:
             return
+        # In the model parallel layout, sites exchange discriminators (gossip), and call rank 0's generator.
         gossip_nbytes = self._traffic_meter.estimate_gossip_nbytes(len(_list_sites(rows)))
         generator_nbytes = max(row.model_parallel_nbytes for row in rows.values())
         self._traffic_meter.close()

@@ -84,7 +84,7 @@ class Links:
         self._device = torch.device(device)
         self.node = node
         self.codecs = codecs
-        self.traffic = Traffic()
+        self.traffic = Traffic()  # counts by node and kind; all messages here count under the kind ""
         self.wait_s = 0.0
         self._progress = progress
         self._meters = Meters()
@@ -193,7 +193,7 @@ class Links:
 
     def stats(self, nodes: tuple[int, ...]) -> RankStats:
         """Returns this rank's traffic and codecs, together with ``nodes``, the ranks that take part."""
-        traffic = self.traffic.of()
+        traffic = self.traffic.of()  # the sum of all counts
         links = {}
         for peer, codecs in sorted(self._last_codecs.items()):
             estimate = self._estimates.get(peer)
@@ -222,6 +222,7 @@ class Links:
             structure, part_tensors = trees.split(part.value)
             structures.append(structure)
             for tensor in part_tensors:
+                # A "sample" with spatial dimensions gets the kind "image".
                 leaves.append((tensor, tensors.refine_kind(tensor, part.kind)))
                 raw_nbytes += tensor.numel() * tensor.element_size()
         entries, payloads = self._encode_tensors(peer, leaves, is_gossip)
@@ -259,13 +260,16 @@ class Links:
         codecs = {kind: self.choose_codec(kind, numel, [peer]) for kind, numel in numels.items() if kind}
         outgoing_tensors = []
         for index, (tensor, kind) in enumerate(leaves):
-            seed = derive_seed(0, self._progress.step, self.node, f"{peer} {index}", kind)
+            seed = derive_seed(
+                run_seed=0, step=self._progress.step, sender=self.node, key=f"{peer} {index}", phase=kind
+            )
             outgoing_tensors.append(tensors.Outgoing(tensor, kind, codecs.get(kind), seed))
         entries: list[_Entry] = []
         payloads = []
         for header, payload in tensors.to_bytes(outgoing_tensors):
             if self._device.type == "cpu" and not is_gossip:
-                # This rank has no accelerator, so the CPU was no choice. The receiver uses its own device.
+                # "on_cpu" keeps a tensor off the receiver's accelerator. This rank has all its tensors on
+                # the CPU, so their place says nothing about where the script wants them.
                 header["on_cpu"] = False
             entries.append({**header, "nbytes": len(payload)})
             payloads.append(payload)

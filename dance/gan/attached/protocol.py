@@ -188,7 +188,8 @@ class EpochPlan:
 
     until_step: int  # the epoch lasts at least so long
     max_weight: float  # of the sites that take part
-    weights: dict[int, float]  # of all sites so far, so that the loss of one moves no sector of the noise
+    # The sites divide the generator's noise by these weights. Lost sites stay, so that no part moves.
+    weights: dict[int, float]
     resume_at: tuple[int, int] | None = None  # epoch and step, if the ranks have resumed from different ones
 
 
@@ -369,7 +370,7 @@ def _check_modes(modes: CallModes, size: GeneratorSize) -> None:
     """Raises ValueError if ``modes`` do not fit the generator, or name an unknown dtype."""
     if len(modes.training) != size.modules or len(modes.requires_grad) != size.parameters:
         raise ValueError(f"expected a generator of {size.modules} modules and {size.parameters} parameters")
-    _check_indices([index for index, _, _ in modes.attributes], size.modules)
+    _check_indices([module_index for module_index, _name, _value in modes.attributes], size.modules)
     if modes.autocast_dtype is not None and modes.autocast_dtype not in DTYPES:
         raise ValueError(f"an unknown dtype, {modes.autocast_dtype!r}")
 

@@ -75,7 +75,8 @@ class Sectors:
         """Returns a generator that follows the script's seed, and differs between ranks with equal seeds."""
         device = "cpu" if source is None else source.device
         seed = int(torch.randint(_SEED_LIMIT, (), generator=source, device=device))
-        return torch.Generator("cpu").manual_seed(derive_seed(seed, 0, self.rank, "noise", "sector"))
+        rank_seed = derive_seed(seed, step=0, sender=self.rank, key="noise", phase="sector")
+        return torch.Generator("cpu").manual_seed(rank_seed)
 
     def _move_into_sector(self, rows: Tensor) -> None:
         """Moves each row of standard normal noise into this rank's sector, in place.

@@ -26,7 +26,7 @@ def flatten(tensors: Sequence[Tensor], device: torch.device | None = None) -> Te
 
 
 def assign(tensors: Sequence[Tensor], vector: Tensor) -> None:
-    """Copies ``vector`` into ``tensors``, unseen by autograd, as a graph may outlast a batch."""
+    """Copies ``vector`` into ``tensors``, unseen by autograd, so that a graph that uses them stays valid."""
     for tensor, part in _pair_with_parts(tensors, vector):
         tensor.data.copy_(part.view(tensor.shape))
 

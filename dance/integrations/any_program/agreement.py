@@ -76,7 +76,7 @@ def _is_connected(group: dist.ProcessGroup) -> bool:
     """Returns whether all ranks must have made ``group`` by now. NCCL may connect in its first call."""
     if has_gloo(group):
         return os.environ.get("TORCH_GLOO_LAZY_INIT", "0") == "0"
-    return group is dist.group.WORLD and count_collectives() > 0
+    return group is dist.group.WORLD and count_collectives() > 0  # counts only those of the default group
 
 
 def _find_silent_peers(group: dist.ProcessGroup, peers: list[int]) -> list[int]:

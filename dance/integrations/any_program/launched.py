@@ -26,6 +26,7 @@ def install(*, sums: str, pairs: str, copies: str, always: bool, notice: str | N
 
     def become_rank(group: dist.ProcessGroup) -> None:
         """Arranges for the summary when this process makes its default group, which is its first."""
+        # While the default group is being made, torch does not count as initialized yet.
         if os.getpid() in rank_pids or dist.is_initialized():
             return
         rank_pids.add(os.getpid())
@@ -33,7 +34,7 @@ def install(*, sums: str, pairs: str, copies: str, always: bool, notice: str | N
             with suppress(OSError):
                 os.unlink(notice)
         rank = group.rank()
-        if os.environ.get("LOCAL_RANK", str(rank)) == "0" or rank == 0:
+        if os.environ.get("LOCAL_RANK", str(rank)) == "0" or rank == 0:  # one summary per machine
             # Unlike atexit, this also runs in the children that multiprocessing has forked.
             multiprocessing.util.Finalize(None, _print_summary, (compression, rank), exitpriority=0)
 
