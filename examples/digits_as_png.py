@@ -29,6 +29,7 @@ def main() -> None:
         for index in indices:
             folder = arguments.folder / name / str(digits.target[index])
             folder.mkdir(parents=True, exist_ok=True)
+            # The digits have grey levels from 0 to 16.
             pixels = np.round(digits.images[index] * (255 / 16)).astype(np.uint8)
             Image.fromarray(pixels).save(folder / f"{index:04}.png")
         print(f"{arguments.folder / name}: {len(indices)} images")

@@ -29,6 +29,7 @@ class Model(lightning.LightningModule):
     def configure_optimizers(self) -> list[torch.optim.Optimizer]:
         g_optimizer = torch.optim.Adam(self.generator.parameters(), 1e-3, (0.5, 0.999))
         d_optimizer = torch.optim.Adam(self.discriminator.parameters(), 4e-3, (0.5, 0.999))
+        # Every site trains the whole GAN; the iterator of `gan.batches` averages them every few steps.
         self.gan = dance.gan.attach(
             self.generator, self.discriminator, g_optimizer, d_optimizer, layout="data-parallel"
         )
@@ -39,6 +40,8 @@ class Model(lightning.LightningModule):
 
     def training_step(self, real: torch.Tensor) -> None:
         g_optimizer, d_optimizer = self.optimizers()
+        # Each site draws from its own part of the normal distribution, which the generator learns to map to
+        # that site's data. Together the parts make up `torch.randn`.
         fake = self.generator(self.gan.randn(len(real), 4, device=self.device))
         d_losses = softplus(-self.discriminator(real)) + softplus(self.discriminator(fake.detach()))
         d_optimizer.zero_grad()

@@ -38,6 +38,8 @@ args = TrainingArguments(
 )
 trainer = Trainer(model=model, args=args, train_dataset=data)
 if not options.ddp:
+    # Updates travel at 1 bit per weight and are applied one step later, while training goes on. `scale_lr`
+    # multiplies the learning rate by the square root of the number of ranks.
     dance.integrations.attach(trainer, every=5, delay=1, codec="eden:bits=1", scale_lr=True)  # added
 seconds = trainer.train().metrics["train_runtime"]
 trainer.save_model()

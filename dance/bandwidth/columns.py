@@ -153,7 +153,10 @@ def _score_time_name(name: str) -> int:
 
 
 def _parse_rate_unit(name: str) -> float | None:
-    """Returns the Mbit/s of the unit at the end of a column's name, None without a unit of a rate."""
+    """Returns the Mbit/s of the unit at the end of a column's name, None without a unit of a rate.
+
+    Raises ValueError for a unit that may mean bits or bytes, or that is a size, such as MB.
+    """
     name = name.strip()
     bracket = re.search(r"[(\[]([^()\[\]]*)[)\]]$", name)  # as in 'rate (MB/s)' or 'rate [kbps]'
     if bracket is not None:

@@ -72,7 +72,7 @@ class Numbers:
             if number_pattern.fullmatch(text):
                 text = re.sub(separator, "", text).replace(mark, ".")
             try:
-                values[index] = float(text)  # inf and nan are reported later
+                values[index] = float(text)  # also accepts inf and nan
             except ValueError:
                 raise CellError(index) from None
         return values

@@ -2,11 +2,14 @@
 
 A `Kind` is the adapter of an array library (NumPy, torch, CuPy). A spec holds a codec's parameters in the
 form of the header and of the compiled core, `_native`. A device is `CPU` or the ordinal of a GPU, and an
-integer dtype is a position in `DTYPES`.
+integer dtype is a position in `DTYPES`. A `Memory` is the tuple (address, number of elements, device, owning
+array, dtype), which ``kind.payload(array, label)`` returns; the label names the array in errors. A `Layout`
+is the tuple (spec, largest payload in bytes, whether that size is fixed).
 
 On a GPU an encode only enqueues a kernel. That kernel later writes its flags, two integers in GPU memory: the
 index of the first non-finite element, and the size of the result. Reading them waits for the kernel, so a
-packet puts that off until they are needed.
+packet puts that off until they are needed. If all elements are finite, that index is `NO_INDEX` in the flags,
+and `ALL_FINITE` on the host.
 
 Members of `Packet` with an underscore are shared by the modules of `dance.codecs`; accessors would slow every
 call down. Other packages use the functions at the end of this file.
@@ -118,6 +121,7 @@ class Packet:
         if self._device != CPU:
             host_payload = self._to_host()
             host_address = _native.address(host_payload)
+        # From this size on the core works in parallel, by default with as many threads as torch.
         if self.numel >= self.codec.parallel_numel:
             _native.sync_threads_with_torch(self.numel)
         _native.indices(
@@ -246,7 +250,7 @@ class Packet:
             host_address, _, _, _, _ = memory
 
         dtype = DTYPES.index(fields.dtype)
-        if fields.numel >= codec.parallel_numel:
+        if fields.numel >= codec.parallel_numel:  # large enough to be checked by several threads
             _native.sync_threads_with_torch(fields.numel)
         _native.payload_check(fields.raw, host_address, nbytes)
         if isinstance(codec, Lossless):
@@ -328,7 +332,7 @@ class Packet:
             return
         if type(kind) is type(self._kind):
             kind.follow(stream, self._stream, self._payload)
-        else:
+        else:  # the streams are of different libraries, so the host waits instead
             self._wait_for_encode()
 
     def _wait_for_encode(self) -> None:

@@ -5,7 +5,7 @@ state = dance.ddp.attach(ddp_model, codec="auto")
 
 from dance.errors import needed_by
 
-with needed_by(__name__):
+with needed_by(__name__):  # adds an install hint to the error if a package is missing
     from dance.ddp.hook import attach, compress_hook
     from dance.ddp.powersgd_settings import PowerSGD
     from dance.ddp.snapshot import reshard

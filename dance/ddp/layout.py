@@ -96,7 +96,8 @@ class Layout:
             for held_bucket in held_buckets:
                 held_bucket.future.set_result(held_bucket.buffer)
 
-        reorder_future = run_after(reductions, reorder, held_buckets[0].buffer)
+        # Any buffer will do as the result: it gives the future its device.
+        reorder_future = run_after(reductions, reorder, result=held_buckets[0].buffer)
         reorder_future.add_done_callback(complete)
 
     def abandon(self) -> None:

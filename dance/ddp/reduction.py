@@ -6,6 +6,9 @@ and ``batch.put_back`` stores them. A residual is the error that compression lef
 
 PowerSGD sends a matrix as two thin factors. The left ones travel at once, the right ones of all buckets after
 the last bucket (`LowRank.finish`).
+
+``bucket.parts(purpose, settings, choose)`` asks ``choose(name, shape)`` for the method of each parameter,
+which becomes ``part.codec``. Its first two arguments only identify the result in a cache.
 """
 
 from __future__ import annotations
@@ -72,7 +75,7 @@ def _reduce_encoded(state: CompressionState, batch: Batch, parts: Sequence[Codec
         call_parts = [part for part in parts if state.keeps_residual(part.codec) is with_feedback]
         if call_parts:
             futures.append(_start_all_reduce(state, batch, call_parts, with_feedback))
-    state.calls.extend(futures)
+    state.calls.extend(futures)  # the state waits for these before it undoes a failed step
     return futures
 
 
@@ -98,8 +101,9 @@ def _start_all_reduce(
         seed=state.seed,
         nonfinite="zero",  # `store_results` turns such gradients into NaN, at all ranks
         hierarchical=state.hierarchical,
+        # Sums are encoded again for their way back, which saves bytes; the residuals keep that error.
         two_hops=with_feedback,
-        window_nbytes=_WINDOW_NBYTES,
+        window_nbytes=_WINDOW_NBYTES,  # a larger call is sent in several pieces, one after another
     )
     work = submit_bucket(request, state.module.group, state.sites)
 
@@ -110,7 +114,7 @@ def _start_all_reduce(
             batch.put_back(part, grads)
 
     future = work.get_future()
-    future.add_done_callback(lambda _: state.count(work))  # failed calls too
+    future.add_done_callback(lambda _: state.count(work))  # adds to the statistics, also after a failure
     first_grad = grads_by_part[0][0]  # any gradient will do: it gives the future its device
     return run_after([future], store_results, first_grad)
 
@@ -120,7 +124,7 @@ def _choose_low_rank_method(
 ) -> _LowRankMethod:
     """Returns how the gradient of a parameter is sent in a step with PowerSGD."""
     codec = state.codec_of(name, len(shape))
-    if codec != UNCOMPRESSED:  # a rule names this parameter
+    if codec != UNCOMPRESSED:  # the user's rules give this parameter a codec of its own
         return codec
     if settings.rank_of(shape) == 0:  # a vector, or a matrix whose factors would save too little
         return _BesideFactors()
@@ -165,7 +169,8 @@ def _reduce_low_rank(state: CompressionState, batch: Batch, settings: PowerSGD) 
     future = low_rank.start(matrices, dense_grads)
 
     all_grads = [stack.gradient for stack in matrices] + dense_grads
-    futures.append(run_after([future], store_results, all_grads[0]))
+    futures.append(run_after([future], store_results, result=all_grads[0]))
+    # The statistics compare PowerSGD's bytes with an uncompressed all-reduce of these elements.
     state.count_factored(sum(grad.numel() for grad in all_grads), format_dtype(all_grads[0].dtype))
     return futures
 
@@ -189,6 +194,7 @@ def _add_old_residuals(state: CompressionState, batch: Batch, part: BucketPart[_
         if state.residuals.has_residual(name):
             grad = batch.get_grad(position)
             residual = state.residual(name, grad)
-            add_keeping_rounding_error(grad, residual.view(-1), dist.get_world_size(state.module.group))
+            # Residuals stem from gradients that were divided by the world size, which this one is not yet.
+            add_keeping_rounding_error(grad, residual.view(-1), scale=dist.get_world_size(state.module.group))
             if is_used_up(residual, grad.dtype):
                 state.residuals.mark_empty(name)

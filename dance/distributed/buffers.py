@@ -1,7 +1,8 @@
 """Buffers: they supply the spans of a call's input, encode them with their residuals, and take the sums.
 
 A *span* is a range (start, stop) of a vector's elements, and a *packet* is an encoded span. With error
-feedback, the *residual* holds the error of earlier encodes, and is added to the next input.
+feedback, the *residual* holds the error of earlier encodes, and is added to the next input. With momentum it
+also has a *velocity*, a decaying sum of the inputs (Lin et al. 2018).
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class EncodeBuffer:
     gathers: ClassVar[bool] = False  # whether the vectors of all ranks go to `store_gathered`, not added up
 
     def __post_init__(self) -> None:
-        self.dtype = _DTYPES.get(self.values.dtype, -1)  # others are sent directly
+        self.dtype = _DTYPES.get(self.values.dtype, -1)  # -1: no codec takes this dtype
 
     @property
     def is_streamed(self) -> bool:
@@ -61,7 +62,10 @@ class EncodeBuffer:
         return type(self).read is not EncodeBuffer.read
 
     def wrap_share(self, share: EncodeBuffer) -> EncodeBuffer:
-        """Returns the buffer to send for ``share``, a part of this one that a wrapping transport has made."""
+        """Returns the buffer to send for ``share``, a part of this one in a hierarchical all-reduce.
+
+        A subclass may send something else in its place, such as low-rank factors.
+        """
         return share
 
     def read(self, span: Span) -> torch.Tensor:
@@ -121,10 +125,14 @@ class EncodeBuffer:
     def store_residual(self, span: Span, residual: torch.Tensor, sent: Packet | None) -> None:
         """Takes the updated residual of ``span``. ``sent``: the packet, unless it holds a sum."""
         if self.residual is not None and sent is not None:
+            # Masking clears the velocity of the elements that were sent; None stands for the whole span.
             self.residual.mask_momentum(span, sent if isinstance(sent.codec, SPARSE) else None)
 
     def correct_momentum(self) -> None:
-        """Corrects momentum, before the first encode."""
+        """With momentum, adds the decayed velocity to the residual, and then the input to that velocity.
+
+        Call it before the first encode.
+        """
         if self.residual is not None:
             self.residual.correct_momentum(self.values)
 
@@ -149,6 +157,7 @@ class EncodeBuffer:
 
     def keeps_all_bits(self) -> bool:
         """Returns whether a packet decodes to exactly its input, NaN and infinity included."""
+        # The residual of an empty span shows whether there is error feedback, also in a subclass.
         return type(self.codec) is Lossless and not self.is_streamed and self.get_residual((0, 0)) is None
 
     def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
@@ -225,7 +234,7 @@ class ScatteredBuffer(EncodeBuffer):
         return self.pieces.gather(span)
 
     def get_output(self, span: Span) -> torch.Tensor:
-        return self.pieces.gather(span, read=False)
+        return self.pieces.gather(span, read=False)  # a view if possible, else uninitialised memory
 
     def store(self, span: Span, result: torch.Tensor) -> None:
         self.pieces.scatter(span, result)

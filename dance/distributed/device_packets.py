@@ -28,6 +28,7 @@ def coding_device(device: torch.device) -> torch.device:
 
 def find_kernel_problem(device: torch.device) -> str:
     """Returns why no kernel runs on the GPU ``device``, or an empty string."""
+    # A launch is tried only if this build and this machine can use CUDA at all.
     return _native.cuda_problem() or _try_launch(device)
 
 
@@ -59,7 +60,7 @@ class PacketDownload:
             order_after_encode(packet)
             devices.add(payload.device)
             self._payloads[index] = start_download(payload)
-            flags = kernel_flags(packet)
+            flags = kernel_flags(packet)  # where the encode reports a non-finite input
             if flags is not None:
                 self._flags[index] = start_download(flags)
         self._events = [record_event(device) for device in devices]

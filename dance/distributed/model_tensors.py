@@ -1,4 +1,9 @@
-"""The tensors of a model that ranks train independently, synchronized across ranks before the first step."""
+"""The tensors of a model that ranks train independently, synchronized across ranks before the first step.
+
+`Pieces` treats several tensors as one vector, whose *spans* (start, stop) it reads with ``gather`` and writes
+with ``scatter``. A *site* is a set of ranks with fast links. Traffic between sites is divided into *lanes*,
+each of which one rank per site serves.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +119,8 @@ class ModelTensors:
         torch_group = process_group(group)
         site_place = find_site_place(group, self.device) if hierarchical else None
         gather = GroupGather(torch_group, self.device)
-        check_layouts(self.caller, gather_settings(self._describe_layout(), gather) or [])
+        layouts = gather_settings(self._describe_layout(), gather)  # None if they are equal at all ranks
+        check_layouts(self.caller, layouts or [])
         rank = dist.get_rank(torch_group)
         world = dist.get_world_size(torch_group)
         if world == 1:

@@ -6,7 +6,9 @@ send, it is the error of re-encoding the sum. So the sum of all residuals is exa
 sum that is still unsent, and another algorithm, codec, grouping or world size does not change that.
 
 The `ErrorFeedback` stores a *residual* for each key, and with momentum also a *velocity*. It saves their
-values before a step, so that the step can be undone if it was a *spike*: far larger than usual.
+values before a step, so that the step can be undone if it was a *spike*: far larger than usual. If ``drops``
+is true, it saves nothing, and undoes a step by clearing the residuals. A key is marked *empty* while its
+residual is known to be zero. A `Bundle` is the tensors of a call that share a codec, with their keys.
 """
 
 from __future__ import annotations
@@ -51,6 +53,7 @@ class CallFeedback:
     def begin(self, bundles: Sequence[Bundle], in_order: bool) -> list[int]:
         """Checks and counts an encoded call before anything is sent; returns the step of each bundle.
 
+        A step is the number of earlier encodes of a key, which ``count_all`` raises by one.
         ``in_order``: the call runs after the earlier ones of the group's thread anyway.
         """
         if not in_order:
@@ -97,7 +100,9 @@ class Residual:
             self.velocity = _join_arrays(feedback, "velocity", keys, shapes, device)
             velocity = self.velocity
 
-        # Keep the state from before the step for `drop_spike`. Arrays that were just replaced save a copy.
+        # Keep the state from before the step for `drop_spike`. If the residuals have just moved into a new
+        # vector, their old arrays still hold that state: `save_former` returns whether the feedback keeps
+        # those instead of a copy. `save` returns its copies, or None where it has none of the whole vector.
         self._replaced_arrays: list[torch.Tensor] = []
         if not self.momentum and feedback.save_former(keys, replaced_arrays):
             self._replaced_arrays = replaced_arrays
@@ -118,9 +123,12 @@ class Residual:
         return part
 
     def correct_momentum(self, x: torch.Tensor) -> None:
-        """Corrects the momentum of ``x`` (Lin et al. 2018), before it is encoded."""
+        """Applies momentum correction (Lin et al. 2018), before ``x`` is encoded.
+
+        The residual gains ``momentum * velocity``, and the velocity becomes ``momentum * velocity + x``.
+        """
         if self.momentum:
-            kind = kind_of(self.values, "residual")
+            kind = kind_of(self.values, "residual")  # the codecs' adapter for torch tensors
             values, velocity = kind.apply_momentum(self.values, self.velocity, self.momentum, x)
             kind.assign(self.values, values)
             kind.assign(self.velocity, velocity)
@@ -143,7 +151,7 @@ class Residual:
         # Per codec, because a coarser one leaves a larger residual.
         key = (self._keys[0], self.values.numel(), codec)
         is_ordinary = spikes.accept_size(key, torch.linalg.vector_norm(change))
-        if not is_ordinary.is_cuda and is_ordinary:
+        if not is_ordinary.is_cuda and is_ordinary:  # reading the flag from a GPU would block
             return
 
         saved_values = self._saved_values
@@ -202,7 +210,7 @@ def check_shapes(feedback: ErrorFeedback, keys: Keys, shapes: Shapes, device: to
     """Raises ValueError if a residual of ``keys`` has another shape."""
     if _find_joined(feedback, "residual", keys, shapes, device) is None:
         for key, shape in zip(keys, shapes, strict=True):
-            feedback.slot("residual", key, shape)
+            feedback.slot("residual", key, shape)  # the lookup checks the shape
 
 
 @dataclass
@@ -241,7 +249,7 @@ def _join_arrays(
     If that replaces all of them, the arrays as they were are appended to ``replaced_arrays``.
     """
     vector = _find_joined(feedback, name, keys, shapes, device)
-    feedback.touch(keys)
+    feedback.touch(keys)  # they no longer count as empty, since the caller may write to the vector
     if vector is not None:
         return vector
     arrays = [feedback.slot(name, key, shape) for key, shape in zip(keys, shapes, strict=True)]
@@ -252,12 +260,12 @@ def _join_arrays(
             )
 
     if all(array is not None and array.device == device for array in arrays):
-        vector = as_vector(arrays)
+        vector = as_vector(arrays)  # None unless they are adjacent in memory
         # A part of a larger vector would keep all of it alive.
         if vector is not None and vector.nbytes < vector.untyped_storage().nbytes():
             vector = None
         if vector is None and replaced_arrays is not None:
-            feedback.free_spare_copies()
+            feedback.free_spare_copies()  # those saved for the last step do not fit the new grouping
             replaced_arrays.extend(arrays)
     if vector is None:
         vector, arrays = _copy_into_vector(arrays, shapes, getattr(torch, feedback.residual_dtype), device)

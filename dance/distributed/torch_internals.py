@@ -281,5 +281,5 @@ def hide_from_compiler(function: _Function) -> _Function:
     if not hasattr(frames, "set_code_exec_strategy"):  # torch 2.6
         return cast(_Function, torch._disable_dynamo(function))  # type: ignore[attr-defined]
     skip = frames._FrameAction.SKIP
-    frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
+    frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))  # callees too
     return function

@@ -5,6 +5,10 @@ compressed gradients. With ``members``, independently started processes (*nodes*
 leave or join. *Extra steps* are uncounted optimizer steps that a rank takes while an average of local SGD is
 late. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its first
 argument.
+
+``run.states`` has an entry for each attached model. To *sync* is to average the ranks' models now.
+``sync_if_all`` first finds out whether all ranks make the same call, whereas ``sync_unless_emergency`` relies
+on that. In an *emergency*, after an exception or a signal, the other ranks may be at other steps or gone.
 """
 
 from __future__ import annotations
@@ -38,7 +42,8 @@ from dance.integrations.run import Run
 
 def install(accelerator: Accelerator, run: Run) -> None:
     """Attaches to the models and optimizers that ``accelerator`` has prepared, and will prepare."""
-    if not set_up_accelerator(accelerator, run):
+    has_peers = set_up_accelerator(accelerator, run)
+    if not has_peers:
         return
 
     def add_model(model: torch.nn.Module) -> None:
@@ -49,6 +54,7 @@ def install(accelerator: Accelerator, run: Run) -> None:
 
     step_tracker = StepTracker(accelerator, run)
     _add_prepared_models(accelerator, run)
+    # This keeps `prepare` from broadcasting models and, under local SGD, from averaging their gradients.
     preparation = Preparation(accelerator, run, add_model)
     _Checkpointing(accelerator, run)  # like `Loaders` and `Gathers`, it lives on in the methods it replaces
     _follow_schedulers(accelerator, run)
@@ -58,8 +64,9 @@ def install(accelerator: Accelerator, run: Run) -> None:
             "if your loop counts steps, it must leave out those after which the attachment is_late"
         )
     if run.members is None:
-        Loaders(accelerator, run)
+        Loaders(accelerator, run)  # makes every rank read its batches itself
         if run.is_local:
+            # This keeps gathers for bookkeeping off the slow link, and warns of other collectives.
             Gathers(accelerator, run, is_training=lambda: True)
 
     _add_stats_to_logs(accelerator, run)
@@ -116,6 +123,7 @@ def _add_prepared_models(accelerator: Accelerator, run: Run) -> None:
                 vars(ddp)["forward"] = model.forward  # gradients now bypass DDP
             run.add_model(ddp)
         elif is_trained and (run.members is not None or sharded.is_sharded(model)):
+            # This lets a sharded model load whole tensors, and under local SGD separates its replicas.
             sharded.prepare_if_sharded(model, is_local=run.is_local)
             run.add_model(model)
         elif is_trained:
@@ -160,7 +168,7 @@ def _follow_schedulers(accelerator: Accelerator, run: Run) -> None:
 
     def step_on_mean(original: Callable[..., None], metrics: float, *args: object, **kwargs: object) -> None:
         """Steps `ReduceLROnPlateau` with the mean of the ranks' metrics, if all ranks call it."""
-        if run.states and run.averaging.all_ranks_arrive("scheduler.step()", "scheduler"):
+        if run.states and run.averaging.all_ranks_arrive("scheduler.step()", purpose="scheduler"):
             local_metric = torch.as_tensor(metrics, dtype=torch.float64).item()
             metrics = fmean(run.gather(local_metric))
         original(metrics, *args, **kwargs)
@@ -217,7 +225,7 @@ class _Checkpointing:
         self._accelerator = accelerator
         self._run = run
         self._loaded_folder = ""
-        self._saving = Flag()
+        self._saving = Flag()  # true within `with self._saving`
         accelerator.register_load_state_pre_hook(self._before_load)
         accelerator.register_save_state_pre_hook(self._before_save)
         around(accelerator, "load_state")(self._load_state)
@@ -287,7 +295,7 @@ class _Checkpointing:
         return original(model, *args, **kwargs)
 
     def _wait_for_everyone(self, original: Callable[[], None]) -> None:
-        """Averages at a barrier of the program. An emergency save skips the one in `save_state`."""
+        """Averages at a barrier of the program. The barrier in `save_state` is skipped in an emergency."""
         averaging = self._run.averaging
         if not self._saving:
             averaging.sync_unless_emergency("wait_for_everyone()")

@@ -6,6 +6,11 @@ compressed gradients. A *round* is the ``every`` optimizer steps between two ave
 are uncounted optimizer steps that a rank takes while an average of local SGD is late. An *action* is a flag
 of `TrainerControl`, such as ``should_save``. A run is *steered* if the program's own callbacks may set such
 flags, possibly at some ranks only.
+
+Under local SGD ``run.states[0]`` is the model's `LocalSGD`. To *sync* is to average the ranks' models now;
+that is skipped in an *emergency*, after an exception or a signal. Once all ranks have called
+``run.listen()``, ``run.interrupt(reason)`` at any rank makes ``run.poll_interruption()`` return that reason
+at all ranks after the same step.
 """
 
 from __future__ import annotations
@@ -32,7 +37,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
 
     Attributes:
         checkpoint: The folder that training is about to resume from.
-        is_training: False also during an evaluation, in which all gathers are real.
+        is_training: False also during an evaluation, whose gathers must reach all ranks.
         handles_signals: Whether a signal may interrupt the run.
     """
 
@@ -55,6 +60,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         run = self._run
         if run.is_local:
             _check_same_schedule(run, args, state)
+        # This lets a sharded model load whole tensors, and under local SGD separates its replicas.
         sharded.prepare_if_sharded(trainer.model, is_local=run.is_local)
         model = trainer.model if run.is_local else trainer.model_wrapped
         if run.is_local or model not in run.models:
@@ -83,7 +89,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         events_by_rank = self._run.gather(events)
         self._is_steered = any(events_by_rank)
         self._has_log_reader = any("on_log" in rank_events for rank_events in events_by_rank)
-        self._run.restart_watch()
+        self._run.restart_watch()  # that gather must not cause a warning about the program's collectives
 
     def needs_mean_loss(self) -> bool:
         """Returns whether the loss that is logged after this step must be the mean over all ranks."""
@@ -140,7 +146,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         if reason is not None:
             for action in reason.split():  # as `agree_on_actions` has joined them
                 setattr(control, action, True)
-        if self._run.done:
+        if self._run.done:  # it has reached its own limit of steps, or its deadline
             _stop_training(args, control)
         self._agreed_actions = _list_actions(control)
 
@@ -183,7 +189,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
     def sync(self, call: str) -> None:
         """Averages the models at all ranks; ``call`` names the occasion in notices."""
         self._switch_optimizer_to_eval()
-        self._run.averaging.sync_learned(call)
+        self._run.averaging.sync_learned(call)  # skips swapped-in weights, such as a moving average
 
     def _switch_optimizer_to_eval(self) -> None:
         """Lets a schedule-free optimizer put in its weights for evaluation; the next step calls train()."""
@@ -241,6 +247,7 @@ class MembersCallback(DanceCallback):
         """In a new round, sets the trainer and its scheduler to the step at which that round began."""
         trainer = self._trainer
         local = self._run.states[0]
+        # A tuned run (every="auto") has rounds of varying length, so the round does not tell the step.
         if self._round == local.round or self._run.is_tuned:
             return
         self._round = local.round

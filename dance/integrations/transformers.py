@@ -5,6 +5,10 @@ compressed gradients. With ``members``, independently started processes (*nodes*
 leave or join. Ranks have *own data* if their datasets differ; each then reads all of its dataset instead of a
 part. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its first
 argument. The *site* of a rank is the ranks over which its model is sharded.
+
+The ``callback`` reports the trainer's steps to the run. To *sync* is to average the ranks' models now;
+``sync_if_all`` does so only if all ranks make the same call. ``prepare_if_sharded`` lets a sharded model load
+whole tensors, and under local SGD makes each of its replicas a site.
 """
 
 from __future__ import annotations
@@ -49,13 +53,15 @@ def install(trainer: Trainer, run: Run) -> None:
     accelerator = trainer.accelerator
     if accelerator.num_processes > 1 or run.members is not None:
         _check_trainer(trainer, run)
-    if not set_up_accelerator(accelerator, run):
+    has_peers = set_up_accelerator(accelerator, run)
+    if not has_peers:
         return
     if run.members is None:
         callback = DanceCallback(trainer, run)
     else:
         callback = MembersCallback(trainer, run, run.members)
-    Preparation(accelerator, run, lambda model: None)  # the callback adds the model
+    # This keeps Accelerate from broadcasting the model and, under local SGD, from averaging its gradients.
+    Preparation(accelerator, run, on_prepared=lambda model: None)  # the callback adds the model
     trainer.callback_handler.callbacks.insert(1, callback)  # after the one that decides when to save and stop
     after(trainer.callback_handler, "on_train_end", callback.end_run)
     _save_and_resume(trainer, run, callback)
@@ -63,7 +69,7 @@ def install(trainer: Trainer, run: Run) -> None:
     @around(trainer, "train")
     def train(original: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Trains, and after Ctrl-C keeps a following save from waiting for the other ranks."""
-        run.check_optimizer(trainer.optimizer)
+        run.check_optimizer(trainer.optimizer)  # raises or warns if it is sharded over all ranks
         try:
             return original(*args, **kwargs)
         except KeyboardInterrupt:  # it finds the ranks at different steps
@@ -81,6 +87,8 @@ def install(trainer: Trainer, run: Run) -> None:
     if run.members is None:
         _divide_data(trainer, run)
         if run.is_local:
+            # Notes weights that callbacks have swapped in, such as a moving average, so that they are
+            # averaged uncompressed.
             after(trainer.callback_handler, "on_epoch_begin", run.averaging.find_swaps)
             _keep_steps_local(trainer, run, callback)
             _evaluate_together(trainer, run, callback)
@@ -217,7 +225,7 @@ def _evaluate_together(trainer: Trainer, run: Run, callback: DanceCallback) -> N
             return original(*args, **kwargs)
         finally:
             callback.is_training = was_training
-            run.restart_watch()  # these collectives must not cause a warning
+            run.restart_watch()  # the evaluation must not cause a warning about the program's collectives
 
     around(trainer, "evaluate")(evaluate)
     around(trainer, "predict")(evaluate)
@@ -262,7 +270,10 @@ def _log_own_loss(trainer: Trainer, callback: DanceCallback) -> None:
 
 
 def _average_within_site(model: torch.nn.Module, accelerator: Accelerator) -> None:
-    """Keeps the parameters that were added after sharding, such as LoRA's, equal within the site."""
+    """Keeps the parameters that were added after sharding, such as LoRA's, equal within the site.
+
+    `bypass` keeps dance from intercepting these collectives.
+    """
     site = sharded.find_site_group(model)
     assert site is not None
 
@@ -288,6 +299,7 @@ def _stop_together(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
 
     def enable_checkpoint(original: Callable[[], None]) -> None:
         """Asks all ranks to save and stop; outside of training it leaves the signal to transformers."""
+        # The callback sets these flags of `TrainerControl` at all ranks, after the same step.
         if not run.interrupt("should_save should_training_stop"):
             original()
 

@@ -53,7 +53,9 @@ def fit_classifier(
     def average_over_ranks(rows: Tensor, row_codec: str | Codec) -> Tensor:
         """Returns the mean over all ranks; ``rows`` has one row, since this process is one worker."""
         vector = rows[0].clone()
-        bundles = [make_bundle(vector, row_codec, None)]
+        bundles = [make_bundle(vector, row_codec, key=None)]
+        # This blocks, and averages in place. With two hops each rank sums one shard for all, so that its
+        # traffic does not grow with the number of ranks.
         submit(Request(collective="all_reduce", inputs=bundles, op=dist.ReduceOp.AVG, two_hops=True), group)
         return vector
 
@@ -64,9 +66,9 @@ def fit_classifier(
             weight = torch.cat([weight, layer.bias[:, None].float()], 1)
             inputs = torch.cat([inputs, inputs.new_ones(len(inputs), 1)], 1)
         weight = fit_weight(weight, [(inputs, labels.long())], average_over_ranks, steps, codec)
-        weight = weight.to(working_device(weight.device)).contiguous()
+        weight = weight.to(working_device(weight.device)).contiguous()  # to the CPU, unless it is on CUDA
         # Eigenvectors are rounded differently on different machines.
-        with bypass():
+        with bypass():  # dance must not intercept this collective
             dist.broadcast(weight, group=group, group_src=0)
         layer.weight.copy_(weight[:, : layer.in_features])
         if layer.bias is not None:

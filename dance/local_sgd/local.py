@@ -7,6 +7,12 @@ message per H steps instead of one per step, and a codec makes it smaller.
 A *residual* is the part of an update that a codec has not sent yet; it is added to the next update. A *site*
 is a set of ranks that train one model together, or that share fast links. `Rounds` runs the loop. With
 ``members`` a `LocalReplica` wraps it, and recovers from lost nodes.
+
+Among the parts of `Rounds`, ``shared`` holds theta_start and the outer optimizer, and its ``placement`` knows
+the process groups and sites. ``swaps`` detects weights that the program has swapped in, such as a moving
+average. ``emergencies`` detects a save after an exception or a signal, which must not wait for a peer; it
+notes if a ``communicating()`` block is left unfinished. The loop is *idle* if a round has just ended and no
+message is pending. Encoding errors are *folded* if they stay in a rank's weights instead of a residual.
 """
 
 from __future__ import annotations
@@ -244,12 +250,12 @@ class LocalSGD(HasRankState):
                 recovery = replica.enter(members, model, settings, min_nodes=min_nodes, wait_s=wait_s)
                 placement = Placement(model=model, group=recovery.roster.group.process_group)
                 check_shards(model, placement.group)
-            model.record_full_agreement()
+            model.record_full_agreement()  # frozen parameters and buffers are sent only if they change later
 
         shared = SharedModel(placement, options, model.weights())
         checks = Checks(automatic=every == "auto", has_ddp=site_shares_model)
         checks.warn_about_ddp((module for _, module in model.modules()), shared)
-        shared.check_momentum(options.codec)
+        shared.check_momentum(options.codec)  # warns of outer momentum with a sparse codec
 
         schedule = Schedule(
             every=1 if every == "auto" else every,
@@ -262,7 +268,7 @@ class LocalSGD(HasRankState):
             tuner = make_tuner(shared, candidate_codecs, delay, limits, clock)
         self._rounds = make_rounds(schedule, shared, checks, tuner)
         if isinstance(self._rounds, TunedRounds):
-            self._rounds.apply_choice()
+            self._rounds.apply_choice()  # sets the tuner's first interval, delay and codec
 
         self._replica: replica.LocalReplica | None = None
         if recovery is not None:

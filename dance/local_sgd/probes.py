@@ -68,10 +68,10 @@ def _view_probes(params: Mapping[str, torch.Tensor]) -> Iterable[dict[str, torch
     """Returns views of the probes by name, grouped by device and dtype."""
     groups: dict[tuple[torch.device, torch.dtype], dict[str, torch.Tensor]] = {}
     for name, param in params.items():
-        values = get_real_values(param)
+        values = get_real_values(param)  # this rank's shard, with complex numbers as pairs of reals
         if values.is_contiguous():
             values = values.view(-1)
-        while values.dim() > 1:  # otherwise the first row must do
+        while values.dim() > 1:  # only the first row is probed, since flattening would copy all
             values = values[0]
         stride = len(values) // _NUM_PROBES + 1
         group = groups.setdefault((values.device, values.dtype), {})

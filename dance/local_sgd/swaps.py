@@ -4,6 +4,9 @@ Programs swap in a moving average to evaluate it, and often write through ``.dat
 shows. So a few elements, the *probes*, are copied after each step, and compared before an average outside of
 the schedule. Swapped weights are far from the shared ones, and a codec would spoil them. The watcher then
 sets `TrackedModel.is_replaced`, and `realign` averages them uncompressed.
+
+`TrackedModel.loaded` holds the weights that ``load_state_dict`` has loaded since the ranks last compared
+them.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ class SwapWatcher:
         # The weights and `TrackedModel.loaded` after the latest step; no probes while the next is under way.
         self._learned_probes: _Probes | None = None
         self._loaded_weights: Tensors = {}
-        # The weights after the step before that, and as the optimizer then found them.
+        # The weights at both ends of the last gap between two steps; they differ by the program's writes.
         self._between_steps: tuple[_Probes, _Probes | None] | None = None
         # After a swap: the weights from which training can go on with compressed messages.
         self._expected_probes: _Probes | None = None

@@ -165,7 +165,7 @@ def link_uncertainty(send: Send, codec: Codec) -> tuple[float, float]:
     num_bytes = packet_nbytes(codec, send)
     slowest_link = max(estimate_links(send), key=lambda estimate: estimate.predict_s(num_bytes))
     best_case_nbytes = num_bytes
-    if not slowest_link.latency_s:
+    if not slowest_link.latency_s:  # the estimate has not separated latency from rate
         # At best, a larger packet takes no longer than those of the typical size so far.
         best_case_nbytes = min(num_bytes, round(slowest_link.center_bytes))
     return slowest_link.predict_deviation_s(num_bytes), slowest_link.predict_s(best_case_nbytes)

@@ -255,6 +255,12 @@ class Table(ConsensusPolicy):
         return f"Table({subject}, max_error={self._candidates.max_error})"
 
     def _decide(self, send: Send) -> Codec:
+        """Returns the codec for ``send``, and makes it the current one for similar sends.
+
+        Sends are similar if they have the same `decision_key`: the kind and target of a packet, or the
+        *shape* of a collective, which is its settings and its size to within a factor of two. From the
+        counted calls and recorded choices, the base class decides when the ranks exchange measurements.
+        """
         key = decision_key(send)
         current_codec = self._current.get(key)
         if not send.is_collective:

@@ -4,6 +4,9 @@ The model is deterministic. A message starts when both ends are ready (gloo's re
 sender's access link after earlier messages, takes the delays of both links, and arrives over the receiver's
 link after messages that began to arrive earlier. Both links work at once: a message is passed on before it is
 complete.
+
+A link's ``sent_s`` and ``received_s`` return the time at which a transfer ends, given its start and its
+bytes. A *meter* estimates the rate between two nodes from the sizes and durations of their payloads.
 """
 
 from __future__ import annotations
@@ -71,7 +74,11 @@ class SimulatedExchange:
         return self._links
 
     def deliver(self, outbox: Sequence[Message], expected: Sequence[Expected]) -> list[Message]:
-        """See `Exchange.deliver`. Raises ValueError if ``outbox`` and ``expected`` do not match."""
+        """Returns the messages of ``outbox`` as they are received, in the order of ``expected``.
+
+        Raises ValueError if the two do not match, or name invalid nodes. The error of a rejected packet is
+        raised only after all others have arrived.
+        """
         check_boxes(outbox, expected, self.nodes, self.num_nodes)
         for message in outbox:
             message.packet.sender = message.source
@@ -108,6 +115,7 @@ class SimulatedExchange:
                     header, packet.payload, expect=(expect.codec, expect.shape, expect.dtype)
                 )
         except (FrameError, PeerError):
+            # A real receiver reads and drops ("drains") a rejected payload, unless it is far too large.
             if not expect.drains(num_bytes - HEADER_NBYTES):
                 num_bytes = raw_bytes = HEADER_NBYTES
             raise
@@ -116,7 +124,10 @@ class SimulatedExchange:
         return packet
 
     def any(self, flag: bool) -> bool:
-        """See `Exchange.any`. One call stands for all nodes; bytes are counted as over a process group."""
+        """Returns whether any node has raised a flag. One call stands for all nodes, so that is ``flag``.
+
+        Bytes and time are counted as over a process group, where node 0 collects the flags and answers.
+        """
         peers = [node for node in range(1, self.num_nodes) if node not in self.lost]
         flags = [_Flow(peer, 0, num_bytes=1) for peer in peers]
         answers = [_Flow(0, peer, num_bytes=1) for peer in peers]
@@ -131,6 +142,7 @@ class SimulatedExchange:
         return self._clock_s[node]
 
     def compute(self, node: int, seconds: float, share: float = 0.0) -> None:
+        """Advances a node's clock by ``seconds``; with ``computing``, by a ``share`` of its round instead."""
         if not seconds >= 0.0:
             raise ValueError(f"exchange: expected seconds of at least 0, got {seconds}")
         if not share >= 0.0:
@@ -195,7 +207,7 @@ class SimulatedExchange:
 def _make_headers(outbox: Sequence[Message]) -> dict[Packet, Header]:
     """Returns the header of each distinct packet. Raises for packets that cannot be sent."""
     packets = dict.fromkeys(message.packet for message in outbox)
-    downloads = Downloads(packets)  # for the checksums
+    downloads = Downloads(packets)  # copies GPU packets to the host, which computes the checksums
     return {packet: parse_header(downloads.get_packet(packet).header()) for packet in packets}
 
 

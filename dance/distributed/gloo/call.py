@@ -19,6 +19,9 @@ follows its header at once. Its tag depends on the sizes of the call, so a misma
 
 A rank that has no data for a peer sends it an empty header instead. So of any two ranks that make different
 calls both notice it at once.
+
+A group is *distant* if its round trips are long. A large call is sent in *windows*, one after another, which
+reuse the same memory. The `Checker` validates what arrives, and collects the errors and the headers' flags.
 """
 
 from __future__ import annotations
@@ -76,10 +79,11 @@ class WireCall:
         try:
             body()
             self._finish_window()
-            if self._checker.flags & REFUSED:
+            if self._checker.flags & REFUSED:  # some rank has rejected a packet of this call
                 self._checker.raise_first_error()
             for buffer in buffers:
                 if buffer.residual is not None:
+                    # Undoes this step's change to the error feedback if it was far larger than usual.
                     buffer.residual.drop_spike(buffer.codec)
         except BaseException as error:
             self._abort(error)

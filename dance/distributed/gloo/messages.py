@@ -1,4 +1,9 @@
-"""The memory layout of messages. A message is one or more packets, back to back."""
+"""The memory layout of messages. A message is one or more packets, back to back.
+
+A message is usually *announced*: its first header is sent alone, so that the receiver can check it before the
+rest follows. A small one may be sent *whole* instead. A large call is sent in *windows*, which reuse the same
+memory. The *core* is the compiled module `_native`.
+"""
 
 from __future__ import annotations
 
@@ -130,7 +135,10 @@ class Outgoing(Message):
         self._mark = self._marked[:MARK_NBYTES].numpy().data
 
     def finalize(self, rank: int, call_bits: int) -> torch.Tensor:
-        """Writes the headers of all packets and returns the bytes of the message."""
+        """Writes the headers of all packets and returns the bytes of the message.
+
+        ``call_bits`` hold the identity of the call and its flags; they travel in the field ``round``.
+        """
         for offset, packet in zip(self.layout.offsets, self.packets, strict=True):
             packet.sender = rank
             packet.round = call_bits
@@ -176,7 +184,7 @@ class Inbox(Message):
         if not self.layout.is_fixed:
             payload = self.buffer[start : start + fields["payload_nbytes"]]
             return Packet.of_header(parse_header(fields["raw"]), payload, packet.codec, packet.shape)
-        if packet.numel >= packet.codec.parallel_numel:
+        if packet.numel >= packet.codec.parallel_numel:  # large enough to be checked by several threads
             _native.sync_threads_with_torch(packet.numel)
         _native.payload_check(fields["raw"], self._address + start, self.layout.payload_sizes[index])
         packet.seed = fields["seed"]

@@ -41,15 +41,17 @@ class Wire:
         self.timeout_s = get_timeout(group).total_seconds()
         self.broken: str | None = None  # why the group cannot be used any more
         self.deliveries: deque[tuple[int, int, float]] = deque(maxlen=_MAX_DELIVERIES)
+        # An arena is memory for messages that every call reuses. Those in `scratch` are never sent.
         self.send_arena = Arena(Outgoing)
         self.recv_arena = Arena(Inbox)
         self.scratch = Arena(Message)
+        # Each of these receives the first header or message that a peer sends in a call.
         self.openings: defaultdict[int, OpeningBuffer] = defaultdict(OpeningBuffer)  # by peer
-        self.waiters = Waiters(group)
+        self.waiters = Waiters(group)  # a thread for each peer, which waits in gloo in the caller's place
         self._kept: dict[int, list[object]] = {}  # by call: buffers that gloo may still read or write
         self._is_distant = is_distant
         self._channels: dict[int, tuple[Wire, Worker]] = {}
-        # The numbers of `ExactReduction`s, and a thread for each of their phases.
+        # Uncompressed reductions (`ExactReduction`) are numbered, and have a thread for each phase.
         self.exact_calls = count()
         self.reducer = Worker("dance-reducer")
         self.collector = Worker("dance-collector")

@@ -29,8 +29,10 @@ class Meeting:
         self._timeout_s = timeout_s
         self.is_gone = False
         """Whether the store was restarted, and has lost its keys."""
+        # Whether `reopen` can find the other members after a restart of the store.
         self.can_renew = isinstance(store, TCPStore)  # the prefixes of other stores cannot be read
-        # Short, because every request repeats it many times, and links may be slow.
+        # The first member to arrive sets the prefix, and the others read it. It is short, because every
+        # request repeats it many times, and links may be slow.
         self._prefix = store.compare_set(_TOKEN, "", uuid.uuid4().hex[:12]).decode()
         while isinstance(store, PrefixStore):
             store = store.underlying_store
@@ -44,7 +46,7 @@ class Meeting:
         """
         with without_store_logging():
             store = PrefixStore(self._prefix, self._open_client(again))
-            keep_alive()
+            keep_alive()  # turns on TCP keepalive, since firewalls drop idle connections
             if again and not store.check([_OPEN]):
                 self.is_gone = True
                 raise RuntimeError("it was started again")

@@ -2,7 +2,17 @@
 
 A *generation* is the membership from one regrouping to the next. Its ``starts`` map each node to the number
 of its process, which changes when the node is restarted. The *meeting* is the part of the store in which the
-nodes agree on it. A member that wants a new generation writes its number to the key "called".
+nodes agree on it. A member that wants a new generation writes that generation's number and the reason to the
+key "called", and the nodes that it wants excluded to "expelled".
+
+`Heartbeats` exchanges signs of life through the store, on a thread; ``hurry()`` makes it do so at once. Its
+``number`` is that of this process. It holds what it has last read: the newest ``generation``, the
+``requested_generation`` and ``reason`` of "called", the ``processes`` by number, and the numbers of those
+that a restart has ``replaced``. An *outage* is a long silence of the store.
+
+A `Watch` keeps an idle connection to every other node, and reports when one closes. That node is then a
+*suspect*, until it turns out that its process has ended or that the connection was only *reset*. `Liveness`
+judges from both sources which nodes are lost.
 """
 
 from __future__ import annotations
@@ -137,11 +147,11 @@ class Members:
         creates the default group. The store is torchrun's, or else a separate process on the machine of rank
         0, which survives when rank 0 is killed (see `dance.distributed.members.host`).
         """
-        from dance.distributed.members import host  # which runs as a program, too
+        from dance.distributed.members import host  # imported late, since it also runs as a program
 
         rank = int(os.environ["RANK"])
         world_size = max(int(os.environ["WORLD_SIZE"]), rank + 1)
-        nodes = set(range(world_size)) - get_withdrawn_ranks()
+        nodes = set(range(world_size)) - get_withdrawn_ranks()  # those are no longer invited to the run
         nodes.add(rank)
         return cls(host.join(rank), rank, nodes, timeout_s=timeout_s, joins=joins)
 
@@ -304,6 +314,7 @@ class Members:
             is_outdated = (
                 max(heartbeats.requested_generation, heartbeats.generation.number) > self._generation.number
             )
+            # A lost process blocks the group if its peers could wait for it forever.
             is_blocked = any(self._liveness.may_block(number) for number in self._generation.starts.values())
             outage = heartbeats.describe_outage()
             if is_outdated or is_blocked or outage or self._liveness.describe_resets():
@@ -343,6 +354,7 @@ class Members:
                     connect_s *= 2.0  # the link may be slow
                     continue
                 self._request_generation(store, latest, is_member)
+                # If all nodes are ready, this writes the next generation, which the next iteration reads.
                 attempt.obstacle = self._make_proposer(attempt).propose(store, latest)
             except RuntimeError as error:
                 attempt.obstacle = f"{self._meeting} has failed: {str(error).splitlines()[0]}"
@@ -364,10 +376,12 @@ class Members:
         old_heartbeats = self._heartbeats
         store = meeting.connect()
         generation.initialize(store)
+        # A placeholder without processes lists the nodes of the last group, or else the initial ones. It
+        # replaces the store's empty generation, unless another node's placeholder came first.
         expected = Generation(
             number=max(1, self._generation.number), expected=self._generation.nodes or self._nodes
         )
-        generation.decide(store, Generation(), expected)
+        generation.decide(store, before=Generation(), proposal=expected)
         heartbeats = Heartbeats(meeting, self.node, self._timeout_s, self._check_group)
         self._generation = Generation()
         self._meeting = meeting
@@ -378,7 +392,11 @@ class Members:
         old_heartbeats.close()
 
     def _request_generation(self, store: Store, latest: Generation, is_member: bool) -> None:
-        """Tells others that this node waits for the generation after ``latest``."""
+        """Tells others that this node waits for the generation after ``latest``.
+
+        A node that is no member of ``latest`` needs the model from a peer, except at the start of a run, or
+        if it has just moved to a restarted store and ``latest`` is the placeholder of `_renew`.
+        """
         if is_member:
             if self._expulsion.after == latest.number:
                 store.set("expelled", json.dumps(asdict(self._expulsion)))
@@ -419,7 +437,8 @@ class Members:
         for number in latest.starts.values():
             if (process := heartbeats.processes.get(number)) is not None:
                 process.closed_s = math.inf  # the new connection will show whether it is alive
-        choose_interface(addresses)
+        choose_interface(addresses)  # makes gloo use the network interface that leads to them
+        # dance hooks into the creation of groups; this tells those hooks the node of each rank.
         NEW_GROUP_RANKS.set(latest.nodes)
         watch = None
         try:
@@ -444,12 +463,13 @@ class Members:
                 self.node,
                 ", ".join(str(node) for node in latest.nodes if node != self.node),
                 str(error).partition("\n")[0].partition(", keys: ")[0],
+                # The hint about firewalls does not apply if one machine relays all traffic.
                 "" if NETWORK.is_star else NO_ROUTE,
             )
             if watch is not None:
                 watch.close()
             return None
-        keep_alive()
+        keep_alive()  # turns on TCP keepalive, since firewalls drop idle connections
         self._adopt_group(latest, group, watch)
         if self._closed:
             self.close()

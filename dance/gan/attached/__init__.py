@@ -119,6 +119,7 @@ def attach(
         arguments.check_one_generator(generators, discriminators)
 
     if members is None:
+        # The result stays None unless the run is fault-tolerant.
         members = connect_from_environment()
     is_alone = runs_alone(members)
     options = arguments.Options(
@@ -134,6 +135,7 @@ def attach(
     with arguments.name_tensors_in_errors(generators, discriminators):
         if checkpoints is not None:
             builder.load_checkpoint(checkpoints)
+        # Through this object the ranks tell each other how long their loaders are.
         lengths = None if is_alone else LoaderLengths(builder.rank, members)
         start = builder.agree_with_peers()
         role = builder.make_role()
@@ -150,5 +152,6 @@ def attach(
         watch=builder.make_watch(role),
         lengths=lengths,
         checkpoints=builder.checkpoints,
+        # The saved position within the epoch does not apply to a rank that has joined a run in progress.
         resumed_batches=0 if role.has_joined else start.position.batch,
     )

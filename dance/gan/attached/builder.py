@@ -5,6 +5,8 @@ and every other rank is a `Site` with data and a discriminator; a `MainSite` is 
 data parallel layout every rank is a `Worker`. A process that runs alone has the plain `Role`.
 
 `Members` tracks the live ranks of a fault-tolerant run. With it, a restarted rank can join a run in progress.
+A resume is *exact* if it continues bit for bit; a checkpoint's ``exact_nodes`` are the ranks with which it
+does. The `Cluster` forms the process groups, and `Links` carries the messages in them.
 """
 
 from __future__ import annotations
@@ -161,7 +163,8 @@ class RoleBuilder:
         """Gives a site back the trained discriminator that it had before it connected, if that is better."""
         if self._discriminator_backup is None:
             return
-        # Sites share one discriminator unless they use `gan.randn`, and that of a run in progress is newer.
+        # Sites that draw noise from their own sectors of its distribution (`gan.randn`) each need their own
+        # discriminator. Other sites share one, and that of a run in progress is newer than the backup.
         if site.has_joined and not site.sectors.is_used:
             return
         site.restore_discriminator(self._discriminator_backup)
@@ -170,6 +173,7 @@ class RoleBuilder:
         """Returns the observer that warns about mistakes in the script's loop."""
         input_watch = None
         if self._options.is_model_parallel and self.rank != MAIN_RANK:
+            # It warns if the site's data would reach rank 0 as an input of the generator.
             input_watch = InputWatch(self._generators.modules[0])
         # With members, the messages of dance itself may travel in the default group.
         owns_default_group = self._members is None and not self.is_alone

@@ -8,6 +8,9 @@ executes the requests of the earliest position together, so the result does not 
 Without data, rank 0 serves a whole epoch inside `GNode.begin_epoch`. If it is a site too, it has a queue of
 its own, and serves inside `GNode.serve_main`. At all other times the standby thread answers validation calls.
 When a rank is lost or joins, `Cluster` forms a new process group, calls `GNode.rebuild`, and retries.
+
+A message is a list of `Part`s, each a nested value with tensors. A request between two epochs has the step
+`OUTSIDE_LOOP`. "Main" stands for rank 0.
 """
 
 from __future__ import annotations
@@ -56,8 +59,8 @@ from dance.gan.attached.served import ServedGenerator
 from dance.gan.attached.standby import Standby
 from dance.gan.attached.stats import RankStats
 
-# Rank 0 takes a call for one that only it makes, once it has waited `_PATIENCE_S` plus a multiple of the
-# longest of its recent waits.
+# Rank 0 assumes that no other site makes the same call once it has waited `_PATIENCE_S` plus a multiple of
+# the longest of its recent waits.
 _PATIENCE_S = 5.0
 _PATIENCE_FACTOR = 3
 _RECENT_WAITS = 32
@@ -122,7 +125,7 @@ class GNode(Role):
                 "attach, or pass None there",
                 stacklevel=3,
             )
-        if self.is_behind_run:
+        if self.is_behind_run:  # the sites have already ended this epoch
             return
         self._ended_epochs = self.progress.epoch
         with self.standby.pause():
@@ -191,6 +194,7 @@ class GNode(Role):
             return
         head = queue[0]
         if isinstance(head.request, Call) and (head.step == OUTSIDE_LOOP or head.is_evaluation):
+            # The script's thread may use the generator meanwhile, or change its training mode.
             result = self._generator.forward_on_copy(site, head.request)
             self._reply({site: result})
 
@@ -324,6 +328,7 @@ class GNode(Role):
                     self._receive(site)
                 finally:
                     self._current_wait = None
+        # On a slow link heartbeats queue behind messages, which must not make this rank count as lost.
         self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
         if not self._is_closing:
             self._cluster.check_membership()
@@ -364,7 +369,7 @@ class GNode(Role):
             self._until_step = self.progress.step + epoch_length
         max_weight = max(self._site_weights.get(site, 0.0) for site in self._queues)
         weights = dict(self._site_weights)
-        self.sectors.set_weights(weights)
+        self.sectors.set_weights(weights)  # the sites divide the noise distribution in these proportions
         return EpochPlan(self._until_step, max_weight, weights, resume_at)
 
     def _align_progress(self, requests: Mapping[int, Begin]) -> tuple[int, int] | None:
@@ -386,7 +391,7 @@ class GNode(Role):
             raise ValueError(_describe_mismatch(points))
         log_catch_up(points)
         latest_point = max(points.values())
-        self.run_epoch = latest_point.epoch
+        self.run_epoch = latest_point.epoch  # this rank skips the epochs before it
         self._ended_epochs = latest_point.epoch
         self.progress.step = latest_point.step
         return latest_point.epoch, latest_point.step

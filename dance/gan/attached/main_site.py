@@ -57,12 +57,13 @@ class MainSite(Site):
         # The other sites wait while the generator runs, so that time does not make rank 0 the slowest.
         wait_s = self._links.wait_s + self._g_node.busy_s
         header = replace(header, wait_ms=round(1000 * wait_s))
+        # The script's generator has stubs that make requests; the G-Node needs it without them.
         with self._generator.lend():
             return self._g_node.serve_main(header, envelopes)
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         """Moves the G-Node to this site's epoch and step, and then begins the epoch as any site does."""
-        if not self.is_behind_run:
+        if not self.is_behind_run:  # otherwise the others have ended this epoch, and it is skipped
             self._g_node.move_to(self.progress)
         return super().begin_epoch(length, weight)
 

@@ -5,7 +5,8 @@ site ends at the generator's outputs. The gradients there are the feedback, from
 the pass. Feedback collects here, so that ``zero_grad`` can still discard it. It is queued as a request only
 when the script steps the optimizer, or reads or changes the gradients.
 
-Parameters are named by their index in ``generator.parameters()``.
+Parameters are named by their index in ``generator.parameters()``. ``ask(answer_type, request)`` sends all
+queued requests and then this one, and returns its answer in a list.
 """
 
 from __future__ import annotations

@@ -52,7 +52,7 @@ class SharedState(nn.Module):
         statistics: Their floating-point buffers, such as the running means of BatchNorm, as one vector.
         rows: The table of each rank's `Row`.
         sketches: The table in which `SkewMeter` compares the directions of the sites' updates.
-        paces: Only with extra steps: the batches that each rank trains on per counted step.
+        paces: The batches that each rank trains on per counted step, if ranks train on while a round waits.
     """
 
     statistics: Tensor
@@ -103,11 +103,15 @@ class SharedState(nn.Module):
         return rows
 
     def read_sender_fraction(self) -> Tensor:
-        """Returns the fraction of the ranks that sent a row in the last round, as a scalar."""
+        """Returns the fraction of the ranks that sent a row in the last round, as a scalar.
+
+        Each sender's marker is 1 / ranks after the mean. A rank that is just joining sends only zeros.
+        """
         return self.rows[:, _HEADER, _MARKER].sum()
 
     def read_site_weights(self) -> dict[int, float]:
         """Returns the weights that the senders of the last round knew, including those of lost sites."""
+        # The mean includes the zeros of ranks that sent no row; the division takes them out again.
         site_weights = self.rows[:, _HEADER, _SITE_WEIGHT] / self.read_sender_fraction()
         return dict(enumerate(site_weights.tolist()))
 

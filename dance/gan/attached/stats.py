@@ -28,5 +28,5 @@ class RankStats(_CommonStats, total=False):
     messages_sent: int
     links: dict[int, LinkStats]
     # The data parallel layout:
-    extra_steps: int
-    skew: float | None
+    extra_steps: int  # taken while a round waited for a slower site or link
+    skew: float | None  # how much each site keeps pulling the networks in a direction of its own

@@ -77,6 +77,7 @@ class Call:
     def raw_bytes(self, rank: int, world: int, *, over_gloo: bool) -> int:
         """Returns what ``rank`` sends in torch's own collective."""
         if self.source is not None:
+            # A broadcast travels along a binomial tree, in which a rank sends one copy to each child.
             position_in_tree = (rank - self.source) % world
             return self.nbytes * broadcast_sends(position_in_tree, world)
         if self.collective == "all_to_all":

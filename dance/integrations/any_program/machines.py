@@ -12,9 +12,8 @@ from dance.distributed.lifetime import is_interruptible
 def find_local_peers(group: dist.ProcessGroup) -> frozenset[int]:
     """Returns the group ranks on this machine, with this rank; none unless the job spans machines."""
     local_world = _local_world_size()
-    if local_world >= dist.get_world_size() or is_interruptible(
-        group
-    ):  # an elastic group renumbers its ranks
+    # An interruptible group is formed anew when nodes leave or join, so its ranks are not the launcher's.
+    if local_world >= dist.get_world_size() or is_interruptible(group):
         return frozenset()
     rank = dist.get_rank()
     first_rank = rank - int(os.environ.get("LOCAL_RANK", rank % local_world))

@@ -22,7 +22,7 @@ class Rules:
     """The codecs of one call of `compress_all` by kind of traffic; None leaves that kind to torch."""
 
     codecs: dict[str, Codec | None]
-    always: bool
+    always: bool  # whether lossless is used even on a link that is too fast for it to pay
 
     def describe(self) -> dict[str, str]:
         """Returns the rules as strings, which must be equal at all ranks."""
