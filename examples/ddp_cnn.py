@@ -37,7 +37,7 @@ model = nn.Sequential(
     nn.Linear(256, 10),
 )
 ddp = DistributedDataParallel(model)
-state = dance.ddp.attach(ddp, codec=options.codec)  # the one line
+state = dance.ddp.attach(ddp, codec=options.codec)  # compresses the gradients from now on
 
 digits = load_digits()
 images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 16

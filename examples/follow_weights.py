@@ -37,14 +37,14 @@ if dist.get_rank() == 0:
         optimizer.zero_grad()
         start = time.monotonic()
         bytes_before = publisher.bytes_sent
-        version = publisher.publish()
+        version = publisher.publish()  # sends what has changed since the last version
         seconds = time.monotonic() - start
         sent = publisher.bytes_sent - bytes_before
         print(f"version {version}: {sent / 1e6:.2f} MB in {seconds:.2f} s")
 else:
     follower = Follower(model.bfloat16(), dist.group.WORLD)
     for _ in range(1 + options.steps):
-        follower.update()  # generate samples or evaluate here
+        follower.update()  # waits for the next version and loads it; generate or evaluate after this
 
 print(f"rank {dist.get_rank()} ends with {digest(model.bfloat16().state_dict())}")
 dist.destroy_process_group()

@@ -3,7 +3,7 @@
     torchrun --standalone --nproc-per-node 2 examples/local_sgd_mlp.py --codec int8 --every 10
 
 Each rank trains alone with an optimizer of its own, then all go on from the mean of what they have learned.
---diloco makes a step with momentum of it (Douillard et al. 2023).
+--diloco applies that mean as an "outer" optimizer step with momentum (Douillard et al. 2023).
 """
 
 import argparse
@@ -29,7 +29,8 @@ world = dist.get_world_size()
 torch.manual_seed(rank)
 model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
 outer = diloco if options.diloco else None
-local = LocalSGD(model, every=options.every, codec=options.codec, outer_optimizer=outer)  # rank 0's start
+# This also copies the weights of rank 0 to all ranks.
+local = LocalSGD(model, every=options.every, codec=options.codec, outer_optimizer=outer)
 
 digits = load_digits()
 images = torch.tensor(digits.data, dtype=torch.float32) / 16
@@ -47,11 +48,11 @@ for step in range(options.steps):
     has_averaged = local.step()  # every rank calls it in every step
     if has_averaged and rank == 0:
         print(f"step {step + 1:3d}  loss {loss.item():.4f}")
-local.sync()  # what the last steps have learned
+local.sync()  # averages what the ranks have learned since the last message
 
 accuracy = (model(images[test]).argmax(1) == labels[test]).float().mean().item()
 if rank == 0:
     sent = local.bytes_sent / 1e6
-    raw = local.raw_bytes / 1e6 * options.every  # a message in every step
+    raw = local.raw_bytes / 1e6 * options.every  # as if every step sent an uncompressed message
     print(f"accuracy {accuracy:.3f}  sent {sent:.2f} MB instead of {raw:.2f} MB ({raw / sent:.1f}x less)")
 dist.destroy_process_group()

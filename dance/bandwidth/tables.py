@@ -1,7 +1,8 @@
 """Reads a trace from a table of times and rates, whose `Columns` are already known.
 
 A file comes as blocks of `Rows`; ``rows.fail(index, expected)`` raises the error for a row. `Numbers` parses
-cells with any decimal mark, and `Clock` times such as 12:30:05; both keep state from block to block.
+cells with any decimal mark, and `Clock` times such as 12:30:05; both keep state from block to block. The
+message of a `FileError` is written to follow the name of the file.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _ROUNDING_S = 0.05
 
 def read_table(columns: Columns, blocks: Iterable[Rows], *, has_header: bool) -> Trace:
     """Returns the trace in the rows of a table, converted to seconds and Mbit/s."""
-    numbers = Numbers(may_group=columns.separator == ";")
+    numbers = Numbers(may_group=columns.separator == ";")  # with semicolons, 1.234 may mean 1234
     clock: Clock | None = None  # None: times are plain numbers
     unit_s = columns.unit_s
     time_blocks: list[Floats] = []
@@ -54,7 +55,7 @@ def read_table(columns: Columns, blocks: Iterable[Rows], *, has_header: bool) ->
             _fail_at_cell(error, rows, rate_cells, has_header)
 
         if clock is None:
-            if unit_s is None:
+            if unit_s is None:  # the file names no unit, so the size of the first time stamp decides
                 unit_s = epoch_unit_s(float(times[0]))
             times = times * unit_s
             if columns.unit_s is None and has_header and is_first_block and _are_days(times):
@@ -82,7 +83,8 @@ def _parse_cells(
 
 def _fail_at_cell(error: CellError, rows: Rows, rate_cells: list[str], has_header: bool) -> NoReturn:
     """Raises the error for the row of an unreadable cell, with the cell's own reason if it has one."""
-    index = error.index % len(rate_cells)  # it may count through both columns
+    # `find_decimal_mark` may have got the time cells and the rate cells as one list.
+    index = error.index % len(rate_cells)
     if str(error):
         raise FileError(f", line {rows.line_numbers[index]}: {error}") from None
     if not rate_cells[index].strip():

@@ -2,6 +2,7 @@
 
 A `Kind` is the adapter of an array library; it returns an array's memory as (address, number of elements,
 device, owner, dtype). A spec holds a codec's parameters for the core. The address 0 stands for no array.
+On a GPU, the flags are two integers in which the kernel reports a non-finite element and the packet's size.
 
 With small arrays most of the time goes into Python, and each call of a function shows. So `_encode` is one
 function, reads caches directly (``cache.get(...) or compute(...)``), and calls a check only if a cheap test
@@ -164,9 +165,10 @@ def _encode(
     state_address = 0
     state_dtype = 0
     if operation != _ENCODE:
+        # This also checks that the state matches the input in size and device, and does not overlap it.
         state_address, state_dtype = open_state(_STATE_NAMES[operation], state, input_memory)
     layout = codec._layouts[dtype].get(numel) or codec.layout(numel, dtype)
-    spec, capacity, has_fixed_size = layout
+    spec, capacity, has_fixed_size = layout  # the capacity is the most bytes that the payload can have
     is_lossless = not has_fixed_size and isinstance(codec, Lossless)
     if is_lossless and operation == _ENCODE and "float64" in str(getattr(x, "dtype", "")):
         raise ValueError("lossless: float64 would lose bits; cast it, or view its bits as float32")
@@ -178,9 +180,8 @@ def _encode(
             payload, payload_address = _native.new_bytes(capacity)
         else:
             payload, payload_address = kind.new_payload(capacity, device)
-        packet = Packet(
-            codec, tuple(x.shape), spec, kind, (payload_address, capacity, device, payload, 0), numel
-        )
+        payload_memory = (payload_address, capacity, device, payload, 0)
+        packet = Packet(codec, tuple(x.shape), spec, kind, payload_memory, numel)
     elif isinstance(out, Packet):
         packet = out
         shape = packet.shape if x.shape == packet.shape else tuple(x.shape)  # comparing is faster
@@ -206,7 +207,7 @@ def _encode(
     if device != CPU:
         stream_address, flags_address = prepare_gpu_encode(packet, nonfinite)
         scratch_nbytes = _native.cuda_scratch_nbytes(spec, dtype, numel)
-        _scratch, scratch_address = new_scratch(kind, scratch_nbytes, device)
+        _scratch_owner, scratch_address = new_scratch(kind, scratch_nbytes, device)
     elif numel >= _MIN_PARALLEL_NUMEL and numel >= codec.parallel_numel:  # the constant is faster to read
         _native.sync_threads_with_torch(numel)
     report = _native.encode(

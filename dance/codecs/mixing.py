@@ -54,6 +54,6 @@ def _read_operand(name: str, array: Array, x_memory: Memory) -> tuple[int, objec
     check_size_and_device(name, memory, numel, device)
     if dtype != x_dtype:
         raise ValueError(f"{name}: expected the dtype of x; cast one of the two")
-    if address != x_address and arrays_overlap(memory, x_memory):
+    if address != x_address and arrays_overlap(memory, x_memory):  # x itself is a valid input
         raise ValueError(f"{name}: overlaps x; pass an array of its own")
     return address, owner

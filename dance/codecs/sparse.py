@@ -4,7 +4,9 @@ If a fraction of at least r of ||x||^2 is sent and the ``values`` codec contract
 r w: ||C(x) - x||^2 <= ||x||^2 - ||sent||^2 + (1 - w) ||sent||^2.
 
 Here C(x) is the decoded array, and to contract by w means ||C(x) - x||^2 <= (1 - w) ||x||^2. ``spec``
-converts a codec's options to the numbers in a packet's header, and ``from_spec`` converts them back.
+converts a codec's options to the numbers in a packet's header, and ``from_spec`` converts them back. A codec
+is ``bounded`` if the errors that error feedback carries from step to step cannot grow without limit. Its
+``main_option`` is the one that ``str(codec)`` always shows.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ class Sparse(Codec):
         values: Codec | str
 
     def __post_init__(self) -> None:
-        """Parses ``values`` if it is a text, and checks that it is a dense codec."""
+        """Parses ``values`` if it is a text, and checks that it is a dense codec.
+
+        Semicolons separate the options of ``values``, because commas separate those of this codec.
+        """
         values = self.values
         if isinstance(values, str):
             try:
@@ -72,7 +77,7 @@ class Sparse(Codec):
         ``scope`` is the size of the blocks to select from, 0 for the whole array. ``argument`` is the value
         of `Threshold`, or the ratio of `Dgc`.
         """
-        values_spec = self.dense.spec(0)
+        values_spec = self.dense.spec(numel=0)
         if not 0 <= count < 1 << 32:
             raise ValueError(f"{self.name}: {count} elements exceed 2^32; send the array in parts")
         return _native.Spec(
@@ -167,8 +172,8 @@ class RandK(_Selected):
 
     @property
     def contraction(self) -> float | None:
-        # An element is sent with probability 1 / (size of its stratum), of at most ceil(1 / ratio); 2^-32 of
-        # a stratum's size is lost to sampling bias.
+        # A stratum is a run of n consecutive elements, each of which is sent with probability 1 / n. Drawing
+        # from 32 bits may lower that by a fraction of n / 2^32; the margin of 2^-20 covers n up to 4096.
         values_contraction = self.dense.contraction
         if values_contraction is None:
             return None

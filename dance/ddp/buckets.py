@@ -108,8 +108,9 @@ class Bucket:
         positions: dict[object, list[int]] = {}
         for position, (name, shape) in enumerate(zip(self.names, self.shapes, strict=True)):
             method = choose(name, shape)
+            is_policy = hasattr(method, "choose")  # an object that picks a codec for each call
             # Policies are compared by identity, even if they define equality.
-            key = id(method) if hasattr(method, "choose") else method
+            key = id(method) if is_policy else method
             methods.setdefault(key, method)
             positions.setdefault(key, []).append(position)
         self._parts[purpose] = [self._make_part(method, positions[key]) for key, method in methods.items()]

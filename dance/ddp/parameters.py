@@ -56,8 +56,8 @@ def find_ddp_module(module: object) -> DistributedDataParallel:
 class GroupRef:
     """A weak reference to a process group (None: the default one), for state that callbacks use.
 
-    Callbacks are dropped on gloo's threads. One that dropped the last reference to its group would wait for
-    itself, which aborts the process.
+    Callbacks are dropped on gloo's threads. If one held the last reference to its group, that thread would
+    destroy the group and so try to join itself, which aborts the process.
     """
 
     def __init__(self, group: dist.ProcessGroup | None = None) -> None:

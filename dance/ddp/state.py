@@ -7,6 +7,10 @@ fast links between them, such as a machine.
 A state is bound to one DDP module. In each backward pass the hook calls `CompressionState.begin` for every
 bucket, and `CompressionState.end_step` after the last. To forget a step is to restore the residuals and
 factors from before it, because the optimizer has skipped it.
+
+A policy, such as `Auto`, is an object that chooses a codec for each call. The `Layout` records which
+parameters each bucket held in the last step. The bits of a result depend on that grouping, and a new DDP
+module begins with another, so ``layout.expect(buckets)`` makes the next step use the given one.
 """
 
 from __future__ import annotations
@@ -95,7 +99,7 @@ class CompressionState(HasRankState):
         self._rules = rules if isinstance(rules, Rules) else Rules(rules)
         self._auto: Auto | None = None  # keeps its measurements if the codec changes
         self._feedback = feedback
-        # Only holds residuals: every call passes its own codec.
+        # This only holds the residuals. Its "int8" is never used, because every call passes its own codec.
         self.residuals = ErrorFeedback("int8", undo=undo, residual_dtype=residual_dtype)
         self.codec = codec
         self.start_step = start_step
@@ -114,7 +118,7 @@ class CompressionState(HasRankState):
         self._in_step = False  # between the first and the last bucket of a step
         self.calls: list[Future[torch.Tensor]] = []  # of this step that change residuals
         self._nonfinite = NonFiniteCalls()  # whether a gradient of the last step was not finite
-        self._nonfinite_factors = 0.0  # count of `LowRank.stats` before the last step
+        self._nonfinite_factors = 0.0  # how often PowerSGD had met non-finite values before that step
 
     def settings(self) -> dict[str, str]:
         """Returns the settings that must be equal at all ranks, as texts."""
@@ -147,7 +151,7 @@ class CompressionState(HasRankState):
             "group": self.sites,
         }
         snapshot = unpack_snapshot(self.state_dict())
-        # On the CPU, because copies that only average a model never use them.
+        # The residuals go to the CPU, because a copy of a model for weight averaging never uses them.
         feedback_snapshot = snapshot["residuals"]
         residuals = feedback_snapshot["residuals"]
         feedback_snapshot["residuals"] = {name: residual.cpu() for name, residual in residuals.items()}
@@ -336,7 +340,7 @@ class CompressionState(HasRankState):
         """
         call = CallStats(collective="all_reduce", algorithm="powersgd", world=self._world, numel=numel)
         call.codec = str(self._codec)
-        call.raw_bytes = self.factors.ring_nbytes(numel, dtype)
+        call.raw_bytes = self.factors.ring_nbytes(numel, dtype)  # of an uncompressed all-reduce
         self._totals.add(call, failed=False)
 
     def stats(self) -> dict[str, Any]:
@@ -344,7 +348,7 @@ class CompressionState(HasRankState):
         totals = {"steps": self.step, **self._totals.read()}
         for name, value in self.factors.stats().items():
             totals[name] += value
-        return totals | link_stats(None)
+        return totals | link_stats(group=None)  # rate, round trip and loss of the links to other machines
 
     def rescale(self, factor: float) -> None:
         """Multiplies all residuals by ``factor``, for a loss scale that has changed (torch.amp)."""

@@ -1,7 +1,9 @@
 """Groups the inputs of a call by codec, and decides whether compressing them is possible and worthwhile.
 
 A *bundle* is a set of input tensors that are encoded as one vector. Its codec may be a *policy*: an object
-that chooses a codec for each call.
+that chooses a codec for each call. The ``keys`` of a bundle are the caller's names for its tensors. A request
+is ``compressible`` unless it reduces by another operation than SUM or AVG. It ``allows_direct`` if torch's
+own collective may send it uncompressed.
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ def choose_codecs(
     """Joins the inputs that have the same codec into bundles, and asks policies for theirs.
 
     Also returns why the call goes uncompressed although a codec or a policy was given, or "", and what
-    policies chose. A policy is only asked if it has a choice, about one of ``num_shares`` parts of the input.
+    policies chose. They are asked only if the call can be compressed, and they assume that this rank sends
+    1 / ``num_shares`` of its input.
     """
     by_codec: dict[Codec, list[Bundle]] = {}
     with_policy: list[Bundle] = []
@@ -42,9 +45,10 @@ def choose_codecs(
     compressed: list[Bundle] = []
     for codec, bundles in by_codec.items():
         if not isinstance(codec, Uncompressed):
-            request.check_codec(codec)
+            request.check_codec(codec)  # raises if it does not suit the dtype or the error feedback
             compressed += bundles
     reason = _explain_uncompressed(request, compressed, with_policy, state.world)
+    # A call that goes uncompressed anyway may have any operation, unless it is a reduce-scatter.
     needs_sum = not reason or request.collective == "reduce_scatter"
     if compressed and needs_sum and not request.compressible:
         raise ValueError(

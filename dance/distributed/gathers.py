@@ -1,4 +1,8 @@
-"""The public collectives of all ranks that add nothing up: the gathers and broadcast (see `collectives`)."""
+"""The public collectives of all ranks that add nothing up: the gathers and broadcast (see `collectives`).
+
+Each describes its call as a `Request`, which `submit` executes. A bundle is an input with its codec and the
+``key`` under which error feedback keeps its encoding error.
+"""
 
 from __future__ import annotations
 
@@ -155,7 +159,7 @@ def broadcast(
         collective="broadcast",
         inputs=[make_bundle(tensor, codec, key)],
         source=source,
-        num_targets=None if state.rank == source else 0,
+        num_targets=None if state.rank == source else 0,  # only the source's input is sent to anyone
         async_op=async_op,
         feedback=feedback,
         min_bytes=min_bytes,

@@ -35,7 +35,7 @@ def make_group(
     group_store = PrefixStore(name, store)
     connect_timeout = timedelta(seconds=connect_s)
     if not dist.is_initialized():
-        # Ranks find each other by this number, which counts failed tries, too.
+        # torch names a group by a counter that failed tries also raise, and all ranks need the same name.
         torch_internals.reset_group_count()
         try:
             dist.init_process_group(
@@ -54,8 +54,8 @@ def make_group(
             name, ranks, backend="gloo", store=group_store, timeout=connect_timeout
         )
     torch_internals.set_timeout(group, timeout)
-    watch_connections(group)
-    _ENDED_AT_S[group] = math.inf
+    watch_connections(group)  # tunes and measures the group's TCP sockets
+    _ENDED_AT_S[group] = math.inf  # it has not ended
     return group
 
 

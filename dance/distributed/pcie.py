@@ -48,7 +48,9 @@ class Downloads:
         try:
             host_packet.check_finite()
         except NonFiniteError:
-            packet.check_finite()  # the caller's packet raises only once, and can then be sent
+            # A packet raises only at its first check. Use up that of the original, too, so that the caller
+            # can still send it.
+            packet.check_finite()
             raise
         return host_packet
 
@@ -68,7 +70,7 @@ def move_packet(packet: Packet, device: torch.device) -> Packet:
     if get_packet_device(packet) == device:
         return packet
     packet = Downloads([packet]).get_packet(packet)
-    if device.type != "cuda" or is_on_gpu(packet):  # the latter if it is of CuPy
+    if device.type != "cuda" or is_on_gpu(packet):  # only a packet of CuPy is still on a GPU
         return packet
     with _uploading(device):
         packet = upload_packet(packet, device)

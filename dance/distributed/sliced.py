@@ -1,4 +1,13 @@
-"""`Sliced` bounds the memory of a transport that copies whole vectors, by giving it one slice at a time."""
+"""`Sliced` bounds the memory of a transport that copies whole vectors, by giving it one slice at a time.
+
+A transport moves the data of one collective. It ``works_in_spans`` if it bounds its memory itself, and it
+``is_enqueued`` if the host only enqueues its work on a GPU. A span is a range (start, stop) of elements, and
+a shard is one rank's part of a vector.
+
+An `EncodeBuffer` is a vector with its codec. Its ``read`` returns the input of a span, and ``get_output`` the
+memory for the result. Either may be a temporary, which ``store`` writes back. Its ``nonfinite_at`` is the
+index of a non-finite element, or -1.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +39,10 @@ def should_slice(request: Request, bundles: Sequence[Bundle], transport: Transpo
 
 
 class Sliced(Transport):
-    """Executes a call as several calls of ``inner``, on one slice each."""
+    """Executes a call as several calls of ``inner``, on one slice each.
+
+    With ``is_read_only`` no result is stored in the input, as at the source of a lossless broadcast.
+    """
 
     works_in_spans = True
 
@@ -44,7 +56,7 @@ class Sliced(Transport):
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
         output = make_output(request, buffers[0], out)
-        if output is None:
+        if output is None:  # the results replace the inputs
             for buffer in buffers:
                 self._run_in_place(request, buffer)
         elif request.collective == "reduce_scatter":
@@ -60,7 +72,7 @@ class Sliced(Transport):
         return self._inner.collect_error_flags(buffers)
 
     def _run_in_place(self, request: Request, buffer: EncodeBuffer) -> None:
-        for span in self._slice_shard(buffer.values.numel(), 1):
+        for span in self._slice_shard(buffer.values.numel(), num_shards=1):
             values = buffer.read(span)
             self._run_slice(request, buffer, span, values, values)
             if not self._is_read_only:
@@ -88,11 +100,13 @@ class Sliced(Transport):
     def _run_slice(
         self, request: Request, buffer: EncodeBuffer, span: Span, values: torch.Tensor, out: torch.Tensor
     ) -> None:
-        key = f"{buffer.key} from {span[0]}"  # so that each slice draws its own noise
-        part = EncodeBuffer(buffer.codec, values, None, key, buffer.seed, buffer.step, buffer.rank)
+        key = f"{buffer.key} from {span[0]}"  # it seeds stochastic codecs, so each slice needs its own
+        part = EncodeBuffer(
+            buffer.codec, values, key=key, seed=buffer.seed, step=buffer.step, rank=buffer.rank
+        )
         try:
             self._inner.run(request, [part], out)
-        except NonFiniteError as error:  # at all ranks, which still complete the result
+        except NonFiniteError as error:  # all ranks get it; `run` raises it after the last slice
             self._nonfinite_errors = [error]
         self._has_nonfinite |= bool(self.stats.nonfinite)
         buffer.nonfinite_at = max(buffer.nonfinite_at, part.nonfinite_at)

@@ -4,9 +4,17 @@ A site is a set of ranks with fast links, and lane j joins the j-th ranks of all
 A reduction adds up the tensors of a site. Each lane reduces one share of that sum between the sites, and its
 ranks broadcast the result within their sites. So every element crosses the slow link once.
 
-Residuals keep the shape and units that they have in one level, so that snapshots fit both. A rank keeps the
-errors of its own shares. Any residual outside of them, left after a snapshot was loaded or tensors were
-grouped differently, goes into the sum of the site.
+This rank is number ``levels.index`` of the ``levels.size`` ranks of its site, and that is its own lane. A
+site with fewer ranks than lanes deals the lanes out in turn; ``levels.lanes`` maps those that this rank
+serves to their process groups.
+
+A transport moves the data of one collective. It either ``encodes`` its buffers, which are vectors with a
+codec, or is *direct* and uses torch's uncompressed collective. It ``is_enqueued`` if the host only enqueues
+its work on a GPU.
+
+A residual is the encoding error that the next call sends. Residuals keep the shape and units that they have
+in one level, so that snapshots fit both. A rank keeps the errors of its own shares. Any residual outside of
+them, left after a snapshot was loaded or tensors were grouped differently, goes into the sum of the site.
 """
 
 from __future__ import annotations
@@ -47,7 +55,8 @@ class TwoLevel(Transport):
         self.stopwatch = inner.stopwatch
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Work | None:
-        worker = self.levels.state.worker
+        """Runs an encoded call at once. A direct one returns a handle, and on the CPU runs in a thread."""
+        worker = self.levels.state.worker  # the group's thread; ``drain`` waits for its tasks
         vectors = [buffer.values for buffer in buffers]
         if self.encodes:
             if self.is_enqueued:
@@ -55,7 +64,7 @@ class TwoLevel(Transport):
             TwoLevelCall(self.levels, request, self.inner, vectors, buffers).run(out)
             return None
 
-        # The group's thread must not hold the whole group, which a direct transport does.
+        # A direct transport refers to its group, and the group's own thread must not keep that alive.
         site_transport = self.inner.with_group(self.levels.site_group)
         call = TwoLevelCall(self.levels, request, site_transport, vectors)
         run_call = partial(call.run, out)
@@ -107,7 +116,7 @@ class TwoLevelCall:
         levels = self.levels
         if levels.in_call:
             raise PeerError(f"{name}: an earlier call was interrupted within this site; restart all ranks")
-        levels.in_call = True
+        levels.in_call = True  # stays set after an error that the other ranks of the site may not share
         is_inference = any(tensor.is_inference() for tensor in (*self.vectors, out))
         try:
             with torch.inference_mode(is_inference):
@@ -153,7 +162,9 @@ class TwoLevelCall:
         num_lanes = self.levels.num_lanes
         spans_by_vector: list[Sequence[Span]] = [shards(len(vector), num_lanes) for vector in self.vectors]
         for index, buffer in enumerate(self.buffers):
-            if buffer.gathers:  # it needs each site's whole vector, so lanes take turns
+            # Such a buffer collects the whole vector of each site instead of a sum, so it cannot be divided.
+            # The lanes take turns to carry these buffers.
+            if buffer.gathers:
                 spans = [(0, 0)] * num_lanes
                 spans[index % num_lanes] = (0, len(buffer.values))
                 spans_by_vector[index] = spans
@@ -169,7 +180,7 @@ class TwoLevelCall:
             receivers = [site[lane] if lane < len(site) else levels.world for site in levels.sites]
             spans_by_lane.append([(rank * numel, (rank + 1) * numel) for rank in receivers])
         [total] = self._reduce([spans_by_lane], out_numel=numel)
-        self.finish_within_site((), ())
+        self.finish_within_site(vectors=(), spans=())  # only shares the errors
         if self.request.mean:
             total.div_(levels.world)
         out.copy_(total)
@@ -224,6 +235,7 @@ class TwoLevelCall:
         if self._reads_packets and not self._errors:
             for buffer in self.buffers:
                 if buffer.residual is not None:
+                    # After an outlier step, restore the earlier residual so that the outlier is not sent on.
                     buffer.residual.drop_spike(buffer.codec)
         return results
 
@@ -242,6 +254,7 @@ class TwoLevelCall:
         for index, buffer in enumerate(self.buffers):
             if len(parts[index]) > 0:
                 shares[index] = _make_share(buffer, parts[index], spans[index][lane], lane)
+        # A buffer may send something else in place of its share, such as low-rank factors of it.
         send_buffers = [share.whole.wrap_share(share) for share in shares.values()]
         self._run_on_lane(lane, parts[0], send_buffers, out)
         for index, share in shares.items():
@@ -292,11 +305,13 @@ class TwoLevelCall:
         source_site = None
         if self.request.source is not None:
             source_site, _ = self.levels.locate_rank(self.request.source)
+        # The division for a mean and the error for non-finite inputs follow after all lanes have run.
         op = dist.ReduceOp.SUM if self.request.mean else self.request.op
         request = replace(self.request, op=op, source=source_site, nonfinite="zero")
         try:
             transport = self.inner.with_group(self.levels.lanes[lane])
-            work = transport.run(request, buffers or [EncodeBuffer(EXACT, vector)], out)
+            inputs = buffers or [EncodeBuffer(EXACT, vector)]  # a direct call has no buffers
+            work = transport.run(request, inputs, out)
             if work is not None:
                 work.wait()
             if self._reads_packets and self.inner.stats.nonfinite:
@@ -392,11 +407,11 @@ def _make_share(whole: EncodeBuffer, values: torch.Tensor, spans: Sequence[Span]
     """Returns a buffer that encodes ``values`` with the residual that ``whole`` has in ``spans``."""
     if whole.residual is None:
         residual = None
-        errors = whole.get_residual(spans[0])
+        errors = whole.get_residual(spans[0])  # a subclass may keep its errors elsewhere
     else:
         residual = whole.residual.part(partial(_select_spans, spans=spans))
         errors = residual.values
-    key = f"{whole.key} lane {lane}"
+    key = f"{whole.key} lane {lane}"  # it seeds stochastic codecs, so each lane needs its own
     return Share(
         whole.codec, values, residual, key, whole.seed, whole.step, whole.rank, whole=whole, errors=errors
     )

@@ -47,15 +47,16 @@ class Gathers:
         """Replaces the Accelerator's collective ``name``, whose method is ``original``."""
         if not self._is_training():
             return original(*args, **kwargs)
-        frame, _ = find_caller("accelerate")
+        frame, _ = find_caller("accelerate")  # the first one outside of accelerate and this package
         function = (frame.f_globals.get("__name__"), frame.f_code.co_name)
         if name == "gather" and (self.bookkeeping or function in _TRL_METRICS):
             return recursively_apply(self._gather_within_site, *args, *kwargs.values())
         averaging = self._run.averaging
-        if not averaging.in_sync:
+        if not averaging.in_sync:  # the ranks have trained since their last average
             call = f"accelerator.{name} ({frame.f_code.co_filename}:{frame.f_lineno})"
-            averaging.check_not_late(call)
-            if not any(averaging.find_swaps()):  # weights that were swapped in mean an evaluation
+            averaging.check_not_late(call)  # raises during extra steps, which the other ranks do not take
+            # Other weights in the model, such as a moving average, mean an evaluation: that gets no warning.
+            if not any(averaging.find_swaps()):
                 self._run.warn_of_collective(call)
         return original(*args, **kwargs)
 
@@ -68,7 +69,7 @@ class Gathers:
         if site is None:
             return torch.cat([row] * self._world)
         site_rows = [torch.empty_like(row) for _ in range(site.size())]
-        with bypass():
+        with bypass():  # `compress_all` must not compress this collective
             dist.all_gather(site_rows, row, group=site)
         num_sites = self._world // site.size()
         return torch.cat(site_rows * num_sites)

@@ -12,7 +12,8 @@ from accelerate.utils import DistributedType
 
 from dance.distributed.torch_internals import Store, get_store
 
-_STORES: list[Store] = []  # of default groups that were left: `Members` may use the same server
+# Keeps the stores of destroyed default groups alive, because the nodes may still meet at their server.
+_STORES: list[Store] = []
 
 
 def leave_default_group(accelerator: Accelerator) -> None:
@@ -26,7 +27,8 @@ def leave_default_group(accelerator: Accelerator) -> None:
         _STORES.append(get_store())
         dist.barrier()
         dist.destroy_process_group()
-    if not dist.is_initialized():  # else that of the members becomes the default, and only its rank 0 saves
+    # Without a default group, the group of the nodes would become it, and only its rank 0 would save.
+    if not dist.is_initialized():
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
     for state in (PartialState(), AcceleratorState()):
         vars(state).update(num_processes=1, process_index=0, local_process_index=0)

@@ -19,7 +19,7 @@ from dance.integrations.patching import warn
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.overheads import NEGLIGIBLE_NBYTES
 
-State = LocalSGD | CompressionState | Compression
+State = LocalSGD | CompressionState | Compression  # of local SGD, DDP and FSDP
 
 _LOG = logging.getLogger("dance.integrations")
 _NEGLIGIBLE_SHARE = 0.05
@@ -80,12 +80,15 @@ class Notices:
 
 
 def collect_figures(state: State) -> dict[str, Any]:
-    """Returns the known figures of one model's state."""
+    """Returns the known figures of one model's state.
+
+    "ddp_bytes" is what uncompressed DDP or FSDP would have sent in place of "bytes_sent".
+    """
     figures: dict[str, Any]
     if isinstance(state, LocalSGD):
         figures = state.stats()
     else:
-        figures = {"codec": describe_codec(state.codec), **link_stats(None)}
+        figures = {"codec": describe_codec(state.codec), **link_stats(group=None)}
         if isinstance(state, Compression):
             figures["bytes_sent"] = int(sum(state.bytes_sent.values()))
             figures["ddp_bytes"] = int(sum(state.raw_bytes.values()))

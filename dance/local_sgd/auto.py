@@ -7,6 +7,10 @@ map the names of parameters to ranges of their elements. The *start* holds the w
 after the last outer step. A *site* is a set of ranks that train one model together, or that share fast links.
 With a delay the model is sent in several *parts* per round. A *sketch* is a few sums of a rank's update, from
 which the tuner estimates how far the ranks diverge.
+
+The *limits* are the run's number of steps, deadline and byte budget. ``shared.placement`` knows the ranks and
+their sites, and counts the bytes sent. Its ``sent_fraction`` is the part of the model that the busiest rank
+sends, because the ranks of a site divide a message among them.
 """
 
 from __future__ import annotations
@@ -49,7 +53,8 @@ def make_tuner(
     """Returns a tuner that chooses among ``codecs``, and the delay if that is None; all ranks call it."""
     placement = shared.placement
     bytes_sent = placement.bytes_sent
-    # All ranks must charge the same bytes to the budget. With members, a node copies the count of the run.
+    # All ranks must charge the same bytes to the budget. In a run that nodes may join (``members``), a new
+    # node gets that count from the others instead.
     if limits.nbytes is not None and not shared.options.has_members:
         bytes_sent = int(placement.max_over_ranks(bytes_sent))
     speed_of = partial(CodecSpeeds().of, feedback=True, device=str(_find_coding_device(shared)))
@@ -60,7 +65,7 @@ def make_tuner(
         delay,
         limits,
         clock,
-        copied_s=None,
+        copied_s=None,  # the first broadcast was not timed, so the first message measures the link
         speed_of=speed_of,
         sent=bytes_sent,
     )
@@ -73,7 +78,7 @@ def _find_coding_device(shared: SharedModel) -> torch.device:
     device, over_gloo = group_state.choose_backend(shared.model.device)
     adds_within_site = placement.sites is not None and not placement.sharded  # over gloo, on the host
     if over_gloo and not adds_within_site:
-        return coding_device(shared.model.device)
+        return coding_device(shared.model.device)  # the model's GPU, if this build has kernels for it
     return device
 
 
@@ -92,10 +97,11 @@ class TunedRounds(Rounds):
 
     def step(self) -> bool:
         """Takes a step of `Rounds`; the tuner times the training between two of them."""
-        keep_pace(self.shared.model.device)  # or the clock would measure only kernel launches
+        # Wait until a GPU has finished the previous step, or the clock would measure only kernel launches.
+        keep_pace(self.shared.model.device)
         self.tuner.count_step()
-        if self.tuner.limits_are_new:
-            self.receive()
+        if self.tuner.limits_are_new:  # a snapshot was loaded
+            self.receive()  # applies a pending message
             self.tuner.agree_on_limits(self.shared.placement.max_over_ranks)
             self.apply_choice()
         has_round_ended = super().step()
@@ -121,12 +127,13 @@ class TunedRounds(Rounds):
         message.works = [gather_work, *message.works]
         message.rows = rows
         message.rows_step = self.tuner.steps
-        message.bytes_sent += gather_nbytes(0, world)  # the framing; the work counts the rows
+        message.bytes_sent += gather_nbytes(0, world)  # only the overhead; the work counts the rows
         return message
 
     def _sample_change(self, part: Spans) -> torch.Tensor:
-        """Returns some elements of this rank's pseudo-gradient of ``part``, on the CPU."""
+        """Returns some elements of the start minus this rank's weights in ``part``, on the CPU."""
         shared = self.shared
+        # Use this rank's shards, without parameters whose shape or device has changed since the start.
         spans = shared.select_fitting(shared.to_shard_spans(part))
         start = sample(shared.start.pieces(spans), SKETCH_NUMEL)
         weights = sample(view_spans(shared.model.weights(), spans), SKETCH_NUMEL)
@@ -137,7 +144,7 @@ class TunedRounds(Rounds):
         placement = self.shared.placement
         rows = message.rows
         if rows is not None:
-            levels = placement.levels()
+            levels = placement.levels()  # None unless the ranks are grouped into sites
             if levels is not None:
                 rows = average_sketches_by_site(rows, levels.sites)
             self.tuner.merge_rows(rows, message.rows_step)

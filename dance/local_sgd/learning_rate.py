@@ -75,7 +75,8 @@ class _Hooks:
 
     def _scale_settings(self, optimizer: Optimizer, *_: object) -> None:
         """Multiplies the learning rates by the factor before a step, and divides decoupled weight decay."""
-        self._restore_settings()  # the previous step may have raised, or this one be that of a base class
+        # Settings are still scaled if the previous step has raised, or in a nested ``super().step()``.
+        self._restore_settings()
         scale = self.scale()
         factor = 1.0 if scale is None else scale.factor(optimizer)
         if factor == 1.0:

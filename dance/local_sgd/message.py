@@ -41,7 +41,8 @@ class Note:
         kind: Everything that the message sizes depend on.
         position: Other values that must be equal at all ranks; None if this rank is not ready to send.
         is_finite: Returns whether the input is finite.
-        prepare_send_ahead: Returns that as a tensor, and a function that undoes the call's changes.
+        prepare_send_ahead: Prepares a message that leaves before the notes are compared. It returns
+            ``is_finite`` as a tensor, and a function that undoes the message if it is refused.
     """
 
     kind: object
@@ -111,7 +112,8 @@ class Message:
         while not all(work.is_completed() for work in self.works):
             if time.monotonic() >= deadline_s:
                 return False
-            time.sleep(0.001)  # a signal handler must not take locks that the interrupted code may hold
+            # Poll, because a signal handler may call this while the interrupted code holds a lock.
+            time.sleep(0.001)
         errors = [work.exception() for work in self.works]
         return all(error is None or isinstance(error, (NonFiniteError, NotesDifferError)) for error in errors)
 

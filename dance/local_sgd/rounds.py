@@ -8,6 +8,9 @@ at all ranks, if they were about to send different tensors; they then compare th
 codec has not sent yet; it is added to the next update. A parameter is *touched* if a step may have changed it
 since it was last sent. `SharedModel` holds the weights that all ranks share, and does the arithmetic. With
 ``low_memory`` there are no residuals; encoding errors are *folded* into the rank's own weights instead.
+
+An *inner step* is a step of the rank's own optimizer. An *outer step* applies the mean of the ranks' updates
+to the shared weights (``shared.start``).
 """
 
 from __future__ import annotations
@@ -99,7 +102,7 @@ class Rounds:
             shared.model.touched.update(name for name in shared.tensors if feedback.has_residual(name))
         self.average(codec)
         if codec is None:
-            self.checks.warn_about_unsent(shared)
+            self.checks.warn_about_unsent(shared)  # an ordinary message leaves residuals
 
     def _choose_sync_codec(self) -> Codec | None:
         """Returns the codec of `sync`; None if it sends an ordinary message."""
@@ -107,7 +110,7 @@ class Rounds:
         if options.sync_codec is not None or not options.folds_errors:
             return options.sync_codec
         # With low_memory no residual keeps the error of this message, so it must be small.
-        if self.shared.is_exact():
+        if self.shared.is_exact():  # the usual messages are at least as precise as int8
             return to_codec(options.codec)
         return to_codec("int8")
 
@@ -130,7 +133,7 @@ class Rounds:
                 self.realign(codec)
             else:
                 self.on_applied(message, has_usual_codec=codec is None)
-        shared.has_folded_errors = codec is None
+        shared.has_folded_errors = codec is None  # only ordinary messages fold their errors
         self.schedule.end_round()
 
     def _send_part(self) -> None:
@@ -151,7 +154,8 @@ class Rounds:
 
     def parts(self, slots: int) -> list[Spans]:
         """Returns the parts of the model for a round of ``slots`` slots."""
-        may_split_tensors = self.shared.is_elementwise()  # other optimizers may need whole tensors
+        # An outer optimizer that does not treat each element separately needs whole tensors.
+        may_split_tensors = self.shared.is_elementwise()
         return self.schedule.parts(self.shared.spans(), slots, may_split_tensors=may_split_tensors)
 
     def receive(self) -> None:
@@ -164,9 +168,10 @@ class Rounds:
         with shared.model.inference_mode():
             self._apply(message)
             if message.is_refused:
-                self.realign(None)
+                self.realign(codec=None)
                 return
         if shared.has_skipped_step and shared.options.feedback is not None:
+            # The outer optimizer has skipped this message, so restore the residuals from before it.
             shared.options.feedback.forget_step()
         self.on_applied(message, has_usual_codec=True)
 

@@ -4,7 +4,8 @@ The *start* holds the weights that all ranks shared after the last outer step. A
 update that a codec has not sent yet; it is added to the next update. A *message* is one all-reduce of the
 ranks' updates; with a ``delay`` it travels while they train on. Weights are *swapped* if the program has
 replaced the trained ones, for example by a moving average. `wrap_snapshot` adds a copy of a snapshot that
-survives torch.distributed.checkpoint, and `unwrap_snapshot` reverses that.
+survives torch.distributed.checkpoint, and `unwrap_snapshot` reverses that. ``shared.tensors`` is the start,
+by the names of its parameters. A *sample* is a few elements of a vector.
 """
 
 from __future__ import annotations
@@ -80,7 +81,8 @@ def save(rounds: Rounds, *, with_message: bool = True) -> dict[str, Any]:
     model = shared.model
     placement = shared.placement
     feedback = shared.options.feedback
-    message = save_message(rounds.pending) if with_message else None  # first: it changes start and residuals
+    # This comes first, because the message changes the start and the residuals until it has arrived.
+    message = save_message(rounds.pending) if with_message else None
     rank, world = rank_and_world(placement.snapshot_group())
     state: _Snapshot = {
         "version": VERSION,
@@ -127,7 +129,8 @@ def load(rounds: Rounds, state_dict: Mapping[str, Any]) -> None:
     model = shared.model
     feedback = shared.options.feedback
     rank, world = rank_and_world(shared.placement.snapshot_group())
-    model.survey(buffers=False)  # finds tensors that were loaded with assign=True
+    # Look the parameters up again: ``load_state_dict(assign=True)`` may have replaced them.
+    model.survey(buffers=False)
     state = _select_rank(state_dict, rank, world)
     state, trained_params = _match_parameters(state, model)
     _check_options(state, shared)
@@ -141,14 +144,14 @@ def load(rounds: Rounds, state_dict: Mapping[str, Any]) -> None:
     with model.inference_mode():
         if trained_params.keys() != model.trained.keys():  # layers were unfrozen, before or after saving
             model.retrack(trained_params)
-            shared.reallocate(state["start"], {})
+            shared.reallocate(state["start"], kept_starts={})
         copy_tensors(shared.tensors, state["start"])
         shared.outer_optimizer.load_state_dict(state["outer_optimizer"])
         rounds.pending = load_message(state.get("message"), shared)
     _load_counters(rounds, state)
 
     model.touched = set(state.get("trained", ()))
-    model.loaded = {}
+    model.loaded = {}  # forgets which weights the program has loaded into the model so far
     model.is_replaced = state.get("replaced", False)
     _prepare_resume_check(rounds, state.get("weights"))
 
@@ -206,10 +209,12 @@ def _load_counters(rounds: Rounds, state: _Snapshot) -> None:
     shared.num_applied = int(state.get("landed", schedule.round))
     shared.has_folded_errors = state.get("folded", False)
     shared.initial_sample = state["origin"].cpu() if "origin" in state else shared.start.sample()
+    # Before their next message the ranks compare this, to detect snapshots of different moments.
     shared.resume_point = (digest(shared.start.values), schedule.steps_in_round)
 
     placement = shared.placement
-    placement.bytes_sent = int(state["bytes_sent"]) + placement.copied_nbytes  # the restart's copy counts too
+    # Add the bytes with which this process has copied the model from rank 0 when it started.
+    placement.bytes_sent = int(state["bytes_sent"]) + placement.copied_nbytes
     placement.raw_bytes = int(state["raw_bytes"])
     placement.copied_nbytes = 0
 

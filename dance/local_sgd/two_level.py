@@ -5,7 +5,9 @@ site, so that replicas within a site keep equal states. A *lane* is a group with
 
 A *site* is a set of ranks that train one model together, or that share fast links. A *buffer* supplies a
 vector to the all-reduce, and takes the result. A `TwoLevelCall` adds the vectors within each site, and lets
-each lane send a *share* of that sum to the other sites.
+each lane send a *share* of that sum to the other sites. A `DerivedBuffer` sends a function of its
+``source``, such as low-rank factors. It ``gathers``: it needs every sender's whole vector instead of a sum.
+A *pseudo-gradient* is the shared weights minus those of this rank.
 """
 
 from __future__ import annotations
@@ -71,7 +73,7 @@ class _UndividedBuffer(_LoadedBuffer):
 
 
 class _NoteTransport(Transport):
-    """Wraps a transport, so that its all-gather sends ``note`` in empty headers."""
+    """Wraps a transport, so that its all-gather sends just the number ``note``."""
 
     def __init__(self, inner: Transport, note: int) -> None:
         self._inner = inner
@@ -130,8 +132,7 @@ def _store_results(call: TwoLevelCall, loaded_buffers: Sequence[Share]) -> None:
         source = _find_source(buffer.whole)
         span = (0, len(buffer.values))
         if buffer.errors is not None:
-            call.finish_within_site(
-                [buffer.errors], [lane_spans]
-            )  # broadcasts each lane's errors within the site
-            source.store_residual(span, buffer.errors / call.levels.size, None)
+            # Broadcast each lane's errors within the site.
+            call.finish_within_site([buffer.errors], [lane_spans])
+            source.store_residual(span, buffer.errors / call.levels.size, sent=None)
         source.store(span, buffer.values)

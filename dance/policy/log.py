@@ -89,7 +89,8 @@ class CallLog(Policy, Copyable):
         """Returns the wrapped policy's codec, and keeps its prediction until the call is observed."""
         explanation = self.policy.explain(send)
         codec = self.policy.choose(send)
-        # A trial may use a different codec than the one explained, but that also has a row.
+        # The explanation has a row of predictions for each candidate. The policy may try another codec than
+        # the row ``chosen``, in order to measure it.
         rows_by_codec = {row.codec: row for row in explanation.rows}
         row = rows_by_codec.get(str(codec), explanation.chosen)
         cost = {} if row.cost is None else asdict(row.cost)
@@ -101,7 +102,7 @@ class CallLog(Policy, Copyable):
             "predicted_decode_s": cost.get("decode_s"),
         }
         with self._lock:
-            if len(self._predictions) >= _UNFINISHED_CALLS:  # calls that failed
+            if len(self._predictions) >= _UNFINISHED_CALLS:  # failed calls are never observed
                 oldest_call = next(iter(self._predictions))
                 del self._predictions[oldest_call]
             self._predictions[send.round, send.kind, send.target] = prediction
@@ -128,12 +129,14 @@ class CallLog(Policy, Copyable):
                 file.write(line)
 
     def shares(self, call: int) -> bool:
+        """Returns whether the ranks exchange their measurements (`figures`) after ``call``."""
         return self.policy.shares(call)
 
     def figures(self) -> Figures:
         return self.policy.figures()
 
     def agree(self, figures: Figures) -> None:
+        """Gives the policy the elementwise maximum of all ranks' measurements."""
         self.policy.agree(figures)
 
     def state_dict(self) -> dict[str, Any]:

@@ -62,6 +62,7 @@ class TorchKind(Kind):
         self._dlpack_api = getattr(torch.Tensor, "__dlpack_c_exchange_api__", None)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickles the name of the library in place of its module, which `of_library` imports again."""
         return of_library, (TorchKind, "torch")
 
     def _get_dtype_number(self, dtype: object, label: str) -> int:
@@ -107,6 +108,7 @@ class TorchKind(Kind):
         return address, x.numel(), device, x, dtype
 
     def payload(self, payload: Array, label: str) -> Memory:
+        """Returns the `Memory` of a packet's bytes, with 0 as a placeholder for the dtype."""
         if payload.dtype is not self._uint8 or not payload.is_contiguous():
             raise make_payload_error(label, payload)
         device = CPU if payload.is_cpu else self._get_gpu_index(payload, label)
@@ -203,7 +205,10 @@ class TorchKind(Kind):
             return bool(self._torch.cuda.is_current_stream_capturing())
 
     def new_flags(self, device: int) -> tuple[Array, int]:
-        """Returns the two integers in which a kernel reports its result, and their address."""
+        """Returns the two integers in which a kernel reports its result, and their address.
+
+        They take the index of the first non-finite element, and the size of a packet if that varies.
+        """
         flags = self._torch.full(
             (2,), NO_INDEX, dtype=self._torch.int64, device=self._to_torch_device(device)
         )

@@ -35,7 +35,7 @@ _REST_TAG = 18
 _AHEAD = 3  # posted receives: a GAN's feedback, gossip and next call leave without waiting for each other
 _MAX_UNREAD = 4  # messages of a peer that are kept until they are read
 _MIN_MEASURED_NBYTES = 1 << 10  # the time of shorter messages says nothing about a link's rate
-_FOREVER = timedelta(days=365)  # a timeout in gloo would close all connections, so `receive` keeps the time
+_FOREVER = timedelta(days=365)  # a timeout in gloo would close all connections, so `receive` has its own
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class Channels:
     def __init__(
         self, group: dist.ProcessGroup, nodes: Sequence[int], peers: Iterable[int], links: Meters
     ) -> None:
-        watch_connections(group)
+        watch_connections(group)  # tunes and measures the group's TCP sockets
         self._group = group
         self._links = links
         self._node = nodes[group.rank()]
@@ -98,6 +98,7 @@ class Channels:
             self._post_send(peer, torch.tensor([len(data)], dtype=torch.int64, device="cpu"), _LENGTH_TAG)
         for peer, data in messages.items():
             body = torch.frombuffer(data, dtype=torch.uint8)
+            # Mirror the peer's `_read_messages`: this fills its oldest receive, and it posts a new one.
             capacities = self._capacities[peer]
             capacities.append(_grow(capacities[-1], len(data)))
             capacity = capacities.popleft()
@@ -120,7 +121,7 @@ class Channels:
                     break
                 continue
             if isinstance(arrival, Exception):
-                self._inboxes[peer].put(arrival)
+                self._inboxes[peer].put(arrival)  # so that later calls raise it, too
                 raise PeerError(describe_failure(f"a message from node {peer}", arrival)) from arrival
             if len(arrival.body) >= _MIN_MEASURED_NBYTES:
                 self._links.observe(peer, self._node, len(arrival.body), arrival.transfer_s)
@@ -162,8 +163,9 @@ class Channels:
                 length_receive, body_receive = posted.popleft()
                 arrival = self._await_message(peer, length_receive, body_receive)
                 capacity = _grow(capacity, len(arrival.body))
+                # Post the next receive before this node can answer; deliver the message even if that fails.
                 try:
-                    posted.append(self._expect_message(peer, capacity))  # before any answer can leave
+                    posted.append(self._expect_message(peer, capacity))
                 finally:
                     self._put_in_inbox(peer, arrival)
         except (RuntimeError, PeerError) as error:

@@ -3,6 +3,9 @@
 That ring takes 2 (N - 1) round trips. Here each rank sends every shard straight to its owner, which combines
 the parts in the order of the ring and sends the result to all. That takes one and a half round trips. Two
 ranks exchange their whole tensors, in one.
+
+Phase 0 sends the parts and phase 1 the results; each call has a tag for either. The `Wire` sends and receives
+for this rank. Its ``reducer`` and ``collector`` are the threads that wait for the two phases.
 """
 
 from __future__ import annotations
@@ -21,8 +24,8 @@ from dance.errors import PeerError
 
 Combine = Callable[..., torch.Tensor]
 
-_FIRST_TAG = 0x7100_0000  # above those of calls in packets
-_CALLS = 1 << 20
+_FIRST_TAG = 0x7100_0000  # above the tags of compressed calls
+_CALLS = 1 << 20  # after so many calls the tags repeat
 _SEGMENT_NBYTES = 1 << 20  # the most that gloo's ring sends at once
 _DTYPES = FLOATS | {torch.float64, torch.uint8, torch.int8, torch.int32, torch.int64}
 _COMBINE: tuple[tuple[object, Combine], ...] = (
@@ -70,6 +73,7 @@ class ExactReduction:
         self._work = work
         self._number = next(wire.exact_calls)
         self._tag = _FIRST_TAG + 2 * (self._number % _CALLS)
+        # The values are reduced in place, but a reduce-scatter must leave its input unchanged.
         self._values = x.detach().to("cpu", copy=out.numel() < x.numel())
         self._is_sharded = wire.world > 2
         self._shards = _split_as_ring(self._values, wire.world) if self._is_sharded else [self._values] * 2
@@ -94,20 +98,23 @@ class ExactReduction:
     def _finish(self) -> None:
         self._attempt(self._collect)
         if self._error is not None:
-            self._wire.keep_forever(self._number, self._transfers)
+            self._wire.keep_forever(self._number, self._transfers)  # gloo may still use their memory
         if isinstance(self._error, PeerError):  # as torch's own collective reports it
             self._error = RuntimeError(str(self._error))
         self._work.finish(self._error)
 
     def _attempt(self, stage: Callable[[], None]) -> None:
+        """Runs ``stage`` unless an earlier one has failed, and keeps its error for `_finish`."""
         if self._error is None:
             with torch.inference_mode():  # in which tensors of either mode may be changed
                 self._error = capture_exception(stage)
 
     def _send_parts(self) -> None:
-        for peer in self._wire.peers:  # receives first: gloo's notice of one must not queue behind data
+        # Receives come first: gloo tells the peer of each, and that notice must not queue behind data.
+        for peer in self._wire.peers:
             self._post("recv", self._parts[peer], peer, phase=0)
-            if self._is_sharded:  # the result cannot arrive before this rank's part has left
+            # The result can share memory with the part sent below: it cannot arrive before that has left.
+            if self._is_sharded:
                 self._post("recv", self._shards[peer], peer, phase=1)
             self._post("send", self._shards[peer], peer, phase=0)
 

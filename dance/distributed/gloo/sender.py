@@ -5,6 +5,11 @@ message of a phase is *announced*: its header is sent alone, so that the receive
 accepts the rest. A small message that repeats an earlier one may be sent *whole* instead. In an *eager* call,
 between distant ranks, payloads do not wait for that check. A rank without data for a peer sends an *empty*
 header.
+
+The `Wire` sends and receives for this rank, and its ``send_arena`` is the memory of a window's messages. The
+`CallIdentity` has the call's tags, and the ``bits`` that identify it in a header. The `Checker` checks
+incoming packets; its ``flags`` tell peers that an input was not finite or that a packet was refused.
+*Framing* is the bytes that are sent around the packets.
 """
 
 from __future__ import annotations
@@ -64,7 +69,8 @@ class Sender:
     ) -> None:
         """Sends ``message``, with the flags set so far, to ``targets``.
 
-        ``is_only``: they are sent no other message in the first phase.
+        ``index`` is its position in ``phase``. ``is_only`` says that the targets get no other message in the
+        first phase.
         """
         data = self._finalize(message)
         num_bytes = data.numel()
@@ -73,6 +79,7 @@ class Sender:
         must_announce = self._always_announces or message.times_sent % _ANNOUNCE_EVERY == 1
         for target in targets:
             if can_go_whole and not must_announce:
+                # A mark in front tells the receiver that this is more than a header.
                 self._post(message.mark_whole(), target, self._identity.header_tag(0))
                 self._stats.framing_bytes += MARK_NBYTES
             elif (phase, target) in self._announced:
@@ -85,7 +92,7 @@ class Sender:
     def send_empty_header(self, targets: Sequence[int], number: int) -> None:
         """Tells ``targets``, which get no data in the first phase, this rank's call and ``number``."""
         message = self._wire.send_arena.take(EMPTY_LAYOUT)
-        message.packets[0].seed = number
+        message.packets[0].seed = number  # the header's field for the seed carries it
         header = self._finalize(message)
         for target in targets:
             self._announced.add((0, target))
@@ -101,6 +108,7 @@ class Sender:
         self._held_back[target] = []
 
     def release(self, target: int) -> None:
+        """Sends the payloads that `hold_back` has delayed."""
         with self._lock:  # so that later messages cannot overtake them
             for data, tag in self._held_back.pop(target, ()):
                 self._post(data, target, tag)
@@ -111,6 +119,8 @@ class Sender:
         deaf_peers = self._checker.mismatched_peers | self._checker.refusing_peers
         targets = self._works.keys() - deaf_peers
         if self._wire.waiters.is_interruptible:
+            # The group may be destroyed meanwhile, which can leave a wait stuck in gloo. So other threads
+            # wait, and ``run`` returns False in that case.
             tasks = {target: partial(self._wait_for_target, target) for target in targets}
             if not self._wire.waiters.run(tasks):
                 raise self._wire.fail_as_ended(self._identity.collective)
@@ -125,10 +135,11 @@ class Sender:
             self._stats.framing_bytes += SEND_FRAMING_NBYTES * len(works)
 
     def abandon(self) -> None:
-        """Leaves the unfinished sends and their memory to the wire."""
+        """Gives up the unfinished sends, but keeps them and their memory alive: gloo may still read it."""
         self._wire.keep_forever(self._identity.number, [self._works, *self._wire.send_arena.abandon()])
 
     def _finalize(self, message: Outgoing) -> torch.Tensor:
+        """Writes the headers of ``message``, and returns its bytes."""
         start_s = time.perf_counter()
         data = message.finalize(self._wire.rank, self._identity.bits | self._checker.flags)
         seconds = time.perf_counter() - start_s
@@ -137,11 +148,13 @@ class Sender:
         return data
 
     def _announce(self, header: torch.Tensor, rest: torch.Tensor, target: int, phase: int) -> None:
+        """Sends the header alone, and then the rest of its message."""
         self._announced.add((phase, target))
         if phase == 0:
             self.announced_at_s[target] = time.monotonic()
         self._post(header, target, self._identity.header_tag(phase))
-        is_receive_posted = phase > 0 or self._identity.is_eager  # even that of an empty rest
+        # In these cases the target posts a receive for the rest even if that is empty.
+        is_receive_posted = phase > 0 or self._identity.is_eager
         if is_receive_posted or rest.numel():
             self._post_or_hold(rest, target, self._identity.payload_tag(phase, 0, is_announced=True))
 

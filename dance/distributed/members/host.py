@@ -30,26 +30,31 @@ def join(rank: int) -> Store:
     port = int(os.environ["MASTER_PORT"])
     if rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != str(True):
         command = [sys.executable, "-m", __name__, str(port)]
-        # In a new session, so that Ctrl-C reaches the members only.
         environment = {**os.environ, **SHORT_DNS_TIMEOUT_ENV}
+        # It gets a new session, so that Ctrl-C reaches the members only.
         subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True, env=environment)
     return TCPStore(address, port, is_master=False, wait_for_workers=False, timeout=_CONNECT_TIMEOUT)
 
 
 def serve(port: int) -> None:
-    """Runs the store until heartbeats have stopped. Returns at once if the port is in use."""
+    """Runs the store until heartbeats have stopped. Returns at once if the port is in use.
+
+    The key "starts" counts the member processes that have started. The N-th of them keeps changing its
+    heartbeat in the key "sign/N", and sets it to "left" when it leaves.
+    """
     try:
         server = TCPStore("0.0.0.0", port, is_master=True, wait_for_workers=False)
     except RuntimeError as error:
         if "EADDRINUSE" in str(error):
             return
         raise
-    store = Meeting(server, _POLL_S).connect()
+    store = Meeting(server, timeout_s=_POLL_S).connect()  # a client with the prefix of the members' keys
     heartbeats: list[bytes] = []
     idle_s = 0.0
     while idle_s < (_ENDED_S if b"left" in heartbeats else _IDLE_S):
         time.sleep(_POLL_S)
-        keys = [f"sign/{number}" for number in range(1, store.add("starts", 0) + 1)]
+        num_started = store.add("starts", 0)
+        keys = [f"sign/{number}" for number in range(1, num_started + 1)]
         keys = [key for key in keys if store.check([key])]  # a process may be killed before it writes one
         previous_heartbeats = heartbeats
         heartbeats = store.multi_get(keys) if keys else []

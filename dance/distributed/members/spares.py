@@ -23,6 +23,7 @@ class SpareStores:
         root = store
         while isinstance(root, PrefixStore):
             root = root.underlying_store
+        # Listen on the interface that leads to the store, or on loopback if there is no such address.
         address = find_local_address(root) or "127.0.0.1"
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         listener = socket.create_server((address, 0), family=family)

@@ -113,7 +113,7 @@ def receive_state(group: ProcessGroup, rank: int, most_nbytes: int) -> Any:
 
 
 def _compress(data: bytes) -> bytes:
-    """Returns a lossless packet. Pairs of bfloat16 shrink as float32 about as well as they do alone."""
+    """Returns a lossless packet of ``data``, read as float32; that suits bfloat16 contents about as well."""
     padding = bytes(-len(data) % 4)
     words = np.frombuffer(data + padding, np.float32)
     return encode(words, "lossless").to_bytes()
@@ -121,6 +121,7 @@ def _compress(data: bytes) -> bytes:
 
 def _decompress(compressed: bytearray, most_nbytes: int) -> bytearray:
     """Inverts `_compress`. Raises FrameError for a packet that holds more than ``most_nbytes``."""
+    # `from_bytes` rejects a packet whose codec, shape or dtype is not the expected one.
     numel = min(parse_header(compressed).numel, most_nbytes // 4 + 1)
     packet = Packet.from_bytes(compressed, ("lossless", (numel,), "float32"))
     data = bytearray(4 * numel)
@@ -166,8 +167,8 @@ def _move(
 def take_finite(tensors: Mapping[str, torch.Tensor], arrived: object) -> None:
     """Copies tensors that a peer has sent into ``tensors``, except for elements that are not finite.
 
-    Masks hold infinities at all nodes; statistics that have diverged at one must not spread. Raises
-    PeerError, with nothing changed, for other names or shapes.
+    Those keep their local value: the infinities of a mask are here already, and statistics that have diverged
+    at the peer must not spread. Raises PeerError, with nothing changed, for other names or shapes.
     """
     peer_state = arrived if isinstance(arrived, Mapping) else {}
     pairs = []

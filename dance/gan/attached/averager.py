@@ -54,6 +54,7 @@ class Averager:
         averaged_ids = {id(tensor) for tensor in parameters + statistics}
         constants = [tensor for tensor in models.tensors() if id(tensor) not in averaged_ids]
         world_size = dist.get_world_size() if self.has_fixed_group else _read_world_size()
+        # With extra steps, which fast ranks take while they wait, the ranks also share their speeds (paces).
         self.shared_state = SharedState(
             parameters, statistics, constants, world_size, has_paces=options.extra_steps > 0
         )
@@ -68,7 +69,7 @@ class Averager:
             members=members,
             hierarchical=False,
         )
-        self.local_sgd = self._make_local_sgd()
+        self.local_sgd = self._make_local_sgd()  # copies the shared state of rank 0 to all ranks
         self.write_to_networks()
         self.shared_state.copy_constants_to(constants)
         # The codec and the ranks of the last round, which can still be read after the group is closed.
@@ -96,7 +97,7 @@ class Averager:
         weight_change = self.compute_weight_change()
         statistics_change = weights.compute_change(self.get_statistics(), self.shared_state.statistics)
         if not are_finite([weight_change, statistics_change]):
-            weights.reset_after_nan(self.models, self.rank)
+            weights.reset_after_nan(self.models, self.rank)  # warns, and resets optimizers and NaN buffers
             weight_change.zero_()
             statistics_change.zero_()
         self.shared_state.weights.data.add_(weight_change, alpha=scale)
@@ -116,7 +117,7 @@ class Averager:
         yield
         self.wait_s += time.monotonic() - start_s
         if self.local_sgd.codec == "auto":
-            decisions = dd.policy(self._group, feedback=True).log
+            decisions = dd.policy(self._group, feedback=True).log  # the codecs that "auto" has chosen
             if decisions:
                 self.codec_name = decisions[-1].codec
         self.nodes = self.local_sgd.nodes

@@ -40,7 +40,7 @@ class Codecs:
     def __init__(self, setting: Setting) -> None:
         self.fixed_codecs = _parse_setting(setting)
         """The codecs that the user has set, by kind. The others follow the speed of the link."""
-        self._policy = Auto(SAFE_CODECS, objective="error")
+        self._policy = Auto(SAFE_CODECS, objective="error")  # picks the finest codec within a time budget
 
     def __str__(self) -> str:
         if not self.fixed_codecs:
@@ -72,9 +72,9 @@ class Codecs:
         estimates = [link for link in links.values() if link is not None]
         if kind in self.fixed_codecs or not step_s or len(estimates) < len(links):
             return self.get_coarsest(kind)
-        target = str(list(links))
+        target = str(list(links))  # the policy decides separately for each set of receivers
         budget_s = _STEP_TIME_SHARE * step_s
-        path = estimate_path(None)  # the TCP measurements of the connections to other machines
+        path = estimate_path(group=None)  # the TCP measurements of the connections to other machines
         if path is not None and path.is_distant:
             budget_s = max(budget_s, _PACING_ROUND_TRIPS * path.round_trip_s)
         send = Send(kind=kind, round=step, numel=numel, target=target, links=estimates, budget_s=budget_s)

@@ -93,7 +93,9 @@ class HostedGenerator(RemoteGenerator):
 
     def _read_modes(self) -> CallModes:
         """Returns the training, autocast and gradient flags that go with a request."""
-        return self._modes.read_flags()  # the attributes are those of the G-Node already
+        # Other sites also send changed attributes of the modules, such as a temperature. Here the script has
+        # set them on the real generator.
+        return self._modes.read_flags()
 
     def get_grad(self, parameter: Tensor) -> Tensor | None:
         """Implements reading ``parameter.grad``: a stand-in if there is a gradient, and otherwise None."""

@@ -56,8 +56,8 @@ class Cluster:
     def start(self, replica: Replica) -> None:
         """Forms the first group, and gives it to ``replica``."""
         if self._recovery is not None:
-            self._recovery.enter()
-            self._recovery.attach(replica)
+            self._recovery.enter()  # waits for the first group
+            self._recovery.attach(replica)  # calls its ``rebuild``
             return
         nodes = tuple(range(dist.get_world_size()))
         self._group = new_gloo_group()
@@ -115,7 +115,8 @@ def get_rank(members: Members | None) -> int:
 
 def init_default_group() -> None:
     """Forms the default group from torchrun's variables, on the interface that leads to the other ranks."""
-    if is_invited():  # the tunnel of `dance join` gives gloo its address
+    # In a run that sites enter with `dance join`, a tunnel gives gloo its address.
+    if is_invited():
         dist.init_process_group("gloo")
         return
     store, rank, world_size = next(rendezvous("env://"))

@@ -77,7 +77,7 @@ class Role:
         self.models = models
         self.progress = progress
         self.sectors = Sectors()
-        """The weights of the sites, and the part of the noise distribution that each of them draws from."""
+        """How much each site counts (``weights``, by rank), and its part of the noise distribution."""
         self.site_waits: dict[int, float] = {}
         """At rank 0, the seconds that each site has waited for others; the slowest one waits least."""
         self.run_epoch = 0

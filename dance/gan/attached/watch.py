@@ -86,7 +86,11 @@ class ScriptWatch:
         self._learning_rates = rates
 
     def _check_noise(self) -> None:
-        """Recommends ``gan.randn`` if there are several sites, and the run's first batch has not used it."""
+        """Recommends ``gan.randn`` if there are several sites, and the run's first batch has not used it.
+
+        ``gan.randn`` draws each site's noise from its own part (sector) of the normal distribution.
+        ``sectors.weights`` has an entry for the rank of each site.
+        """
         sectors = self._role.sectors
         sites = set(sectors.weights)
         if self._input_watch is None or sectors.is_used or len(sites) < 2:

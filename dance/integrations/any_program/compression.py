@@ -61,7 +61,7 @@ class Compression:
         outer_counter = None
         if _RULES_STACK:
             _, outer_counter = _RULES_STACK[-1]
-        self._counter = Counter(outer_counter)
+        self._counter = Counter(outer_counter)  # its traffic also counts for the enclosing rules
         self._entry = rules, self._counter
         _RULES_STACK.append(self._entry)
         if len(_RULES_STACK) == 1:
@@ -118,8 +118,9 @@ class Compression:
 
     def _describe_link(self) -> str:
         """Returns the clause of the summary about the link; empty if nothing was measured."""
-        path = estimate_path(None)
-        if path is not None and path.is_distant and path.rate_mbps:  # a probe is too short for such a link
+        path = estimate_path(group=None)  # the TCP measurements of the connections to other machines
+        # Prefer them if round trips are long: the test transfer (probe) of `link_mbps` is then too short.
+        if path is not None and path.is_distant and path.rate_mbps:
             return (
                 f"the link has {'at least ' if path.is_lower_bound else ''}{path.rate_mbps:,.1f} Mbit/s, a "
                 f"round trip of {1e3 * path.round_trip_s:.0f} ms and {path.packet_loss:.2%} packet loss"

@@ -6,8 +6,8 @@ DDP's C++ reducer, of functional collectives and of any group.
 The *rules* are the arguments of `compress_all`: a codec for each of sums (reductions), pairs (send, receive
 and all-to-all) and copies (gathers and broadcast). A `Route` holds the measurements of one process group, and
 chooses its codecs. A `Reason` says why a call is left to torch, uncompressed. A *boxed* handle is a `Work` in
-the form that torch's operators return. `Pending` is the handle of a compressed call. Within `bypass`, calls
-go straight to torch.
+the form that torch's operators return. `Pending` is the handle of a compressed call, and a *holder* is
+the C++ handle that keeps it alive. Within `bypass`, calls go straight to torch.
 """
 
 from __future__ import annotations
@@ -50,7 +50,11 @@ def can_read_reduce_op() -> bool:
 
 
 def install(current_rules: CurrentRules) -> ExitStack:
-    """Registers the kernels; closing the result removes them."""
+    """Registers the kernels; closing the result removes them.
+
+    It also hooks into torch to track the batches in which NCCL defers its calls, to tell the peers in a new
+    group that this rank has rules, and to finish a group's compressed calls before its shutdown.
+    """
     undo = ExitStack()
     library = torch.library.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
     undo.callback(library._destroy)
@@ -144,7 +148,7 @@ class _CollectiveKernel(_Kernel):
         if not _are_dense_floats(inputs):
             return Reason.DTYPE
         nbytes = sum([tensor.nbytes for tensor in inputs])
-        if nbytes < MIN_BYTES and not self._name.startswith("alltoall"):  # whose peers may have more
+        if nbytes < MIN_BYTES and not self._name.startswith("alltoall"):  # there, peers may send more
             return Reason.SMALL
         if self._hides_operation:
             return Reason.OLD_TORCH
@@ -177,7 +181,7 @@ class _CollectiveKernel(_Kernel):
     def _parse_call(self, args: _Args, world: int) -> Call | Reason:
         """Returns the tensors and the options in ``args``, or why such a call cannot be compressed."""
         call = read_call(self._name, args, world)
-        if call is None or not call.is_uniform():
+        if call is None or not call.is_uniform():  # the tensors must have one dtype and device
             return Reason.ARGUMENTS
         if call.kind == "sums":
             call.op = _SUM_OPS.get(self._read(args, "reduce_op").op())
@@ -218,7 +222,7 @@ class _MessageKernel(_Kernel):
             return route
         if tensor.is_cuda and route.is_over_gloo(tensor.device):  # gloo sends no CUDA tensors
             return Reason.BACKEND
-        route.check_peer(group, peer)
+        route.check_peer(group, peer)  # raises if the peer is known to run without rules
         rules, counter = self._current_rules()
         if rules.codecs["pairs"] is not None:  # also if it is small: the receiver's tensor may be larger
             tag ^= tags.PROGRAM_BITS

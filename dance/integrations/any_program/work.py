@@ -108,7 +108,9 @@ def make_holder(pending: Pending, *, has_future: bool) -> dist.Work:
     """
     _forward_members()
     holder = dist.ProcessGroup.barrier(_Carrier(pending))  # sends nothing, but passes through C++
-    if holder is pending and has_future:  # torch 2.6 makes no holders; only Python waits for messages
+    # torch 2.6 makes no holders, so a C++ handle of the future serves as one. Send and receive have no
+    # future, but need no holder either, because only Python code waits for them.
+    if holder is pending and has_future:
         holder = work_of_future(pending.get_future())
     if holder is not pending:
         holder_ref = weakref.ref(holder, _PENDING_BY_HOLDER.pop)  # the entry ends with the holder
