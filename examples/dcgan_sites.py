@@ -56,11 +56,12 @@ gan = dance.gan.attach(
     discriminator,
     g_optimizer,
     d_optimizer,
-    layout=options.layout,
-    main_has_data=True,
+    layout=options.layout,  # model-parallel: rank 0 runs the only generator; else each site has its own
+    main_has_data=True,  # rank 0, the main rank, is a site too
     checkpoints=options.checkpoints,
 )
 gan.register_for_checkpointing(g_scheduler=g_scheduler, d_scheduler=d_scheduler)
+# gan.epoch is 0 unless the run has resumed. gan.batches repeats short loaders, so all sites take equal steps.
 for epoch in range(gan.epoch, options.epochs):
     for real, digits in gan.batches(loader):
         noise = torch.randn(len(real), NOISE_SIZE)

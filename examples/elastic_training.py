@@ -33,6 +33,7 @@ torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
 ddp = DistributedDataParallel(model)
 optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1, momentum=0.9)
+# Compresses DDP's gradients. The result keeps what compression has lost so far, so it is saved too.
 compression = dance.ddp.attach(ddp, options.codec)
 
 digits = load_digits()
@@ -41,6 +42,7 @@ labels = torch.tensor(digits.target)
 checkpoints = dance.elastic.Checkpoints(
     options.folder, model=model, optimizer=optimizer, compression=compression
 )
+# Loads the newest checkpoint and returns its step, or 0 if there is none.
 first_step = checkpoints.resume()
 if rank == 0:
     print(f"{world} ranks begin after step {first_step}", flush=True)

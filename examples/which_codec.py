@@ -32,6 +32,7 @@ feedback = not options.without_feedback
 policy = Auto(options.candidates, objective="time", max_error=options.max_error)
 
 
+# A Send describes a call for which the policy is to choose a codec.
 def make_send(call, numel):
     return Send(kind="all_reduce", round=call, numel=numel, world=options.world, feedback=feedback)
 
@@ -40,9 +41,10 @@ for call in range(1, 9):
     numel = options.numel if call % 2 else options.numel // 4  # two sizes tell rate from latency
     send = make_send(call, numel)
     codec = policy.choose(send)
+    # The plan counts bytes, phases (waits for other ranks), and the elements encoded and decoded.
     cost = plan("all_reduce", codec, send.numel, options.world)
     wire_s = cost.phases * options.latency_ms / 1e3 + cost.bytes_sent * 8 / (options.mbps * 1e6)
-    speed = measure_speed(codec, feedback=feedback)
+    speed = measure_speed(codec, feedback=feedback)  # in seconds per element
     encode_s = cost.encoded * speed.encode_s
     decode_s = cost.decoded * speed.decode_s
     outcome = Outcome(
@@ -50,9 +52,10 @@ for call in range(1, 9):
         encode_s=encode_s,
         decode_s=decode_s,
         wire_bytes=cost.bytes_sent,
-        wire_s=None if cost.algorithm == "direct" else wire_s,
+        wire_s=None if cost.algorithm == "direct" else wire_s,  # torch's own collective does not report it
     )
     policy.observe(send, codec, outcome)
-    policy.agree(policy.figures())  # what ranks have measured; here one speaks for all
+    # A policy learns from the maximum of all ranks' measurements (figures). Here there is only one rank.
+    policy.agree(policy.figures())
 
 print(policy.explain(make_send(9, options.numel)))

@@ -56,6 +56,7 @@ class LinearTimeModel:
         return LinearTimeModel(
             intercept_s=self.intercept_s * factor if has_burst else self.intercept_s,
             slope_s=self.slope_s * factor,
+            # The bound on speed only loosens: a higher rate may beat the fastest delivery so far.
             least_s=self.least_s * min(factor, 1.0),
         )
 

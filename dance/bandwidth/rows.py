@@ -20,7 +20,7 @@ EXPECTED_FORMATS = (
 EXPECTED_HEADER = "a header with a column of times and one of rates, such as seconds,mbps or ms,kbps"
 _EXCERPT_LENGTH = 80
 
-# A # begins a comment, except in errors of spreadsheets: #N/A, #DIV/0!, #NAME?
+# A # begins a comment, except in errors of spreadsheets: #N/A (German: #NV), #DIV/0!, #NAME?
 _COMMENT = re.compile(r"#(?!N/A\b|NV\b|[^\W\d_]+(?:/0)?[!?])")
 _BLANKS = ' \t,;|"\r\v\f\x85\xa0\u2028'  # a line of these characters is empty
 

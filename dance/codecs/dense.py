@@ -6,6 +6,8 @@ Bounds hold where no scale is below the smallest normal float32 and x is in the 
 The contraction is a w with ||C(x) - x||^2 <= (1 - w) ||x||^2, where C(x) is the decoded array; error feedback
 needs one. The variance tau of a stochastic codec bounds E ||C(x) - x||^2 / ||x||^2. ``spec`` converts a
 codec's options to the numbers in a packet's header, and ``from_spec`` converts them back.
+
+``main_option`` is the option that ``str(codec)`` shows even if it has its default.
 """
 
 from __future__ import annotations
@@ -311,7 +313,7 @@ class Sign(_Blocks):
     @property
     def contraction(self) -> float:
         # ||x||_1^2 / (n ||x||_2^2) of a block, smallest for a single non-zero element; the mean minimises
-        # the error, so that rounding it changes nothing in first order.
+        # the error, so that rounding it changes nothing in first order. 2^-20 is a margin for the rest.
         return (1.0 - 2.0**-20) / self.block
 
 
@@ -327,7 +329,7 @@ class Ternary(_Blocks):
     def contraction(self) -> float:
         # With a = 1.5 m, m the mean magnitude and S the elements above a/2, the error falls by the sum over S
         # of a (2|x| - a). All others together have at most (n - |S|) a/2 of the total n m, so that the sum is
-        # at least a (2 n m - n a) = 0.75 n m^2, and ||x||^2 <= n^2 m^2.
+        # at least a (2 n m - n a) = 0.75 n m^2, and ||x||^2 <= n^2 m^2. 2^-20 is a margin for rounding.
         return 0.75 * (1.0 - 2.0**-20) / self.block
 
 
@@ -411,7 +413,10 @@ def _variance_of_l2(levels: int, block: int) -> float:
 
 
 def _variance_of_noise(levels: int, block: int) -> float:
-    """Returns the variance that 16-bit noise and float32 may add: 2^-16 of a squared step per element."""
+    """Returns the variance that 16-bit noise and float32 may add: 2^-16 of a squared step per element.
+
+    The noise is the random number that decides whether an element is rounded up or down.
+    """
     return block * 2.0**-16 / levels**2
 
 

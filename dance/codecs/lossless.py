@@ -1,4 +1,8 @@
-"""The codec ``lossless``: the chunks of a patch without a base (docs/patch_format.md), in a packet."""
+"""The codec ``lossless``: the chunks of a patch without a base (docs/patch_format.md), in a packet.
+
+A *patch* codes an array exactly, given an older version of it, the *base*. The compiled core has one coder
+for patches and for this codec.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from dance.errors import FrameError
 # As in csrc/patches/format.h: the elements that are coded together, and the most bytes that this adds.
 CHUNK = 1 << 16
 _CHUNK_OVERHEAD = 7
-# By dtype.
+# By the number of the dtype: float32, float16, bfloat16.
 _WIDTHS = (4, 2, 2)
 _EXPONENT_BITS = (8, 5, 8)
 
@@ -70,5 +74,6 @@ def make_job(address: int, numel: int, dtype: int, payload_address: int, nbytes:
 
 def check(numel: int, dtype: int, payload_address: int, nbytes: int) -> None:
     """Raises FrameError unless the payload at this CPU address is valid."""
-    if not _native.lossless_check([make_job(0, numel, dtype, payload_address, nbytes)]):
+    no_array = 0  # the address of the result, which a check does not write
+    if not _native.lossless_check([make_job(no_array, numel, dtype, payload_address, nbytes)]):
         raise FrameError(f"lossless: the payload of {nbytes} bytes is not one of {numel} elements")

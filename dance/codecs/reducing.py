@@ -68,7 +68,7 @@ def reduce(
     """
     if type(packets) is not list or not packets or not all(type(packet) is Packet for packet in packets):
         check_packets(packets)  # slower, and also accepts other sequences
-    seed = check_options("reduce", seed, nonfinite)
+    seed = check_options("reduce", seed, nonfinite)  # returns the seed as a plain int
     # The kernel cannot read lossless packets, so it gets uncompressed copies of them.
     packets = [expand_lossless(packet) if type(packet.codec) is Lossless else packet for packet in packets]
     reduction = _prepare_reduction(packets, mean, is_encoded=codec is not None)
@@ -88,6 +88,7 @@ def reduce(
     out_address, _, _, out_owner, out_dtype = out_memory
     reduction.store(out_address, out_dtype)
     _run_reduction(reduction, kind, device)
+    # For a DLPack library the owner is a NumPy array, which `result` converts to that library.
     return kind.result(out_owner) if out is None else out
 
 
@@ -105,19 +106,19 @@ def _prepare_reduction(packets: Sequence[Packet], mean: bool, *, is_encoded: boo
     # The least number of elements for which any codec involved may use several threads.
     parallel_numel = _native.PARALLEL_SPARSE_NUMEL if is_encoded else _native.PARALLEL_NUMEL
     for index, packet in enumerate(packets):
-        packet._wait_for_size()
+        packet._wait_for_size()  # a GPU may still be encoding a payload of varying size
         if packet.numel != numel or packet._device != device:
             memory = (packet._address, packet.numel, packet._device, None, packet._dtype)
             check_size_and_device(f"packet {index}", memory, numel, device)
         if device != CPU:
-            packet._order_after_encode(first_packet._kind, stream)
+            packet._order_after_encode(first_packet._kind, stream)  # `stream` waits for the encode
         if packet.codec.parallel_numel < parallel_numel:
             parallel_numel = packet.codec.parallel_numel
         reduction.add(
             packet._spec, packet._dtype, packet.seed, packet._address, packet._payload_nbytes, numel
         )
     if device == CPU and numel * len(packets) >= parallel_numel:
-        _native.sync_threads_with_torch(numel * len(packets))
+        _native.sync_threads_with_torch(numel * len(packets))  # the core takes torch's number of threads
     return reduction
 
 
@@ -153,6 +154,7 @@ def _encode_sum(
     if residual is not None:
         residual_address, _, _, _, residual_dtype = _open_output("residual", residual, packets)
     layout = codec.layout(numel, first_packet._dtype)
+    # `spec` has the codec's options for the core, and `capacity` is the most bytes that the payload takes.
     spec, capacity, has_fixed_size = layout
 
     if out is None:
@@ -173,12 +175,14 @@ def _encode_sum(
     packet._dtype = first_packet._dtype
 
     if isinstance(codec, Lossless):
+        # The kernel cannot write lossless packets: it sums into an uncompressed one, which is then recoded.
         encode_uncompressed = partial(
             _encode_sum, reduction, packets, UNCOMPRESSED, residual, seed, nonfinite, None
         )
         return recode_lossless(packet, encode_uncompressed)
     flags_address = 0
     if device != CPU:
+        # The flags are GPU memory in which the kernel reports non-finite values and the payload's size.
         _, flags_address = prepare_gpu_encode(packet, nonfinite)
     reduction.encode(
         spec, packet._dtype, residual_address, residual_dtype, seed, payload_address, capacity, flags_address

@@ -3,6 +3,10 @@
 Ranks are distant if a round trip between them takes long. An `Execution` runs one collective, normally on the
 one thread of its group, so each bucket would wait for the round trips of the one before it. A channel is a
 further thread of the gloo transport, whose messages do not mix with those of other calls.
+
+A *site* is a set of ranks with fast links. A call among sites has two *levels*: within and between them. A
+*policy* chooses codecs from the measured times of calls. A *residual* is the error that compression has left,
+which the next call sends.
 """
 
 from __future__ import annotations
@@ -41,7 +45,7 @@ def submit_bucket(request: Request, group: dist.ProcessGroup | None, sites: Site
     with state.use_side_stream(request.first_tensor.device):  # on a GPU, in the group's side stream
         execution = _OverlappingExecution(request, state)
         execution.run(group)
-        execution.sync_policy_stats(group)
+        execution.sync_policy_stats(group)  # all-reduces the policies' measurements, if that is due
     return execution.work
 
 

@@ -60,6 +60,7 @@ class CallStats:
 
     def found_nonfinite(self) -> bool:
         """Returns `nonfinite`; waits for a GPU that has yet to report. PeerError if the calls differed."""
+        # A call that sends NaN like any other value has set False in advance, and need not be awaited.
         if self.enqueued is not None and self.nonfinite is not False:
             self.enqueued.synchronize()
         if self.mismatch:
@@ -84,7 +85,7 @@ class CallStats:
         self.seconds = sum(stages)
         self.enqueued = None
         if len(stages) > 1:
-            # Coding and communication take turns.
+            # The stages alternate: encoding, communication, decoding, communication, and so on.
             self.encode_s = stages[0]
             self.decode_s = sum(stages[2::2])
         if findings is not None:
@@ -129,7 +130,11 @@ class Description:
 def describe(
     collective: str, sizes: tuple[tuple[Codec, int], ...], world: int, dtype: torch.dtype, two_hops: bool
 ) -> Description:
-    """Describes a call, given the codec and the number of elements of each of its bundles."""
+    """Describes a call, given the codec and the number of elements of each of its bundles.
+
+    A bundle is the tensors that share a codec. ``two_hops`` asks for the two-shot algorithm, in which each
+    rank adds up one shard, even for small or sparse packets.
+    """
     total_numel = sum(numel for _, numel in sizes)
     algorithms = {"one-shot"}
     if collective == "all_reduce":
@@ -185,7 +190,8 @@ class NonFiniteCalls:
             self._calls.append(call)
 
     def __bool__(self) -> bool:
-        while self._calls and not self._calls[-1].found_nonfinite():  # the others are done before the last
+        # The newest call is asked first: once the GPU has done it, the older ones need no wait.
+        while self._calls and not self._calls[-1].found_nonfinite():
             self._calls.pop()
         return bool(self._calls)
 

@@ -7,6 +7,10 @@ A *bundle* is a set of input tensors that share a codec. A call is *direct* if t
 it, uncompressed. It is *enqueued* if the host does not wait for the GPU, as with NCCL. If the ranks form
 sites, it has two *levels*: within each site, and between sites. Tensors of accelerators other than CUDA are
 *staged* through the host.
+
+A *policy* chooses codecs from the costs of earlier calls. With error *feedback*, what a codec has lost of a
+tensor is kept as a *residual* under the tensor's *key*, and added in the next call. A `FlatBuffer` presents
+tensors as one vector, by a copy if necessary; with ``read=False`` that copy starts uninitialized.
 """
 
 from __future__ import annotations
@@ -99,9 +103,11 @@ class Execution:
         num_shares = 1
         if levels is not None:
             num_sent_shares, num_shares = levels.count_shares(request.collective, request.source)
+        # `reason` says why the call is uncompressed despite its codec, or is "". The choices are those that
+        # policies have made.
         self.bundles, reason, self._choices = choose_codecs(request, state, num_shares)
         self._has_synced_policies = False
-        self._outlives_group = False  # whether the call ends although the program destroys the group
+        self._outlives_group = False  # whether the call must complete even if the program destroys the group
         self.is_typical = True
         is_uncompressed = bool(reason) or all(bundle.uncompressed for bundle in self.bundles)
         self.is_direct = request.allows_direct and is_uncompressed
@@ -162,17 +168,19 @@ class Execution:
         """Starts the request with a transport that encodes its inputs into packets."""
         request = self.request
         keys = [key for bundle in self.bundles for key in bundle.keys]
-        call = self.state.next_call(request, keys)
-        if request.num_targets is not None:
+        call = self.state.next_call(request, keys)  # the call's identity, which ranks compare
+        if request.num_targets is not None:  # the input goes to that many chosen ranks
             self.stats.raw_bytes = (
                 request.num_targets * self.stats.numel * request.first_tensor.element_size()
             )
         transport = self._make_transport(group, call)
-        if should_slice(request, self.bundles, transport):
+        if should_slice(request, self.bundles, transport):  # a large call runs as several smaller ones
             transport = Sliced(transport, is_read_only=self._is_lossless_source())
         is_enqueued = transport.is_enqueued
         steps = [call.number] * len(self.bundles)
         if self._feedback is not None:
+            # An enqueued call could overtake those in the group's thread, so `begin` first waits for any that
+            # has listed the same keys in `residuals_in_use`.
             steps = self._feedback.begin(self.bundles, in_order=not is_enqueued)
         inputs, results = self._flatten_tensors(transport)
 
@@ -187,15 +195,14 @@ class Execution:
             return transport.collect_error_flags(buffers)
 
         if is_enqueued and request.nonfinite == "raise":
-            self.work.check = self.stats.check_finite
+            self.work.check = self.stats.check_finite  # `Work.wait` calls it
         if not is_enqueued and request.feedback is not None:
             self.state.residuals_in_use[self] = request.feedback, keys
         if is_enqueued:
             for flat_input in inputs:
                 flat_input.wait_for_copy()
-        self._outlives_group = not is_interruptible(
-            group
-        )  # groups of fault-tolerant runs must stay interruptible
+        # Fault-tolerant runs destroy a group in order to abort its calls, so no call may keep it alive.
+        self._outlives_group = not is_interruptible(group)
         self._start(group, transport, run_transport, held=(inputs, results))
 
     def _flatten_tensors(self, transport: Transport) -> tuple[list[FlatBuffer], list[FlatBuffer]]:
@@ -207,6 +214,7 @@ class Execution:
             return [flat_input], [FlatBuffer(request.results(), self.device, read=False)]
         saves_memory = request.window_nbytes is not None and request.first_tensor.is_cpu
         if transport.works_in_spans and (saves_memory or request.largest_numel() > _MAX_COPY_NUMEL):
+            # Momentum is applied to the whole vector before the first encode, so it needs a flat input.
             has_momentum = request.feedback is not None and request.feedback.momentum
             if request.first_tensor.device == self.device and not has_momentum:
                 return [], []
@@ -237,7 +245,7 @@ class Execution:
                 buffer = ScatteredBuffer(bundle.codec, bundle.tensors)
             if self._feedback is not None:
                 buffer.residual = self._feedback.residual(bundle)
-            buffer.key = bundle.keys[0] or ""
+            buffer.key = bundle.keys[0] or ""  # these four determine the noise of stochastic codecs
             buffer.seed = self.request.seed or 0
             buffer.step = steps[index]
             buffer.rank = self.state.rank
@@ -247,7 +255,7 @@ class Execution:
     def _run_direct(self, group: dist.ProcessGroup) -> None:
         """Executes torch's own collective, with the residuals added to its input."""
         request = self.request
-        bundle = join_bundles(self.bundles, EXACT)
+        bundle = join_bundles(self.bundles, EXACT)  # EXACT is the codec "none"
         if self._feedback is None:
             flat_input = FlatBuffer(bundle.tensors, self.device)
         else:
@@ -282,7 +290,7 @@ class Execution:
 
     def _store_direct_result(self, pending: Waitable, result: FlatBuffer) -> None:
         pending.wait()  # with NCCL the stream waits, not the host
-        if self.request.mean and self._levels is None:  # two levels divide by themselves
+        if self.request.mean and self._levels is None:  # a two-level transport has divided already
             result.divide(self.state.world)
         result.copy_back()
 
@@ -322,7 +330,7 @@ class Execution:
         else:
             self.sync_policy_stats(group)  # ahead of the payloads, which take longer
             if self._outlives_group:
-                keep_group(self.work, group, self.state.worker)
+                keep_group(self.work, group, self.state.worker)  # keeps it connected until `_end`
             self.state.worker.submit(task)
 
     def _run_timed(self, body: Body, inputs_ready: torch.cuda.Event | None, transport: Transport) -> None:
@@ -345,7 +353,7 @@ class Execution:
         assert watch is not None
         on_gpu = self.device.type == "cuda"
         try:
-            with bypass():
+            with bypass():  # so that `compress_all` does not intercept these calls of torch
                 error_flags = body(transport)
         except BaseException as error:
             add_likely_causes(error)
@@ -358,7 +366,7 @@ class Execution:
             if error_flags is not None:
                 stats.nonfinite_flag = error_flags.any().reshape(1)
             stats.enqueued = self.state.side_stream.mark_end(self.device, held)
-        stats.then(partial(stats.complete, watch, download))
+        stats.then(partial(stats.complete, watch, download))  # runs once the GPU is done
         self._end(None, stats.enqueued)
 
     def _end(self, error: BaseException | None, enqueued: Enqueued | None = None) -> None:

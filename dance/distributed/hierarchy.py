@@ -151,7 +151,7 @@ def process_group(group: GroupLike) -> dist.ProcessGroup | None:
     world, _ = get_group_and_state(None)
     backends = dist.get_backend_config(parent)
     if ranks == tuple(range(world.size())) and backends == dist.get_backend_config(world):
-        return None
+        return None  # stands for the default group
     if world.rank() not in ranks or not all(0 <= rank < world.size() for rank in ranks):
         raise ValueError(
             f"dance.distributed: expected sites of ranks below {world.size()}, with this rank "
@@ -210,10 +210,11 @@ def _may_have_sites() -> bool:
 
 def _gather_machines(group: dist.ProcessGroup, device: torch.device) -> Sites | None:
     """Returns the ranks of each of torchrun's machines; None if two levels do not apply. A collective."""
-    if group.size() < 3 or is_interruptible(group):
+    if group.size() < 3 or is_interruptible(group):  # the groups of fault-tolerant runs have one level
         return None
     rank = dist.get_rank()
     local_rank = int(os.environ.get("LOCAL_RANK", rank % int(os.environ["LOCAL_WORLD_SIZE"])))
+    # GROUP_RANK is torchrun's number of the machine. Without it, the machine's first rank identifies it.
     machine = int(os.environ.get("GROUP_RANK", rank - local_rank))
     gather = GroupGather(group, device)
     rows = gather(torch.tensor([machine], dtype=torch.int64, device="cpu")).tolist()

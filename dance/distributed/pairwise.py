@@ -1,4 +1,4 @@
-"""The public collectives between chosen pairs of ranks; they have a single level (see `collectives`)."""
+"""The public collectives between chosen pairs of ranks; they ignore which ranks share a machine."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def all_to_all_single(
             )
     request = Request(
         collective="all_to_all",
-        inputs=[make_bundle(input, codec, None)],
+        inputs=[make_bundle(input, codec, key=None)],
         outputs=[output],
         send_spans=dict(enumerate(_split_into_spans("input", input, input_sizes, state.world))),
         recv_spans=dict(enumerate(_split_into_spans("output", output, output_sizes, state.world))),
@@ -141,7 +141,7 @@ def neighbor_exchange(
     request = Request(
         collective="neighbor_exchange",
         inputs=[make_bundle(tensor, codec, key)],
-        outputs=list(tensor_list) or [tensor.new_empty(0)],
+        outputs=list(tensor_list) or [tensor.new_empty(0)],  # a rank without sources gets an empty output
         send_spans=dict.fromkeys(neighbors, (0, numel)),
         recv_spans={rank: (k * numel, (k + 1) * numel) for k, rank in enumerate(senders)},
         num_targets=len(neighbors),
@@ -150,6 +150,6 @@ def neighbor_exchange(
         seed=seed,
         nonfinite=nonfinite,
         hierarchical=False,
-        allows_direct=False,
+        allows_direct=False,  # torch has no such collective to fall back on
     )
     return submit(request, group)

@@ -28,7 +28,7 @@ def gather_settings(settings: Mapping[str, object], gather: Gather) -> list[dict
     ``gather`` returns the int64 vectors of all ranks, one per row.
     """
     text = json.dumps(settings, sort_keys=True).encode()
-    digest = int.from_bytes(hashlib.sha256(text).digest()[:7], "little")
+    digest = int.from_bytes(hashlib.sha256(text).digest()[:7], "little")  # 7 bytes fit into an int64
     header = torch.tensor([digest, len(text)], dtype=torch.int64, device="cpu")
     digests, lengths = gather(header).T.tolist()
     if set(digests) == {digest}:
@@ -80,7 +80,8 @@ class GroupGather:
     """
 
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
-        watch_connections(group)  # methods compare their settings before they copy a model
+        # Start to tune and measure the group's TCP connections now, ahead of the first copy of a model.
+        watch_connections(group)
         self._group = group
         if has_gloo(group):
             self._device = _CPU
@@ -99,7 +100,10 @@ class GroupGather:
 
 
 def gather_nbytes(num_bytes: int, world: int) -> int:
-    """Returns the bytes a rank sends in torch's all-gather of ``num_bytes``, a ring of two framed halves."""
+    """Returns the bytes a rank sends in torch's all-gather of ``num_bytes``.
+
+    In each step of its ring, gloo sends two halves and requests two, all with some bytes of framing.
+    """
     return (world - 1) * (num_bytes + 2 * (SEND_FRAMING_NBYTES + RECEIVE_FRAMING_NBYTES))
 
 

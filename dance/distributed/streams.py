@@ -10,7 +10,7 @@ from itertools import pairwise
 
 import torch
 
-_PACE: dict[torch.device, torch.cuda.Event] = {}
+_PACE: dict[torch.device, torch.cuda.Event] = {}  # the event of the latest call of `keep_pace`
 
 
 def record_event(device: torch.device, *, timed: bool = False) -> torch.cuda.Event:

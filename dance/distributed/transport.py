@@ -55,7 +55,7 @@ class Transport:
 
     def run_plain(self, group: dist.ProcessGroup, calls: Sequence[PlainCall]) -> None:
         """Executes torch's own collectives in ``group`` as a part of this call."""
-        with bypass():
+        with bypass():  # so that `compress_all` does not intercept these calls
             works = [start(tensor, group=group, async_op=True) for start, tensor in calls]
         for work in works:
             work.wait()
@@ -74,8 +74,8 @@ class Transport:
 def make_output(request: Request, buffer: EncodeBuffer, out: torch.Tensor) -> EncodeBuffer | None:
     """Returns the buffer that takes the results; None if they replace the input ``buffer``.
 
-    If the input is not one vector in memory, ``out`` is not either, and the request's outputs are written
-    directly.
+    A *streamed* input is not one vector in memory. Then ``out`` is not either, and a `ScatteredBuffer`
+    writes to the request's outputs directly.
     """
     if request.outputs is None:
         return None

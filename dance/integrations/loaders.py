@@ -91,6 +91,7 @@ class Loaders:
         # A Trainer needs max_steps for a stream without a length.
         trains_by_steps = self.purpose == "training" and not isinstance(stream, Sized)
         has_fixed_steps = trains_by_steps or self.purpose == "evaluation"
+        # Streams that differ count as own data by default only if that cannot change the run's length.
         shares = compare_streams(self._run, stream, has_fixed_steps=has_fixed_steps)
         would_dispatch = self._accelerator.dispatch_batches is None
         if self.purpose == "evaluation":
@@ -137,9 +138,10 @@ class Loaders:
             return _Pass(evaluates=purpose == "evaluation")
         run = self._run
         if not run.models or any(model.training for model in run.models):
-            run.averaging.find_swaps()  # the program may train on from weights that it has put in
+            # Lets local SGD notice weights that the program has replaced, which it averages uncompressed.
+            run.averaging.find_swaps()
             return _Pass(evaluates=False)
-        run.averaging.sync_if_all("an evaluation")
+        run.averaging.sync_if_all("an evaluation")  # averages only if all ranks evaluate
         if dispatcher is None:
             return _Pass(evaluates=True)
         self._warn_of_evaluation(dispatcher.shares)
@@ -166,7 +168,7 @@ class Loaders:
         """
         base_loader = loader.base_dataloader
         rank = dist.get_rank()
-        index, num_readers = shares.locate(rank)
+        index, num_readers = shares.locate(rank)  # among the ranks with the same stream
         if num_readers > 1:
             batch_size = 1 if base_loader.batch_size is None else base_loader.batch_size
             stream = IterableDatasetShard(stream, batch_size, base_loader.drop_last, num_readers, index)
@@ -196,7 +198,7 @@ class Loaders:
         loader = self._accelerator.gradient_state.active_dataloader
         if type(loader) is not _Loader or not loader.evaluates:
             return results
-        sampler = loader.batch_sampler or loader.sampler
+        sampler = loader.batch_sampler or loader.sampler  # `_divide_examples` may have replaced either
         if not isinstance(sampler, _OwnDataSampler) or not sampler.divides_examples:
             return results
         new_rows = sampler.shares.find_new_rows(loader.position, sampler.units_per_step)

@@ -40,8 +40,9 @@ def set_up_accelerator(accelerator: Accelerator, run: Run) -> bool:
         warn_if_launched("without a GPU, pass use_cpu=True to TrainingArguments, or cpu=True to Accelerator")
         return False
     check_library("accelerate", accelerator, (*_REQUIRED_ATTRIBUTES, "dataloader_config.dispatch_batches"))
-    run.device = accelerator.device
+    run.device = accelerator.device  # for the run's own collectives
     if run.members is not None:
+        # Accelerate then acts as a single process, so that none of its collectives waits for a lost node.
         leave_default_group(accelerator)
         run.device = torch.device("cpu")
         return True
@@ -134,6 +135,7 @@ class Preparation:
 
     def _add(self, model: torch.nn.Module) -> None:
         """Records a newly prepared ``model`` as trained, and passes it to ``on_prepared``."""
+        # Lets a sharded model load whole tensors, and under local SGD makes each replica of HSDP a site.
         sharded.prepare_if_sharded(model, is_local=self._is_local)
         self.trained_models.add(model)
         self._on_prepared(model)

@@ -1,4 +1,8 @@
-"""Checks of `LocalSGD`'s arguments."""
+"""Checks of `LocalSGD`'s arguments.
+
+The ranks average their models at an interval of ``every`` steps, and apply the mean ``delay`` steps after
+sending. A *policy* is an object that chooses codecs.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ def check_arguments(
     feedback: object,
     limits: object,
 ) -> None:
-    """Raises ValueError for invalid arguments of `LocalSGD`; ``limits`` are its `Limits`, or None."""
+    """Raises ValueError for invalid arguments of `LocalSGD`; ``limits`` holds steps, deadline and budget."""
     automatic = every == "auto"
     has_limits = limits is not None and any(vars(limits).values())
     if has_limits and not automatic:

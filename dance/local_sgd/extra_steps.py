@@ -7,6 +7,9 @@ and whether the rank has called `sync`.
 A *round* is the ``every`` optimizer steps between two averages of the model. A *message* is one all-reduce of
 the ranks' updates; with a ``delay`` it travels while they train on. A *site* is a set of ranks that train one
 model together, or that share fast links. A message is *late* if it has not arrived when its delay is over.
+
+The base class has the ``pending`` message, which ``receive`` awaits and applies. The ``placement`` holds this
+rank's process groups and its count of bytes; its ``levels()`` are None without sites.
 """
 
 from __future__ import annotations
@@ -80,13 +83,17 @@ class ExtraStepRounds(Rounds):
         return self._extra_streak > 0
 
     def step(self) -> bool:
-        """Takes a counted step of `Rounds`, or an extra one if that would have to wait."""
-        keep_pace(self.shared.model.device)  # to a host far ahead of its GPU every message would seem late
+        """Takes a counted step of `Rounds`, or an extra one if that would have to wait.
+
+        Returns whether a round has ended.
+        """
+        # Wait for the GPU's previous step: to a host far ahead of its GPU every message would seem late.
+        keep_pace(self.shared.model.device)
         self._check_no_other_calls()
         if not self._should_train_on():
             self._extra_streak = 0
             return super().step()
-        self._note_step()
+        self._note_step()  # records which parameters may have changed
         self._extra_streak += 1
         self.schedule.extra_steps_taken += 1
         self._calls_when_late = self._count_calls()
@@ -177,7 +184,7 @@ class ExtraStepRounds(Rounds):
 
     def on_applied(self, message: Message, *, has_usual_codec: bool) -> None:
         """Sets this rank's weight in the next mean from the paces that came with ``message``."""
-        if message.is_new:
+        if message.is_new:  # one that was restored from a snapshot has no rows
             weights = weigh_by_pace([row.pace for row in self._read_rows()])
             self.shared.weight = weights[dist.get_rank(self.shared.placement.whole_group())]
 

@@ -6,6 +6,9 @@ a randomised SVD (Halko et al. 2011) and sends the factors to all others; the re
 `Spans` map the names of parameters to ranges of their elements. A *site* is a set of ranks that train one
 model together, or that share fast links. A *buffer* supplies a vector to the all-reduce (`read`), and takes
 the result. A `Segment` is the buffer of some spans of the update; `Factors` wraps one.
+
+The *pseudo-gradient* is the change of the weights since they were last averaged. ``update.computing()`` times
+a block, and runs it in the update's CUDA stream and inference mode.
 """
 
 from __future__ import annotations
@@ -94,6 +97,7 @@ class Factors(DerivedBuffer):
         self._matrix_rank = matrix_rank
         self._is_between_sites = False
         factors_numel = matrix_rank * (self._num_rows + num_columns)
+        # The placeholder has a size but takes no memory: `read` computes the elements.
         values = make_placeholder(factors_numel, torch.float32, segment.values.device)
         super().__init__(
             segment.codec, values, key=segment.key, seed=segment.seed, step=segment.step, rank=segment.rank
@@ -147,7 +151,7 @@ class Factors(DerivedBuffer):
                 return
             mean = total.mul_(1.0 / len(vectors))
         if residual is not None:
-            self.source.store_residual(self._span, residual, None)
+            self.source.store_residual(self._span, residual, sent=None)
         self.source.store(self._span, mean.view(-1))
 
     def _multiply(self, factors: torch.Tensor) -> torch.Tensor:

@@ -6,6 +6,11 @@ start, or copies it from a node that has. If no node received the message, the r
 The *start* holds the shared weights after the last outer step. A *node* is an independently started process.
 Nodes *regroup* by making a new process group, whose `Roster` has the `_Status` of every node that has begun
 to train. A *donor* is the node from which another one copies its state.
+
+A *message* is one all-reduce of the nodes' updates, and the *outer step* applies it to the start. With a
+delay it is *pending* while training goes on. It is *refused* if the nodes disagree on what it holds. The
+*residuals* of error feedback keep what compression has lost. Sending changes them, so they are provisional
+while ``has_unapplied`` is set.
 """
 
 from __future__ import annotations
@@ -76,7 +81,7 @@ def enter(
     roster = recovery.enter()
     if members.joins and not roster.statuses:
         _LOG.warning("no node still has the previous run's model; resuming from the nodes' checkpoints")
-    members.allow(_FIRST_SILENCE_S)
+    members.allow(_FIRST_SILENCE_S)  # the others wait that long for this node's heartbeats
     return recovery
 
 
@@ -167,7 +172,7 @@ class LocalReplica:
             return True
         except (PeerError, RuntimeError, ValueError) as error:
             _, group_state = get_group_and_state(self._placement.group)
-            group_state.worker.drain()  # nothing may change residuals any more
+            group_state.worker.drain()  # waits for the group's calls, which may still change residuals
             # A ValueError may mean that nodes differ in their start, which regrouping repairs.
             failure = None if isinstance(error, ValueError) else error
             if failure is None:
@@ -264,6 +269,7 @@ class LocalReplica:
         shared = self._shared
         group = roster.group.process_group
         tensors = self._model.tensors()
+        # At a donor, this puts None in place of the tensors that its receivers have already.
         untrained_tensors = lacking(group, roster.nodes, donors, tensors.frozen | tensors.buffers)
         state = transfer(
             group,
@@ -272,15 +278,15 @@ class LocalReplica:
             lambda: self._export_state(untrained_tensors),
             self._max_state_nbytes(),
         )
-        if state is not None:
+        if state is not None:  # this node has a donor
             missed_message = self._missed_message if self._is_one_message_behind(source, roster) else None
             self._import_state(state, missed_message)
         elif shared.has_unapplied and shared.options.feedback is not None:
-            shared.options.feedback.forget_step()
+            shared.options.feedback.forget_step()  # restores the residuals from before that message
         shared.has_unapplied = False
         self._missed_message = None
         self._has_loaded = False
-        shared.resume_point = None
+        shared.resume_point = None  # the next message need not compare a loaded start among the nodes
 
     def _catch_up(self, roster: Roster, up_to_date_nodes: set[int]) -> None:
         """Takes the counters of the most advanced node, unless this one may keep its own."""
@@ -311,7 +317,7 @@ class LocalReplica:
     def _export_state(self, untrained_tensors: Mapping[str, torch.Tensor | None]) -> _DonorState:
         """Returns the state that another node needs to resume from the last outer step."""
         state = unwrap_snapshot(snapshot.save(self._rounds))
-        state.pop("learning", None)  # the tuner's state travels in the status
+        state.pop("learning", None)  # the state of every="auto", which travels in the status
         state["feedback"] = None  # every node keeps its own residuals
         return _DonorState(local=state, others=untrained_tensors)
 
@@ -346,14 +352,17 @@ class LocalReplica:
                 and missed_message.update is not None
                 and missed_message.update.weights_copy is not None
             ):
-                missed_message.update.rebase_weights(missed_message.spans)  # the steps taken during the delay
+                # The weights become the new start plus their change since they were copied for sending, which
+                # keeps the steps taken during the delay.
+                missed_message.update.rebase_weights(missed_message.spans)
             else:
                 copy_tensors(self._model.weights(), self._shared.tensors)
+            # Copy the finite elements of the donor's untrained tensors, and mark these as equal at all nodes.
             take_finite(tensors.frozen | tensors.buffers, state["others"])
             self._model.record_full_agreement()
 
     def _rescale_residuals(self, world: int) -> None:
-        """Rescales the residuals for a new number of nodes, so that their mean is preserved (`reshard`)."""
+        """Rescales the residuals for a new number of nodes, so that their mean is preserved."""
         self._rounds.on_regroup(world)
         feedback = self._shared.options.feedback
         if feedback is not None and world != self._world:

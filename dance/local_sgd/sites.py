@@ -1,6 +1,8 @@
 """Finds the sites of local SGD: the ranks over which one model is sharded or wrapped in DDP.
 
 Each site then sends one model's bytes to the others, divided among its ranks.
+
+A `Placement` holds a rank's sites, the group that averages its tensors, and its count of bytes sent.
 """
 
 from __future__ import annotations
@@ -69,8 +71,9 @@ def find_placement(
         if has_one_rank_per_site and not _all_take_part(sites):
             sites = None
     if hierarchical:
+        # Without sites of the models, it takes the rows of a mesh given as `group`, or torchrun's machines.
         placement.divide(group if sites is None else sites)
-    check_shards(model, placement.group)
+    check_shards(model, placement.group)  # ranks that average together must hold the same shard
     _copy_from_first_rank(placement)
     return placement, models_form_sites
 
@@ -119,7 +122,8 @@ def _find_largest_mesh(model: TrackedModel) -> DeviceMesh | None:
 
 def _find_ddp(model: TrackedModel) -> DistributedDataParallel | None:
     """Returns the DDP module that reduces the model's gradients: one within it, or else one around it."""
-    modules = chain((module for _, module in model.modules()), all_ddp_modules())  # the search is slow
+    # The chain is lazy, so the slow search for all DDP modules of the process runs only if it is needed.
+    modules = chain((module for _, module in model.modules()), all_ddp_modules())
     return checks.find_ddp(modules, model.trained.values())
 
 

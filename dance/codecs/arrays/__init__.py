@@ -27,7 +27,10 @@ KINDS: dict[type[Any], Kind] = {np.ndarray: NUMPY}
 
 
 def kind_of(x: Array, label: str) -> Kind:
-    """Returns the `Kind` of the array ``x``, cached by type; ValueError if it is not an array."""
+    """Returns the `Kind` of the array ``x``, cached by type; ValueError if it is not an array.
+
+    ``label`` names the argument in errors.
+    """
     kind = KINDS.get(type(x))
     if kind is not None:
         return kind
@@ -71,8 +74,9 @@ def _find_by_protocol(x: Array, label: str) -> Kind:
                 f"{label}: {type(x).__name__} needs CuPy: pip install 'dance-gan[cupy]', "
                 "or pass a torch tensor"
             ) from None
-        return CupyKind(cupy, convert=True)
+        return CupyKind(cupy, convert=True)  # it views each array through cupy.asarray
     if hasattr(x, "__dlpack__") and hasattr(x, "__dlpack_device__"):
+        # The namespace is the array's library, whose from_dlpack converts results back.
         namespace = getattr(x, "__array_namespace__", None)
         return DlpackKind(None if namespace is None else namespace())
     raise ValueError(

@@ -25,17 +25,17 @@ _address = _native.address
 
 
 def _round_to_float32(x: Array) -> Array:
-    with np.errstate(over="ignore"):  # `nonfinite` decides what happens to infinities
+    with np.errstate(over="ignore"):  # the encoder reports or zeroes the resulting infinities
         return x.astype(NP_FLOAT32)
 
 
 def get_half_dtype_number(dtype: np.dtype[Any], label: str) -> int:
-    """Returns the position of a 16-bit dtype of NumPy or CuPy in `DTYPES`; ValueError for other dtypes."""
+    """Returns the core's number for a 16-bit dtype of NumPy or CuPy; ValueError for other dtypes."""
     if dtype == NP_FLOAT16:
         return FLOAT16
     if dtype.name == "bfloat16" and dtype.itemsize == 2 and dtype.isnative:  # that of ml_dtypes
         return BFLOAT16
-    if dtype == BITS:
+    if dtype == BITS:  # dance's stand-in for bfloat16, which needs no ml_dtypes
         return BFLOAT16
     raise make_dtype_error(label, dtype)
 
@@ -48,7 +48,7 @@ def saturate(numpy: ModuleType, y: Array) -> None:
 
 
 def numpy_dtype(dtype: int) -> np.dtype[Any]:
-    """Returns the dtype at this position of `DTYPES`; UnavailableError for bfloat16 without ml_dtypes."""
+    """Returns the dtype that has this number in the core; UnavailableError for bfloat16 without ml_dtypes."""
     if dtype != BFLOAT16:
         return NP_FLOAT16 if dtype == FLOAT16 else NP_FLOAT32
     try:
@@ -98,9 +98,10 @@ class NumpyKind(Kind):
     def payload(self, payload: Array, label: str) -> Memory:
         if payload.dtype != UINT8 or not payload.flags.c_contiguous:
             raise make_payload_error(label, payload)
-        return _address(payload), payload.size, CPU, payload, 0
+        return _address(payload), payload.size, CPU, payload, 0  # bytes have no dtype number
 
     def new_payload(self, num_bytes: int, device: int) -> tuple[Array, int]:
+        """Returns a new uint8 array and its address."""
         return _native.new_bytes(num_bytes)
 
     def new_output(self, shape: tuple[int, ...], device: int, dtype: int) -> Memory:

@@ -32,8 +32,8 @@ class Vector(NamedTuple):
     codec: Codec
     numel: int
     dtype: int
-    gathers: bool
-    is_one_chunk: bool
+    gathers: bool  # whether the buffer takes the vector of every rank instead of their sum
+    is_one_chunk: bool  # whether each shard is one packet, however large
 
 
 @dataclass
@@ -79,7 +79,8 @@ def schedule(
 ) -> tuple[Sequence[Codec], Sequence[Sequence[Row]]]:
     """Returns the codec that each vector is sent in, and the rows of each window.
 
-    ``scatters``: it is a reduce-scatter of the only vector. The other options are those of `Request`.
+    ``scatters``: it is a reduce-scatter of the only vector. ``two_hops``: small and sparse packets are
+    sent two-shot too. ``window_nbytes`` asks for smaller windows than the arenas allow.
     """
     codecs = []
     sharded_chunks = []
@@ -101,7 +102,8 @@ def schedule(
             whole_chunks += _split_into_chunks(index, vector, [(0, numel)])
         codecs.append(codec)
 
-    message_nbytes = _MESSAGE_NBYTES // 4 if star else _MESSAGE_NBYTES  # the last delays the owner's answer
+    # A star has smaller messages, because rank 0 can return a sum only after all of its message has arrived.
+    message_nbytes = _MESSAGE_NBYTES // 4 if star else _MESSAGE_NBYTES
     rows = []
     for message in _pack_messages(sharded_chunks, message_nbytes):
         parts = [_make_part(message, rank) for rank in range(world)]
@@ -113,6 +115,7 @@ def schedule(
 
 
 def _split_into_chunks(buffer_index: int, vector: Vector, shard_spans: Sequence[Span]) -> list[_Chunk]:
+    """Cuts each shard into spans of one packet. Chunk k has the k-th span of each shard, or an empty one."""
     if vector.is_one_chunk:
         return [_Chunk(buffer_index, vector, shard_spans)]
     spans_by_rank = [chunks(vector.codec, span) for span in shard_spans]
@@ -168,7 +171,11 @@ def _split_into_windows(rows: list[Row], requested_nbytes: int | None, scatters:
 
 
 def _measure_row(row: Row, scatters: bool) -> int:
-    """Returns the most that a row takes of any arena of a rank."""
+    """Returns the most that a row takes of any arena of a rank.
+
+    Each phase has one message per peer, and a sharded all-reduce has two phases. A reduce-scatter has one,
+    and also keeps the rank's own part uncompressed.
+    """
     part = row.parts[0]
     if part is None:
         return 0

@@ -10,7 +10,9 @@ Each process has a number N, drawn from the counter "starts". The other keys in 
     called      "GENERATION REASON": the latest generation that a member has requested
     expelled    the nodes that the next generation must leave out, as JSON
 
-A *generation* is the membership from one regrouping to the next.
+"sign/N" is the heartbeat, or sign of life; its COUNT grows with each one. A *node* is a participant of the
+run, whose process may be restarted. A *generation* is the membership from one regrouping to the next. A
+`Meeting` opens connections to this run's part of the store; its ``root`` is the store without prefixes.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from dance.distributed.members.store_logging import without_store_logging
 from dance.distributed.sockets import NETWORK
 from dance.distributed.torch_internals import Store
 
-_HEARTBEATS_PER_TIMEOUT = 10  # heartbeats per timeout
+_HEARTBEATS_PER_TIMEOUT = 10
 _CUT_OFF = 1.5  # timeouts without an answer: by then the others have dropped a node that is cut off
 _CONNECTS_PER_TIMEOUT = 5  # while the store does not answer
 _SPARE_AFTER = 2  # intervals without an answer, after which heartbeats use the spare connection
@@ -110,7 +112,7 @@ class Heartbeats:
         self._hurried_s = 0.0  # until when heartbeats are frequent
         self.patience_s = 0.0  # how long others let this process be silent
         self.slow_s = 0.0  # see `Process`
-        self._arrivals = Arrivals(meeting.root)
+        self._arrivals = Arrivals(meeting.root)  # tells when other machines last sent anything here
         # Processes with missing heartbeats, and the seconds since data last arrived from each.
         self._data_silences_s: dict[int, float] = {}
         self._registered: set[int] = set()  # numbers of all processes that have registered their node
@@ -120,6 +122,7 @@ class Heartbeats:
         self.requested_generation = 0  # the latest generation that a member has requested
         self.reason = ""  # of that request
         store = meeting.connect()
+        # Create the shared keys unless they exist, because reading a missing key would block.
         generation.initialize(store)
         store.compare_set("called", "", "0 ")
         store.compare_set("expelled", "", "{}")
@@ -167,7 +170,7 @@ class Heartbeats:
 
     def describe_outage(self) -> str | None:
         """Returns a message that says how long the store has been silent; None while it answers."""
-        if self._meeting.is_gone:
+        if self._meeting.is_gone:  # the store has lost its keys
             return f"{self._meeting} was started again"
         silent_s = self._silent_s
         limit_s = max(self._timeout_s, self.patience_s)
@@ -204,6 +207,7 @@ class Heartbeats:
                 break
             try:
                 with without_store_logging():
+                    # With `again`, a closed port fails at once, and so does a store that was restarted.
                     store = store or self._meeting.connect(again=True)
                     self._send_heartbeat(store)
                     if threading.current_thread() is not self._heartbeat_thread:
@@ -232,8 +236,8 @@ class Heartbeats:
     def _watch_store(self) -> None:
         """Notices that the store does not answer, and opens another connection.
 
-        After an outage TCP backs off exponentially, and a connection may never recover. Tunnelled connections
-        all fail together, so more of them would only slow down a busy hub.
+        After an outage TCP backs off exponentially, and a connection may never recover. In a star network all
+        connections are tunnelled through one hub and fail together, so more of them would only slow it down.
         """
         min_retry_s = self._timeout_s / _CONNECTS_PER_TIMEOUT
         reconnect_after_s = min_retry_s
@@ -294,7 +298,7 @@ class Heartbeats:
             process.record_ready(values[f"ready/{number}"])
         self._credit_data(processes, new_heartbeats)
         for number, process in processes.items():
-            # So that its successor need not wait.
+            # With "last/N", the node's next process need not wait for a timeout in `_wait_until_free`.
             if process.has_ended and process.last_heartbeat != process.heartbeat:
                 store.set(f"last/{number}", process.heartbeat.decode())
                 process.last_heartbeat = process.heartbeat

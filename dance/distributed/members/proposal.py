@@ -3,6 +3,9 @@
 A *generation* is the membership from one regrouping to the next. Its ``starts`` map each node to the number
 of its process, which changes when the node is restarted. A process is *ready* when it has announced that it
 waits for the next generation.
+
+Generation 0 is the empty one before a run. `Liveness.explain_loss` returns why a process is lost, or "" if it
+is not.
 """
 
 from __future__ import annotations
@@ -68,7 +71,8 @@ class Proposer:
         read_ready(store, live_processes)
         starts = {}
         for number, process in live_processes.items():
-            if process.closed_s == math.inf and process.awaited_generation == latest.number + 1:
+            is_connected = process.closed_s == math.inf
+            if is_connected and process.awaited_generation == latest.number + 1:
                 starts[process.node] = number
         awaited_nodes = self._find_awaited_nodes(latest)
         # Read after all were ready, so that it includes the expulsions that any of them wrote.
@@ -85,6 +89,7 @@ class Proposer:
         if len(starts) < self.min_nodes:
             return f"only nodes {sorted(starts)} are left, and at least {self.min_nodes} must be"
         left_out = {}
+        # Without previous members the initial nodes count. They get process number 0, which is never lost.
         for node in latest.starts or self.initial_nodes:
             if node not in starts:
                 left_out[node] = exclusions.get(node) or self.liveness.explain_loss(
@@ -94,7 +99,7 @@ class Proposer:
         proposal = Generation(
             number=latest.number + 1, starts=starts, joined=tuple(joined), left_out=left_out
         )
-        generation.decide(store, latest, proposal)
+        generation.decide(store, latest, proposal)  # stores it, unless another proposal came first
         return "another generation was decided"
 
     def _find_awaited_nodes(self, latest: Generation) -> set[int]:
@@ -105,6 +110,7 @@ class Proposer:
                 process.node for number, process in processes.items() if self.liveness.explain_loss(number)
             }
             return set(self.initial_nodes) - lost_nodes
+        # `expected` is set only at a restarted store, and lists the nodes that the run had.
         if (
             latest.expected
             and time.monotonic() - self.arrived_s < _RESTART_TIMEOUTS * self.liveness.timeout_s

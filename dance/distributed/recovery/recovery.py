@@ -1,4 +1,9 @@
-"""`Recovery`: the one loop that continues training after nodes were lost, have returned or have joined."""
+"""`Recovery`: the one loop that continues training after nodes were lost, have returned or have joined.
+
+A *node* is an independently started process. `Members` tracks the nodes by heartbeats in a store, and
+*regroups* them: it makes a new process group of the live ones. Its ``joins`` says that this node lacks the
+current model, and ``waiting()`` lists the nodes that ask to join.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +124,7 @@ class Recovery:
         self._roster: Roster | None = None
         self._trained_roster: Roster | None = None  # the last one that this node has trained in
         self._lost: dict[int, str] = {}  # since then, with the reasons
-        self._cause = ""
+        self._cause = ""  # the first failure since then
 
     @property
     def roster(self) -> Roster:
@@ -190,7 +195,7 @@ class Recovery:
         self.check()
         members = self.members
         if isinstance(error, OutlierError):
-            members.expel(error.reasons)
+            members.expel(error.reasons)  # the next group leaves out the nodes whose updates were rejected
         elif error is not None and not members.waiting():
             explained = members.explain(error)  # waits until the lost node is identified
             self._cause = self._cause or str(explained)
@@ -204,6 +209,7 @@ class Recovery:
         old_members = self.members
         if self._spares is not None and self._roster is not None:
             min_nodes = len(self.roster.nodes) // 2 + 1
+            # `host` is the node that serves the current store; "cut off" means that it does not answer.
             if self._spares.host in old_members.lost() or old_members.is_cut_off():
                 self._move_to_spare(self._spares)
 
@@ -220,6 +226,7 @@ class Recovery:
         return group
 
     def _move_to_spare(self, spares: SpareStores) -> None:
+        """Aborts the group, and registers at the first backup store of a surviving node that answers."""
         lost_nodes = {*self.members.lost(), spares.host}
         self.members.end_group()
         survivors = [node for node in self.roster.nodes if node not in lost_nodes]

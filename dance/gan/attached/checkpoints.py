@@ -6,7 +6,10 @@ only its networks and optimizers, so it needs no message from a peer. Both kinds
 hyperparameters, random generators, and registered objects such as schedulers.
 
 A checkpoint is loaded in four stages, as the things to load come to exist: the constructor of `Checkpoints`,
-`load_role`, `register` and `begin_training`. A `Position` is the epoch, step and batch of a checkpoint.
+`load_role`, `register` and `begin_training`. A `Position` is the epoch, step and batch of a checkpoint; its
+``started_steps`` also counts a step that was interrupted.
+
+The *sectors* divide the generator's noise among the ranks with data, if the script draws it with `gan.randn`.
 """
 
 from __future__ import annotations
@@ -114,7 +117,8 @@ class Checkpoints:
         if self._has_begun_training:
             raise ValueError("attach: call gan.register_for_checkpointing before the first epoch")
         for name, target in objects.items():
-            pack(target.state_dict(), f"attach: the state of {name}")  # raises now, not after an epoch
+            # Serialize the state on trial, so that one that cannot be saved raises now, not after an epoch.
+            pack(target.state_dict(), f"attach: the state of {name}")
         self._objects.update(objects)
         if self._loaded_checkpoint is None:
             return

@@ -44,7 +44,8 @@ def start_collective(
         counter.add_reason(Reason.SMALL)
         return None
     over_gloo = route.is_over_gloo(call.device)
-    comparison = route.agree(group, rules, call)  # of the ranks' rules, if it is still running
+    # Checks that all ranks have the same rules. The result is that check's task if it is still running.
+    comparison = route.agree(group, rules, call)
     codec = route.choose_for_collective(group, rules, call)
     if isinstance(codec, Reason):
         raw_bytes = call.raw_bytes(group.rank(), group.size(), over_gloo=over_gloo)
@@ -58,6 +59,7 @@ def start_collective(
         counter.add_reason(Reason.SMALL)
         return None
     if _is_lossy(codec) and call.collective == "reduce_scatter":
+        # DeepSpeed pads its input with uninitialized memory, which would spoil a lossy codec's blocks.
         is_cleared = clear_padding(call.inputs[0].data, group.size())
         if not is_cleared:
             codec = LOSSLESS
@@ -76,9 +78,9 @@ class _Collective:
         over_gloo = route.is_over_gloo(call.device)
         self._counter = counter
         self._is_lossy = _is_lossy(codec)
-        self._results = call.destinations
+        self._results = call.destinations  # the tensors that the call writes
         if over_gloo and call.results is not None:
-            self._results = call.results
+            self._results = call.results  # torch's handle returns these instead
         self._divisor = 1
         is_float16_mean = call.op == dist.ReduceOp.AVG and call.inputs[0].dtype == torch.float16
         if is_float16_mean and over_gloo and not self._is_lossy:  # gloo's sum overflows before it divides
@@ -110,7 +112,7 @@ class _Collective:
         A callback completes the results, since a program may call a barrier instead of waiting for the
         handle.
         """
-        task = Task(group, is_collective=True)
+        task = Task(group, is_collective=True)  # a barrier of the group waits for it
 
         def finish(_: Future) -> list[torch.Tensor]:
             task.run(self._finish)
@@ -220,6 +222,6 @@ def _restore_overflows(total: torch.Tensor) -> None:
     """Makes the largest numbers infinite: the kernels saturate where torch overflows."""
     max_value = torch.finfo(total.dtype).max
     vector = Pieces([total])
-    for span in vector.spans():
+    for span in vector.spans():  # in chunks, so that temporary tensors stay small
         for piece in vector.views(span):
             piece.copy_(torch.where(piece.abs() == max_value, piece * 2, piece))

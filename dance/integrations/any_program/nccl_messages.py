@@ -4,6 +4,9 @@ It consists of a payload, and one byte that says whether the tensor was finite.
 
 A *boxed* handle is a `Work` in the form that torch's operators return. ``message.post(data)`` calls torch's
 own send or receive with ``data`` in place of the program's tensor.
+
+``StreamWork(results, enqueue, transfer)`` is a handle whose first wait calls ``enqueue`` after torch's
+``transfer``. `make_holder` wraps it in a handle that torch's C++ code can keep.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ def send(message: Message, codec: Codec) -> torch.ScriptObject:
     data = torch.cat([payload, is_finite.reshape(1).to(torch.uint8)])
     if message.group in OPEN_BATCHES:
         OPEN_BATCHES[message.group].tensors.append(data)
-    message.counter.add("pairs", tensor.nbytes, data.nbytes)
+    message.counter.add("pairs", raw_bytes=tensor.nbytes, bytes_sent=data.nbytes)
     return message.post(data)
 
 
@@ -61,7 +64,7 @@ def receive(message: Message, codec: Codec) -> Pending | torch.ScriptObject:
     packet = encode(tensor, codec, nonfinite="zero")  # only for its layout and its memory
     reception = _Receive(packet.payload.new_empty(len(packet.payload) + 1), packet, tensor)
     boxed_work = message.post(reception.data)
-    message.counter.add("pairs", 0, 0)
+    message.counter.add("pairs", raw_bytes=0, bytes_sent=0)
     batch = OPEN_BATCHES.get(message.group)
     if batch is None:
         return StreamWork([tensor], partial(_decode, [reception], tensor.device), dist.Work.unbox(boxed_work))
