@@ -26,6 +26,7 @@ def exchange(rank, inboxes, outbox):
 
 def run_rank(rank, scatter_inboxes, gather_inboxes, reports, numel, codec):
     world = len(scatter_inboxes)
+    # Codecs that round at random need another seed at each rank. The zeros are the run's seed and the step.
     seed = dance.derive_seed(0, 0, rank, "x", "all_reduce")
     # The inputs of the other ranks serve only to measure the error.
     inputs = [np.random.default_rng(peer).standard_normal(numel, dtype="float32") for peer in range(world)]

@@ -26,7 +26,7 @@ options = parser.parse_args()
 
 torch.set_num_threads(1)
 members = Members.from_env()  # in place of init_process_group
-torch.manual_seed(members.node)
+torch.manual_seed(members.node)  # this node's RANK, which stays the same when others leave
 model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
 local = LocalSGD(model, every=options.every, codec=options.codec, members=members)
 

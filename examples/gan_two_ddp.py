@@ -30,7 +30,8 @@ generator = nn.Sequential(nn.Linear(32, 256), nn.ReLU(), nn.Linear(256, 64), nn.
 discriminator = nn.Sequential(nn.Linear(64, 256), nn.LeakyReLU(0.2), nn.Linear(256, 1))
 g_ddp = DistributedDataParallel(generator)
 d_ddp = DistributedDataParallel(discriminator)
-states = [dance.ddp.attach(ddp, codec=options.codec) for ddp in (g_ddp, d_ddp)]  # one each
+# `attach` makes a module compress its gradients, and returns the state of that compression.
+states = [dance.ddp.attach(ddp, codec=options.codec) for ddp in (g_ddp, d_ddp)]
 g_optimizer = torch.optim.Adam(g_ddp.parameters(), lr=1e-3, betas=(0.5, 0.99))
 d_optimizer = torch.optim.Adam(d_ddp.parameters(), lr=1e-3, betas=(0.5, 0.99))
 

@@ -49,11 +49,12 @@ discriminator = nn.Sequential(nn.Conv2d(2, 16, 3), nn.LeakyReLU(0.2), nn.Conv2d(
 g_optimizer = torch.optim.Adam(generator.parameters(), 4e-3, (0.5, 0.999))
 d_optimizer = torch.optim.Adam(discriminator.parameters(), 4e-3, (0.5, 0.999))
 
+# `attach` makes the sites train these networks together. With `main_has_data`, rank 0 is a site too.
 gan = dance.gan.attach(
     generator, discriminator, g_optimizer, d_optimizer, layout=options.layout, main_has_data=True
 )
 for _ in range(15):
-    for batch in gan.batches(loader):
+    for batch in gan.batches(loader):  # one epoch, which is equally long at all sites
         upper, lower = batch.chunk(2, dim=2)
         restored = generator(upper)
         real = torch.cat([upper, lower], 1)
@@ -67,6 +68,6 @@ for _ in range(15):
         g_loss.backward()
         g_optimizer.step()
 
-if gan.is_main:
+if gan.is_main:  # rank 0, which has the trained generator in either layout
     upper, lower = images[held_out].chunk(2, dim=2)
     print(f"error {l1_loss(generator.eval()(upper), lower):.3f}")

@@ -2,6 +2,8 @@
 
 A file comes as blocks of `Rows`, its lines that are not empty; ``rows.fail(index, expected)`` raises the
 error for one. `Columns` says where a table has its times and rates, and in which units.
+
+The message of a `FileError` follows the file's path, so it begins with a colon or a comma.
 """
 
 from __future__ import annotations
@@ -101,6 +103,7 @@ def _read_any_format(path: str | Path, bin_s: float) -> Trace:
     commented_columns = _find_commented_header(first_block, leading_comments)
     if commented_columns is not None:
         return read_table(commented_columns, all_blocks, has_header=True)
+    # Without a header, spaces separate the columns, and the times themselves imply their unit.
     columns = Columns(separator=None, count=2, time_index=0, rate_index=1, unit_s=None, unit_mbps=1.0)
     trace = read_table(columns, all_blocks, has_header=False)
     _warn_if_implausible(trace, path)
@@ -210,7 +213,7 @@ def _reject_other_units(comment: str) -> None:
     """Raises if a comment that is no header names another unit than Mbit/s."""
     for word in re.split(r"[\s,;()\[\]]+", comment):
         may_be_unit = "/" in word or word.lower().endswith("bps")
-        if may_be_unit and rate_unit(word) not in (None, 1.0):
+        if may_be_unit and rate_unit(word) not in (None, 1.0):  # the unit in Mbit/s, if it is one
             raise FileError(
                 f": a comment contains {word!r}, but without a header rates are Mbit/s; "
                 f"begin with {EXPECTED_HEADER}"

@@ -64,7 +64,7 @@ PARALLEL_SPARSE_NUMEL = 1 << 13
 
 _MAX_THREADS = 256  # csrc/cpu/parallel.h: kMaxThreads
 _MIN_DRIVERS = {"12": 525, "13": 580}  # by major version of CUDA
-_SMALL_GRAINS = 12  # 2^18 elements become 64
+_SMALL_GRAINS = 12  # the right shift of a grain, a thread's least share: 2^18 elements become 64
 _syncs_with_torch = True
 
 

@@ -75,13 +75,14 @@ def decode(p: Packet, *, out: Array = None, add: bool = False, weight: float = 1
     stream_address = scratch_address = 0
     if device != CPU:
         stream, stream_address = kind.stream(device)
-        packet._order_after_encode(kind, stream)
+        packet._order_after_encode(kind, stream)  # the encode may still run on another stream
         scratch_nbytes = _native.cuda_scratch_nbytes(packet._spec, packet._dtype, packet.numel)
+        # `_scratch` keeps the kernel's working memory alive until the kernel is enqueued.
         _scratch, scratch_address = new_scratch(kind, scratch_nbytes, device)
     elif packet.numel >= packet.codec.parallel_numel:
         _native.sync_threads_with_torch(packet.numel)
     _native.decode(
-        packet._spec,
+        packet._spec,  # the codec's parameters
         packet._dtype,
         packet.seed,
         packet._address,

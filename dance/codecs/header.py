@@ -32,7 +32,7 @@ class Header:
     seed: int
     round: int
     sender: int
-    spec: _native.Spec = field(repr=False, compare=False)  # all of it is in raw
+    spec: _native.Spec = field(repr=False, compare=False)  # the codec's parameters, parsed from `raw`
     raw: bytes = field(repr=False)
 
     def __reduce__(self) -> tuple[Any, ...]:

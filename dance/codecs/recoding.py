@@ -4,6 +4,8 @@ On a GPU nothing here waits: the kernel leaves the size of a payload in the pack
 
 The flags are two int64 in GPU memory: the first non-finite index, and that size. A `Kind` is the adapter of
 an array library, and a job is the description of one array for the compiled core.
+
+The core can also return digests of the arrays, which only `dance.patches` needs.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ def write_lossless(packet: Packet, address: int) -> Packet:
     if device == CPU:
         _native.sync_threads_with_torch(packet.numel)
         [job_result] = _native.lossless_encode([job], packet._address, packet._payload_nbytes, digests=False)
-        nbytes, _, _, _ = job_result  # the other fields serve patches
+        nbytes, _, _, _ = job_result  # only `dance.patches` needs the other fields
         packet._resize_payload(nbytes)
     elif packet.numel:
         kind = packet._kind
@@ -69,8 +71,9 @@ def expand_lossless(packet: Packet) -> Packet:
     else:
         payload, address = kind.new_payload(nbytes, device)
     read_lossless(packet, address, kind)
-    memory = (address, nbytes, device, payload, 0)
-    uncompressed = Packet(UNCOMPRESSED, packet.shape, UNCOMPRESSED.spec(0), kind, memory, packet.numel)
+    memory = (address, nbytes, device, payload, 0)  # the last field is a dtype, which is 0 for payloads
+    spec = UNCOMPRESSED.spec(numel=0)  # this codec's parameters are the same for every size
+    uncompressed = Packet(UNCOMPRESSED, packet.shape, spec, kind, memory, packet.numel)
     uncompressed._dtype = packet._dtype
     if device != CPU:
         uncompressed._stream, _ = kind.stream(device)
@@ -82,7 +85,7 @@ def recode_lossless(packet: Packet, encode_uncompressed: Callable[[], Packet]) -
     try:
         uncompressed = encode_uncompressed()
     except NonFiniteError as error:
-        write_lossless(packet, error.packet._address)
+        write_lossless(packet, error.packet._address)  # the error carries the finished packet
         raise nonfinite_error(packet, error.index) from None
     write_lossless(packet, uncompressed._address)
     if uncompressed._flags is not None:

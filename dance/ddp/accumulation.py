@@ -14,8 +14,8 @@ class AccumulationDetector:
     """Detects whether a backward pass starts from cleared gradients or adds to existing ones.
 
     It must check just before the gradient of a parameter arrives: when DDP calls its hook, old and new
-    gradients are one sum. One parameter is not enough, because an optimizer may have others and clear only
-    these. So ``count_missing`` counts parameters without a gradient.
+    gradients are one sum. Checking that parameter is not enough, because an optimizer may clear only the
+    gradients of other parameters. So ``count_missing`` counts parameters without a gradient.
     """
 
     def __init__(self, count_missing: Callable[[], int]) -> None:
@@ -46,7 +46,7 @@ class AccumulationDetector:
         with torch.enable_grad():
             view_node = parameter.expand_as(parameter).grad_fn
         assert view_node is not None
-        # DDP keeps the node that accumulates the gradient alive, and the node our hook.
+        # The hook lives as long as this node, which DDP keeps alive.
         accumulator, _ = view_node.next_functions[0]
         assert accumulator is not None
         self._hook = accumulator.register_prehook(partial(_before_accumulation, weakref.ref(self)))

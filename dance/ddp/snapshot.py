@@ -28,8 +28,9 @@ class RankSnapshot(TypedDict):
     world: int  # 0: saved before the first step
     residuals: FeedbackSnapshot
     by_shape: bool  # False or missing (version 0.1.0): residuals are in the memory order of their parameters
-    factors: LowRankSnapshot
+    factors: LowRankSnapshot  # the state of PowerSGD, with its "factors" by parameter name
     layout: list[list[str]]  # the names of the parameters in each bucket
+    # The state of the policy that chooses codecs. A tuple keeps checkpoint libraries from flattening it.
     policy: tuple[Mapping[str, Any]] | Mapping[str, Any] | None
 
 

@@ -60,6 +60,7 @@ class Direct(Transport):
         return pending
 
     def _start(self, request: Request, x: torch.Tensor, out: torch.Tensor) -> Any:
+        """Starts the collective and returns its handle; it avoids gloo's ring between distant ranks."""
         group = self._group
         op = dist.ReduceOp.SUM if request.mean else request.op  # gloo has no AVG
         wire = None
@@ -68,6 +69,7 @@ class Direct(Transport):
         if wire is not None:
             if request.collective == "all_gather":
                 return gather_at_once(out, x, group, request.timeout_s)
+            # `combine` applies `op` to two tensors. If there is none, gloo executes the call below.
             combine = None if op is None else find_combine(op, x.dtype)
             if combine is not None:
                 work = Work(self.stats, [out])
@@ -95,6 +97,7 @@ class Direct(Transport):
     def _start_with_timeout(
         self, request: Request, op: object, x: torch.Tensor, out: torch.Tensor
     ) -> dist.Work:
+        """Starts the collective with the request's timeout; the keywords are fields of torch's options."""
         assert request.timeout_s is not None
         start = partial(start_with_timeout, self._group, request.collective, request.timeout_s)
         match request.collective:
@@ -119,7 +122,7 @@ class Direct(Transport):
         name = request.collective
         rank = self._group.rank()
         world = self._group.size()
-        if request.source is not None:
+        if request.source is not None:  # a broadcast, which ranks pass on along a tree
             rank_from_source = (rank - request.source) % world
             sent_nbytes = broadcast_sends(rank_from_source, world) * x.nbytes
             received_nbytes = 0 if rank == request.source else x.nbytes
@@ -141,7 +144,7 @@ def gather_at_once(
 ) -> Any:
     """Starts an all-gather of the vector ``x`` that takes one round trip, where gloo's ring takes N - 1."""
     copies = view_as_bytes(x).repeat(group.size())
-    if timeout_s:
+    if timeout_s:  # the empty lists of split sizes ask for equal parts
         return start_with_timeout(group, "all_to_all", timeout_s, view_as_bytes(out), copies, [], [])
     return dist.all_to_all_single(view_as_bytes(out), copies, group=group, async_op=True)
 
@@ -151,5 +154,5 @@ def _split_sizes(spans: Mapping[int, Span]) -> list[int]:
 
 
 def _make_sendable(x: torch.Tensor) -> torch.Tensor:
-    """Returns float8 as bytes, which gloo can send; transport tensors as they are."""
+    """Returns float8 as bytes, which gloo can send, and other tensors as they are."""
     return x.view(torch.uint8) if x.element_size() == 1 and x.is_floating_point() else x

@@ -2,6 +2,10 @@
 
 The *wire* sends and receives dance's packets over gloo. The *worker* is the thread that executes the group's
 asynchronous calls in order.
+
+A *policy* chooses the codec of each call. A *residual* is the error that compression has left in a tensor; an
+`ErrorFeedback` keeps it under a key, and adds it to the next input. A *site* is a set of ranks with fast
+links between them.
 """
 
 from __future__ import annotations
@@ -67,18 +71,19 @@ class GroupState:
         self.side_stream = SideStream()
         # For calls in the group's thread, whose kernels must not queue behind the inputs of later calls.
         self.worker_stream = SideStream()
-        watch_connections(group)
+        watch_connections(group)  # tunes and measures its TCP connections to other machines
         self._wire = Wire(group) if self.has_gloo else None
-        keep_alive()
+        keep_alive()  # turns on TCP keepalive, because firewalls drop idle connections
         self.worker = Worker("dance-collectives")
         self.totals = Totals()
         self.direct_timer = DirectCallTimer()
         self.calls = 0  # compressed ones; equal at all ranks
         # For each call in flight, the feedback and the keys whose residuals it may still change.
         self.residuals_in_use: dict[object, tuple[ErrorFeedback, Sequence[str | None]]] = {}
-        self.repeats: dict[Hashable, Any] = {}  # see `repeats`
+        self.repeats: dict[Hashable, Any] = {}  # cached decisions of all-reduces, for the module `repeats`
         self.auto: dict[bool, Any] = {}  # the policy of codec="auto", without and with feedback
-        self.agreements: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()  # by policy
+        # For each policy, the `Agreement` through which the ranks share its measurements.
+        self.agreements: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
     @property
     def wire(self) -> Wire:
@@ -90,6 +95,7 @@ class GroupState:
         return self._wire
 
     def path(self) -> PathEstimate | None:
+        """Returns the operating system's estimate of the connections to other machines, if it has one."""
         return estimate_path(self._group())
 
     def for_sites(self, rank: int, world: int) -> GroupState:
@@ -130,6 +136,7 @@ class GroupState:
         if self._has_kernels is None:
             group = self._group()
             local_report = {"problem": find_kernel_problem(device)}
+            # `gather_settings` returns None if all ranks report the same.
             reports = gather_settings(local_report, GroupGather(group, device)) or [local_report]
             problems = []
             for rank, report in enumerate(reports):
@@ -143,13 +150,13 @@ class GroupState:
         return self._has_kernels
 
     def next_call(self, request: Request, keys: Sequence[str | None]) -> CallId:
-        """Counts a call in packets, and returns its identity; ``keys`` name the residuals of its inputs."""
+        """Counts a compressed call, and returns its identity; ``keys`` name the residuals of its inputs."""
         self.calls += 1
         if request.collective == "neighbor_exchange":  # neighbours may use other keys
             keys = ()
-        # Ranks compare the total size only if it must be equal, and the first packet does not tell it.
+        # Ranks compare the total size only if it must be equal, which it need not be with `send_spans`.
         numel = request.input_numel() if keys and not request.send_spans else 0
-        if numel <= CHUNK_NUMEL:
+        if numel <= CHUNK_NUMEL:  # the header of the first packet already tells such a size
             numel = 0
         return CallId(self.calls, request.collective, request.mean, request.source, numel, keys)
 
@@ -188,7 +195,7 @@ def get_group_and_state(group: dist.ProcessGroup | None) -> tuple[dist.ProcessGr
             "dance.distributed: torch.distributed is not initialised; run under torchrun and call "
             "torch.distributed.init_process_group('gloo')"
         )
-    if isinstance(group, (str, Codec)) or hasattr(group, "choose"):
+    if isinstance(group, (str, Codec)) or hasattr(group, "choose"):  # a codec or a policy
         raise ValueError(
             f"dance.distributed: expected a process group, got {str(group)!r}; a codec is passed by name: "
             f"codec={str(group)!r}"

@@ -8,6 +8,12 @@ Only for ``lossless`` does the host wait, once per hop: NCCL must be told the si
 A *buffer* holds one input vector with its codec and residual; one that *streams* produces its elements on
 demand. A *span* is a range of its elements. On a GPU, an encode leaves two *kernel flags*: the index of the
 first non-finite element, and the size of the payload.
+
+The *residual* is the error of earlier encodes, which is added to the next one. If it has a momentum,
+``buffer.correct_momentum()`` advances the velocity and adds its share to the residual, once before a call's
+first encode. ``buffer.add`` decodes packets, and writes their sum or mean to an output. A buffer *keeps all
+bits* if its packets decode to exactly its input. ``buffer.packet_seed(label, index, rank=sender)`` gives the
+same seed at both ends; label and index only distinguish the packets of one sender.
 """
 
 from __future__ import annotations
@@ -123,13 +129,14 @@ class Nccl(Transport):
                 self._neighbor_exchange(buffers[0], list(request.send_spans), _split_output(request, out))
 
     def run_plain(self, group: dist.ProcessGroup, calls: Sequence[PlainCall]) -> None:
+        """Executes uncompressed collectives of torch in ``group``, as a part of this call."""
         for collective, tensor in calls:
             self._communicate(partial(collective, group=group), tensor)
 
     def collect_error_flags(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
         """Returns on the device whether any input was not finite, and whether the ranks' calls differ.
 
-        It ends the call, so it also discards the residuals of a gradient spike.
+        It ends the call, so it also undoes an unusually large change of a residual (a gradient spike).
         """
         if self._has_compared_calls and all(buffer.keeps_all_bits() for buffer in buffers):
             self.stats.nonfinite = False  # NaN is sent like any other value, so nothing is left to find
@@ -167,9 +174,10 @@ class Nccl(Transport):
             return
         if self.world > 1:
             self._all_reduce(in_memory, request.mean, request.two_hops)
-        buffer.store((0, numel), in_memory.values)
+        buffer.store((0, numel), in_memory.values)  # hands the result to a buffer that streams
 
     def _all_reduce(self, buffer: EncodeBuffer, mean: bool, two_hops: bool) -> None:
+        """Reduces in shards if `two_shot` selects that; otherwise every rank sums the packets of all."""
         numel = buffer.values.numel()
         dtype = str(buffer.values.dtype).removeprefix("torch.")
         buffer.correct_momentum()
@@ -344,7 +352,8 @@ class Nccl(Transport):
         self._communicate(all_to_all, incoming, outgoing)
         self.stats.bytes_sent += outgoing.numel()
         self.stats.bytes_received += incoming.numel()
-        if sizes.recv_numels != numels:  # only now, because the senders cannot know of it
+        # The senders cannot see this mismatch, so raising before the exchange would leave them waiting.
+        if sizes.recv_numels != numels:
             raise PeerError(
                 f"{self._call.collective}: expected {numels} elements from the ranks, but they sent "
                 f"{sizes.recv_numels}; pass outputs of the sizes that are sent"
@@ -395,7 +404,7 @@ class Nccl(Transport):
         """Calls ``collective(out, *inputs)``, one of torch's, with tensors on `comm_device`."""
         self.stopwatch.lap()
         tensors = [tensor.to(self.comm_device) for tensor in (out, *inputs)]
-        if self.observer is not None:
+        if self.observer is not None:  # local SGD records the collectives of a call
             self.observer(collective, tensors)
         collective(*tensors, async_op=True).wait()  # with NCCL the stream waits, not the host
         if tensors[0] is not out:
@@ -445,8 +454,8 @@ def _count_elements(span: Span) -> int:
 def _padded_nbytes(buffer: EncodeBuffer, numel: int) -> int:
     if not numel:
         return 0
-    _, nbytes, _ = buffer.codec.layout(numel, buffer.dtype)
-    return (nbytes + _ALIGN - 1) // _ALIGN * _ALIGN
+    _, max_nbytes, _ = buffer.codec.layout(numel, buffer.dtype)
+    return (max_nbytes + _ALIGN - 1) // _ALIGN * _ALIGN
 
 
 def _allocate(buffer: EncodeBuffer, numel: int) -> torch.Tensor:
@@ -456,10 +465,11 @@ def _allocate(buffer: EncodeBuffer, numel: int) -> torch.Tensor:
 
 def _wrap_in_packet(buffer: EncodeBuffer, numel: int, memory: torch.Tensor) -> Packet:
     """Returns a packet at the start of ``memory``, to encode into or with a received payload."""
-    _, nbytes, _ = buffer.codec.layout(numel, buffer.dtype)
-    return wrap_payload(buffer.codec, numel, buffer.dtype, memory[:nbytes])
+    _, max_nbytes, _ = buffer.codec.layout(numel, buffer.dtype)
+    return wrap_payload(buffer.codec, numel, buffer.dtype, memory[:max_nbytes])
 
 
 def _decodes_by_seed(codec: Codec) -> bool:
+    """Returns whether a receiver needs the sender's seed, for random indices or a random rotation."""
     value_codec = codec.dense if isinstance(codec, Sparse) else codec
     return isinstance(codec, RandK) or isinstance(value_codec, Eden)

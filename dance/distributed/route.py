@@ -47,7 +47,7 @@ class Route:
         self._hierarchy = hierarchy
         tensor_device = request.first_tensor.device
         if is_direct:
-            self.device = working_device(tensor_device)
+            self.device = working_device(tensor_device)  # the CPU for accelerators other than CUDA
             self.over_gloo = False
             return
         backend = state.choose_backend(tensor_device, [bundle.codec for bundle in bundles])
@@ -55,7 +55,7 @@ class Route:
         self.over_gloo = backend.is_gloo
         # With two levels gloo needs the floats on the host anyway, for the exact sum within a site.
         if self.over_gloo and hierarchy is None:
-            self.device = coding_device(tensor_device)
+            self.device = coding_device(tensor_device)  # its GPU if dance's kernels run there, else the CPU
 
     def make_transport(
         self, group: dist.ProcessGroup, call: CallId | None, stats: CallStats, *, has_policy: bool
@@ -77,7 +77,8 @@ class Route:
         if call is None:
             return Direct(group, stats, self.device)
         if self.over_gloo:
-            # Policies, and the training methods that ask for windows, learn from the time on the wire.
+            # A policy chooses codecs by the transfer time. Training methods learn from it too; they are
+            # recognized by `window_nbytes`, with which they limit the bytes that are sent at once.
             must_measure = has_policy or bool(self._request.window_nbytes)
             return Gloo(self._state.wire, call, stats, must_measure=must_measure)
         from dance.distributed.nccl import Nccl

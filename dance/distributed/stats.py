@@ -1,4 +1,7 @@
-"""The public functions that report a group's traffic and link measurements."""
+"""The public functions that report a group's traffic and link measurements.
+
+A group's `Wire` carries its packets over gloo, and logs the size and duration of each delivery.
+"""
 
 from __future__ import annotations
 
@@ -58,13 +61,14 @@ def links(group: GroupLike = None) -> dict[int, LinkMeter]:
     """
     torch_group, _ = get_group_and_state(process_group(group))
     subgroups = [torch_group]
+    # Hierarchical calls cross between sites in lanes: subgroups with one rank of each site.
     for levels in hierarchies(torch_group):
         subgroups.extend(levels.lanes.values())
     meters = {}
     for subgroup in subgroups:
         state = get_state(subgroup)
         for source, meter in _update_meters(state.wire).items():
-            meter.path = estimate_path(subgroup)
+            meter.path = estimate_path(subgroup)  # the kernel's measurements of the TCP connections
             global_rank = dist.get_global_rank(subgroup, source)
             meters[dist.get_group_rank(torch_group, global_rank)] = meter
     return dict(sorted(meters.items()))

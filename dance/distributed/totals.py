@@ -49,7 +49,7 @@ class Totals:
     def add(self, call: CallStats, *, failed: bool) -> None:
         """Adds a call that has ended. If a GPU still works on it, its measurements are added later."""
         self._ended_calls.append(call)
-        if call.enqueued is None:
+        if call.enqueued is None:  # no work is pending on a GPU
             self._measured_calls.append(call)
         else:
             call.then(partial(self._measured_calls.append, call))
@@ -86,7 +86,7 @@ class Totals:
     def _count_call(self, call: CallStats) -> None:
         sums = self._sums
         sums.calls += 1
-        if call.algorithm == "direct":
+        if call.algorithm == "direct":  # torch's own uncompressed collective
             sums.direct += 1
         else:
             sums.compressed += 1

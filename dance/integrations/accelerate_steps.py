@@ -4,6 +4,10 @@ The `Run` holds the state of one call of `attach`; its ``is_local`` says that it
 compressed gradients. ``around(owner, name)`` replaces a method by a function that gets the ``original``
 method as its first argument. Each model has its own `LocalSGD`. ``averaging.moved`` holds those whose model
 an optimizer has changed within a step that has not ended.
+
+``run.states`` holds the `LocalSGD` or the gradient compression of each prepared model. *Extra steps* are
+those that a rank takes while an average is late. With ``run.members`` nodes may come and go, and Accelerate
+sees a single process.
 """
 
 from __future__ import annotations
@@ -52,7 +56,7 @@ class StepTracker:
         """Prepares ``optimizer``, and follows its steps unless it was prepared before."""
         self._run.check_optimizer(optimizer)
         wrapper = original(optimizer, *args, **kwargs)
-        is_followed = "step" in vars(wrapper)
+        is_followed = "step" in vars(wrapper)  # `_follow` sets it on the instance
         if not is_followed:
             self._follow(wrapper)
         return wrapper
@@ -60,7 +64,8 @@ class StepTracker:
     def _follow(self, optimizer: AcceleratedOptimizer) -> None:
         """Adds ``optimizer`` to the run, and calls `_after_step` whenever it has really stepped."""
         run = self._run
-        run.add_optimizer(optimizer.optimizer, run.averaging.sync_after_optimizer_eval)
+        # The `eval()` of a schedule-free optimizer changes the weights, which are then averaged.
+        run.add_optimizer(optimizer.optimizer, after_eval=run.averaging.sync_after_optimizer_eval)
 
         @around(optimizer, "step")
         def step(original: Callable[..., object], *args: object, **kwargs: object) -> object:
@@ -107,7 +112,8 @@ class StepTracker:
     def _find_optimizers(self, model: torch.nn.Module) -> list[AcceleratedOptimizer]:
         """Returns the prepared optimizers of ``model``, in the order in which they were prepared."""
         optimizers = list(self._accelerator._optimizers)
-        if self._accelerator.is_fsdp2 or self._run.site is not None:
+        is_sharded = self._accelerator.is_fsdp2 or self._run.site is not None
+        if is_sharded:
             return optimizers  # the model may show whole parameters in place of the optimizers' shards
         params = set(model.parameters())
         return [optimizer for optimizer in optimizers if params.intersection(list_parameters(optimizer))]

@@ -3,6 +3,9 @@
 The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
 compressed gradients. Weights are *swapped* if the program has replaced the trained ones, for example by a
 moving average. ``run.states`` holds the `LocalSGD` or the gradient compression of each model.
+
+With ``run.members`` nodes may come and go, and the trainer is a single process at each of them.
+`unwrap_snapshot` removes the packing that a ``state_dict`` has for checkpoint libraries.
 """
 
 from __future__ import annotations
@@ -65,7 +68,10 @@ class RankState(TypedDict, total=False):
 
 
 def collect_rank_state(run: Run, parts: TrainerParts, *, timeout_s: float | None = None) -> RankState:
-    """Returns the content of this rank's file; ``timeout_s`` replaces the usual wait for a message."""
+    """Returns the content of this rank's file; ``timeout_s`` replaces the usual wait for a message.
+
+    That message is an average of local SGD that is still in flight.
+    """
     rank_state = RankState(kind=_describe_kind(run), steps=run.steps)
     if run.is_local or not parts.trainer_saves_optimizers:
         rank_state["optimizers"] = [sharded.save_optimizer_state(optimizer) for optimizer in parts.optimizers]
@@ -115,7 +121,7 @@ def resume(run: Run, rank_state: RankState | None, path: str | Path, parts: Trai
             f"{fault}. The run resumes from the checkpoint's model and optimizer with zero residuals, so it "
             "will differ from an uninterrupted one"
         )
-    run.note_resume(parts.scaler)
+    run.note_resume(parts.scaler)  # the loaded weights and loss scale must not count as changes
 
 
 def _find_position(run: Run, rank_state: RankState | None) -> list[object] | None:
@@ -125,6 +131,7 @@ def _find_position(run: Run, rank_state: RankState | None) -> list[object] | Non
     snapshots = rank_state["states"]
     if len(snapshots) != len(run.states):
         return None
+    # Only local SGD has these keys: the number of its round, and the steps since that began.
     rounds = [[snapshot.get("round"), snapshot.get("since")] for snapshot in snapshots]
     return [rank_state.get("steps", 0), rounds]
 
@@ -132,7 +139,8 @@ def _find_position(run: Run, rank_state: RankState | None) -> list[object] | Non
 def _load(run: Run, rank_state: RankState, parts: TrainerParts) -> None:
     """Loads ``rank_state`` into the models, their compression and the trainer's ``parts``."""
     saved_tensors = rank_state.get("tensors", {})
-    for index in range(len(run.models)):  # first: the states compare the weights
+    # The tensors come first, because the states inspect the model's weights when they are loaded.
+    for index in range(len(run.models)):
         for key, tensor in _list_tensors(run, index, parts, with_weights=True).items():
             if key in saved_tensors:
                 tensor.copy_(saved_tensors[key])
@@ -180,6 +188,7 @@ def _list_tensors(
     saved_names = model.state_dict().keys()
     tensors = {}
     for name, buffer in model.named_buffers():
+        # The wrapper of activation checkpointing omits its prefix from the keys of `state_dict`.
         is_persistent = name in saved_names or name.replace("_checkpoint_wrapped_module.", "") in saved_names
         may_differ = with_weights if buffer.is_floating_point() else buffer.numel() <= _MAX_COUNTER_NUMEL
         if is_persistent and may_differ:
@@ -195,7 +204,7 @@ def _list_tensors(
     tensors_by_key = {}
     for name, tensor in tensors.items():
         key = f"{index}.{name}".replace("_orig_mod.", "")  # the same with and without torch.compile
-        tensors_by_key[key] = get_local_values(tensor)
+        tensors_by_key[key] = get_local_values(tensor)  # detached; this rank's shard if it is sharded
     return tensors_by_key
 
 

@@ -49,6 +49,7 @@ class ExtraSteps:
         loaders = trainer.fit_loop._combined_loader
         if loaders is not self._loaders:  # they may be reloaded for each epoch
             self._loaders = loaders
+            # A second `CombinedLoader` reads the same data endlessly, without advancing the trainer's.
             endless_loader = type(loaders)(loaders.iterables)
             endless_loader.flattened = [draw_extra_batches(loader) for loader in loaders.flattened]
             self._batches = iter(endless_loader)

@@ -7,6 +7,11 @@ The *start* holds the weights that all ranks shared after the last outer step. A
 step may have changed it since it was last sent. A *residual* is the part of an update that a codec has not
 sent yet; it is added to the next update. A parameter's *former name* is the one that it had when the ranks
 last agreed.
+
+A `Survey` lists the model's present parameters, the buffers that have changed, and in ``changed_digests`` the
+frozen parameters that have changed. ``model.trained`` and ``model.loaded`` (the weights that the program has
+loaded) go by former names. `get_real_values` returns a detached view of this rank's part of a tensor, with
+complex numbers as pairs of reals.
 """
 
 from __future__ import annotations
@@ -106,10 +111,10 @@ def realign(shared: SharedModel, schedule: Schedule) -> None:
     trained = {name: param for name, param in survey.parameters.items() if name in trained_names}
     frozen = {name: param for name, param in survey.parameters.items() if name not in trained_names}
     model.track(trained, frozen)
-    model.record_full_agreement()
+    model.record_full_agreement()  # later surveys compare frozen parameters and buffers with this state
     model.loaded = {}
     model.is_replaced = False
-    shared.resume_point = None
+    shared.resume_point = None  # the ranks have now compared where they resumed
     shared.placement.bytes_sent += peers.bytes_sent
     _rebuild_start(shared, former_names, new_starts)
 
@@ -117,14 +122,15 @@ def realign(shared: SharedModel, schedule: Schedule) -> None:
 def _make_report(shared: SharedModel, schedule: Schedule, survey: Survey) -> _Report:
     """Returns this rank's report; ``survey`` lists the model's present tensors and their changes."""
     model = shared.model
-    position = schedule.position()
+    position = schedule.position()  # "round", and "steps into the round" if ranks step together
     position["start"] = f"digest {digest(shared.start.values):014x}"
-    if not shared.options.has_members:  # with members, a node that joins has loaded nothing
+    if not shared.options.has_members:  # in an elastic run, a node that joins has loaded nothing
         resume_step = None
         if shared.resume_point is not None:
             _, resume_step = shared.resume_point
         position["step at the resume"] = resume_step
     current_names = {former_name: name for name, former_name in survey.former_names.items()}
+    # These are the parameters that have changed, but still have the shape and the device of their start.
     changed_spans = shared.select_changed(shared.make_update(), shared.select_fitting(shared.start.spans))
     tensors = survey.parameters | model.averaged_buffers()
     loaded_names = model.loaded.keys() & current_names.keys()
@@ -223,7 +229,7 @@ def _rebuild_start(shared: SharedModel, former_names: Mapping[str, str], new_sta
         shared.reallocate(model.weights() | kept_starts, kept_starts)
     if new_starts:
         copy_tensors({name: shared.tensors[name] for name in new_starts}, new_starts)
-        shared.initial_sample = shared.start.sample()
+        shared.initial_sample = shared.start.sample()  # later checks measure progress from here
     feedback = shared.options.feedback
     residual_names = {name: former_names[name] for name in former_names if name not in new_starts}
     keeps_all_residuals = residual_names == {name: name for name in old_starts}
@@ -279,7 +285,7 @@ class _Peers:
     def _average(self, tensor: torch.Tensor, contributes: bool) -> None:
         """Replaces each element by its mean over the ranks that contribute, and at which it is finite."""
         pieces = Pieces([tensor])
-        for span in pieces.spans():
+        for span in pieces.spans():  # ranges of limited size, to bound the temporary memory
             values = pieces.gather(span, torch.promote_types(tensor.dtype, torch.float32)).to(self._device)
             is_counted = values.isfinite() & contributes
             total = self._sum(torch.where(is_counted, values, 0.0))
@@ -293,7 +299,7 @@ class _Peers:
             pieces.scatter(span, mean.to(tensor.device))
 
     def _sum(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Replaces ``tensor`` by its sum over all ranks, past the codecs of `compress_all`."""
+        """Replaces ``tensor`` by its sum over all ranks, uncompressed even under `compress_all`."""
         with bypass():
             dist.all_reduce(tensor, group=self._group)
         self._reduced_nbytes += tensor.nbytes

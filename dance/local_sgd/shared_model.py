@@ -8,6 +8,11 @@ A *residual* is the part of an update that a codec has not sent yet; it is added
 parameter is *touched* if a step may have changed it since it was last sent. A `Segment` supplies some spans
 to the all-reduce, and applies their mean. A message *flushes* if it sends the residuals in full, as
 `LocalSGD.sync` does with a ``sync_codec``.
+
+The *outer step* moves the start, with the mean of the updates as its gradient. A `Vector` stores spans in one
+flat tensor. A `Survey` lists what has changed in the model since the ranks last agreed on it: its set of
+parameters (unless ``is_settled``), its ``buffers``, and its frozen parameters (``changed_digests``).
+`select_flagged` takes boolean tensors by name, and returns the names of the true ones.
 """
 
 from __future__ import annotations
@@ -59,7 +64,7 @@ class Options:
         make_outer: Makes the outer optimizer.
         has_default_outer: Whether that is the default one, whose learning rate depends on the codec.
         owns_feedback: Whether ``feedback`` was made for this model, and not given by the user.
-        folds_errors: Whether encoding errors stay in the weights.
+        folds_errors: Whether encoding errors stay in the weights, instead of in residuals.
         has_members: Whether nodes may be lost, so that a message must change nothing until it is complete.
     """
 
@@ -187,6 +192,7 @@ class SharedModel:
         With a ``delay`` the weights are copied and sent by the group's background thread. A ``codec``
         replaces the usual one for this message, which then includes the full residuals.
         """
+        # With `may_lag`, a write to a frozen CUDA parameter may be found one message late.
         survey = self.model.survey(buffers=buffers, may_lag=delay > 0)
         is_ready = self._is_ready(survey)
         flushes = codec is not None
@@ -200,13 +206,13 @@ class SharedModel:
         message = Message(
             spans, update, steps_left=delay, frozen_names=list(survey.changed_digests), is_new=True
         )
-        if count_elements(spans):  # for the drift in the statistics
+        if count_elements(spans):  # the statistics estimate from these how far the ranks drift apart
             message.samples = (
                 sample_on_device(update.view_sent_weights(spans)),
                 sample_on_device(self.start.pieces(spans)),
             )
         call = self._plan_call(part, codec)
-        update.stream = call.stream
+        update.stream = call.stream  # the CUDA stream in which background threads compute
         encode_buffers: list[EncodeBuffer] = []
         for codec_spans, chosen_codec in self._divide_by_codec(spans, call):
             encode_buffers += self._make_segments(
@@ -264,6 +270,7 @@ class SharedModel:
             kind=kind,
             position=position if is_ready else None,
             is_finite=partial(update.is_finite, spans),
+            # This backs up what the message changes, if it is sent before the notes are compared.
             prepare_send_ahead=partial(update.prepare_send_ahead, spans),
         )
 
@@ -292,7 +299,8 @@ class SharedModel:
         feedback = self.options.feedback
         if feedback is not None:
             if self.options.owns_feedback:
-                feedback.undo = defers_outer_step  # only such a step can be skipped
+                # `undo` backs up the residuals for a skipped step; only a deferred one can be skipped.
+                feedback.undo = defers_outer_step
             feedback.begin_step()
         self.has_unapplied = True
 
@@ -308,7 +316,7 @@ class SharedModel:
             self._copy_buffer = torch.empty(numel, dtype=torch.float32, device=device)
         values = self._copy_buffer[:numel]
         if numel:
-            with update.computing():
+            with update.computing():  # times the block, and selects its stream and inference mode
                 view_spans(update.weights, spans).copy_to(values)
         return Vector(spans, values)
 
@@ -323,6 +331,7 @@ class SharedModel:
             placement=self.placement,
             device=self.model.device,
             feedback=self.options.feedback,
+            # This allows a sparse sum to be encoded again, which `choose_rate_and_decay` accounts for.
             two_hops=self._step_depends_on_codec(),
         )
 
@@ -366,7 +375,7 @@ class SharedModel:
                 update, segment_spans, codec, call.device, keeps_errors=uses_residuals, rate=rate, decay=decay
             )
             if call.has_large_packets:
-                segment.is_one_chunk = True
+                segment.is_one_chunk = True  # the transport must not divide packets that are sized for GPUs
             # These four determine the random numbers of the codec.
             name, (start, _) = next(iter(segment_spans.items()))
             segment.key = f"{name} {start}" if start else name
@@ -459,10 +468,10 @@ class SharedModel:
         self.has_skipped_step = False
         self.num_applied += 1
         self.has_unapplied = False
-        if message.is_new:
+        if message.is_new:  # it is not from a snapshot, so its note has compared the resume point
             self.resume_point = None
         if self.options.feedback is not None:
-            self.options.feedback.count_all(spans)
+            self.options.feedback.count_all(spans)  # advances `feedback.step` of each tensor that was sent
         if update.means is not None:
             self._take_outer_step(update, update.means)
         if message.samples:
@@ -470,6 +479,7 @@ class SharedModel:
         if self.model.is_replaced:  # the model no longer holds what was sent
             return
         self._update_model(message, update)
+        # `update.seconds` has the durations of all arithmetic around the codec.
         message.work_s = max(message.work_s, sum(update.seconds))
 
     def _update_model(self, message: Message, update: Update) -> None:
@@ -478,6 +488,7 @@ class SharedModel:
         if is_delayed:
             # Layers may have been replaced or resized since; the next message deals with those.
             update.weights = self.model.weights()
+            # The weights keep what they have learned since they were sent.
             update.rebase_weights(self.select_fitting(message.spans))
         buffer_means = apply_buffer_means(message, self.model, is_delayed=is_delayed)
         # Frozen parameters may have changed during a delay, so the next message compares them again.
@@ -498,7 +509,7 @@ class SharedModel:
         for spans in split_spans(means.spans, update.span_numel):
             segment = Segment(update, spans, EXACT, self.model.device)
             full_span = (0, count_elements(spans))
-            segment.store(full_span, means.pieces(spans).gather(full_span))
+            segment.store(full_span, means.pieces(spans).gather(full_span))  # takes the outer step
 
     def _call_outer_optimizer(self, means: Vector) -> None:
         """Steps the start with ``means`` as its gradients, and notes whether the optimizer skipped that."""

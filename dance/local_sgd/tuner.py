@@ -6,6 +6,10 @@ derives the same choice from them. The *spread* says how much the ranks' updates
 A *round* is the ``every`` optimizer steps between two averages of the model. A *message* is one all-reduce of
 the ranks' updates; with a ``delay`` it travels while they train on. An all-reduce has one or two *phases*,
 each of which pays the link's latency. A *choice* is a codec, an interval and a delay.
+
+The `Limits` of a run are all optional: its ``steps``, its deadline ``end_s``, and a *budget* of ``nbytes``
+that a rank may send per ``period_s`` or, without a period, in the whole run. `plan` predicts a collective's
+phases, and the bytes that a rank sends and the elements that it encodes and decodes.
 """
 
 from __future__ import annotations
@@ -132,7 +136,7 @@ class Tuner:
         self.last: int | None = limits.steps
         """The last step of the run, as currently agreed by all ranks."""
         self._check_budget()
-        self.choice = choose(self._codecs, self._describe_situation(), None, delay)
+        self.choice = choose(self._codecs, self._describe_situation(), current=None, delay=delay)
 
     def _check_budget(self) -> None:
         """Raises ValueError if the budget of the whole run does not cover one message and a final one."""
@@ -208,7 +212,7 @@ class Tuner:
         coding_s = traffic.encoded * speed.encode_s + traffic.decoded * speed.decode_s
         self._own_work_s = message.work_s / numel
         network_s = max(message.seconds - coding_s - message.work_s, _MIN_NETWORK_SHARE * message.seconds)
-        wire_s = message.wire_s
+        wire_s = message.wire_s  # the transfer of the bytes alone, without latency
         if wire_s is None:  # torch's own collective is timed as a whole
             wire_s = max(network_s - traffic.phases * self._latency_s, _MIN_WIRE_SHARE * network_s)
         wire_s = min(wire_s, network_s)
@@ -284,7 +288,8 @@ class Tuner:
             self._fit_last_step(self.steps, left_s)
         if self._other_limits:
             self.sent = int(max_over_ranks(self.sent))
-            self.choice = choose(self._codecs, self._describe_situation(left_s), None, self._delay)
+            situation = self._describe_situation(left_s)
+            self.choice = choose(self._codecs, situation, current=None, delay=self._delay)
 
     def _learn_spread(self, sketches: list[list[float]]) -> None:
         """Updates the spread. The mean of N unrelated updates has 1/N of their squared norm."""
@@ -333,7 +338,7 @@ class Tuner:
         """Returns the input of `choose`, with ``left_s`` seconds until the deadline."""
         limits = self._limits
         credit, income = self._compute_allowance(left_s)
-        spare_s = math.inf
+        spare_s = math.inf  # the time that messages may add to each step without missing the deadline
         if limits.steps is not None and not math.isinf(left_s):
             spare_s = left_s / max(1, limits.steps - self.steps) - self._mean_s
         return Situation(
@@ -449,7 +454,7 @@ class Tuner:
         if has_new_budget and limits.period_s is not None:  # its first period starts now
             self.sent = 0
             self._passed = (self.steps, 0.0)
-            self._started_s = self._left_s
+            self._started_s = self._left_s  # which `_load_step_times` has just set to the present time
 
 
 Learning = Tuner  # the name in pickles of earlier versions

@@ -3,6 +3,9 @@
 A *round* is the ``every`` optimizer steps between two averages of the model. A *message* is one all-reduce of
 the ranks' updates; with a ``delay`` it travels while they train on. The *path* is the operating system's
 estimate of the TCP connections to other machines, if there are any.
+
+A path is *distant* if its round trip is long, and its rate is a *lower bound* if the traffic has not filled
+the link. A *site* is a set of ranks that send as one.
 """
 
 from __future__ import annotations
@@ -68,7 +71,7 @@ def check_waiting(schedule: Schedule, shared: SharedModel, costs: Costs) -> bool
     share = waited_s / elapsed_s
     if share <= _WAIT_SHARE or steps < _LEAST_ROUNDS * schedule.every:
         return False
-    costs.waits.synchronize()  # the latest wait counts, too
+    costs.waits.synchronize()  # completes the timing of the latest wait on a GPU
     trained_s = elapsed_s - waited_s
     recent_wait_s = sum(message.waits.seconds for message in costs.recent_messages)
     recent_round_s = recent_wait_s + trained_s * schedule.every / steps
@@ -86,6 +89,7 @@ def advise(
     delays: Delays, path: PathEstimate | None, schedule: Schedule, codec: object, step_s: float
 ) -> str:
     """Returns the largest cause of ``delays``, and settings with which messages arrive while ranks train."""
+    # TCP's congestion control BBR tolerates packet loss, so the advice is to turn it on.
     if path is not None and path.is_loss_limited and not path.uses_bbr:
         return f"{describe_loss(path)}; {remedy_for_loss()}"
     longest_s = max(delays.transfer_s, delays.latency_s, delays.late_s, delays.coding_s)
@@ -148,6 +152,7 @@ def _measure_delays(messages: Sequence[Message], placement: Placement, path: Pat
         # Behind a slow uplink, the others are late because they still receive from this rank.
         if not path.is_lower_bound or fills_link:
             transfer_s = max(transfer_s, sending_s)
+    # The ranks compare what they will send in one round trip, and the all-reduce takes 1 or 1.5.
     round_trips_per_message = 2.0 if placement.num_senders() == 2 else 2.5
     latency_s = min(seconds, round_trip_s * round_trips_per_message)
     transfer_s = min(transfer_s, seconds - latency_s)
@@ -173,9 +178,9 @@ def _name_straggler(messages: Sequence[Message], placement: Placement) -> str:
         return "another rank"
     [(index, _)] = late_ranks.most_common(1)  # of a site if there are sites, else of a rank
     ranks = dist.get_process_group_ranks(placement.whole_group() or dist.group.WORLD)
-    levels = placement.levels()
-    if levels is not None:
-        site_ranks = levels.sites[index]
+    hierarchy = placement.levels()  # None without sites
+    if hierarchy is not None:
+        site_ranks = hierarchy.sites[index]
         return f"the site of rank {ranks[site_ranks[0]]}"
     site_names = get_site_names([ranks[index]])
     return f"rank {ranks[index]}" + "".join(f" ({name})" for name in site_names)

@@ -14,6 +14,9 @@ cost is the mean over many calls, at the rank where that mean is lowest.
 That vector is called the figures, and a call is agreed once it has been part of an exchange. A `Send`
 describes a call, whose number is ``send.round``; its shape is the class of similar calls. A direct call is
 torch's own uncompressed collective. The path is the kernel's estimate of the TCP connections.
+
+A path is distant if its round trip is long. ``feedback`` says whether a call uses error feedback, which
+changes the speed of a codec. The `GroupModel` learns the link and the costs of calls from agreed figures.
 """
 
 from __future__ import annotations
@@ -95,7 +98,7 @@ class CallHistory(Copyable):
     All ranks call `begin` and `read` in the same order; `observe` may be called on any thread.
     """
 
-    _attribute_factories: ClassVar = {"_lock": threading.Lock}
+    _attribute_factories: ClassVar = {"_lock": threading.Lock}  # a copy or a pickle gets a new lock
 
     def __init__(self, speeds: CodecSpeeds | None = None) -> None:
         self.speeds = CodecSpeeds() if speeds is None else speeds
@@ -147,6 +150,7 @@ class CallHistory(Copyable):
             if call_plan.algorithm == "direct":
                 return
             if outcome.wire_s is not None:
+                # `CALL_S` is the fixed overhead of a compressed call.
                 parts_s = CALL_S + outcome.encode_s + outcome.wire_s + outcome.decode_s
                 self._figures[_PARTS_S, slot] = min(outcome.seconds, parts_s)
                 self._figures[_WIRE_S_PER_BYTE, slot] = outcome.wire_s / max(1, outcome.wire_bytes)

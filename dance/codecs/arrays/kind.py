@@ -110,7 +110,10 @@ class Kind(Protocol):
         raise AssertionError("only CUDA devices have streams")
 
     def new_flags(self, device: int) -> tuple[Array, int]:
-        """Returns a new device array of two int64 with the value `NO_INDEX`, and its address."""
+        """Returns a new device array of two int64 with the value `NO_INDEX`, and its address.
+
+        An encoding kernel reports its results in them; see `read_flags`.
+        """
         raise AssertionError("only CUDA encodes leave flags")
 
     def read_flags(self, flags: Array) -> tuple[int, int]:

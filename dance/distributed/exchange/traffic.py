@@ -1,4 +1,8 @@
-"""Counts of the bytes and messages that nodes send and receive, and meters of their links."""
+"""Counts of the bytes and messages that nodes send and receive, and meters of their links.
+
+A *node* is a participant in gossip or in a GAN; one process may simulate several. The *kind* of a message
+names its purpose.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +97,8 @@ class Meters(dict[tuple[int, int], LinkMeter]):
     """A `LinkMeter` for each link (source, target), at its receiving end.
 
     It observes the bytes and seconds of payloads alone: waiting for a header or for earlier messages says
-    nothing about the link. ``backlog`` is passed to each meter.
+    nothing about the link. With a positive ``backlog`` a meter keeps that many of the latest observations,
+    and processes them only when an estimate is needed.
     """
 
     def __init__(self, backlog: int = 0) -> None:

@@ -46,7 +46,11 @@ class Checker:
         self.check_times_s: list[float] = []
 
     def check_header(self, raw: bytes, spec: PacketSpec, source: int) -> HeaderFields | None:
-        """Returns the fields of the header ``raw``, or None if it was refused."""
+        """Returns the fields of the header ``raw``, or None if it was refused.
+
+        ``spec`` has the expected codec, size and dtype. A matching header of a fixed-size codec takes a fast
+        path; all others get the checks that can name the problem.
+        """
         bits = self._identity.bits
         try:
             fields = cast(HeaderFields, {**_native.header_parse(raw), "raw": raw})
@@ -58,7 +62,7 @@ class Checker:
             self.refuse(source, FrameError, str(error))
             return None
 
-        problem = describe_difference(bits, header.round)
+        problem = describe_difference(bits, header.round)  # in collective or arguments; "" if none
         try:
             spec.check(header)
         except FrameError as error:
@@ -67,7 +71,7 @@ class Checker:
             self.mismatched_peers.add(source)
         elif header.sender != source:
             problem = f"the packet says that it is from rank {header.sender}"
-        elif not is_same_call(bits, header.round):
+        elif not is_same_call(bits, header.round):  # compares the numbers of the calls
             problem = (
                 f"the packet is of another call than this one, number {self._identity.number} of the group; "
                 "do all ranks make the same calls?"
@@ -80,7 +84,10 @@ class Checker:
     def check_packets(
         self, inbox: Inbox, source: int, first_header: HeaderFields | None
     ) -> list[Packet | None]:
-        """Returns the packets of a message, with None for a refused one. ``first_header``: if checked."""
+        """Returns the packets of a message, with None for a refused one.
+
+        ``first_header`` is the header of the first packet if that has already passed `check_header`.
+        """
         start_s = time.perf_counter()
         packets = []
         for index, offset in enumerate(inbox.layout.offsets):

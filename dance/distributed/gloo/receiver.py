@@ -1,10 +1,18 @@
-"""`Receiver`: receives and times the messages of one call. `call` describes the protocol.
+"""`Receiver`: receives and times the messages of one call. The module `call` describes the protocol.
 
 A call has one or two *phases*, and a large one is divided into *windows* that reuse their memory. The first
 message of a phase is *announced*: its header is sent alone, so that the receiver can check it before it
 accepts the rest. A small message that repeats an earlier one may be sent *whole* instead. In an *eager* call,
 between distant ranks, payloads do not wait for that check. A rank without data for a peer sends an *empty*
 header.
+
+The *wire* is the group's connection over gloo. Its ``recv_arena`` is the reused memory, and its ``waiters``
+are the receiving threads. These are *interruptible* if the group may be destroyed while the process lives on;
+the calling thread then polls for that. gloo may still write into the buffers of a failed call, so they are
+taken out of the arena and passed to ``keep_forever``.
+
+A `Layout` lists the packets of a message; it is *fixed* if their sizes do not depend on their values. An
+`Inbox` is the memory of a message, and its ``rest`` is the part after the first header.
 """
 
 from __future__ import annotations
@@ -42,7 +50,7 @@ class Incoming:
     Attributes:
         is_announced: Its first header is sent alone, before the rest.
         is_empty: There is no rest; the header only says which call its sender is in.
-        opening: Receives the header of a source's first message.
+        opening: Receives the header of a source's first message, or all of it if it is sent whole.
         header: That header, once it has been accepted.
         nbytes: The bytes that arrive, without an announcing header.
         packets: Those that have arrived, in order, with None for a refused one.
@@ -66,7 +74,7 @@ class Receiver:
     """The receives of one call. Each source has a thread, so that a slow peer delays no other.
 
     Attributes:
-        numbers: By source, the number in its empty header.
+        numbers: By source, the 64-bit value that its empty header has carried in the field "seed".
         number_waits_s: By source, how long this rank waited for that header.
     """
 
@@ -120,6 +128,8 @@ class Receiver:
             if self._identity.is_eager:
                 self._post_payloads(messages)
             elif not messages[-1].is_empty:
+                # Payloads to this peer wait for `release`, until the receives from it are posted. Otherwise
+                # gloo's notice of those receives would queue behind them, and stall the peer.
                 self._sender.hold_back(source)
 
     def start(self, accept: Callable[[Incoming], None]) -> None:
@@ -140,9 +150,9 @@ class Receiver:
                 self._wire.waiters.submit(source, partial(self._receive_from, source))
 
     def _needs_thread(self, source: int) -> bool:
-        if (
-            self._wire.waiters.is_interruptible or self._identity.is_eager
-        ):  # to time a payload that does not wait
+        """Returns whether the only source of data needs a thread of its own."""
+        # An eager payload may arrive while the calling thread is too busy to time it.
+        if self._wire.waiters.is_interruptible or self._identity.is_eager:
             return True
         messages = self._expected[source]
         return len(messages) > _MAX_INLINE_MESSAGES or messages[-1].phase > 0
@@ -241,7 +251,7 @@ class Receiver:
                 continue
             if message.payload_work is not None:
                 self._wait_for_payload(message.payload_work, source)
-                if position > 0:
+                if position > 0:  # `_open_first_message` has set the size of the first
                     message.nbytes = message.inbox.filled_nbytes()
                     if message.is_announced:
                         message.nbytes -= HEADER_NBYTES
@@ -282,7 +292,7 @@ class Receiver:
         # In later phases only the first message is metered: the next may wait for a third rank.
         is_metered = ends_phase if message.phase == 0 else message.is_announced
         if is_metered:
-            self._wire.deliveries.append((message.source, num_bytes, end_s - start_s))
+            self._wire.deliveries.append((message.source, num_bytes, end_s - start_s))  # for the link meters
 
     def _open_first_message(self, message: Incoming) -> bool:
         """Checks the header of a source's first message, and posts the receive of the rest if there is one.
@@ -293,7 +303,7 @@ class Receiver:
         checker = self._checker
         source = message.source
         layout = message.inbox.layout
-        raw, whole_nbytes = message.opening.read()
+        raw, whole_nbytes = message.opening.read()  # the size is None if only a header has arrived
         header = checker.check_header(raw, layout.specs[0], source)
         if whole_nbytes not in (None, layout.nbytes):
             problem = f"expected {layout.nbytes} bytes, got {whole_nbytes}; pass equal sizes"
@@ -308,13 +318,14 @@ class Receiver:
         message.header = header
         message.nbytes = layout.nbytes - HEADER_NBYTES
         if whole_nbytes is not None:
-            now_s = time.monotonic()  # it is taken to have been as long on the wire as when last measured
+            # A whole message cannot be timed, so it counts with the duration that was last measured.
+            now_s = time.monotonic()
             self._wire_intervals_s.append((max(now_s - message.inbox.wire_s, self._begun_s), now_s))
             message.inbox = message.opening.as_inbox(layout)
             return True
         rest = message.inbox.rest
         if header is None:
-            message.inbox.bytes[:HEADER_NBYTES] = raw
+            message.inbox.bytes[:HEADER_NBYTES] = raw  # `check_packets` reads it there, and refuses it again
         elif message.is_empty:
             checker.read_flags(header)
             self.numbers[source] = header["seed"]
@@ -381,7 +392,8 @@ class Receiver:
         # A peer in another call notices that by itself, and its message may be longer than the header says.
         if describe_difference(self._identity.bits, header.round) or len(layout.specs) > 1:
             return 0
-        return header.payload_nbytes if should_drain(header.payload_nbytes, layout.specs[0].numel) else 0
+        is_small_enough = should_drain(header.payload_nbytes, layout.specs[0].numel)
+        return header.payload_nbytes if is_small_enough else 0
 
     def _skip(self, messages: Sequence[Incoming]) -> None:
         """Delivers all messages of a source as refused, and leaves their open receives to the wire."""

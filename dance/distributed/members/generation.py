@@ -16,7 +16,7 @@ class Generation:
 
     ``starts`` maps each node to its process number; a restarted node gets a new one. ``joined`` are the nodes
     that lack the model. ``left_out`` has the nodes of the previous generation that are missing, and why.
-    ``expected`` are the nodes of a run whose store was restarted.
+    ``expected`` is set only after a restart of the store, to the former nodes, which are awaited again.
     """
 
     number: int = 0

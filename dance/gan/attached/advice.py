@@ -136,9 +136,8 @@ class ModelParallelTrafficMeter:
                 self.nbytes += self._compute_packet_nbytes("input", tensor.numel())
             samples = trees.list_tensors(output)
             for sample in samples:
-                self.nbytes += self._compute_packet_nbytes(
-                    tensors.refine_kind(sample, "sample"), sample.numel()
-                )
+                kind = tensors.refine_kind(sample, "sample")  # "image" if it has that shape
+                self.nbytes += self._compute_packet_nbytes(kind, sample.numel())
                 if sample.requires_grad:
                     self.nbytes += self._compute_packet_nbytes("feedback", sample.numel())
 
@@ -164,7 +163,7 @@ class SkewMeter:
         self._table = table
         self._rank = rank
         self._sketch_history: list[Tensor] = []
-        self._sketcher: skew.Sketcher | None = skew.Sketcher(len(weights), 0, weights.device)
+        self._sketcher: skew.Sketcher | None = skew.Sketcher(len(weights), seed=0, device=weights.device)
 
     def stop(self) -> None:
         """Ends the measurement without a result, because the first rounds of the run are over."""
@@ -176,7 +175,7 @@ class SkewMeter:
             self._sketcher = None  # frees more memory than the weights take
         elif self.rounds in self.ROUNDS:
             if self._sketcher is None:  # an earlier checkpoint was loaded
-                self._sketcher = skew.Sketcher(len(change), 0, change.device)
+                self._sketcher = skew.Sketcher(len(change), seed=0, device=change.device)
             self._table.zero_()
             self._table[self._rank, 0] = 1.0
             self._table[self._rank, 1:].copy_(self._sketcher(change))
@@ -195,6 +194,7 @@ class SkewMeter:
         self._sketch_history.append(new_sketches.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0))
         if self.rounds < self.ROUNDS.stop or len(self._sketch_history) < 2:
             return None
+        # `skew.skew` measures how much of the sites' deviations from their mean recurs in the next round.
         self.skew = median(skew.skew(*round_pair) for round_pair in pairwise(self._sketch_history))
         return self.skew
 

@@ -1,7 +1,7 @@
 """The checkpoints of one rank on disk. Ranks may share the folder, and never wait for each other.
 
 FOLDER/gan-step-00000120/rank-0002.safetensors   the packed `Checkpoint`
-FOLDER/gan-step-00000120/rank-0002.json          its version and SHA-256
+FOLDER/gan-step-00000120/rank-0002.json          the manifest: its version and SHA-256
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dance.gan.attached.rng import RandomState
 from dance.gan.attached.role import LOG, Position
 from dance.gan.attached.sectors import SectorState
 
-_STORE = CheckpointStore("gan-step", "rank", 4)
+_STORE = CheckpointStore(folder_prefix="gan-step", manifest_prefix="rank", rank_digits=4)
 _VERSION = 1
 _NUM_KEPT = 2
 

@@ -4,6 +4,10 @@ A site is a rank with data. In the model parallel layout rank 0, the G-Node, run
 in the data parallel layout every site trains a whole GAN. `AttachedGan` delegates to a `Role`, which does
 this rank's communication, a `Loop`, which yields the batches, and a `ScriptWatch`, which warns about
 mistakes.
+
+The ranks share the lengths of their loaders through `LoaderLengths`, which a single process does not have.
+The role's ``sectors`` divide the noise of `AttachedGan.randn` among the sites. Its ``takes_data`` is False
+only at a G-Node that ignores its loader. The loop is ``in_body`` while the script works on a batch.
 """
 
 from __future__ import annotations
@@ -86,13 +90,14 @@ class AttachedGan:
         if watch is None:
             watch = ScriptWatch(role, None, owns_default_group=False)
         self._watch = watch
+        # `resumed_batches` of the first epoch were done before the checkpoint was saved.
         self._loop = Loop(role, self._watch, checkpoints, resumed_batches)
         self._lengths = lengths
         self._epoch_lengths: dict[tuple[int, int | None], int] = {}  # by the epoch and the loader's length
         self._checkpoints = checkpoints
         self._must_read_epoch = role.progress.epoch > 0  # or a resumed script would repeat its epochs
         self._is_main = rank == MAIN_RANK
-        self._is_alone = type(role) is Role
+        self._is_alone = type(role) is Role  # the base class is the role of a single process
         self._report: Report | None = None
         self._is_closed = False
         self._has_stepped = False  # in this epoch
@@ -180,7 +185,7 @@ class AttachedGan:
 
         The result is cached for the current epoch.
         """
-        self._watch.knows_epoch_length = True
+        self._watch.knows_epoch_length = True  # no warning that a schedule may assume a shorter epoch
         if length is None:
             raise TypeError("attach: the epoch has no length, because the loader has none")
         if self._lengths is None:
@@ -320,6 +325,7 @@ class AttachedGan:
             role.sectors.load_state_dict(state["sectors"])
         role.load_state_dict(deepcopy(state["role"]))
         set_random_state(state["random"], role.models.device)
+        # `run_epoch` is the epoch of the other ranks when this one joined them; it skips earlier epochs.
         if role.has_joined:
             self._progress.epoch = min(state["epoch"], role.run_epoch)
         else:
@@ -352,7 +358,7 @@ class AttachedGan:
 
     def close(self) -> None:
         """Waits for the other ranks' last requests and leaves the run. The end of the script does so, too."""
-        _, error, _ = sys.exc_info()  # as in a `finally` block
+        _, error, _ = sys.exc_info()  # set if a `finally` block calls this during an exception
         is_clean_exit = isinstance(error, SystemExit) and not error.code
         self._close(failed=error is not None and not is_clean_exit)
 

@@ -7,6 +7,9 @@ batches the sites gossip: they exchange discriminators with their neighbours on 
 
 When a rank is lost or joins, `Cluster` forms a new process group, calls `Site.rebuild`, and repeats the
 interrupted work. A site that has joined skips its epochs up to ``run_epoch``, the epoch of the others.
+
+A site *is done* when it needs no more batches in this epoch. `Links` carries its messages. `RemoteGenerator`
+stands in for the generator, numbers its calls, and counts its optimizer's steps in ``gradients.steps``.
 """
 
 from __future__ import annotations
@@ -165,6 +168,7 @@ class Site(Role):
         self._awaits_reply = True
         answers = self._links.receive(MAIN_RANK)
         self._awaits_reply = False
+        # Heartbeats share the link, so a slow reply extends the time after which a peer counts as lost.
         self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
         return answers
 
@@ -177,8 +181,8 @@ class Site(Role):
         for envelope in self._queue:
             if isinstance(envelope.request, Gradients):
                 for outputs in envelope.request.outputs:
-                    live_calls.update(number for number, _ in outputs)
-        traffic = self._links.traffic.of()
+                    live_calls.update(call_number for call_number, _ in outputs)
+        traffic = self._links.traffic.of()  # the total over all kinds of messages
         wait_ms = round(1000 * self._links.wait_s)
         return Header(sorted(live_calls), traffic.sent_bytes + traffic.received_bytes, wait_ms)
 
@@ -193,9 +197,10 @@ class Site(Role):
             return None
         if plan.resume_at is not None:  # the ranks have resumed from different checkpoints
             self.run_epoch, self.progress.step = plan.resume_at
-            self._gossip.forget_copies()
+            self._gossip.forget_copies()  # its copies of the neighbours' weights are out of date
             if self.is_behind_run:
                 return None
+        # Gossip scales what this site learns by its weight, relative to the largest one.
         self._gossip.change_scale = weight / plan.max_weight if plan.max_weight else 1.0
         self.sectors.set_weights(plan.weights)
         self._has_begun_training = True
@@ -223,7 +228,9 @@ class Site(Role):
 
         If rank 0 is a site too, it returns None instead, and the report is left to the next `advance`.
         """
-        if self.is_main_a_site:  # after an exception here, the others may be in a collective
+        # An exception may have ended the loop at this site alone. The others, rank 0 among them, may then be
+        # in a collective, where they cannot answer.
+        if self.is_main_a_site:
             self._end_loop()
             return None
         if self._awaits_reply:
@@ -238,7 +245,7 @@ class Site(Role):
             self._end_loop()
         else:
             self._gossip.step(self.progress.step)
-            self._generator.start_batch()
+            self._generator.start_batch()  # drops the unused samples that it has fetched in advance
         self._has_answer_in_batch = False
         return self not in _SITES_IN_LOOP  # `_end_loop` removes it
 
@@ -300,7 +307,7 @@ class Site(Role):
     def restore_discriminator(self, state: ModelState) -> None:
         """Takes back a trained discriminator, in place of the one that a peer has sent at the start."""
         self._discriminator.load_state_dict(state)
-        self._gossip.load_state_dict(None)
+        self._gossip.load_state_dict(None)  # gossip continues from the weights just loaded
 
     def state_dict(self) -> SiteState:
         """Returns the state of the local networks and of gossip, and the generator's hyperparameters."""

@@ -2,7 +2,7 @@
 
 Codecs round relative to the largest value of a block, which would erase a table's small columns. After
 scaling, the error of each column is a fixed share of that column's own range. A CUDA tensor is scaled,
-encoded and decoded on its GPU.
+encoded and decoded on its GPU, unless dance's kernels cannot run there: `coding_device` is then the CPU.
 
 A codec is a lossy compression format, and a packet is its output. A tensor's kind is its purpose: the
 generator's "input", its output ("sample" or "image"), or the gradient at that output ("feedback").

@@ -78,7 +78,8 @@ class CollectiveWork(Pending):
         if group is None or self.is_completed():
             trigger.set_result([])
         else:
-            # Callbacks may wait for further collectives, as in torch's PowerSGD: not in the group's thread.
+            # Callbacks may wait for further collectives, as in torch's PowerSGD. So they must not run in
+            # the thread that executes the group's collectives.
             self._callback_task = Task(group)
             self._callback_task.start(partial(self._run_callbacks, trigger, gpu))
         return future

@@ -10,6 +10,10 @@ first, on a tag of their own.
 A `Route` holds the measurements of one process group, and chooses its codecs. A `Reason` says why a call is
 left to torch, uncompressed. A *boxed* handle is a `Work` in the form that torch's operators return. A *probe*
 measures the rate of the link to a peer, which has to answer it.
+
+The `Counter` lists sends and receives under "pairs"; only the sender counts their raw and sent bytes.
+`Pending` is a `Work` whose ``wait`` calls `finish`. A `Task` keeps the outcome of a function, which ``start``
+calls in another thread, and ``run`` in this one.
 """
 
 from __future__ import annotations
@@ -72,6 +76,7 @@ class Message:
 def send(message: Message, codec: Codec, route: Route, rules: Rules) -> Pending | torch.ScriptObject | Reason:
     """Starts to send packets, or returns why the tensor should go as it is."""
     assert message.peer is not None
+    # Lossless coding pays only on a slow link; `always` asks for it on any link.
     adapts_to_link = codec == LOSSLESS and not rules.always
     if adapts_to_link and route.is_fast(message.peer):
         return Reason.FAST_LINK
@@ -83,7 +88,7 @@ def send(message: Message, codec: Codec, route: Route, rules: Rules) -> Pending 
     if packet.nbytes >= pieces[0].nbytes:
         return Reason.INCOMPRESSIBLE
     flags = 0
-    if adapts_to_link and route.start_probe(message.group, message.peer):
+    if adapts_to_link and route.start_probe(message.group, message.peer):  # true once per peer
         flags = _ANSWER_PROBE
     if len(pieces) == 1:
         message.counter.add("pairs", values.nbytes, packet.nbytes)
@@ -167,7 +172,7 @@ def _receive_packets(
     try:
         header = parse_header(free_memory[:HEADER_NBYTES].numpy().tobytes())
     except FrameError:  # the tensor has arrived as it is
-        message.counter.add_uncompressed("pairs", 0, Reason.SENDER)
+        message.counter.add_uncompressed("pairs", raw_bytes=0, reason=Reason.SENDER)
         return peer
     packet = _deserialize(free_memory[: HEADER_NBYTES + header.payload_nbytes].clone())
     if packet.round & _ANSWER_PROBE:
@@ -182,7 +187,7 @@ def _receive_packets(
         wait(work)
         packet = _deserialize(data)
     _decode_into(free_memory, packet)
-    message.counter.add("pairs", 0, 0)
+    message.counter.add("pairs", raw_bytes=0, bytes_sent=0)
     return peer
 
 
@@ -193,7 +198,7 @@ def _deserialize(data: torch.Tensor) -> Packet:
 
 
 def _decode_into(memory: torch.Tensor, packet: Packet) -> torch.Tensor:
-    """Decodes into the first bytes of ``memory``, and returns the others. As in gloo it may be too large."""
+    """Decodes into the first bytes of ``memory``, and returns the rest; as in gloo, some may stay unused."""
     dtype = getattr(torch, packet.dtype)
     nbytes = packet.numel * dtype.itemsize
     if nbytes > len(memory):
