@@ -23,9 +23,8 @@ INVITATION_VARIABLE = "DANCE_INVITATION"  # environment variable: the invitation
 PLAN_FILE = "plan.json"
 SOCKET_FILE = "tunnel"
 PATH_ESTIMATE_FILE = "path.json"  # what the tunnel has measured of its connections
-NEW_GROUP_RANKS: ContextVar[Sequence[int]] = ContextVar(
-    "forming"
-)  # the ranks of the groups that this thread makes
+# The ranks of the groups that this thread makes.
+NEW_GROUP_RANKS: ContextVar[Sequence[int]] = ContextVar("forming")
 _LOOPBACK_START = IPv4Address("127.0.0.0")
 _LOOPBACK_SIZE = 1 << 24
 # Matches "node 2", "nodes 1, 2", "nodes [1, 2]", and "node-2" outside of paths.

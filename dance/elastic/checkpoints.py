@@ -436,9 +436,8 @@ def _extract_state(part: Any) -> object:
     if isinstance(part, (_GlobalGenerators, torch.Generator)):
         return part.get_state()
     if isinstance(part, HasRankState):
-        return unwrap_snapshot(
-            part.state_dict()
-        )  # without the second copy that other checkpoint formats need
+        # Without the second copy that other checkpoint formats need.
+        return unwrap_snapshot(part.state_dict())
     return extract_shards(part.state_dict())
 
 

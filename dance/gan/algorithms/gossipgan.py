@@ -44,9 +44,8 @@ class Gossipgan(Algorithm):
         super().__init__(config, exchange, parts)
         settings = config.gossipgan
         self.period = epoch_rounds(config, parts) if settings.period is None else settings.period
-        self.kinds = list(
-            self.network.codec_names
-        )  # "model" in variant A, "generator" and "discriminator" in B
+        # "model" in variant A, "generator" and "discriminator" in B.
+        self.kinds = list(self.network.codec_names)
         # Seeded like a G-Node and its D-Node: a single worker equals a standalone GAN, bit for bit.
         self.discriminators = self._build_discriminators(parts, first_seed=1)
         self.generators = {node: build_generator(config, self.shape, node) for node in self.discriminators}

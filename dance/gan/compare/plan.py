@@ -86,9 +86,8 @@ def plan(
     `base` has the common settings, and `named` lists those of them that count even at their defaults.
     Raises ValueError for a config that cannot run, before any run starts.
     """
-    from dance.gan.algorithms.moments.terms import (
-        apply_implied_settings,
-    )  # it needs torch, which --help does not
+    # It needs torch, which --help does not.
+    from dance.gan.algorithms.moments.terms import apply_implied_settings
 
     if not seeds or len(set(seeds)) != len(seeds):
         raise ValueError(f"compare: --seeds: expected different seeds, got {list(seeds)}")

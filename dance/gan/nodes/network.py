@@ -86,11 +86,11 @@ class Network:
         g_ids: The ids of the G-Nodes, or of the hub. They come first.
         all_d_ids: The ids of the D-Nodes, or workers.
         d_ids: The ids of the D-Nodes that are not lost.
-        texts: The name of the codec for each kind of message, which may be "auto". Other kinds travel
+        codec_names: The name of the codec for each kind of message, which may be "auto". Other kinds travel
             uncompressed, and without link reports.
-        fixed: The codec of each kind that is not "auto".
-        used: The codec of the last message, by sender and kind.
-        reported: The link as its target has measured it, by source and target.
+        fixed_codecs: The codec of each kind that is not "auto".
+        last_codecs: The codec of the last message, by sender and kind.
+        link_reports: The link as its target has measured it, by source and target.
     """
 
     def __init__(self, config: RunConfig, exchange: Exchange, image_numel: int) -> None:
@@ -295,9 +295,8 @@ class Network:
         self, kind: str, edges: Sequence[Edge], shape: Sequence[int], round_index: int
     ) -> list[Expected]:
         """Describes the messages that nodes of this process will receive along `edges`."""
-        codec = (
-            self.fixed_codecs.get(kind) if kind in self.codec_names else NONE
-        )  # None: any that the sender chooses
+        # None: any that the sender chooses.
+        codec = self.fixed_codecs.get(kind) if kind in self.codec_names else NONE
         return [
             Expected(
                 source=source, target=target, kind=kind, shape=tuple(shape), codec=codec, round=round_index

@@ -3,7 +3,7 @@
 A folder of images may have a ledger, which records the spent budget of differential privacy and its limit.
 `account.check(paths, params)` raises DanceError if a run would exceed a limit; None for `params` stands for a
 run without noise. An algorithm with `spec.private` adds noise, and one with `spec.pooled` sends nothing.
-The environment variable `RUN` is set in the processes that `dance.gan.run` itself has launched.
+The environment variable DANCE_RUN (`RUN`) is set in the processes that `dance.gan.run` itself has launched.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The last steps before the training loop: checks of the data against the config, and building the nodes.
 
 D-Nodes are the nodes with real images. Their ids follow those of the G-Nodes, and node 0 is the hub. The
-environment variable `RUN` is set in the processes that `dance.gan.run` itself has launched.
+environment variable DANCE_RUN (`RUN`) is set in the processes that `dance.gan.run` itself has launched.
 """
 
 from __future__ import annotations

@@ -76,9 +76,8 @@ def summarise(rows: Tensor, clusters: int, seed: int) -> Summary:
     generator = torch.Generator().manual_seed(seed)
     subset = rows[torch.randperm(len(rows), generator=generator)[:_MAX_K_MEANS_IMAGES]]
     centres = k_means(subset, num_clusters, generator)
-    cluster_ids = assign_clusters(
-        rows, centres, MIN_CLUSTER_SIZE
-    )  # no cluster keeps fewer than `MIN_CLUSTER_SIZE` images
+    # No cluster keeps fewer than `MIN_CLUSTER_SIZE` images.
+    cluster_ids = assign_clusters(rows, centres, MIN_CLUSTER_SIZE)
     counts = torch.bincount(cluster_ids)
     sums = torch.zeros(len(counts), rows.shape[1]).index_add_(0, cluster_ids, rows)
     summary.centres[: len(counts)] = sums / counts.unsqueeze(1)
