@@ -147,7 +147,7 @@ class TunedRounds(Rounds):
             levels = placement.levels()  # None unless the ranks are grouped into sites
             if levels is not None:
                 rows = average_sketches_by_site(rows, levels.sites)
-            self.tuner.merge_rows(rows, message.rows_step)
+            self.tuner.merge_rows(rows, message.rows_step, is_sharded=placement.sharded)
         # A message in another codec is not timed; the tuner only counts its bytes.
         numel = count_elements(message.spans) if has_usual_codec else 0
         if not placement.sharded:

@@ -225,9 +225,10 @@ class Tuner:
         """The median latency of one phase in the latest messages; 0 before the first."""
         return median(self._calls_s) if self._calls_s else 0.0
 
-    def merge_rows(self, rows: torch.Tensor, at: int) -> None:
+    def merge_rows(self, rows: torch.Tensor, at: int, *, is_sharded: bool = False) -> None:
         """Merges the rows of all ranks, which were sent after step ``at``, and makes the next choice.
 
+        With ``is_sharded`` each rank sends a shard of the model, and the shards may differ in size.
         Raises ValueError, at all ranks, if they have chosen differently.
         """
         self._rows += 1
@@ -243,7 +244,11 @@ class Tuner:
         for codec, (encode_s, decode_s) in zip(self._codecs, slowest_speeds, strict=True):
             self._speeds[codec] = Speed(encode_s=encode_s, decode_s=decode_s)
         if minima.byte_s >= 0.0:
-            self._learn_link(minima.call_s, minima.byte_s)  # the last rank to arrive waits least
+            phase_nbytes, _, _ = self._latest
+            if is_sharded:
+                phase_nbytes = self._estimate_phase_nbytes()
+            # The last rank to arrive waits least.
+            self._learn_link(minima.call_s, minima.byte_s, phase_nbytes)
         self._work_s = maxima.work_s
         self._step_s = maxima.step_s
         self._pace_s = maxima.pace_s
@@ -256,7 +261,17 @@ class Tuner:
         row_nbytes = torch.float32.itemsize * rows.shape[1]
         self._gap = self._rounds_between_rows(row_nbytes * (self._world - 1))
 
-    def _learn_link(self, call_s: float, byte_s: float) -> None:
+    def _estimate_phase_nbytes(self) -> int:
+        """Returns the bytes in one phase of an average message of the current choice; equal at all ranks."""
+        choice = self.choice
+        num_messages = 1
+        if choice.delay:  # the model then travels in parts, one after another
+            num_messages = max(1, choice.every // choice.delay)
+        numel = math.ceil(sum(self._sizes) / num_messages)
+        traffic = plan("all_reduce", choice.codec, numel, self._world, two_hops=True)
+        return traffic.bytes_sent // traffic.phases
+
+    def _learn_link(self, call_s: float, byte_s: float, phase_nbytes: int) -> None:
         """Updates the link from the latency and the seconds per byte of one message."""
         is_first = not self._calls_s
         self._calls_s.append(call_s)
@@ -264,7 +279,6 @@ class Tuner:
             self._byte_s = byte_s
             return
         # Timer resolution dominates a small message, so it only bounds the time per byte.
-        phase_nbytes, _, _ = self._latest
         uncertainty_s = max(_TIMER_RESOLUTION_S, _LATENCY_JITTER * self._latency_s)
         min_byte_s = byte_s - uncertainty_s / max(1, phase_nbytes)
         self._byte_s = min(max(self._byte_s, min_byte_s), byte_s)
