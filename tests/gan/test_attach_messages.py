@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import zlib
+from collections import namedtuple
 
 import pytest
 import torch
@@ -144,3 +145,9 @@ def test_a_value_that_contains_itself_is_refused():
     (endless := []).append(endless)
     with pytest.raises(ValueError, match="nested"):
         trees.split(endless)
+
+
+def test_a_class_of_a_module_that_is_not_imported_is_named() -> None:
+    structure, _ = trees.split(namedtuple("Output", ["count"], module="models_of_a_site")(1))
+    with pytest.raises(ValueError, match="Output"):
+        trees.join(structure, [])

@@ -119,8 +119,8 @@ def _build_record(cls: Any, values: list[object]) -> object:
 
 
 def _find_class(module: str, qualified_name: str) -> object:
-    """Looks a name up in a module that is already imported; returns `object` if the module lacks it."""
-    scope: object = sys.modules.get(module)
+    """Looks a name up in a module that is already imported; returns `object` if either is missing."""
+    scope: object = sys.modules.get(module, object)
     for name in qualified_name.split("."):
         scope = vars(scope).get(name, object)
     return scope
