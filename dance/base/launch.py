@@ -197,7 +197,7 @@ def supervise(
 
 @contextmanager
 def collect_stop_signals() -> Iterator[list[int]]:
-    """Yields a list that collects the `STOP_SIGNALS` signals received within the block; main thread only."""
+    """Yields a list that collects the `STOP_SIGNALS` received within the block; main thread only."""
     received_signals: list[int] = []
     with _handle_stop_signals(lambda number, _: received_signals.append(number)):
         yield received_signals
@@ -234,7 +234,7 @@ def set_signal_handlers(handlers: Mapping[int, Any]) -> dict[int, Any]:
 
 @contextmanager
 def _handle_stop_signals(handler: Callable[[int, object], None]) -> Iterator[None]:
-    """Lets ``handler`` take the `STOP_SIGNALS` signals within the block."""
+    """Lets ``handler`` take the `STOP_SIGNALS` within the block."""
     previous_handlers = set_signal_handlers(dict.fromkeys(STOP_SIGNALS, handler))
     try:
         yield

@@ -58,7 +58,8 @@ class Header:
             raise FrameError(f"header: expected {numel} elements of shape {shape}, got {self.numel}")
         if expected_codec is None:
             return self.codec
-        # A sparse codec's header carries its count, so codecs are compared for this number of elements.
+        # A sparse codec's header has the number of elements that it kept, and not its ratio. So the expected
+        # codec must keep as many of `numel` elements; it is returned because it still has its ratio.
         if expected_codec.id != self.codec.id or not expected_codec.accepts(self.spec, self.numel):
             raise FrameError(f"header: expected codec {expected_codec}, got {self.codec}")
         return expected_codec

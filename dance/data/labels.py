@@ -18,7 +18,7 @@ class Classes:
     """The labels of the splits of a dataset, with one numbering of classes.
 
     Attributes:
-        parts: Per split, the class index of each image; None for a split without labels.
+        labels_by_split: Per split, the class index of each image; None for a split without labels.
         count: The number of classes.
         names: The class names in order; () if the labels were 0, 1, ... already and have no names.
         problem: The reason why the labels are not classes, if they are not.

@@ -66,7 +66,11 @@ def choose_codecs(
 
 
 def _resolve_codec(bundle: Bundle, request: Request, state: GroupState) -> CodecLike:
-    """Returns the codec or policy of ``bundle``, with the default and "auto" filled in."""
+    """Returns the codec or policy of ``bundle``, with the default and "auto" filled in.
+
+    The feedback and a per-layer policy may have a rule for each tensor name. The tensors of a bundle are
+    encoded together, so the name of the first one decides.
+    """
     feedback = request.feedback
     codec = bundle.codec
     if codec is None:

@@ -156,7 +156,7 @@ class Loaders:
                 continue
             shares = compare_datasets(self._run, base_loader.dataset, _count_units(shard.batch_sampler))
             if shares.has_own_data:
-                vars(base_loader)[name] = _OwnDataSampler(shard, shares)  # a DataLoader refuses setattr
+                vars(base_loader)[name] = _OwnBatches(shard, shares)  # a DataLoader refuses setattr
                 loader._drop_last = True  # so that Accelerate does not cut the last gather
 
     def _divide_stream(
@@ -199,7 +199,7 @@ class Loaders:
         if type(loader) is not _Loader or not loader.evaluates:
             return results
         sampler = loader.batch_sampler or loader.sampler  # `_divide_examples` may have replaced either
-        if not isinstance(sampler, _OwnDataSampler) or not sampler.divides_examples:
+        if not isinstance(sampler, _OwnBatches) or not sampler.divides_examples:
             return results
         new_rows = sampler.shares.find_new_rows(loader.position, sampler.units_per_step)
         num_rows = sampler.units_per_step * sampler.num_processes
@@ -296,7 +296,7 @@ class _Loader(DataLoaderShard):  # type: ignore[misc]
             self.rng_types = None  # the generators stay equal, and a broadcast would wait for the slowest
 
 
-class _OwnDataSampler(BatchSamplerShard):  # type: ignore[misc]
+class _OwnBatches(BatchSamplerShard):  # type: ignore[misc]
     """The batches of a rank with data of its own: full, and as many as at the rank with the most data.
 
     Attributes:

@@ -23,7 +23,7 @@ def _keys(seed: int) -> tuple[str, str]:
 
 def write(folder: Path) -> None:
     """Writes NAME.json for each of `SITES`."""
-    with mock.patch("dance.sites.invitation._new_keys", side_effect=map(_keys, range(len(SITES)))):
+    with mock.patch("dance.sites.invitation._generate_keys", side_effect=map(_keys, range(len(SITES)))):
         assert cli.main(["invite", "127.0.0.1:29500", *SITES[1:], "--out", str(folder)]) == 0
     for seed, name in enumerate(SITES):
         path = folder / f"{name}.invitation"

@@ -75,7 +75,8 @@ class Sender:
         data = self._finalize(message)
         num_bytes = data.numel()
         message.times_sent += 1
-        can_go_whole = is_only and num_bytes <= WHOLE_NBYTES and message.layout.is_fixed
+        fills_buffer = data is message.buffer  # packets of varying size take only a part
+        can_go_whole = is_only and num_bytes <= WHOLE_NBYTES and fills_buffer
         must_announce = self._always_announces or message.times_sent % _ANNOUNCE_EVERY == 1
         for target in targets:
             if can_go_whole and not must_announce:

@@ -5,7 +5,7 @@ gradient of the generator's loss at batch n mod k. Every E epochs the discrimina
 disjoint pairs; the state of their optimizers stays behind and is reset.
 
 Those gradients are called feedback. Every process runs the same code for the nodes that it holds, and
-`network.computing` charges the time of a block to a node's simulated clock.
+`network.charge_time` charges the time of a block to a node's simulated clock.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ Both layouts
 
 The model parallel layout, in which rank 0 (the G-Node) runs the generator for all sites
     site, remote, stand_ins        a site, and its stubs of the generator and of its weights
+    remote_gradients               the generator's gradients as a site sees them
     discriminators                 gossip between the sites' discriminators
     protocol, modes                the requests of a site
     links, trees, tensors          their encoding as bytes

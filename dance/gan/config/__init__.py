@@ -238,9 +238,9 @@ class RunConfig:
     model (to the server) and average (back). gossip-gan sends model, and experts send model and centre.
     Naming a codec for gossip makes the adaptive layout use gossip."""
     round_ms: float | None = None
-    """Milliseconds that the messages of a round may take with the codec auto; the default is 100. Without it,
-    ac-gan's gossip through the hub instead uses the codecs and the period that are expected to reach a target
-    quality first."""
+    """Milliseconds that the messages of a round may take with the codec auto. Without it, ac-gan's gossip
+    through the hub uses the codecs and the period that are expected to reach a target quality first, and
+    other runs use 100."""
     table: str | None = None
     """File from `dance calibrate gan` in which the hub looks up codecs and gossip period for the measured
     links. It applies to ac-gan through the hub, with --layout model-parallel --codec auto. Without it, they

@@ -10,18 +10,19 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dance.base.files import clear_leftovers, explain_write_errors, make_folder, write_atomic
-
-# Names that programs import from here.
-from dance.base.files import to_json_value as to_json_value
+from dance.base.files import clear_leftovers, explain_write_errors, make_folder, to_json_value, write_atomic
 from dance.errors import DanceError, UnavailableError
 from dance.gan.output.pictures import curves_png, samples_png
+
+# Names that programs import from here.
 from dance.gan.output.progress import Progress as Progress
 from dance.gan.output.progress import megabytes as megabytes
 from dance.policy import CallLog as CallLog
 
 if TYPE_CHECKING:
     import torch
+
+plain = to_json_value  # its released name
 
 EVALUATION = "evaluation.json"  # of `dance train --judge`
 # What a run writes, besides sent*.json.

@@ -14,7 +14,7 @@ D-Node's own sector, and 3 is left out.
 
 A G-Node holds a generator, and a D-Node private images and a discriminator. A sector is a region of the noise
 space. An edge is (sender, receiver). A recipe is a set of codecs and a gossip period, which the controller
-chooses by the links. `network.computing` charges the time of a block to a node's simulated clock.
+chooses by the links. `network.charge_time` charges the time of a block to a node's simulated clock.
 """
 
 from __future__ import annotations
