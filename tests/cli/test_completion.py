@@ -33,6 +33,7 @@ def helped(capsys: pytest.CaptureFixture[str], command: str) -> list[str]:
     return re.findall(r"^  (--[a-z][\w.-]*)", capsys.readouterr().out, re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_bash_completes(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -218,6 +218,7 @@ IN_WORDS = [
 
 
 @pytest.mark.parametrize(("mistake", "says", "remedies"), IN_WORDS, ids=[each[0] for each in IN_WORDS])
+@pytest.mark.slow
 def test_remedies_in_words_work(mistake, says, remedies, prepared, tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.setattr("dance.gan.runner.engine.export_run", lambda *_: None)
     monkeypatch.setattr("dance.gan.output.folder._evaluator", lambda *_: None)

@@ -178,6 +178,7 @@ def run(code: str, **environment: str) -> str:
     return (done.stdout or done.stderr).strip().splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_the_environment_chooses_the_number_of_threads() -> None:
     code = "import dance; print(dance.info()['threads'])"
     cpus = min(len(os.sched_getaffinity(0)), 256)
@@ -227,6 +228,7 @@ for number, call in enumerate(calls, 2):
     assert run(code) == " ".join(map(str, range(2, 16)))
 
 
+@pytest.mark.slow
 def test_a_thread_that_has_coded_before_hears_of_a_new_number() -> None:
     """torch tells it the old one: the number belongs to each thread once it has asked."""
     code = """

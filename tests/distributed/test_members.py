@@ -109,6 +109,7 @@ def _from_env(port: int, node: int, say: Callable[[Any], None], hear: Callable[[
     say("left")
 
 
+@pytest.mark.slow
 def test_the_store_outlives_the_node_that_started_it() -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))

@@ -171,6 +171,7 @@ def _absent(rank: int) -> None:
     dist.barrier()  # of the whole group, whose timeout of 60 s ends rank 1's wait and with it the test
 
 
+@pytest.mark.slow
 def test_nobody_waits_longer_than_the_timeout_of_the_group() -> None:
     run_ranks(_absent, 2)
 
@@ -423,6 +424,7 @@ def _garbled_dgc(rank: int) -> None:
     dist.barrier()
 
 
+@pytest.mark.slow
 def test_a_garbled_header_of_varying_size_is_told_at_once_and_nothing_hangs() -> None:
     run_ranks(_garbled_dgc, 2)
 

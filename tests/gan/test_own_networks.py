@@ -99,6 +99,7 @@ def test_a_resumed_run_equals_a_whole_one_whatever_the_caller_has_drawn(
 
 
 @pytest.mark.parametrize("algorithm", ["ac-gan", "experts"])
+@pytest.mark.slow
 def test_built_modules_are_copied_and_come_back_with_their_frozen_layers(
     algorithm: Any, tmp_path: Path
 ) -> None:

@@ -252,6 +252,7 @@ print(dance.policy.__name__)
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_threads_follow_torch_until_they_are_set() -> None:
     code = """
 import numpy as np, dance

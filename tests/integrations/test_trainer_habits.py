@@ -174,6 +174,7 @@ def save_in_emergency(rank: int, library: str, where: str) -> Any:
 
 @pytest.mark.parametrize("where", ["signal handler", "except block"])
 @pytest.mark.parametrize("library", LIBRARIES)
+@pytest.mark.slow
 def test_an_emergency_save_waits_for_no_peer(library: str, where: str) -> None:
     assert at_ranks(save_in_emergency, library, where)[0].found
 

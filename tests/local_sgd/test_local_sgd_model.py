@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from dance.local_sgd import LocalSGD, OuterSGD
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 STEPS, CHANGED = 12, 5
 SPARSE = "topk:ratio=0.015625,values=sign"

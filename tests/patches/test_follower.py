@@ -487,6 +487,7 @@ def _sharded_followers(rank: int, folder: Path) -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_followers_are_sharded_in_their_own_way(tmp_path: Path) -> None:
     run_ranks(_sharded_followers, 3, tmp_path)
 

@@ -297,6 +297,7 @@ def _lose_peer_at_once(rank: int, port: int) -> tuple[int, ...]:
     return nodes
 
 
+@pytest.mark.slow
 def test_local_sgd_survives_a_loss_before_its_first_message() -> None:
     store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     assert run_ranks(_lose_peer_at_once, 2, store.port)[0] == (0,)
