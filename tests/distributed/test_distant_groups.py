@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import traceback
 from collections.abc import Callable
 from typing import Any
@@ -9,13 +10,14 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from processes import impatient_group, run_once
+from processes import impatient_group, run_once, run_ranks
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
 import dance
 import dance.distributed as dd
 from dance.distributed.direct import torch_all_gather, torch_reduce_scatter
+from dance.distributed.gloo.distance import agree_on_distance
 from dance.distributed.group import get_group_and_state
 from dance.distributed.torch_internals import get_store
 from dance.errors import NonFiniteError, PeerError
@@ -172,3 +174,19 @@ def run_cases(rank: int, world: int) -> dict[str, str]:
 def test_distant_group(case: Callable[[int, Any], None], world: int) -> None:
     for failures in run_once(run_cases, world):
         assert case.__name__ not in failures, failures[case.__name__]
+
+
+def ask_a_lost_store(rank, log_path):
+    server = dist.TCPStore("127.0.0.1", 0, is_master=True)
+    client = dist.TCPStore("127.0.0.1", server.port)
+    dist.destroy_process_group()
+    dist.init_process_group("gloo", store=client, rank=0, world_size=1)
+    del server
+    os.dup2(os.open(log_path, os.O_WRONLY | os.O_CREAT), 2)
+    with pytest.raises(PeerError, match="store is lost"):
+        agree_on_distance(dist.group.WORLD)
+
+
+def test_a_lost_store_is_reported_without_a_stack_of_cpp(tmp_path):
+    run_ranks(ask_a_lost_store, 1, tmp_path / "log")
+    assert "frame #" not in (tmp_path / "log").read_text()

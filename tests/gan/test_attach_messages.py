@@ -149,11 +149,11 @@ def test_a_value_that_contains_itself_is_refused():
         trees.split(endless)
 
 
-def test_a_class_of_a_module_that_is_not_imported_is_named(monkeypatch) -> None:
+def test_a_class_of_a_module_that_is_not_imported_is_refused(monkeypatch) -> None:
     module = ModuleType("models_of_a_site")
     module.Output = namedtuple("Output", ["size"], module=module.__name__)
     with monkeypatch.context() as at_sender:
         at_sender.setitem(sys.modules, module.__name__, module)
         structure, _ = trees.split(module.Output(1))
-    with pytest.raises(ValueError, match="Output"):
+    with pytest.raises(ValueError, match="this script does not define"):
         trees.join(structure, [])

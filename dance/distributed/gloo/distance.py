@@ -6,12 +6,14 @@ import torch.distributed as dist
 
 from dance.base.tcp.meter import DISTANT_ROUND_TRIP_S
 from dance.distributed.connections import round_trip
+from dance.distributed.store_logging import without_store_logging
 from dance.distributed.torch_internals import get_store
 from dance.errors import PeerError
 
 _KEY = "dance/is_distant"
 
 
+@without_store_logging()
 def agree_on_distance(group: dist.ProcessGroup) -> bool:
     """Returns whether ``group`` is distant. All ranks get the same answer, and none waits for another.
 

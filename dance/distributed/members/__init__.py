@@ -10,7 +10,6 @@ proposal       whom the next generation waits for, and whom it leaves out
 connection     separate connections to the store
 interface      the network interface on which groups listen
 spares         stores that replace a lost one
-store_logging  suppresses C++ stack traces of calls to a lost store
 """
 
 from dance.errors import needed_by
@@ -24,6 +23,6 @@ with needed_by(__name__):
     from dance.distributed.members.members import Group, Members
     from dance.distributed.members.outliers import OutlierError, outliers, size_of
     from dance.distributed.members.spares import SpareStores as SpareStores
-    from dance.distributed.members.store_logging import without_store_logging as without_store_logging
+    from dance.distributed.store_logging import without_store_logging as without_store_logging
 
 __all__ = ["Group", "Members", "OutlierError", "outliers", "size_of"]

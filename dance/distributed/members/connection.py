@@ -9,8 +9,8 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import TypeVar
 
-from dance.distributed.members.store_logging import without_store_logging
 from dance.distributed.sockets import keep_alive
+from dance.distributed.store_logging import without_store_logging
 from dance.distributed.torch_internals import PrefixStore, Store, TCPStore
 
 _TOKEN = "dance/members"

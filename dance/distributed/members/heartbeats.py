@@ -29,8 +29,8 @@ from dance.distributed.members import generation
 from dance.distributed.members.arrivals import Arrivals, find_local_address
 from dance.distributed.members.connection import Meeting
 from dance.distributed.members.generation import Generation
-from dance.distributed.members.store_logging import without_store_logging
 from dance.distributed.sockets import NETWORK
+from dance.distributed.store_logging import without_store_logging
 from dance.distributed.torch_internals import Store
 
 _HEARTBEATS_PER_TIMEOUT = 10

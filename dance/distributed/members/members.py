@@ -39,9 +39,9 @@ from dance.distributed.members.heartbeats import Heartbeats, write_ready
 from dance.distributed.members.interface import NO_ROUTE, choose_interface
 from dance.distributed.members.liveness import Liveness
 from dance.distributed.members.proposal import Expulsion, Proposer
-from dance.distributed.members.store_logging import without_store_logging
 from dance.distributed.members.watch import Watch
 from dance.distributed.sockets import NETWORK, keep_alive
+from dance.distributed.store_logging import without_store_logging
 from dance.distributed.torch_internals import PrefixStore, Store
 from dance.errors import DanceError, PeerError
 

@@ -11,7 +11,7 @@ from functools import partial
 import torch.distributed as dist
 
 from dance.distributed.lifetime import interrupt, wait_for_nothing
-from dance.distributed.members.store_logging import without_store_logging
+from dance.distributed.store_logging import without_store_logging
 from dance.distributed.torch_internals import Store
 
 
