@@ -242,7 +242,7 @@ def test_a_stopped_offline_painter_resumes_to_the_same_file(
 def test_any_size_is_painted_and_judged(image: tuple[int, int, int]) -> None:
     shape, images = NetShape(latent=64, image=image), torch.rand(10, *image)
     d = build_discriminator(PAINTER, "adam", Batches(images=images, size=1, seed=0, node=1))
-    net = painter.Sketched(shape, [painter.Generator(shape)], [d.fitted])  # type: ignore[attr-defined]
+    net = painter.Sketched(shape, [painter.Generator(shape)], [d.sketch_fit])  # type: ignore[attr-defined]
     painted = net(torch.randn(1, 64)).detach()
     assert painted.shape == (1, *image)
     d.local_update(0, painted)
