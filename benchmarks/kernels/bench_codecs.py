@@ -64,8 +64,13 @@ def one_thread() -> Iterator[None]:
 
 
 def measure(benchmark: Any, numel: int, work: TimedCall) -> None:
+    def set_up() -> None:
+        """Returns nothing, because pytest-benchmark would take a result for the arguments of the call."""
+        if work.before is not None:
+            work.before()
+
     if work.before is not None or numel >= 1 << 20:
-        benchmark.pedantic(work.call, setup=work.before, rounds=max(9, (1 << 22) // numel), warmup_rounds=2)
+        benchmark.pedantic(work.call, setup=set_up, rounds=max(9, (1 << 22) // numel), warmup_rounds=2)
     else:
         benchmark(work.call)
     if benchmark.stats is not None:  # None with --benchmark-disable
