@@ -107,3 +107,4 @@ def destroy(group: dist.ProcessGroup) -> None:
     interrupt(group)
     if torch_internals.is_registered(group):  # else the user has destroyed it
         dist.destroy_process_group(group)
+    torch_internals.defer_destructor(group)

@@ -10,6 +10,7 @@ import itertools
 import socket
 import struct
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -28,6 +29,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from dance.base.tcp.connection import Address, normalize_address
 
+_IDLE_AFTER_S = 2.0
 _METHODS_AND_OPTIONS = {
     "all_reduce": ("allreduce", "AllreduceOptions"),
     "reduce_scatter": ("_reduce_scatter_base", "ReduceScatterOptions"),
@@ -58,6 +60,19 @@ def get_group_name(group: dist.ProcessGroup) -> str:
 def is_registered(group: dist.ProcessGroup) -> bool:
     """Returns False once ``group`` was destroyed."""
     return group in c10d._world.pg_map
+
+
+def defer_destructor(group: dist.ProcessGroup) -> None:
+    """Keeps a destroyed group alive for a moment under torch 2.6, until gloo's threads are idle.
+
+    There the destructor waits for those threads with the GIL, which they need to free the last call's
+    tensors.
+    """
+    if hasattr(dist.ProcessGroup, "shutdown"):  # a later version
+        return
+    timer = threading.Timer(_IDLE_AFTER_S, lambda _: None, args=[group])
+    timer.daemon = True
+    timer.start()
 
 
 def reset_group_count() -> None:

@@ -42,6 +42,7 @@ def call_together_and_alone(rank, is_distant):
 
 
 @pytest.mark.processes
+@pytest.mark.skipif(torch.__version__ < "2.7", reason="this gloo ignores the timeout of a call")
 @pytest.mark.parametrize("is_distant", [False, True])
 def test_an_uncompressed_call_ends_at_its_own_timeout(is_distant):
     run_ranks(call_together_and_alone, 2, is_distant)

@@ -18,7 +18,7 @@ from torch.distributed.rendezvous import rendezvous
 from dance.base.site_names import is_invited
 from dance.distributed.members import Group, Members, agree_on_interface
 from dance.distributed.recovery import AbortError, Recovery, Replica, Roster
-from dance.distributed.torch_internals import PrefixStore, get_store
+from dance.distributed.torch_internals import PrefixStore, defer_destructor, get_store
 from dance.errors import PeerError
 from dance.gan.attached.role import LOG, MAIN_RANK
 
@@ -138,6 +138,7 @@ def destroy_group(group: dist.ProcessGroup | None) -> None:
     if group is not None and dist.is_initialized():
         with suppress(ValueError):
             dist.destroy_process_group(group)
+        defer_destructor(group)
 
 
 def check_main_is_present(roster: Roster) -> None:
