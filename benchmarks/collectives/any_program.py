@@ -83,6 +83,20 @@ def _compare_rules() -> None:
     torch.distributed.all_to_all_single(torch.empty(2), torch.zeros(2), [1, 1], [1, 1])
 
 
+def _remove_kernels() -> None:
+    """Removes the kernels that `undo` leaves, so that the baseline is torch alone.
+
+    That is safe only because no other thread of this benchmark communicates after a barrier.
+    """
+    import torch
+
+    from dance.integrations.any_program.operators import register_kernels
+
+    torch.distributed.barrier()
+    register_kernels()._destroy()
+    register_kernels.cache_clear()
+
+
 def speed(step: Callable[[], None]) -> dict[str, Any]:
     """Returns the seconds of pairs of steps, without and with compression, and what was sent."""
     import torch
@@ -91,7 +105,7 @@ def speed(step: Callable[[], None]) -> dict[str, Any]:
     from dance.integrations import compress_all
 
     def timed(*, compresses: bool) -> tuple[float, Any]:
-        dist.barrier()
+        _remove_kernels()
         with compress_all() if compresses else nullcontext() as compression:
             _compare_rules()
             start_s = time.monotonic()
@@ -135,12 +149,17 @@ def added_s() -> dict[str, float]:
             call()
         return (time.thread_time() - start_s) / 200
 
-    def difference_s(call: Callable[[], object]) -> float:
+    def difference_s(call: Callable[[], object], *, is_undone: bool = False) -> float:
+        _remove_kernels()
         plain_s = each_s(call)
-        with compress_all():
+        with compress_all() as compression:
+            if is_undone:
+                compression.undo()
             return each_s(call) - plain_s
 
-    return {name: statistics.median(difference_s(call) for _ in range(15)) for name, call in calls.items()}
+    timers = {name: partial(difference_s, call) for name, call in calls.items()}
+    timers["small, after undo"] = partial(difference_s, calls["small"], is_undone=True)
+    return {name: statistics.median(timer() for _ in range(15)) for name, timer in timers.items()}
 
 
 def loss(steps: int, parent: Parent) -> None:

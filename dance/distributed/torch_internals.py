@@ -196,28 +196,21 @@ def intercept_new_stores(around: Callable[..., Any]) -> None:
     _intercept(sys.modules["torch.distributed.rendezvous"], "_create_c10d_store", around)
 
 
-def intercept_batches(start: Callable[..., Any], end: Callable[..., Any]) -> list[Callable[[], None]]:
-    """Wraps the start and the launch of NCCL's batches, as ``around(original, group, device)``.
-
-    Returns the functions that undo this.
-    """
-    group = dist.ProcessGroup
-    return [_intercept(group, "_start_coalescing", start), _intercept(group, "_end_coalescing", end)]
+def intercept_batches(start: Callable[..., Any], end: Callable[..., Any]) -> None:
+    """Wraps the start and the launch of NCCL's batches, as ``around(original, group, device)``."""
+    _intercept(dist.ProcessGroup, "_start_coalescing", start)
+    _intercept(dist.ProcessGroup, "_end_coalescing", end)
 
 
-def _intercept(owner: object, name: str, around: Callable[..., Any]) -> Callable[[], None]:
-    """Replaces the function ``owner.name`` by ``around(original, ...)``; returns the function to undo it."""
+def _intercept(owner: object, name: str, around: Callable[..., Any]) -> None:
+    """Replaces the function ``owner.name`` by ``around(original, ...)``."""
     original = vars(owner)[name]  # getattr would strip a method of pybind11 of what binds it
 
     @wraps(original)
     def wrapper(*args: object, **kwargs: object) -> object:
         return around(original, *args, **kwargs)
 
-    def restore() -> None:
-        setattr(owner, name, original)
-
     setattr(owner, name, wrapper)
-    return restore
 
 
 _DDP_MODULES: WeakKeyDictionary[DistributedDataParallel, None] = WeakKeyDictionary()  # an ordered set
@@ -257,8 +250,8 @@ def count_collectives() -> int:
         return 0
 
 
-def after_new_group(callback: Callable[[dist.ProcessGroup], object]) -> Callable[[], None]:
-    """Calls ``callback`` with each new group that has this rank; returns the function that undoes this."""
+def after_new_group(callback: Callable[[dist.ProcessGroup], object]) -> None:
+    """Calls ``callback`` with each new group that has this rank."""
 
     def create(original: Callable[..., tuple[object, object]], *args: object, **kwargs: object) -> object:
         group, store = original(*args, **kwargs)
@@ -266,19 +259,20 @@ def after_new_group(callback: Callable[[dist.ProcessGroup], object]) -> Callable
             callback(group)
         return group, store
 
-    return _intercept(c10d, "_new_process_group_helper", create)
+    _intercept(c10d, "_new_process_group_helper", create)
 
 
-def before_shutdown(callback: Callable[[dist.ProcessGroup], object]) -> Callable[[], None]:
-    """Calls ``callback`` with each group that is destroyed; returns the function that undoes this."""
+def before_shutdown(callback: Callable[[dist.ProcessGroup], object]) -> None:
+    """Calls ``callback`` with each group that is destroyed."""
 
     def shut_down(original: Callable[[dist.ProcessGroup], None], group: dist.ProcessGroup) -> None:
         callback(group)
         original(group)
 
     if hasattr(dist.ProcessGroup, "shutdown"):
-        return _intercept(dist.ProcessGroup, "shutdown", shut_down)
-    return _intercept(c10d, "_shutdown_backend", shut_down)  # torch 2.6
+        _intercept(dist.ProcessGroup, "shutdown", shut_down)
+    else:  # torch 2.6
+        _intercept(c10d, "_shutdown_backend", shut_down)
 
 
 def work_of_future(future: torch.futures.Future[list[torch.Tensor]]) -> dist.Work:

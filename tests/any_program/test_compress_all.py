@@ -229,8 +229,8 @@ RULES: dict[str, Any] = {
 def all_cases(rank: int, world: int) -> dict[tuple[str, str], Any]:
     warnings.simplefilter("ignore")
     found = {}
-    for name, (_, function) in CASES.items():
-        for rule, given in RULES.items():
+    for rule, given in RULES.items():  # torch comes first, because the kernels stay registered
+        for name, (_, function) in CASES.items():
             with nullcontext() if given is None else compress_all(**given) as compression:
                 result, num_bytes = counted(lambda: flat(function(rank, world)))  # noqa: B023
             found[name, rule] = result, num_bytes, compression and compression.stats()

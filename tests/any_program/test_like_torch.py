@@ -319,15 +319,16 @@ def extra_memory_is_bounded(api, group, rank):
 def observe_all(rank: int, world: int) -> dict[tuple[str, str], object]:
     warnings.simplefilter("ignore")
     observations = {}
-    for behaviour, modes in MODES.items():
-        for mode in ("torch", *modes):
-            api = LOSSLESS_API if mode == "dance.distributed" else dist
-            with compress_all(**RULES[mode]) if mode in RULES else nullcontext():
-                group = dist.new_group()
-                dist.barrier()
-                observations[behaviour.__name__, mode] = behaviour(api, group, rank)
-                dist.barrier()
-                dist.destroy_process_group(group)
+    runs = [(behaviour, "torch") for behaviour in MODES]  # first, because the kernels stay registered
+    runs += [(behaviour, mode) for behaviour, modes in MODES.items() for mode in modes]
+    for behaviour, mode in runs:
+        api = LOSSLESS_API if mode == "dance.distributed" else dist
+        with compress_all(**RULES[mode]) if mode in RULES else nullcontext():
+            group = dist.new_group()
+            dist.barrier()
+            observations[behaviour.__name__, mode] = behaviour(api, group, rank)
+            dist.barrier()
+            dist.destroy_process_group(group)
     return observations
 
 

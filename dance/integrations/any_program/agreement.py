@@ -24,6 +24,7 @@ from dance.distributed.settings_check import describe_differences, gather_settin
 from dance.distributed.torch_internals import count_collectives, get_store, get_timeout
 from dance.integrations.any_program import tags
 from dance.integrations.any_program.rules import Rules
+from dance.integrations.any_program.scopes import get_current_scope
 
 _LOG = logging.getLogger("dance.integrations")
 _ANNOUNCE_S = 10.0  # for a rank to reach the store after its group has connected
@@ -37,8 +38,8 @@ _GROUPS_WITH_RULES: WeakSet[dist.ProcessGroup] = WeakSet()
 
 
 def note_new_group(group: dist.ProcessGroup) -> None:
-    """Announces that this rank had rules when it made ``group``; it expects the same of the others."""
-    if group.size() > 1:
+    """If this rank has rules while it makes ``group``, announces that, and expects the same of the others."""
+    if group.size() > 1 and get_current_scope() is not None:
         _GROUPS_WITH_RULES.add(group)
         announce(group)
 

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import warnings
-from contextlib import ExitStack
 
 from dance.codecs import Like
 from dance.distributed.connections import estimate_path
 from dance.integrations.any_program import operators
 from dance.integrations.any_program.routes import PROBED_MBPS
 from dance.integrations.any_program.rules import Rules, make_rules
-from dance.integrations.any_program.traffic import Counter, Traffic
-
-_RULES_STACK: list[tuple[Rules, Counter]] = []  # the last one applies
-_KERNELS = ExitStack()  # closing it removes the kernels that intercept torch's operators
+from dance.integrations.any_program.scopes import close_scope, open_scope
+from dance.integrations.any_program.traffic import Traffic
 
 
 def compress_all(
@@ -58,22 +55,14 @@ class Compression:
     """The rules of one call of `compress_all`, which makes it, and what was sent under them."""
 
     def __init__(self, rules: Rules) -> None:
-        outer_counter = None
-        if _RULES_STACK:
-            _, outer_counter = _RULES_STACK[-1]
-        self._counter = Counter(outer_counter)  # its traffic also counts for the enclosing rules
-        self._entry = rules, self._counter
-        _RULES_STACK.append(self._entry)
-        if len(_RULES_STACK) == 1:
-            _KERNELS.push(operators.install(lambda: _RULES_STACK[-1]))
+        operators.register_kernels()
+        operators.install_hooks()
+        self._scope = open_scope(rules)
+        self._counter = self._scope.counter
 
     def undo(self) -> None:
         """Removes these rules; calls that have started still complete. A second call does nothing."""
-        if self._entry not in _RULES_STACK:
-            return
-        if len(_RULES_STACK) == 1:
-            _KERNELS.close()  # comes first, because the kernels read the last entry
-        _RULES_STACK.remove(self._entry)
+        close_scope(self._scope)
 
     def __enter__(self) -> Compression:
         return self

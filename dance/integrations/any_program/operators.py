@@ -7,13 +7,15 @@ The *rules* are the arguments of `compress_all`: a codec for each of sums (reduc
 and all-to-all) and copies (gathers and broadcast). A `Route` holds the measurements of one process group, and
 chooses its codecs. A `Reason` says why a call is left to torch, uncompressed. A *boxed* handle is a `Work` in
 the form that torch's operators return. `Pending` is the handle of a compressed call, and a *holder* is
-the C++ handle that keeps it alive. Within `bypass`, calls go straight to torch.
+the C++ handle that keeps it alive. A `Scope` has the current rules and the counter of their traffic. Without
+one, or within `bypass`, calls go straight to torch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
 from itertools import chain
 from typing import Any
 
@@ -32,10 +34,10 @@ from dance.integrations.any_program.collective_work import extend_barrier
 from dance.integrations.any_program.collectives import start_collective
 from dance.integrations.any_program.routes import Route, find_route
 from dance.integrations.any_program.rules import Rules
-from dance.integrations.any_program.traffic import Counter, Reason
+from dance.integrations.any_program.scopes import Scope, get_current_scope
+from dance.integrations.any_program.traffic import Reason
 from dance.integrations.any_program.work import Pending, make_holder, release_last_holder
 
-CurrentRules = Callable[[], tuple[Rules, Counter]]
 _Args = Sequence[Any]  # of an operator, as its schema lists them
 _KeySet = torch._C.DispatchKeySet
 _KEY = torch._C.DispatchKey.BackendSelect
@@ -49,26 +51,31 @@ def can_read_reduce_op() -> bool:
     return False
 
 
-def install(current_rules: CurrentRules) -> ExitStack:
-    """Registers the kernels; closing the result removes them.
+@cache
+def register_kernels() -> torch.library.Library:
+    """Registers the kernels once. They last as long as the result, which the cache keeps.
 
-    It also hooks into torch to track the batches in which NCCL defers its calls, to tell the peers in a new
-    group that this rank has rules, and to finish a group's compressed calls before its shutdown.
+    They must never be removed: torch's dispatcher takes no lock, so a thread that is just making a call would
+    run a freed kernel.
     """
-    undo = ExitStack()
     library = torch.library.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
-    undo.callback(library._destroy)
     for kernel_class in (_CollectiveKernel, _MessageKernel, _RootedKernel, _BarrierKernel):
         for name in kernel_class.operator_names:
-            kernel = kernel_class(name, current_rules)
+            kernel = kernel_class(name)
             library.impl(name, kernel.dispatch, _KEY.name, with_keyset=True)  # type: ignore[no-untyped-call]
-    for restore in torch_internals.intercept_batches(nccl_messages.start_batch, nccl_messages.end_batch):
-        undo.callback(restore)
-    undo.callback(torch_internals.after_new_group(note_new_group))
-    undo.callback(
-        torch_internals.before_shutdown(lambda group: wait_for_all(list_running_collectives(group)))
-    )
-    return undo
+    return library
+
+
+@cache
+def install_hooks() -> None:
+    """Hooks into torch once. The hooks stay, because a compressed call may outlive its rules.
+
+    They track the batches in which NCCL defers its calls, tell the peers in a new group whether this rank has
+    rules, and finish a group's compressed calls before its shutdown.
+    """
+    torch_internals.intercept_batches(nccl_messages.start_batch, nccl_messages.end_batch)
+    torch_internals.after_new_group(note_new_group)
+    torch_internals.before_shutdown(lambda group: wait_for_all(list_running_collectives(group)))
 
 
 class _Kernel:
@@ -76,9 +83,8 @@ class _Kernel:
 
     operator_names: tuple[str, ...] = ()
 
-    def __init__(self, name: str, current_rules: CurrentRules) -> None:
+    def __init__(self, name: str) -> None:
         self._name = name
-        self._current_rules = current_rules
         self._operator = getattr(torch.ops.c10d, name).default
         schema = self._operator._schema
         self._positions = {argument.name: position for position, argument in enumerate(schema.arguments)}
@@ -93,24 +99,20 @@ class _Kernel:
         if is_bypassed():
             return self._operator.redispatch(keys, *args)
         release_last_holder()  # the previous call's handle has reached the program by now
-        group = dist.ProcessGroup.unbox(args[self._group_position])
-        with bypass():
-            outcome = self.start(keys, args, group)
-        if isinstance(outcome, Reason):
-            _, counter = self._current_rules()
-            counter.add_reason(outcome)
-        if outcome is None or isinstance(outcome, Reason):
+        outcome = self.intercept(keys, args)
+        if outcome is None:
             return self._operator.redispatch(keys, *args)
         if isinstance(outcome, Pending):
             has_future = not isinstance(self, _MessageKernel)
             outcome = make_holder(outcome, has_future=has_future).boxed()
         return (args[0], outcome) if self._returns_tensors else outcome
 
-    def start(
-        self, keys: _KeySet, args: _Args, group: dist.ProcessGroup
-    ) -> Pending | torch.ScriptObject | Reason | None:
-        """Returns the handle of the call, or leaves it to torch: with a reason to count, or with None."""
+    def intercept(self, keys: _KeySet, args: _Args) -> Pending | torch.ScriptObject | None:
+        """Starts the call and returns its handle; or returns None, which leaves it to torch."""
         raise NotImplementedError
+
+    def _read_group(self, args: _Args) -> dist.ProcessGroup:
+        return dist.ProcessGroup.unbox(args[self._group_position])
 
     def _read(self, args: _Args, name: str, default: object = None) -> Any:
         """Returns an argument. An operator may lack it, and torch leaves out trailing defaults."""
@@ -123,7 +125,28 @@ class _Kernel:
         return bool(self._read(args, name, True))
 
 
-class _CollectiveKernel(_Kernel):
+class _ScopedKernel(_Kernel):
+    """A kernel that acts only while rules apply, and counts the calls that it leaves to torch."""
+
+    def intercept(self, keys: _KeySet, args: _Args) -> Pending | torch.ScriptObject | None:
+        scope = get_current_scope()  # read once, because another thread may close it during the call
+        if scope is None:
+            return None
+        with bypass():
+            outcome = self.start(keys, args, self._read_group(args), scope)
+        if isinstance(outcome, Reason):
+            scope.counter.add_reason(outcome)
+            return None
+        return outcome
+
+    def start(
+        self, keys: _KeySet, args: _Args, group: dist.ProcessGroup, scope: Scope
+    ) -> Pending | torch.ScriptObject | Reason | None:
+        """Returns the handle of the call, or leaves it to torch: with a reason to count, or with None."""
+        raise NotImplementedError
+
+
+class _CollectiveKernel(_ScopedKernel):
     """Compresses reductions, gathers, broadcast and all-to-all."""
 
     operator_names = (
@@ -141,7 +164,9 @@ class _CollectiveKernel(_Kernel):
         "alltoall_base_",
     )
 
-    def start(self, keys: _KeySet, args: _Args, group: dist.ProcessGroup) -> Pending | Reason | None:
+    def start(
+        self, keys: _KeySet, args: _Args, group: dist.ProcessGroup, scope: Scope
+    ) -> Pending | Reason | None:
         """Starts the collective compressed, unless a check leaves it to torch; cheap checks come first."""
         watch_connections(group)  # tunes the group's TCP sockets, also for uncompressed calls
         inputs = _flatten(args[self._group_position - 1])  # in all schemas they precede the group
@@ -155,7 +180,7 @@ class _CollectiveKernel(_Kernel):
         route = find_route(group, inputs[0].device)
         if isinstance(route, Reason):
             return route
-        rules, counter = self._current_rules()
+        rules, counter = scope
         has_split_sizes = bool(
             self._read(args, "input_split_sizes") or self._read(args, "output_split_sizes")
         )
@@ -194,13 +219,13 @@ class _CollectiveKernel(_Kernel):
         return call
 
 
-class _MessageKernel(_Kernel):
+class _MessageKernel(_ScopedKernel):
     """Compresses send and receive."""
 
     operator_names = ("send", "recv_", "recv_any_source_")
 
     def start(
-        self, keys: _KeySet, args: _Args, group: dist.ProcessGroup
+        self, keys: _KeySet, args: _Args, group: dist.ProcessGroup, scope: Scope
     ) -> Pending | torch.ScriptObject | Reason | None:
         """Starts a send or a receive of floats, compressed if the rules and its size allow that.
 
@@ -223,7 +248,7 @@ class _MessageKernel(_Kernel):
         if tensor.is_cuda and route.is_over_gloo(tensor.device):  # gloo sends no CUDA tensors
             return Reason.BACKEND
         route.check_peer(group, peer)  # raises if the peer is known to run without rules
-        rules, counter = self._current_rules()
+        rules, counter = scope
         if rules.codecs["pairs"] is not None:  # also if it is small: the receiver's tensor may be larger
             tag ^= tags.PROGRAM_BITS
 
@@ -257,22 +282,23 @@ class _MessageKernel(_Kernel):
         return messages.receive(message, codec)
 
 
-class _RootedKernel(_Kernel):
+class _RootedKernel(_ScopedKernel):
     """Only counts reduce, gather and scatter, which dance does not compress."""
 
     operator_names = ("reduce_", "gather_", "scatter_")
 
-    def start(self, keys: _KeySet, args: _Args, group: dist.ProcessGroup) -> Reason:
+    def start(self, keys: _KeySet, args: _Args, group: dist.ProcessGroup, scope: Scope) -> Reason:
         return Reason.ROOTED
 
 
 class _BarrierKernel(_Kernel):
-    """As in gloo, a barrier also waits for the earlier asynchronous calls of its group."""
+    """As in gloo, a barrier also waits for the earlier asynchronous calls of its group, even after `undo`."""
 
     operator_names = ("barrier",)
 
-    def start(self, keys: _KeySet, args: _Args, group: dist.ProcessGroup) -> Pending | None:
+    def intercept(self, keys: _KeySet, args: _Args) -> Pending | None:
         """Waits for running compressed calls, or adds them to the handle of an asynchronous barrier."""
+        group = self._read_group(args)
         collectives = list_running_collectives(group)
         if collectives and self._is_async(args):
             barrier = dist.Work.unbox(self._operator.redispatch(keys, *args))
