@@ -84,9 +84,9 @@ def _map_files_to_folders(files: ImageFiles) -> dict[str, str]:
 
 
 def _counts_few_tables(note: str) -> bool:
-    """Returns whether a note on skipped files counts under ten tables, as "1 .csv" does; those were read."""
+    """Returns whether a note on skipped files, such as "1 .csv", counts so few tables that they were read."""
     digits, _, file_type = note.partition(" ")
-    return len(digits) == 1 and file_type in _TABLE_SUFFIXES
+    return file_type in _TABLE_SUFFIXES and digits.isdecimal() and int(digits) <= _MAX_TABLES
 
 
 def _label_splits(

@@ -70,6 +70,17 @@ def test_tables_as_people_save_them(tmp_path: Path, text: str, coding: str) -> N
     assert found.left_out in ((), ("1 line of train.csv without an image",))
 
 
+@pytest.mark.parametrize("num_tables", [9, 10, 20])
+def test_tables_that_were_read_are_not_reported_as_left_out(tmp_path: Path, num_tables: int) -> None:
+    for part in range(num_tables):
+        names = [f"{part:02}_{name}" for name in NAMES]
+        pictures(tmp_path / "images", names)
+        (tmp_path / f"part_{part}.csv").write_text(table(form=f"{part:02}_{{name}},{{label}}"))
+    dataset = data.load(tmp_path)
+    check(dataset, LABELS * num_tables)
+    assert dataset.left_out == ()
+
+
 def test_lines_and_images_without_each_other_are_counted(tmp_path: Path) -> None:
     pictures(tmp_path)
     lines = table().splitlines()
