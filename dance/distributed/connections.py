@@ -67,8 +67,12 @@ def estimate_path(group: dist.ProcessGroup | None) -> PathEstimate | None:
     if NETWORK.tunnel_path is not None:
         return NETWORK.tunnel_path(ranks)
     paths = []
-    for subgroup, watched in list(_WATCHED.items()):
-        if is_registered(subgroup) and (ranks is None or watched.ranks.issubset(ranks)):
+    for subgroup_ref in _WATCHED.keyrefs():  # unlike `items`, safe while another thread adds a group
+        subgroup = subgroup_ref()
+        if subgroup is None or not is_registered(subgroup):
+            continue
+        watched = _WATCHED[subgroup]
+        if ranks is None or watched.ranks.issubset(ranks):
             path = watched.monitor.estimate()
             if path is not None:
                 paths.append(path)

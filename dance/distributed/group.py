@@ -203,6 +203,5 @@ def get_group_and_state(group: dist.ProcessGroup | None) -> tuple[dist.ProcessGr
     if not isinstance(group, dist.ProcessGroup) or dist.get_rank(group) < 0:
         raise ValueError("dance.distributed: this process is no member of the group; call it in members only")
     state = GroupState(group)
-    _STATES[group] = state
     weakref.finalize(group, state.close)
-    return group, state
+    return group, _STATES.setdefault(group, state)  # another thread may have made one meanwhile
