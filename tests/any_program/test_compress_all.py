@@ -462,7 +462,15 @@ def an_unknown_deepspeed_warns_and_stays_exact(rank: int) -> None:
         assert torch.equal(shard, 2 * grads.chunk(2)[rank])
 
 
+def nested_calls_count_for_the_rate_of_the_link(rank: int) -> None:
+    with compress_all() as outer, compress_all(sums="int8") as inner:
+        dist.all_reduce(own(16 * N))
+    assert inner.link_mbps() > 0
+    assert outer.link_mbps() == inner.link_mbps()
+
+
 SCENES = [
+    nested_calls_count_for_the_rate_of_the_link,
     a_rank_without_rules_gives_errors,
     different_rules_fail_an_asynchronous_call,
     the_summary_says_what_was_left_alone,

@@ -115,6 +115,12 @@ class Counter:
         else:
             self.add(kind, raw_bytes, stats.bytes_sent)
         if stats.wire_s:
-            with self._lock:
-                self._received_nbytes += stats.bytes_received
-                self._wire_s += stats.wire_s
+            self.add_arrival(stats.bytes_received, stats.wire_s)
+
+    def add_arrival(self, nbytes: int, wire_s: float) -> None:
+        """Records that ``nbytes`` have taken ``wire_s`` to arrive."""
+        with self._lock:
+            self._received_nbytes += nbytes
+            self._wire_s += wire_s
+        if self._outer is not None:
+            self._outer.add_arrival(nbytes, wire_s)
