@@ -1,4 +1,4 @@
-"""The rules of `compress_all` may end at any moment, whatever other threads are sending."""
+"""The rules of `compress_all` may end while calls are running, and while other threads make small ones."""
 
 from __future__ import annotations
 

@@ -64,7 +64,7 @@ def check_presence(group: dist.ProcessGroup, peers: Iterable[int]) -> None:
         silent_peers = _find_silent_peers(group, silent_peers)
     if silent_peers:
         message = f"compress_all: rank {dist.get_global_rank(group, silent_peers[0])} has no rules; {_REMEDY}"
-        _abort(group, message)
+        abort(group, message)
         raise ValueError(message)
 
 
@@ -89,7 +89,7 @@ def _find_silent_peers(group: dist.ProcessGroup, peers: list[int]) -> list[int]:
     return []
 
 
-def _abort(group: dist.ProcessGroup, message: str) -> None:
+def abort(group: dist.ProcessGroup, message: str) -> None:
     """Logs ``message``, and then makes the calls of ``group`` fail, upon which a launcher stops all."""
     _LOG.error("dance: %s", message)
     if has_gloo(group):
@@ -122,7 +122,7 @@ def compare_rules(group: dist.ProcessGroup, rules: Rules, *, has_started: bool) 
     with suppress(RuntimeError):  # a peer has aborted first
         started_flags = gather_by_messages(group, torch.tensor([int(has_started)], device="cpu"))
         if started_flags.any():
-            _abort(group, message)
+            abort(group, message)
     raise ValueError(message)
 
 

@@ -97,3 +97,8 @@ def extend_barrier(group: dist.ProcessGroup, barrier: dist.Work, collectives: Se
     task = Task(group)
     task.start(barrier.wait)
     return CollectiveWork(group, [], [*collectives, task], lambda: None)
+
+
+def wait_for_collectives(group: dist.ProcessGroup, collectives: Sequence[Task]) -> None:
+    """Waits for compressed ``collectives``, and raises the first error as their handles would."""
+    CollectiveWork(group, [], collectives, lambda: None).wait()

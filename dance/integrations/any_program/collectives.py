@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import accumulate, pairwise
 
 import torch
@@ -114,19 +115,24 @@ class _Collective:
         """
         task = Task(group, is_collective=True)  # a barrier of the group waits for it
 
-        def finish(_: Future) -> list[torch.Tensor]:
-            task.run(self._finish)
+        def finish(transfer: Future) -> list[torch.Tensor]:
+            task.run(partial(self._finish_or_raise, transfer))
             return list(self._results)  # a future orders the streams of its value's GPU
 
         future = self._work.get_future().then(finish)
 
         def collect() -> None:
-            """Raises the call's error, and makes the caller's CUDA stream wait for the results."""
+            """Makes the caller's CUDA stream wait for the results."""
             self._work.wait()
             future.wait()
 
         tasks = [task] if comparison is None else [comparison, task]
         return CollectiveWork(group, self._results, tasks, collect)
+
+    def _finish_or_raise(self, transfer: Future) -> None:
+        """Calls `_finish`, or raises the error of the completed ``transfer``, so that a barrier sees it."""
+        transfer.wait()
+        self._finish()
 
     def _finish(self) -> None:
         """Counts the call and completes its results.

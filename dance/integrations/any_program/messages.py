@@ -40,7 +40,7 @@ from dance.distributed.temporaries import new_temporary
 from dance.distributed.torch_internals import get_timeout
 from dance.errors import FrameError, NonFiniteError
 from dance.integrations.any_program import tags
-from dance.integrations.any_program.agreement import make_mismatch_error
+from dance.integrations.any_program.agreement import abort, make_mismatch_error
 from dance.integrations.any_program.background import Task
 from dance.integrations.any_program.link import NO_TIMEOUT, Probe
 from dance.integrations.any_program.routes import Route
@@ -183,8 +183,10 @@ def _receive_packets(
         data = new_temporary(_LONG_NBYTES, torch.uint8, free_memory.device)
         stream = packet.round >> _STREAM_SHIFT
         work = group.recv([data], peer, tags.FIRST_STREAM + stream)
-        free_memory = _decode_into(free_memory, packet)
-        wait(work)
+        try:
+            free_memory = _decode_into(free_memory, packet)
+        finally:
+            wait(work)  # also before an abort, which would not end a half-sent message
         packet = _deserialize(data)
     _decode_into(free_memory, packet)
     message.counter.add("pairs", raw_bytes=0, bytes_sent=0)
@@ -228,7 +230,17 @@ class _MessageWork(Pending):
         self._progress_s = 0.0  # when the latest packet was complete
         if message.tensor.nbytes > _LONG_NBYTES:
             self._task = Task(message.group)
-            self._task.start(partial(self._run_transfer, NO_TIMEOUT))
+            self._task.start(self._run_in_background)
+
+    def _run_in_background(self) -> None:
+        """Runs the transfer. A refused stream aborts the group, or its sender would wait for the timeout."""
+        try:
+            self._run_transfer(NO_TIMEOUT)
+        except (ValueError, FrameError, dist.DistBackendError) as error:
+            group = self._group()
+            assert group is not None  # the task keeps it alive
+            abort(group, str(error).removeprefix("dance: "))
+            raise
 
     def _run_transfer(self, timeout: timedelta) -> None:
         """Runs the transfer in this thread, with ``timeout`` for each packet; 0 is the group's timeout."""

@@ -30,7 +30,7 @@ from dance.integrations.any_program import messages, nccl_messages, tags
 from dance.integrations.any_program.agreement import note_new_group
 from dance.integrations.any_program.background import list_running_collectives, wait_for_all
 from dance.integrations.any_program.calls import Call, read_call
-from dance.integrations.any_program.collective_work import extend_barrier
+from dance.integrations.any_program.collective_work import extend_barrier, wait_for_collectives
 from dance.integrations.any_program.collectives import start_collective
 from dance.integrations.any_program.routes import Route, find_route
 from dance.integrations.any_program.rules import Rules
@@ -303,7 +303,8 @@ class _BarrierKernel(_Kernel):
         if collectives and self._is_async(args):
             barrier = dist.Work.unbox(self._operator.redispatch(keys, *args))
             return extend_barrier(group, barrier, collectives)
-        wait_for_all(collectives)
+        if collectives:
+            wait_for_collectives(group, collectives)
         return None
 
 
