@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 import torch
@@ -38,9 +39,13 @@ def gather_unequal_sizes(rank, is_async):
     with compress_all(sums="none", always=True):
         if rank == 0:
             operators.list_running_collectives = list_and_signal
-            dist.all_gather(outputs, shard, async_op=True)
+            gather = dist.all_gather(outputs, shard, async_op=True)
+            with pytest.raises(RuntimeError, match="timed out"):
+                gather.wait(timedelta(milliseconds=1))
             with pytest.raises(dist.DistBackendError, match="dance: "):
                 pass_barrier()
+            with pytest.raises(RuntimeError, match="dance: "):
+                gather.get_future().wait()
         else:
             store.wait(["in barrier"])
             with pytest.raises(dist.DistBackendError, match="dance: "):

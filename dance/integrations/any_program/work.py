@@ -2,7 +2,7 @@
 
 torch's C++ code holds only the C++ half of a Python subclass of `Work`, which blocks forever once the Python
 half is freed. So an operator returns a *holder*: a C++ handle that owns the `Pending`. A holder forwards only
-``wait`` and ``get_future``, so `_forward_members` teaches `Work` to forward the others.
+``wait`` and ``get_future``, so `_forward_methods` teaches `Work` to forward the others.
 """
 
 from __future__ import annotations
@@ -106,12 +106,13 @@ def make_holder(pending: Pending, *, has_future: bool) -> dist.Work:
 
     ``has_future`` says whether ``pending`` supports ``get_future``.
     """
-    _forward_members()
+    _forward_methods(_FORWARDED_METHODS)
     holder = dist.ProcessGroup.barrier(_Carrier(pending))  # sends nothing, but passes through C++
     # torch 2.6 makes no holders, so a C++ handle of the future serves as one. Send and receive have no
     # future, but need no holder either, because only Python code waits for them.
     if holder is pending and has_future:
         holder = work_of_future(pending.get_future())
+        _forward_methods(("wait",))  # that of such a handle ignores errors, and takes no timeout
     if holder is not pending:
         holder_ref = weakref.ref(holder, _PENDING_BY_HOLDER.pop)  # the entry ends with the holder
         _PENDING_BY_HOLDER[holder_ref] = pending
@@ -136,27 +137,27 @@ class _Carrier(dist.ProcessGroup):
 
 
 @cache
-def _forward_members() -> None:
-    """Makes the methods of `Work` forward from a holder to its `Pending`.
+def _forward_methods(names: tuple[str, ...]) -> None:
+    """Makes these methods of `Work` forward from a holder to its `Pending`.
 
     This is never undone, because handles may outlive `compress_all`.
     """
-    for name in _FORWARDED_METHODS:
+    for name in names:
         if hasattr(dist.Work, name):
             setattr(dist.Work, name, _make_forwarder(name))
 
 
-def _make_forwarder(name: str) -> Callable[[dist.Work], object]:
+def _make_forwarder(name: str) -> Callable[..., object]:
     """Returns a replacement of the method ``name`` of `Work`, which acts as before except on holders."""
     original = getattr(dist.Work, name)
 
     @hide_from_compiler
     @wraps(original)
-    def forward(work: dist.Work) -> object:
+    def forward(work: dist.Work, *args: object, **kwargs: object) -> object:
         pending = _PENDING_BY_HOLDER.get(weakref.ref(work)) if type(work) is dist.Work else None
         if pending is None:
-            return original(work)
-        return getattr(pending, name)()
+            return original(work, *args, **kwargs)
+        return getattr(pending, name)(*args, **kwargs)
 
     return forward
 
