@@ -15,6 +15,10 @@ class FrameError(DanceError, ValueError):
     """Bytes that are not a valid packet, or not the packet that was expected."""
 
 
+class VersionError(DanceError, ValueError):
+    """Ranks that run different versions of dance."""
+
+
 class NonFiniteError(DanceError, ValueError):
     """An input with NaN or infinity.
 

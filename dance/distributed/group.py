@@ -28,7 +28,13 @@ from dance.distributed.connections import estimate_path, watch_connections
 from dance.distributed.device_packets import find_kernel_problem
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.request import CallId, Request
-from dance.distributed.settings_check import GroupGather, gather_settings, has_gloo, has_nccl
+from dance.distributed.settings_check import (
+    GroupGather,
+    check_version_in_store,
+    gather_settings,
+    has_gloo,
+    has_nccl,
+)
 from dance.distributed.sockets import keep_alive
 from dance.distributed.streams import SideStream
 from dance.distributed.threads import Worker
@@ -68,6 +74,7 @@ class GroupState:
                 )
             self.device = torch.device("cuda", torch.cuda.current_device())
         self._has_kernels: bool | None = None  # at all ranks; None until they have agreed on it
+        self._has_checked_version = False
         self.side_stream = SideStream()
         # For calls in the group's thread, whose kernels must not queue behind the inputs of later calls.
         self.worker_stream = SideStream()
@@ -93,6 +100,12 @@ class GroupState:
                 "with init_process_group('cpu:gloo,cuda:nccl')"
             )
         return self._wire
+
+    def check_version(self, group: dist.ProcessGroup) -> None:
+        """Raises VersionError if a peer has begun its collectives under another version of dance."""
+        if not self._has_checked_version:
+            check_version_in_store(group)
+            self._has_checked_version = True
 
     def path(self) -> PathEstimate | None:
         """Returns the operating system's estimate of the connections to other machines, if it has one."""

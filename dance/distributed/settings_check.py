@@ -1,6 +1,7 @@
 """Comparison of settings that must be the same at all ranks.
 
-Ranks send a digest, and the settings themselves only if the digests differ.
+Ranks send a digest, and the settings themselves only if the digests differ. These two messages must keep
+their form in all releases, because ranks compare their versions through them.
 """
 
 from __future__ import annotations
@@ -14,19 +15,41 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+import dance
 from dance.codecs import Codec
 from dance.distributed.connections import watch_connections
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
+from dance.distributed.store_logging import without_store_logging
+from dance.distributed.torch_internals import get_store
+from dance.errors import VersionError
 
 Gather = Callable[[torch.Tensor], torch.Tensor]
+UNSTATED_VERSION = "0.5.0 or earlier"  # of a peer that sends none
+_VERSION_KEY = "dance/version"
 _CPU = torch.device("cpu")
 
 
 def gather_settings(settings: Mapping[str, object], gather: Gather) -> list[dict[str, Any]] | None:
     """Returns the settings of all ranks (JSON values) in order of rank, or None if they are equal.
 
-    ``gather`` returns the int64 vectors of all ranks, one per row.
+    ``gather`` returns the int64 vectors of all ranks, one per row. Raises VersionError if the ranks run
+    different versions of dance.
     """
+    settings_by_rank = gather_across_versions({**settings, _VERSION_KEY: dance.__version__}, gather)
+    if settings_by_rank is None:
+        return None
+    for rank_settings in settings_by_rank:
+        rank_settings.setdefault(_VERSION_KEY, UNSTATED_VERSION)
+    versions = describe_differences(settings_by_rank, _VERSION_KEY, "rank")
+    if versions is not None:
+        raise make_version_error(versions, "rank")
+    for rank_settings in settings_by_rank:
+        del rank_settings[_VERSION_KEY]
+    return settings_by_rank
+
+
+def gather_across_versions(settings: Mapping[str, object], gather: Gather) -> list[dict[str, Any]] | None:
+    """Like `gather_settings`, for a caller that compares the versions itself."""
     text = json.dumps(settings, sort_keys=True).encode()
     digest = int.from_bytes(hashlib.sha256(text).digest()[:7], "little")  # 7 bytes fit into an int64
     header = torch.tensor([digest, len(text)], dtype=torch.int64, device="cpu")
@@ -36,6 +59,28 @@ def gather_settings(settings: Mapping[str, object], gather: Gather) -> list[dict
     padded_text = text.ljust(8 * math.ceil(max(lengths) / 8))
     rows = gather(torch.frombuffer(bytearray(padded_text), dtype=torch.int64))
     return [json.loads(row.numpy().tobytes()) for row in rows]
+
+
+@without_store_logging()
+def check_version_in_store(group: dist.ProcessGroup) -> None:
+    """Raises VersionError if the first rank that has called this runs another version. It waits for none."""
+    if group.size() == 1:
+        return
+    entry = f"{dance.__version__} at rank {group.rank()}"
+    try:
+        first_entry = get_store(group).compare_set(_VERSION_KEY, "", entry).decode()
+    except (RuntimeError, KeyError):  # collectives also work in a group whose store is gone
+        return
+    first_version, _, _ = first_entry.partition(" ")
+    if first_version != dance.__version__:
+        raise make_version_error(f"{first_entry}, {entry}", "rank")
+
+
+def make_version_error(versions: str, noun: str) -> VersionError:
+    """Returns the error for ``versions``, a text like that of `describe_differences`."""
+    return VersionError(
+        f"{noun}s run different versions of dance: {versions}; upgrade so that all have the same one"
+    )
 
 
 def describe_differences(

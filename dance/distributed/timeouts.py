@@ -25,7 +25,8 @@ def guess_causes(error: BaseException) -> str:
         return ""
     return (
         "a rank may have ended or be late, or ranks may differ in codec, min_bytes, or the size of a tensor: "
-        "a rank that compresses and one that does not wait for each other"
+        "a rank that compresses and one that does not wait for each other. A rank also ends if it finds "
+        "that its version of dance differs"
     )
 
 

@@ -100,7 +100,10 @@ def test_the_others_go_on_and_a_lost_node_returns() -> None:
 def meet(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
     store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
     members = Members(store, node, ALL, timeout_s=5.0)
-    model = nn.Linear(3, 3 + (node == 2))
+    difference = hear() if node == 2 else None
+    model = nn.Linear(3, 4 if difference == "model" else 3)
+    if difference == "version":
+        dance.__version__ = "9.9"
     try:
         local = ElasticLocalSGD(model, members, every=1)
     except ValueError as error:
@@ -111,9 +114,15 @@ def meet(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], An
     hear()
 
 
-def test_a_node_with_another_model_is_refused_and_the_others_go_on() -> None:
+@pytest.mark.parametrize(
+    ("difference", "message"),
+    [("model", "other settings: model="), ("version", f"{dance.__version__} at node 0, 9.9 here; upgrade")],
+    ids=["model", "version"],
+)
+def test_a_node_that_differs_is_refused_and_the_others_go_on(difference: str, message: str) -> None:
     with nodes(meet, *ALL) as run:
-        assert "other settings: model=" in run.next(2)[0]
+        run.tell(difference, 2)
+        assert message in run.next(2)[0]
         assert run.next(0, 1) == [(1, (0, 1))] * 2
 
 

@@ -15,9 +15,15 @@ from typing import Any, Protocol, TypedDict, TypeVar, cast
 
 import torch
 
+import dance
 from dance.distributed.members import Group, Members, OutlierError
 from dance.distributed.members.spares import SpareStores
-from dance.distributed.settings_check import GroupGather, gather_settings
+from dance.distributed.settings_check import (
+    UNSTATED_VERSION,
+    GroupGather,
+    gather_across_versions,
+    make_version_error,
+)
 from dance.errors import PeerError
 
 _LOG = logging.getLogger("dance.recovery")
@@ -236,10 +242,12 @@ class Recovery:
     def _gather_roster(self, group: Group) -> Roster:
         """Exchanges statuses and settings with all nodes of ``group``."""
         status = None if self._replica is None else self._replica.status()
+        # As a setting, another version excludes only the node that has it, and the run goes on.
+        local_settings = {**self._settings, "version": dance.__version__}
         greeting = _Greeting(
-            status=status, joins=status is None or self.members.joins, settings=self._settings
+            status=status, joins=status is None or self.members.joins, settings=local_settings
         )
-        gathered = gather_settings(greeting, GroupGather(group.process_group, torch.device("cpu")))
+        gathered = gather_across_versions(greeting, GroupGather(group.process_group, torch.device("cpu")))
         # Nothing is gathered if all are equal.
         greetings = cast("list[_Greeting] | None", gathered) or [greeting] * len(group.nodes)
         statuses = {}
@@ -259,6 +267,10 @@ class Recovery:
         leader = next(iter(roster.current or roster.statuses or roster.nodes))
         run_settings = roster.settings[leader]
         local_settings = roster.settings[self.members.node]
+        run_version = run_settings.get("version", UNSTATED_VERSION)
+        if run_version != dance.__version__:
+            self.members.close()
+            raise make_version_error(f"{run_version} at node {leader}, {dance.__version__} here", "node")
         differences = []
         for name in {**run_settings, **local_settings}:
             run_value = run_settings.get(name)

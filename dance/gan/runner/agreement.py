@@ -19,7 +19,13 @@ import torch
 import dance
 from dance.data import ImageData
 from dance.data.sources import list_dataset_names
-from dance.distributed.settings_check import Gather, describe_differences, gather_settings
+from dance.distributed.settings_check import (
+    Gather,
+    describe_differences,
+    gather_across_versions,
+    gather_settings,
+    make_version_error,
+)
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import CUSTOM, discriminator_of, generator_of
@@ -80,11 +86,15 @@ def agree_on_settings(
     """
     session = _agree_on_session(gather)
     resume_flags = gather(torch.tensor([0 if config.resume is None else 1])).flatten().tolist()
+    settings_by_node = gather_across_versions(_collect_settings(config), gather)
+    if settings_by_node is not None:
+        versions = describe_differences(settings_by_node, "version", "node")
+        if versions is not None:
+            raise make_version_error(versions, "node")
     resume_by_node = [{"resume": "given" if flag else None} for flag in resume_flags]
     difference = describe_differences(resume_by_node, "resume", "node")
     if difference is not None and not auto_resume:
         raise DanceError(f"--resume differs between the nodes: {difference}; start all with the same value")
-    settings_by_node = gather_settings(_collect_settings(config), gather)
     if settings_by_node is None:
         return config, session
     _check_equal(settings_by_node)
@@ -197,11 +207,6 @@ def collect_shared_settings(config: RunConfig) -> dict[str, object]:
 
 def _check_equal(settings_by_node: Sequence[Mapping[str, object]]) -> None:
     """Raises DanceError that names the first setting with different values at the nodes."""
-    versions = describe_differences(settings_by_node, "version", "node")
-    if versions is not None:
-        raise DanceError(
-            f"nodes run different versions of dance: {versions}; install the same one everywhere"
-        )
     all_settings: dict[str, object] = {}
     for settings in settings_by_node:
         all_settings.update(settings)

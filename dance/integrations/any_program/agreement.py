@@ -20,8 +20,14 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.lifetime import interrupt
-from dance.distributed.settings_check import describe_differences, gather_settings, has_gloo
+from dance.distributed.settings_check import (
+    check_version_in_store,
+    describe_differences,
+    gather_settings,
+    has_gloo,
+)
 from dance.distributed.torch_internals import count_collectives, get_store, get_timeout
+from dance.errors import VersionError
 from dance.integrations.any_program import tags
 from dance.integrations.any_program.rules import Rules
 from dance.integrations.any_program.scopes import get_current_scope
@@ -107,6 +113,9 @@ def compare_rules(group: dist.ProcessGroup, rules: Rules, *, has_started: bool) 
     warning_timer.start()
     try:
         rules_by_rank = gather_settings(rules.describe(), partial(gather_by_messages, group))
+    except VersionError as error:
+        _abort_started_calls(group, str(error), has_started=has_started)
+        raise
     except RuntimeError as error:
         raise dist.DistBackendError(f"{hint} ({error})") from None
     finally:
@@ -119,11 +128,16 @@ def compare_rules(group: dist.ProcessGroup, rules: Rules, *, has_started: bool) 
         if values:
             differences.append(f"{name}: {values}")
     message = f"compress_all: ranks differ in {'; '.join(differences)}; pass the same at all ranks"
+    _abort_started_calls(group, message, has_started=has_started)
+    raise ValueError(message)
+
+
+def _abort_started_calls(group: dist.ProcessGroup, message: str, *, has_started: bool) -> None:
+    """Aborts ``group`` if the call of any rank ``has_started``; all ranks call it."""
     with suppress(RuntimeError):  # a peer has aborted first
         started_flags = gather_by_messages(group, torch.tensor([int(has_started)], device="cpu"))
         if started_flags.any():
             abort(group, message)
-    raise ValueError(message)
 
 
 def gather_by_messages(group: dist.ProcessGroup, values: torch.Tensor) -> torch.Tensor:
@@ -148,6 +162,7 @@ def compare_pair_rule(group: dist.ProcessGroup, peer: int, rule: str) -> None:
 
     The first leaves its rule in the group's store, and the second raises ValueError if it differs.
     """
+    check_version_in_store(group)
     rank = group.rank()
     store = get_store(group)
     key = f"dance/pairs/{min(rank, peer)}/{max(rank, peer)}"

@@ -1,0 +1,58 @@
+"""Ranks with different versions of dance are told so before anything else."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+import torch.distributed as dist
+from processes import run_ranks
+
+import dance
+import dance.distributed as dd
+from dance.distributed.settings_check import GroupGather, check_same, gather_across_versions
+from dance.local_sgd import LocalSGD
+
+pytestmark = pytest.mark.processes
+
+
+def start_methods(rank: int) -> None:
+    message = f"different versions of dance: {dance.__version__} at rank 0, 9.9 at rank 1; upgrade"
+    model = torch.nn.Linear(3, 3)
+    ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(3, 3))
+    group = dist.new_group()
+    with pytest.MonkeyPatch.context() as patched:
+        if rank == 1:
+            patched.setattr(dance, "__version__", "9.9")
+        for start in (
+            lambda: dance.ddp.attach(ddp, "int8"),
+            lambda: LocalSGD(model, every=2 + rank),
+            lambda: dance.ChocoGossip(model, dance.topology.complete(2), "sign"),
+        ):
+            with pytest.raises(ValueError, match=message):
+                start()
+
+        # A plain collective tells the rank that comes second.
+        work = dd.all_reduce(torch.ones(3), group=group, codec="none", async_op=True) if rank == 0 else None
+        dist.barrier()
+        if work is not None:
+            work.wait()
+            return
+        with pytest.raises(ValueError, match=message):
+            dd.all_reduce(torch.ones(3), group=group, codec="none")
+    dd.all_reduce(torch.ones(3), group=group, codec="none")
+
+
+def test_both_versions_are_named() -> None:
+    run_ranks(start_methods, 2)
+
+
+def meet_peer_without_version(rank: int) -> None:
+    if rank == 0:
+        gather_across_versions({"codec": "int8"}, GroupGather(None, torch.device("cpu")))
+        return
+    with pytest.raises(ValueError, match=rf"0\.5\.0 or earlier at rank 0, {dance.__version__} at rank 1"):
+        check_same("attach", {"codec": "int8"}, None)
+
+
+def test_a_peer_that_sends_no_version_is_an_earlier_one() -> None:
+    run_ranks(meet_peer_without_version, 2)
