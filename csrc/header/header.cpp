@@ -31,6 +31,9 @@ Integer get(const uint8_t* data, std::size_t offset) {
 
 [[noreturn]] void refuse(const std::string& what) { throw FrameError(what); }
 
+// For a field whose checksum is right, so that a later version has probably written it.
+[[noreturn]] void refuse_unknown(const std::string& what) { refuse(what + "; upgrade dance"); }
+
 // The codec `lossless` is not in codecs/list.h: no kernel of that list reads it, and its size follows from no
 // parameter.
 constexpr uint8_t kLosslessId = 17;
@@ -77,14 +80,14 @@ Header parse_header(const uint8_t* data, std::size_t size) {
   if (get<uint32_t>(data, kHeaderCrc) != crc32c(data, kHeaderCrc))
     refuse("the header's checksum does not match its bytes");
   if (data[kVersionAt] != kHeaderVersion)
-    refuse("packet version " + std::to_string(data[kVersionAt]) + " is unknown; this build reads version " +
-           std::to_string(kHeaderVersion));
+    refuse_unknown("packet version " + std::to_string(data[kVersionAt]) + " is unknown; this build reads version " +
+                   std::to_string(kHeaderVersion));
   Header header;
   header.codec.id = data[kCodec];
   if (!is_codec(header.codec.id) && header.codec.id != kLosslessId)
-    refuse("codec " + std::to_string(header.codec.id) + " is unknown to this build");
-  if (data[kDtype] >= kNumDtypes) refuse("dtype " + std::to_string(data[kDtype]) + " is unknown");
-  if (data[kFlags] != 0) refuse("flags " + std::to_string(data[kFlags]) + " are unknown to version 1");
+    refuse_unknown("codec " + std::to_string(header.codec.id) + " is unknown to this build");
+  if (data[kDtype] >= kNumDtypes) refuse_unknown("dtype " + std::to_string(data[kDtype]) + " is unknown");
+  if (data[kFlags] != 0) refuse_unknown("flags " + std::to_string(data[kFlags]) + " are unknown to version 1");
   header.dtype = static_cast<Dtype>(data[kDtype]);
   header.numel = get<uint64_t>(data, kNumel);
   header.payload_size = get<uint64_t>(data, kPayloadSize);
@@ -107,7 +110,7 @@ Header parse_header(const uint8_t* data, std::size_t size) {
   try {
     implied = payload_nbytes(header.codec, header.dtype, header.numel);  // checks the parameters, too
   } catch (const ArgumentError& error) {
-    throw FrameError(error.what());
+    refuse(std::string(error.what()) + "; if a later version has made the packet, upgrade dance");
   }
   if (header.payload_size != implied)
     refuse("the header announces a payload of " + std::to_string(header.payload_size) +

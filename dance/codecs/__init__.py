@@ -92,8 +92,10 @@ def from_header(spec: _native.Spec, numel: int) -> Codec:
     """
     codec_class = _BY_ID.get(spec.id)
     if codec_class is None:
-        raise FrameError(f"header: unknown codec {spec.id}; this version knows {', '.join(_BY_NAME)}")
+        raise FrameError(
+            f"header: unknown codec {spec.id}; this version knows {', '.join(_BY_NAME)}; upgrade dance"
+        )
     try:
         return codec_class.from_spec(spec, numel)
     except ValueError as error:
-        raise FrameError(f"header: {error}") from None
+        raise FrameError(f"header: {error}; if a later version has made it, upgrade dance") from None

@@ -76,4 +76,7 @@ def check(numel: int, dtype: int, payload_address: int, nbytes: int) -> None:
     """Raises FrameError unless the payload at this CPU address is valid."""
     no_array = 0  # the address of the result, which a check does not write
     if not _native.lossless_check([make_job(no_array, numel, dtype, payload_address, nbytes)]):
-        raise FrameError(f"lossless: the payload of {nbytes} bytes is not one of {numel} elements")
+        raise FrameError(
+            f"lossless: the payload of {nbytes} bytes is no encoding of {numel} elements that dance "
+            f"{_native.version} knows; if a later version has made it, upgrade dance"
+        )

@@ -34,6 +34,7 @@ from dance.patches.patch import (
     digest_infos,
     have_same_type,
     make_decode_error,
+    make_encoding_error,
     verify_digests,
 )
 
@@ -63,7 +64,7 @@ def apply(
 
     Raises:
         WrongBaseError: The tensors are not the base, for example because the patch has been applied.
-        PatchError: The patch is damaged.
+        PatchError: The patch is damaged, or needs a later version of dance.
         ValueError: A tensor or the mapping is read-only and would have to change.
 
     Example:
@@ -85,7 +86,19 @@ def apply(
             transaction.commit()
     except WrongBaseError:
         _check_base(patch, views, strict)  # this reads all tensors, to say what is wrong
+        _check_encodings(patch, views)
         raise PatchError("the patch is damaged: it does not fit its own base; make it again") from None
+
+
+def _check_encodings(patch: Patch, base_views: Mapping[str, View]) -> None:
+    """Raises UnknownEncodingError if the decoder refuses a payload although it has the right base."""
+    for name, entry in patch.entries.items():
+        if entry.new is None:
+            continue
+        try:
+            _decode(name, entry, base_views[name] if entry.relative else None, out=None)
+        except WrongBaseError:
+            raise make_encoding_error(f"the encoding of {name}") from None
 
 
 class _Transaction:

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from dance.patches.index import INDEX_FILE, Fingerprint, Form, Index, Route, Step, Version
 from dance.patches.layout import Layout, hash_texts
 from dance.patches.locations import Location
-from dance.patches.patch import PatchError
+from dance.patches.patch import PatchError, UnknownEncodingError
 from dance.patches.progress import LOG, Progress
 from dance.patches.records import format_file_name, parse_layout
 from dance.patches.spool import Download, Spool
@@ -297,6 +297,10 @@ class Downloader:
             try:
                 self._download_files(download, progress)
             except (FileNotFoundError, PermissionError) as error:
+                failures[step.form] = error
+                return step.form
+            except UnknownEncodingError as error:
+                self._partial_download = None
                 failures[step.form] = error
                 return step.form
             except PatchError as error:

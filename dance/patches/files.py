@@ -189,7 +189,7 @@ def _decode_file(
             base_path = old_root if entry.base is None else old_root / entry.base.file
             raise WrongBaseError(
                 f"{patch_path} was not made from {old_root}: {base_path} is missing or differs; pass the OLD "
-                "that `dance diff` was given"
+                "that `dance diff` was given or, if this is it, upgrade dance"
             ) from error
 
 

@@ -53,6 +53,10 @@ class WrongBaseError(PatchError):
     """A patch for other tensors than those given, or one that has already been applied."""
 
 
+class UnknownEncodingError(PatchError):
+    """A patch that needs a later version of dance."""
+
+
 class TensorInfo(NamedTuple):
     """The name of a tensor's dtype, its shape, and the 64-bit digest of its bits."""
 
@@ -273,8 +277,18 @@ def encode_payloads(jobs: Sequence[Job]) -> tuple[list[Payload], list[Report]]:
 def make_decode_error(name: str, entry: Entry) -> PatchError:
     """Returns the error for a payload that the decoder has refused."""
     if entry.relative:
-        return WrongBaseError(f"the patch does not fit {name}; apply it to the tensors that it was made from")
-    return _make_damage_error(f"the payload of {name} is invalid")
+        return WrongBaseError(
+            f"the patch does not fit {name}; apply it to the tensors that it was made from or, if it was "
+            "made from these, upgrade dance"
+        )
+    return make_encoding_error(f"the encoding of {name}")
+
+
+def make_encoding_error(feature: str) -> UnknownEncodingError:
+    """Returns the error for a patch that has the right checksums, but a ``feature`` that cannot be read."""
+    return UnknownEncodingError(
+        f"the patch is intact, but {feature} is unknown to dance {_native.version}; upgrade dance"
+    )
 
 
 def verify_digests(name: str, entry: Entry, reports: Sequence[Report]) -> None:
@@ -361,7 +375,9 @@ def _parse(source: Source, size: int) -> Patch:
     if not head.startswith(_MAGIC) or size < len(HEAD) + _TAIL.size:
         raise PatchError(f"this is not a dance patch: it has {size} bytes and begins with {head!r}, not DNCP")
     if head != HEAD:
-        raise PatchError(f"the patch has version {head[-1]} and this dance reads {_VERSION}; upgrade dance")
+        raise UnknownEncodingError(
+            f"the patch has version {head[-1]} and this dance reads {_VERSION}; upgrade dance"
+        )
 
     tail = bytes(_read(source, size - _TAIL.size, _TAIL.size))
     text_nbytes, numbers_nbytes, checksum = _TAIL.unpack(tail)
@@ -381,6 +397,8 @@ def _parse(source: Source, size: int) -> Patch:
             raise ValueError("its text is cut or has no metadata")
         entries = _parse_entries(index["entries"], numbers, source, index_start)
         return Patch(entries, index["metadata"], bool(index["torch"]))
+    except UnknownEncodingError:
+        raise
     except (ValueError, TypeError, LookupError, RecursionError, zlib.error, struct.error) as error:
         raise _make_damage_error(f"its index is invalid ({error})") from None
 
@@ -445,6 +463,8 @@ def _check_payload_sizes(name: str, info: TensorInfo | None, sizes: Sequence[obj
 
 def _parse_info(tensor_type: Sequence[Any], digest: int) -> TensorInfo:
     dtype = tensor_type[0]
+    if isinstance(dtype, str) and dtype not in DTYPES:
+        raise make_encoding_error(f"the dtype {dtype!r}")
     shape = _validate_shape(dtype, *tensor_type[1])
     return TensorInfo(dtype, shape, digest)
 

@@ -194,7 +194,7 @@ def test_wrong_payloads_with_right_checksums_change_nothing(rate: float | None) 
     payload, rng = patch.entries["a"].payloads[0].read(), np.random.default_rng(0)
     for at in rng.integers(payload.size, size=100):
         payload[at] ^= 0x55
-        with pytest.raises(PatchError, match="damaged"):
+        with pytest.raises(PatchError, match=r"damaged|upgrade dance"):
             apply(old, patch)
         payload[at] ^= 0x55
     assert frozen(old) == before
@@ -216,7 +216,7 @@ def test_an_index_that_lies_is_refused_before_anything_is_allocated() -> None:
     assert Patch.from_bytes(with_index(index(row))).entries["w"].nbytes == 3
     shapes = [[1 << 60], [1 << 24], [-5], [5.0], [1 << 62, 1 << 62, 0], "5", [1] * 99, None]
     changes = [(2, ["uint8", shape]) for shape in shapes] + [
-        (2, ["object", [5]]),
+        (2, [7, [5]]),
         (2, None),
         (0, 1),
         (3, None),
@@ -228,6 +228,8 @@ def test_an_index_that_lies_is_refused_before_anything_is_allocated() -> None:
             Patch.from_bytes(with_index(lie))
     with pytest.raises(PatchError, match=r"version 2 .* upgrade"):
         Patch.from_bytes(b"DNCP\x02" + bytes(20))
+    with pytest.raises(PatchError, match=r"intact, but the dtype 'float3' .* upgrade"):
+        Patch.from_bytes(with_index(index(["w", None, ["float3", [5]], 5, [3]])))
 
 
 def test_ctrl_c_takes_effect_after_the_last_write(monkeypatch: pytest.MonkeyPatch) -> None:
