@@ -158,10 +158,11 @@ class LinkMeter:
         10
     """
 
+    path: PathEstimate | None = None  # a pickle may lack it
+
     def __init__(self, window: int = _WINDOW, backlog: int = 0) -> None:
         if window < 2:
             raise ValueError(f"LinkMeter: expected a window of at least 2 deliveries, got {window}")
-        self.path: PathEstimate | None = None
         self._backlog = backlog
         self._waiting: deque[tuple[int, float]] = deque(maxlen=backlog)
         self._sizes: deque[int] = deque(maxlen=window)

@@ -99,6 +99,7 @@ class CallHistory(Copyable):
     """
 
     _attribute_factories: ClassVar = {"_lock": threading.Lock}  # a copy or a pickle gets a new lock
+    _path: PathEstimate | None = None  # a pickle may lack it
 
     def __init__(self, speeds: CodecSpeeds | None = None) -> None:
         self.speeds = CodecSpeeds() if speeds is None else speeds
@@ -110,7 +111,6 @@ class CallHistory(Copyable):
         self.digest = ""
         """Digest of all decisions so far."""
         self._latest: Send | None = None
-        self._path: PathEstimate | None = None
         self._lock = threading.Lock()
 
     def add_to_digest(self, text: str) -> None:

@@ -155,6 +155,8 @@ class Correction:
 class GroupModel:
     """The link, the coding speeds and the corrections that all ranks agree on."""
 
+    path: PathEstimate | None = None  # the kernel's figures of the TCP connections; a pickle may lack them
+
     def __init__(self) -> None:
         self.speeds: dict[tuple[Codec, bool, str], Speed] = {}
         self._transports = {_DIRECT: _Transport(), _COMPRESSED: _Transport()}
@@ -162,7 +164,6 @@ class GroupModel:
         self._time = 0  # counts measurements
         self.regime = 0
         """Number of link changes detected."""
-        self.path: PathEstimate | None = None  # the operating system's figures of the TCP connections
 
     @property
     def knows_link(self) -> bool:

@@ -328,3 +328,11 @@ def test_scoring_leaves_the_random_state_of_training_alone(monkeypatch: pytest.M
         assert torch.equal(torch.rand(3), torch.rand(3, generator=torch.Generator().manual_seed(5)))
     assert torch.equal(torch.get_rng_state(), before)
     assert gpu_seeds == []
+
+
+def test_the_pickled_state_of_an_earlier_evaluator_loads(evaluator: Evaluator) -> None:
+    state = dict(vars(evaluator))
+    state["_real"] = state.pop("_real_features")
+    loaded = Evaluator.__new__(Evaluator)
+    loaded.__setstate__(state)
+    assert loaded.anchor() == evaluator.anchor()

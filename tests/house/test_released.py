@@ -17,7 +17,17 @@ import numpy as np
 import pytest
 import torch
 from processes import HANGS_S, run_ranks
-from released import attached, attached_gans, generators, invitations, patches, states, surface, trainers
+from released import (
+    attached,
+    attached_gans,
+    generators,
+    invitations,
+    patches,
+    policies,
+    states,
+    surface,
+    trainers,
+)
 from tiers import slow_except
 
 import dance
@@ -109,6 +119,11 @@ def test_pickles_snapshots_and_checkpoints_go_on(release: Path, tmp_path: Path) 
         for now, then in (first[key], second[key]):
             assert np.abs(now - then).max() < trainers.BOUNDS[key[0]], key
         assert key[0] == "gossip" or np.array_equal(first[key][0], second[key][0]), key
+
+
+@pytest.mark.parametrize("release", SINCE_0_4, ids=lambda path: path.name)
+def test_pickled_meters_and_policies_go_on(release: Path) -> None:
+    run_ranks(policies.go_on, 2, release)
 
 
 @pytest.fixture(params=slow_except(SINCE_0_2, SINCE_0_2[0]), ids=lambda path: path.name)

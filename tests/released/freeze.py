@@ -17,7 +17,17 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
 from processes import run_ranks
-from released import attached, attached_gans, generators, invitations, patches, states, surface, trainers
+from released import (
+    attached,
+    attached_gans,
+    generators,
+    invitations,
+    patches,
+    policies,
+    states,
+    surface,
+    trainers,
+)
 
 import dance
 from dance.cli import main
@@ -48,6 +58,7 @@ def freeze() -> None:
     invitations.write(folder / "invitations")
     links = ["--mbps", "10", "100", "--deviation", "0"]
     main(["calibrate", "--world", "2", "--numel", "64Ki", *links, "--out", str(folder / "codecs.json")])
+    run_ranks(policies.begin, 2, folder)
     main(["calibrate", "gan", "--d-nodes", "2", *links, "--to", str(folder / "recipes.json")])
     # Batches of which four make an epoch, so that the rivals exchange models, too.
     small = {"d_nodes": 2, "rounds": 8, "batch_size": 256, "g_widths": (8,), "d_widths": (8,), "latent": 8}

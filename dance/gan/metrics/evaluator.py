@@ -140,6 +140,12 @@ class Evaluator:
             self._fid.update(self._real_features, real=True)
         self.num_real = len(data.test_images)
 
+    def __setstate__(self, state: dict[str, object]) -> None:
+        attributes = vars(self)
+        attributes.update(state)
+        if "_real" in attributes:  # the name in some released pickles
+            attributes["_real_features"] = attributes.pop("_real")
+
     def evaluate(self, sample: Callable[[int], Tensor]) -> Evaluation:
         """Scores `num_images` samples. Equal samples give equal results.
 
