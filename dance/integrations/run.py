@@ -176,13 +176,16 @@ class Run(Attachment):
         return PrefixStore(f"{self._store_prefix}/{purpose}", get_store())
 
     def check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        """Refuses under local SGD, and else warns of, an optimizer that is sharded over all ranks."""
+        """Warns of an optimizer that is sharded over all ranks."""
         fault = describe_sharding(optimizer)
-        if fault is None:
-            return
-        if self.is_local:
+        if fault is not None and not self.is_local:  # `LocalSGD` warns by itself
+            self.notices.warn_once(fault)
+
+    def refuse_sharded_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Raises ValueError under local SGD for an optimizer that is sharded over all ranks."""
+        fault = describe_sharding(optimizer)
+        if fault is not None and self.is_local:
             raise ValueError(f"attach: {fault}")
-        self.notices.warn_once(fault)
 
     def add_optimizer(self, optimizer: torch.optim.Optimizer, after_eval: Callable[[], object]) -> None:
         """Gives local SGD an inner optimizer, for the present models and later ones.
@@ -250,6 +253,8 @@ class Run(Attachment):
         for local in local_sgds:
             self.averaging.forget_changes(local)
             local.step()
+        for optimizer in self.averaging.optimizers:
+            self._setup_nbytes += sharded.count_broadcast_bytes(optimizer)
         if self._watch is not None:
             self._watch.begin_step(self._local_sgds)
 

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from dance.distributed.bypass import bypass
 from dance.fsdp.sites import separate_replicas
 from dance.integrations.patching import ANY_PROGRAM
+from dance.local_sgd.overheads import describe_sharding
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -127,9 +128,24 @@ def list_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [param for group in optimizer.param_groups for param in group["params"]]
 
 
+def count_broadcast_bytes(optimizer: torch.optim.Optimizer) -> int:
+    """Returns the bytes of weights that a step sends from this rank, if ZeRO shards it over all ranks."""
+    if describe_sharding(optimizer) is None:
+        return 0
+    shard_nbytes = sum(param.nbytes for param in list_parameters(_unwrap_zero(optimizer)))
+    return shard_nbytes * (dist.get_world_size() - 1)
+
+
+def _unwrap_zero(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+    """Returns the optimizer of this rank's shard for a `ZeroRedundancyOptimizer`, and else ``optimizer``."""
+    if hasattr(optimizer, "consolidate_state_dict"):
+        return getattr(optimizer, "optim", optimizer)
+    return optimizer
+
+
 def save_optimizer_state(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     """Returns the state of ``optimizer``, with this rank's shards as plain tensors."""
-    state_dict = optimizer.state_dict()
+    state_dict = _unwrap_zero(optimizer).state_dict()
     if not any(map(is_dtensor, list_parameters(optimizer))):
         return state_dict
     param_states = {}
@@ -148,7 +164,7 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str,
                 key: _unpack_shard(value, params[index]) for key, value in param_state.items()
             }
         state_dict = state_dict | {"state": param_states}
-    optimizer.load_state_dict(state_dict)
+    _unwrap_zero(optimizer).load_state_dict(state_dict)
 
 
 def _pack_shard(value: object) -> object:

@@ -69,7 +69,8 @@ def install(trainer: Trainer, run: Run) -> None:
     @around(trainer, "train")
     def train(original: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Trains, and after Ctrl-C keeps a following save from waiting for the other ranks."""
-        run.check_optimizer(trainer.optimizer)  # raises or warns if it is sharded over all ranks
+        run.refuse_sharded_optimizer(trainer.optimizer)  # Accelerate would fail to read its state
+        run.check_optimizer(trainer.optimizer)
         try:
             return original(*args, **kwargs)
         except KeyboardInterrupt:  # it finds the ranks at different steps

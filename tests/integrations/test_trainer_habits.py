@@ -329,17 +329,20 @@ def with_sharded_optimizer(rank: int) -> None:
 
     trainer = trainer_of(rows(8), LINE)
     trainer.optimizer = zero(trainer.model.parameters())
-    lightning_trainer, module = lit(line=LINE, optimizer=zero, max_steps=1)
-    for start in (
-        trainer.train,
-        lambda: prepared(LINE, zero),
-        lambda: lightning_trainer.fit(module, DataLoader(rows(8), 2)),
-    ):
+    for start in (trainer.train, lambda: prepared(LINE, zero)):
         with pytest.raises(ValueError, match=r"ZeroRedundancyOptimizer .* the optimizer that it wraps"):
             start()
 
+    trainer, module = lit(line=LINE, optimizer=zero, max_epochs=1)
+    with pytest.warns(Warning, match="ZeroRedundancyOptimizer sends the weights"):
+        trainer.fit(module, DataLoader(rows(8), 2))
+    trainer.save_checkpoint("saved.ckpt")
+    trainer, module = lit(line=LINE, optimizer=zero, max_epochs=2)
+    trainer.fit(module, DataLoader(rows(8), 2), ckpt_path="saved.ckpt")
+    assert {int(state["step"]) for state in trainer.optimizers[0].optim.state.values()} == {4}
 
-def test_an_optimizer_that_is_sharded_over_all_ranks_is_refused() -> None:
+
+def test_an_optimizer_that_is_sharded_over_all_ranks_is_refused_only_where_it_cannot_run() -> None:
     at_ranks(with_sharded_optimizer)
 
 
@@ -360,6 +363,6 @@ def count_batches(rank: int, difference: str, own_data: bool | None) -> int:
         ("order", True, 8, False),
     ],
 )
-def test_examples_never_decide_the_length_of_an_epoch(difference, own_data, batches, warns) -> None:
+def test_one_dataset_is_divided_whatever_its_paths_and_order(difference, own_data, batches, warns) -> None:
     for rank in at_ranks(count_batches, difference, own_data):
         assert (rank.found, "pass own_data=True" in rank.warned) == (batches, warns)
