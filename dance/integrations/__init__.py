@@ -46,7 +46,7 @@ def attach(
         every: Optimizer steps in a round of local SGD, or "auto".
         **options: Those of `dance.local_sgd.LocalSGD` with ``every``, else of `dance.ddp.CompressionState`
             or, for a model under FSDP2, of `dance.fsdp.attach`. And ``own_data``: whether each rank reads all
-            of its dataset; by default ranks divide their datasets if these have equal lengths.
+            of its dataset; by default ranks divide their datasets if these have the same examples.
 
     Returns:
         The attachment, which has the figures of the run and can average the ranks' models on demand.

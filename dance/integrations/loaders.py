@@ -1,12 +1,4 @@
-"""The data loaders of Accelerate: every rank reads its batches itself, and uses all data of its own.
-
-Ranks have *own data* if their datasets differ; each then reads all of its dataset instead of a part. *Extra
-steps* are uncounted optimizer steps that a rank takes while an average of local SGD is late. The `Run` holds
-the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of compressed
-gradients. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its
-first argument. A *stream* is an `IterableDataset`, and a *pass* is one iteration over a loader. `Shares`
-tells which ranks divide the same data.
-"""
+"""The data loaders of Accelerate: every rank reads its batches itself, and uses all data of its own."""
 
 from __future__ import annotations
 
@@ -25,9 +17,10 @@ from accelerate.utils import recursively_apply, send_to_device
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from dance.integrations.extra_batches import draw_extra_batches
-from dance.integrations.own_data import RANDOM, Shares, compare_datasets, compare_streams
+from dance.integrations.own_data import RANDOM, UNREADABLE, Shares, compare_datasets, compare_streams
 from dance.integrations.patching import around
 from dance.integrations.run import Run
+from dance.integrations.stream_evaluation import StreamEvaluation
 
 _MAX_UNUSED_BATCHES = 1024  # batches in a row without a step; a loop may accumulate gradients by itself
 
@@ -38,14 +31,6 @@ class _Pass:
 
     evaluates: bool
     batches: Iterable[object] | None = None
-
-
-@dataclass(frozen=True)
-class _Dispatcher:
-    """A second loader of a stream, with which rank 0 reads it for all ranks in an evaluation."""
-
-    loader: Iterable[object]
-    shares: Shares
 
 
 class Loaders:
@@ -78,36 +63,44 @@ class Loaders:
         if self._accelerator.dispatch_batches or getattr(loader, "_is_accelerate_prepared", False):
             return prepare()
         if isinstance(loader.dataset, IterableDataset):
-            return self._prepare_stream(prepare, loader.dataset)
+            return self._prepare_stream(prepare, loader, loader.dataset)
         with self._without_dispatch():
             prepared_loader = prepare()
         self._divide_examples(prepared_loader)
         return self._follow_passes(prepared_loader)
 
     def _prepare_stream(
-        self, prepare: Callable[[], DataLoaderShard], stream: IterableDataset[object]
+        self,
+        prepare: Callable[[], DataLoaderShard],
+        loader: DataLoader[object],
+        stream: IterableDataset[object],
     ) -> DataLoaderShard:
         """Prepares the loader of a stream, which by default rank 0 reads and *dispatches* to the others."""
         # A Trainer needs max_steps for a stream without a length.
-        trains_by_steps = self.purpose == "training" and not isinstance(stream, Sized)
-        has_fixed_steps = trains_by_steps or self.purpose == "evaluation"
-        # Streams that differ count as own data by default only if that cannot change the run's length.
+        has_fixed_steps = self.purpose == "training" and not isinstance(stream, Sized)
         shares = compare_streams(self._run, stream, has_fixed_steps=has_fixed_steps)
         would_dispatch = self._accelerator.dispatch_batches is None
-        if self.purpose == "evaluation":
-            self._warn_of_evaluation(shares)
-            return prepare()
-        is_read_by_all = shares.has_own_data or (self._run.is_local and would_dispatch)
+        trains_locally = self._run.is_local and self.purpose != "evaluation"
+        is_read_by_all = shares.has_own_data or (trains_locally and would_dispatch)
         if not is_read_by_all:
+            if would_dispatch and shares.labels[0] in (RANDOM, UNREADABLE):
+                self._run.notices.warn_once(
+                    "the ranks' streams cannot be compared, so rank 0 sends its examples to the others, as "
+                    "usual; pass own_data=True if each has data of its own, or else own_data=False"
+                )
             return prepare()
+        evaluates_together = self.purpose == "evaluation" or (self.purpose is None and would_dispatch)
         dispatcher = None
-        if self.purpose is None and would_dispatch:
-            dispatcher = _Dispatcher(prepare(), shares)
+        if evaluates_together and not shares.has_own_data:
+            dispatcher = prepare()
             self._accelerator._dataloaders.pop()  # checkpoints must list only one loader of the stream
         with self._without_dispatch():
             prepared_loader = prepare()
         self._divide_stream(prepared_loader, stream, shares)
-        return self._follow_passes(prepared_loader, dispatcher)
+        prepared_loader = self._follow_passes(prepared_loader, shares, dispatcher)
+        if evaluates_together and shares.has_own_data:
+            prepared_loader.stream_evaluation = StreamEvaluation(loader, shares, self._run)
+        return prepared_loader
 
     @contextmanager
     def _without_dispatch(self) -> Iterator[None]:
@@ -121,18 +114,27 @@ class Loaders:
             config.dispatch_batches = setting
 
     def _follow_passes(
-        self, prepared_loader: DataLoaderShard, dispatcher: _Dispatcher | None = None
+        self,
+        prepared_loader: DataLoaderShard,
+        stream_shares: Shares | None = None,
+        dispatcher: Iterable[object] | None = None,
     ) -> DataLoaderShard:
-        """Replaces the loader that was prepared last by one that tells when a pass over it begins."""
+        """Replaces the loader that was prepared last by one that tells when a pass over it begins.
+
+        ``dispatcher`` is a second loader of a stream, with which rank 0 reads it for all in an evaluation.
+        """
         if type(prepared_loader) is not DataLoaderShard:
             return prepared_loader
-        loader = _Loader.convert(prepared_loader, partial(self._begin_pass, self.purpose, dispatcher))
+        begin_pass = partial(self._begin_pass, self.purpose, stream_shares, dispatcher)
+        loader = _Loader.convert(prepared_loader, begin_pass)
         self._accelerator._dataloaders[-1] = loader
         if self.purpose is None and self._run.has_extra_steps:  # the program's own loop takes them
             loader.extra_batches = _ExtraBatches(loader, self._run)
         return loader
 
-    def _begin_pass(self, purpose: str | None, dispatcher: _Dispatcher | None) -> _Pass:
+    def _begin_pass(
+        self, purpose: str | None, stream_shares: Shares | None, dispatcher: Iterable[object] | None
+    ) -> _Pass:
         """Returns what a pass is for. Averages the models before an evaluation in the program's own loop."""
         if purpose is not None:
             return _Pass(evaluates=purpose == "evaluation")
@@ -140,12 +142,11 @@ class Loaders:
         if not run.models or any(model.training for model in run.models):
             # Lets local SGD notice weights that the program has replaced, which it averages uncompressed.
             run.averaging.find_swaps()
+            if stream_shares is not None:
+                self._warn_of_unequal_streams(stream_shares)
             return _Pass(evaluates=False)
         run.averaging.sync_if_all("an evaluation")  # averages only if all ranks evaluate
-        if dispatcher is None:
-            return _Pass(evaluates=True)
-        self._warn_of_evaluation(dispatcher.shares)
-        return _Pass(evaluates=True, batches=dispatcher.loader)
+        return _Pass(evaluates=True, batches=dispatcher)
 
     def _divide_examples(self, loader: DataLoaderShard) -> None:
         """Replaces Accelerate's division of a dataset among all ranks, if they have data of their own."""
@@ -174,7 +175,8 @@ class Loaders:
             stream = IterableDatasetShard(stream, batch_size, base_loader.drop_last, num_readers, index)
         vars(base_loader)["dataset"] = stream
         if shares.has_own_data:
-            self.has_own_stream = True
+            if self.purpose == "training":
+                self.has_own_stream = not shares.is_balanced
             loader.rng_types = None  # no broadcast when a pass begins, which may be at different steps
         if shares.labels[rank] == RANDOM:
             self._run.notices.warn_once(
@@ -184,32 +186,30 @@ class Loaders:
                 "dispatch_batches=True"
             )
 
-    def _warn_of_evaluation(self, shares: Shares) -> None:
-        """Warns once if an evaluation will ignore the streams of all ranks but the first."""
-        if shares.has_own_data and self._accelerator.dispatch_batches is None:
+    def _warn_of_unequal_streams(self, shares: Shares) -> None:
+        """Warns once if a training pass is known to end at different steps."""
+        if shares.has_own_data and shares.sizes and not shares.is_balanced:
             self._run.notices.warn_once(
-                "the ranks have different streams to evaluate on, but only that of rank 0 is used, and sent "
-                "to the others; to use all, pass datasets with a length"
+                f"the ranks have different streams of {', '.join(map(str, shares.sizes))} examples, but must "
+                "take equally many steps; end the loop after a fixed number of steps"
             )
 
     def _gather_for_metrics(self, original: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Leaves out the examples that ranks with less data repeat."""
         results = original(*args, **kwargs)
         loader = self._accelerator.gradient_state.active_dataloader
-        if type(loader) is not _Loader or not loader.evaluates:
+        if type(loader) is not _Loader or not loader.evaluates or not loader.repeats_examples():
             return results
-        sampler = loader.batch_sampler or loader.sampler  # `_divide_examples` may have replaced either
-        if not isinstance(sampler, _OwnBatches) or not sampler.divides_examples:
-            return results
-        new_rows = sampler.shares.find_new_rows(loader.position, sampler.units_per_step)
-        num_rows = sampler.units_per_step * sampler.num_processes
         # Python objects are gathered as one list with an entry per example.
-        if isinstance(results, list) and len(results) == num_rows and not torch.is_tensor(results[0]):
-            return [results[row] for row in new_rows]
+        if isinstance(results, list) and results and not torch.is_tensor(results[0]):
+            new_rows = loader.find_new_rows(len(results))
+            if new_rows is not None:
+                return [results[row] for row in new_rows]
 
         def select_rows(tensor: torch.Tensor) -> torch.Tensor:
             """Drops the repeated examples from a tensor that has one row per example."""
-            return tensor[new_rows] if len(tensor) == num_rows else tensor
+            rows = loader.find_new_rows(len(tensor)) if tensor.dim() > 0 else None
+            return tensor if rows is None else tensor[rows]
 
         return recursively_apply(select_rows, results)
 
@@ -263,6 +263,7 @@ class _Loader(DataLoaderShard):  # type: ignore[misc]
     end_of_dataloader: bool
     rng_types: list[str] | None
     extra_batches: _ExtraBatches | None = None
+    stream_evaluation: StreamEvaluation | None = None
     evaluates = False
     position = 0
 
@@ -275,14 +276,34 @@ class _Loader(DataLoaderShard):  # type: ignore[misc]
 
     def __getstate__(self) -> dict[str, object]:
         """Leaves out the attributes that refer to the run."""
-        return {
-            name: value for name, value in vars(self).items() if name not in ("begin_pass", "extra_batches")
-        }
+        omitted_names = ("begin_pass", "extra_batches", "stream_evaluation")
+        return {name: value for name, value in vars(self).items() if name not in omitted_names}
+
+    def repeats_examples(self) -> bool:
+        """Returns whether ranks with less data repeat examples, which `find_new_rows` can tell apart."""
+        if self.stream_evaluation is not None:
+            return True
+        if isinstance(self.dataset, IterableDataset):
+            return False
+        sampler = self.batch_sampler or self.sampler  # `_divide_examples` may have replaced either
+        return isinstance(sampler, _OwnBatches) and sampler.divides_examples
+
+    def find_new_rows(self, num_rows: int) -> list[int] | None:
+        """Returns which of ``num_rows`` gathered rows repeat no example; None if they are not examples."""
+        if self.stream_evaluation is not None:
+            return self.stream_evaluation.find_new_rows(num_rows)
+        sampler: _OwnBatches = self.batch_sampler or self.sampler
+        if num_rows != sampler.units_per_step * sampler.num_processes:
+            return None
+        return sampler.shares.find_new_rows(self.position, sampler.units_per_step)
 
     def __iter__(self) -> Iterator[object]:
         """Yields the batches of one pass; in training each is followed by those of any extra steps."""
         this_pass = self.begin_pass()
         self.evaluates = this_pass.evaluates
+        if self.evaluates and self.stream_evaluation is not None:
+            yield from self.stream_evaluation.read(self)
+            return
         batches = super().__iter__() if this_pass.batches is None else this_pass.batches
         for position, batch in enumerate(batches):
             self.position = position

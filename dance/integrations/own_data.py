@@ -1,35 +1,20 @@
-"""Finds out which ranks have the same dataset, so that only those divide it among themselves.
-
-Ranks have *own data* if their datasets differ; each then reads all of its dataset instead of a part. A
-*stream* is an `IterableDataset`. A *fingerprint* is a hash of a few examples.
-"""
+"""Finds out which ranks have the same dataset, so that only those divide it among themselves."""
 
 from __future__ import annotations
 
-import copy
-import hashlib
 import math
-import queue
-import random
-import re
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence, Sized
 from dataclasses import dataclass
-from itertools import islice
-from pathlib import PureWindowsPath
 
-import numpy as np
-import torch
 import torch.distributed as dist
-from torch.utils.data import Dataset, IterableDataset
+from torch.utils.data import Dataset
 
+from dance.integrations.fingerprints import Fingerprint, Scan, scan_examples, take_fingerprint
 from dance.integrations.run import Run
 
-_COMPARED_EXAMPLES = 4
-_PATH = re.compile(r"(/|~/|\.+/|[A-Za-z]:\\|\w+://).*|\S+/\S+\.\w+")
-# The fingerprints of data that changes whenever it is read, and of data that cannot be read safely.
+# The labels of a stream that changes whenever it is read, and of other data that cannot be compared.
 RANDOM = "random"
-_UNREADABLE = ""
+UNREADABLE = "unreadable"
 
 
 @dataclass(frozen=True)
@@ -38,7 +23,7 @@ class Shares:
 
     Attributes:
         labels: Equal for the ranks that divide one dataset.
-        sizes: Examples or batches in each rank's dataset; empty for streams.
+        sizes: Examples or batches in each rank's dataset; empty for streams of unknown length.
     """
 
     labels: Sequence[str]
@@ -48,6 +33,11 @@ class Shares:
     def has_own_data(self) -> bool:
         """Whether not all ranks divide one dataset."""
         return len(set(self.labels)) > 1
+
+    @property
+    def is_balanced(self) -> bool:
+        """Whether all ranks are known to read equally many examples."""
+        return len({size / self.labels.count(self.labels[rank]) for rank, size in enumerate(self.sizes)}) == 1
 
     def locate(self, rank: int) -> tuple[int, int]:
         """Returns the index of ``rank`` among the ranks that divide its data, and their number."""
@@ -77,42 +67,87 @@ class Shares:
 
 
 def compare_datasets(run: Run, dataset: Dataset[object], size: int) -> Shares:
-    """Compares the ranks' datasets, of ``size`` examples or batches; all ranks call it.
-
-    Only the sizes and the option ``own_data`` decide. Examples may differ although the data is the same, as
-    when files are listed in another order, so they only give a warning.
-    """
+    """Compares the ranks' datasets, of ``size`` examples or batches; all ranks call it."""
     sizes = run.gather(size)
-    if run.own_data is None:
-        labels = [str(rank_size) for rank_size in sizes]
-        fingerprints = _gather_fingerprints(run, dataset)
-        distinct_datasets = set(zip(labels, fingerprints, strict=True))
-        if len(distinct_datasets) > len(set(labels)):  # some have equal sizes, but other examples
-            _warn_of_division(run, "datasets of equal length")
-    else:
-        labels = _label_by_option(run.own_data)
+    labels = _label_datasets(run, dataset, sizes) if run.own_data is None else _label_by_option(run.own_data)
     shares = Shares(labels, sizes)
-    if shares.has_own_data and 0 in sizes:
+    if not shares.has_own_data:
+        return shares
+    if 0 in sizes:
         raise ValueError(f"attach: rank {sizes.index(0)} has no batch; give every rank some examples")
-    _announce(run, shares)
+    finding = "different datasets"
+    if len(set(sizes)) > 1:
+        finding += f" of {', '.join(map(str, sizes))} examples; smaller ones repeat within an epoch"
+    _announce(run, finding)
     return shares
 
 
 def compare_streams(run: Run, stream: Dataset[object], *, has_fixed_steps: bool) -> Shares:
     """Compares the ranks' streams; all ranks call it.
 
-    Their first examples decide only if the run ``has_fixed_steps``, so that they cannot change its length.
+    If the run ``has_fixed_steps``, dividing would not shorten it, so another order counts as another stream.
     """
+    sizes = run.gather(len(stream) if isinstance(stream, Sized) else None)
     if run.own_data is not None:
         labels = _label_by_option(run.own_data)
     else:
-        labels = _gather_fingerprints(run, stream)
-        if len(set(labels)) > 1 and not has_fixed_steps:
-            _warn_of_division(run, "streams")
-            labels = _label_by_option(own_data=False)
-    shares = Shares(labels)
-    _announce(run, shares)
+        labels = _label_by_fingerprint(run.gather(take_fingerprint(stream)))
+        if len(set(sizes)) > 1:
+            labels = _add_sizes(labels, sizes)
+        elif len(set(labels)) > 1 and not has_fixed_steps:
+            labels, scans = _compare_all_examples(run, stream, labels)
+            if None in sizes:
+                sizes = [None if scan is None else scan["num_examples"] for scan in scans]
+    known_sizes = [size for size in sizes if size is not None]
+    shares = Shares(labels, () if None in sizes else known_sizes)
+    if shares.has_own_data:
+        _announce(run, "different datasets")
     return shares
+
+
+def _label_datasets(run: Run, dataset: Dataset[object], sizes: Sequence[int]) -> list[str]:
+    """Returns labels that are equal for datasets of the same size and examples, in any order."""
+    labels = _label_by_fingerprint(run.gather(take_fingerprint(dataset)))
+    labels = _add_sizes(labels, sizes)
+    if len(set(labels)) == len(set(sizes)):  # the examples agree wherever the sizes do
+        return labels
+    labels, scans = _compare_all_examples(run, dataset, labels)
+    if None in scans:
+        run.notices.warn_once(
+            "the ranks have datasets of equal length whose examples differ or are in another order, and not "
+            "all could be read in time to tell which. Each is used whole; pass own_data=True to confirm "
+            "that, or own_data=False to divide them"
+        )
+    return _add_sizes(labels, sizes)
+
+
+def _compare_all_examples(
+    run: Run, dataset: Dataset[object], labels: list[str]
+) -> tuple[list[str], list[Scan | None]]:
+    """Returns labels that ignore the order of examples, or ``labels`` if a scan has failed, and the scans."""
+    label = labels[dist.get_rank()]
+    scans = run.gather(None if label.startswith(UNREADABLE) else scan_examples(dataset, label))
+    if None in scans:
+        return labels, scans
+    digests = [scan["digest"] for scan in scans if scan is not None]
+    if len(set(digests)) < len(set(labels)):
+        run.notices.warn_once(
+            "the ranks have the same examples in different orders. They are divided by position, so an epoch "
+            "may miss some and repeat others; sort them alike, or pass own_data=True to read all at each rank"
+        )
+    return digests, scans
+
+
+def _label_by_fingerprint(fingerprints: Sequence[Fingerprint]) -> list[str]:
+    """Returns one label for all ranks, unless the examples of some are known to differ."""
+    digests = [fingerprint["digest"] for fingerprint in fingerprints]
+    if len(set(digests) - {None}) > 1:
+        return [digest or f"{UNREADABLE} at rank {rank}" for rank, digest in enumerate(digests)]
+    if any(fingerprint["is_random"] for fingerprint in fingerprints):
+        return [RANDOM] * len(digests)
+    if None in digests:
+        return [UNREADABLE] * len(digests)
+    return _label_by_option(own_data=False)
 
 
 def _label_by_option(own_data: bool) -> list[str]:
@@ -120,91 +155,13 @@ def _label_by_option(own_data: bool) -> list[str]:
     return [f"rank {rank}" if own_data else "common" for rank in range(dist.get_world_size())]
 
 
-def _warn_of_division(run: Run, kind: str) -> None:
-    """Warns once that data of this ``kind`` is divided among the ranks, although it seems to differ."""
-    run.notices.warn_once(
-        f"the ranks have {kind} whose examples differ, or are in another order. They are divided as if they "
-        "were one, so each rank reads only a part per epoch; pass own_data=True if each has data of its own, "
-        "or else own_data=False"
-    )
+def _add_sizes(labels: Sequence[str], sizes: Sequence[int | None]) -> list[str]:
+    return [f"{label} of {size}" for label, size in zip(labels, sizes, strict=True)]
 
 
-def _announce(run: Run, shares: Shares) -> None:
-    """Tells the user once if the ranks have own data."""
-    if not shares.has_own_data or not run.notices.is_first("own data"):
-        return
-    finding = "the ranks have different datasets"
-    if len(set(shares.sizes)) > 1:
-        finding += f" of {', '.join(map(str, shares.sizes))} examples; smaller ones repeat within an epoch"
-    run.notices.say(f"{finding}. Each is used whole; own_data=False divides them as if they were one")
-
-
-def _gather_fingerprints(run: Run, dataset: Dataset[object]) -> list[str]:
-    """Returns the fingerprint of each rank's data; all are equal if any cannot be compared."""
-    fingerprints: list[str] = run.gather(_take_fingerprint(dataset))
-    for marker in (RANDOM, _UNREADABLE):
-        if marker in fingerprints:
-            return [marker] * len(fingerprints)
-    return fingerprints
-
-
-def _take_fingerprint(dataset: Dataset[object]) -> str:
-    """Returns a digest of a few examples, or else `RANDOM` or `_UNREADABLE`."""
-    is_stream = isinstance(dataset, IterableDataset)
-    sources = [dataset, *getattr(dataset, "__dict__", {}).values()]
-    if is_stream and any(isinstance(source, (Iterator, queue.Queue)) for source in sources):
-        return _UNREADABLE  # reading would use up examples
-    second_seed = 1 if is_stream else 0  # a stream's order may be random, a list's is not
-    try:
-        first_digest = _digest_examples(dataset, seed=0)
-        second_digest = _digest_examples(dataset, seed=second_seed)
-    except Exception:  # such as a dataset that works only in the loader's workers, which report true faults
-        return _UNREADABLE
-    return first_digest if first_digest == second_digest else RANDOM
-
-
-def _digest_examples(dataset: Dataset[object], *, seed: int) -> str:
-    """Returns a hash of a stream's first examples, or of evenly spread ones, read under ``seed``."""
-    with _seed_generators(seed):
-        if isinstance(dataset, IterableDataset):
-            examples = list(islice(copy.copy(dataset), _COMPARED_EXAMPLES))
-        else:
-            last_index = len(dataset) - 1  # type: ignore[arg-type]
-            indices = np.linspace(0, last_index, _COMPARED_EXAMPLES, dtype=int).tolist()
-            examples = [dataset[index] for index in indices]
-    return hashlib.sha256(b"\0".join(_serialize(examples))).hexdigest()[:16]
-
-
-def _serialize(value: object) -> Iterator[bytes]:
-    """Yields the bytes of all numbers and texts in ``value``, without the folders of paths."""
-    if isinstance(value, torch.Tensor):
-        flat = value.detach().cpu().flatten().contiguous()
-        yield np.from_dlpack(flat.view(torch.uint8)).tobytes()
-    elif isinstance(value, str) and _PATH.fullmatch(value):
-        yield PureWindowsPath(value).name.encode()  # it accepts both separators
-    elif isinstance(value, (str, bytes, int, float)):
-        yield repr(value).encode()
-    elif isinstance(value, Mapping):
-        for key in sorted(value, key=str):
-            yield from _serialize(value[key])
-    elif isinstance(value, Sequence):
-        for element in value:
-            yield from _serialize(element)
-    elif hasattr(value, "tobytes") and getattr(value, "dtype", None) != np.dtype(object):  # arrays and images
-        yield value.tobytes()
-
-
-@contextmanager
-def _seed_generators(seed: int) -> Iterator[None]:
-    """Seeds the global random generators within the block, and then restores them."""
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()  # noqa: NPY002 - datasets use it
-    try:
-        with torch.random.fork_rng(devices=[]):
-            random.seed(seed)
-            np.random.seed(seed)  # noqa: NPY002
-            torch.default_generator.manual_seed(seed)
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)  # noqa: NPY002
+def _announce(run: Run, finding: str) -> None:
+    """Tells the user once that the ranks have data of their own."""
+    if run.notices.is_first("own data"):
+        run.notices.say(
+            f"the ranks have {finding}. Each is used whole; own_data=False divides them as if they were one"
+        )
