@@ -1,6 +1,7 @@
 // The CUDA backend of a build without nvcc: the same symbols, each saying what is missing.
 #include "base/error.h"
 #include "cuda/backend.h"
+#include "cuda/lowrank.h"
 #include "cuda/patches.h"
 
 namespace dance::cuda {
@@ -21,6 +22,7 @@ void encode(const EncodeRequest&) { absent(); }
 void decode(const DecodeRequest&) { absent(); }
 void reduce(const ReduceRequest&) { absent(); }
 void mix(void*, const void*, const void*, Dtype, float, uint64_t, Device) { absent(); }
+void run_lowrank(lowrank::Pass, const lowrank::Stack&, Device) { absent(); }
 void encode_patch(const patches::Job&, uint8_t*, ChunkReport*, void*, Device) { absent(); }
 void decode_patch(const patches::Job&, ChunkReport*, void*, Device) { absent(); }
 uint64_t packet_scratch_nbytes(const patches::Job&, uint32_t) { absent(); }

@@ -31,6 +31,7 @@ void bind_outer_step(pybind11::module_& module);
 void bind_codec(pybind11::module_& module);
 void bind_header(pybind11::module_& module);
 void bind_info(pybind11::module_& module);
+void bind_lowrank(pybind11::module_& module);
 void bind_patches(pybind11::module_& module);
 
 }  // namespace dance

@@ -24,10 +24,11 @@ ROOMS = {
     "codecs": {"base"},
     "cpu": {"base", "codecs", "codec_api"},
     "patches": {"base", "cpu"},
-    "cuda": {"base", "codecs", "codec_api", "patches"},
+    "lowrank": {"base", "cpu"},
+    "cuda": {"base", "codecs", "codec_api", "patches", "lowrank"},
     "codec_api": {"base", "codecs", "cpu", "cuda"},
     "header": {"base", "codecs", "codec_api", "patches"},
-    "bindings": {"base", "cpu", "cuda", "header", "codec_api", "patches"},
+    "bindings": {"base", "cpu", "cuda", "header", "codec_api", "patches", "lowrank"},
 }
 SOURCES = [path for top in ("csrc", "cuda") for path in sorted((ROOT / top).rglob("*")) if path.is_file()]
 
@@ -68,12 +69,12 @@ def test_includes_point_one_way(path: Path) -> None:
 
 def test_what_is_compiled_per_target_includes_no_containers_and_no_other_room() -> None:
     todo = {ROOT / "csrc" / "cpu" / name for name in ("kernels.cpp", "select_kernels.cpp")}
-    todo.add(ROOT / "csrc" / "patches" / "kernels.cpp")
+    todo |= {ROOT / "csrc" / room / "kernels.cpp" for room in ("patches", "lowrank")}
     seen: set[Path] = set()
     while todo:
         path = todo.pop()
         seen.add(path)
-        assert room_of(path) in ("base", "codecs", "cpu", "patches"), path
+        assert room_of(path) in ("base", "codecs", "cpu", "patches", "lowrank"), path
         for bracket, name in includes(path):
             if bracket == '"':
                 todo |= {ROOT / "csrc" / name} - seen
@@ -97,7 +98,7 @@ def test_objects_of_cpu_targets_have_no_weak_symbols() -> None:
     if build is None:
         pytest.skip("no build directory with objects: set DANCE_BUILD_DIR or make an editable install")
     objects = sorted(path for path in build.rglob("*kernels.cpp.o") if "dance_cpu_" in str(path))
-    assert len(objects) == 2 * len(_native.info()["cpu_targets"])  # of dense codecs, of selectors
+    assert len(objects) == 3 * len(_native.info()["cpu_targets"])  # dense codecs, selectors, low rank
     for path in objects:
         listing = subprocess.run(["nm", str(path)], capture_output=True, text=True, check=True).stdout
         symbols = [line.split(maxsplit=2)[-2:] for line in listing.splitlines()]

@@ -1,0 +1,56 @@
+// Binds the passes of low-rank gradients.
+#include <pybind11/stl.h>
+
+#include <array>
+#include <tuple>
+
+#include "bindings/bindings.h"
+#include "cuda/lowrank.h"
+#include "lowrank/kernels.h"
+
+namespace py = pybind11;
+
+namespace dance {
+namespace {
+
+// The numbers and the addresses of a lowrank::Stack, in the order of its fields.
+using Numbers =
+    std::tuple<uint32_t, uint32_t, uint32_t, uint32_t, uint32_t, bool, uint32_t, uint32_t, uint8_t, float, float>;
+using Addresses = std::array<uintptr_t, 13>;
+
+template <class... Pointers>
+void assign(const Addresses& addresses, Pointers&... pointers) {
+  static_assert(sizeof...(Pointers) == std::tuple_size_v<Addresses>);
+  size_t index = 0;
+  ((pointers = reinterpret_cast<Pointers>(addresses[index++])), ...);
+}
+
+bool is_side(uint32_t length) { return length >= 1 && length <= lowrank::kMaxSide; }
+
+void run_pass(uint8_t pass_number, const Numbers& numbers, const Addresses& addresses, int device, uintptr_t stream) {
+  lowrank::Stack stack{};
+  uint8_t dtype = 0;
+  std::tie(stack.num_tiles, stack.rows, stack.columns, stack.rank, stack.next_rank, stack.sends_rows, stack.count_bits,
+           stack.seed, dtype, stack.weight, stack.share) = numbers;
+  stack.dtype = dtype_of(dtype);
+  assign(addresses, stack.tiles, stack.grads, stack.reports, stack.verdicts, stack.scales, stack.used_rows, stack.basis,
+         stack.local_factor, stack.mean_factor, stack.gram, stack.errors, stack.local_matrix, stack.mean_matrix);
+  const bool counts_fit = stack.count_bits >= 1 && stack.count_bits <= lowrank::kExactBits;
+  if (pass_number >= lowrank::kNumPasses || !is_side(stack.rows) || !is_side(stack.columns) || !counts_fit) {
+    throw ArgumentError("lowrank: expected a known pass, tiles with sides of 1 to 1024, and counts of 1 to 24 bits");
+  }
+  const auto pass = static_cast<lowrank::Pass>(pass_number);
+  if (device < 0) {
+    lowrank::run(pass, stack);
+  } else {
+    cuda::run_lowrank(pass, stack, {device, stream});
+  }
+}
+
+}  // namespace
+
+void bind_lowrank(py::module_& module) {
+  module.def("lowrank_pass", run_pass, py::call_guard<py::gil_scoped_release>());
+}
+
+}  // namespace dance

@@ -1,0 +1,318 @@
+// The passes over factors, for CPU and GPU. A team takes one tile: one thread of a CPU, or a thread block. Each thread
+// takes every Team::kSize-th position, in all directions. Sums over positions form a fixed tree in `team.terms`, which
+// has kMaxSide floats, so teams of any size get the same bits.
+#pragma once
+
+#include "lowrank/stack.h"
+
+namespace dance::lowrank {
+
+constexpr float kMaxCode = 127.0f;       // of a mean factor; also the norm of a basis vector
+constexpr float kMinPower = 1e-4f;       // bounds how far balancing amplifies a weak row or column
+constexpr float kPowerRate = 0.04f;      // the weight of a step in the running powers
+constexpr float kRidge = 0x1p-12f;       // shortens nearly dependent basis vectors, which rounding would spoil
+constexpr float kRowLifetime = 16.0f;    // steps in which a row's residual is delivered after its last gradient
+constexpr float kSpikeGrowth = 30.0f;    // as in dance/distributed/spikes.py
+constexpr float kUsualDecay = 0.999f;    // likewise
+constexpr float kNegligible = 0x1p-80f;  // the least unit and norm; their reciprocals leave room for products
+constexpr uint32_t kNanBits = 0x7fc00000u;
+
+DANCE_HD float larger(float a, float b) { return a > b ? a : b; }
+DANCE_HD float smaller(float a, float b) { return a < b ? a : b; }
+// For magnitudes below 2^22; ties go to even.
+DANCE_HD float round_to_integer(float value) { return (value + 0x1.8p23f) - 0x1.8p23f; }
+DANCE_HD float unit_of(const History& history) { return history.unit > 0.0f ? history.unit : 1.0f; }
+
+// -1 or 1, by a multiplicative hash.
+DANCE_HD float random_sign(uint32_t seed, uint32_t counter) {
+  uint32_t hash = (counter + seed) * 0x9e3779b1u;
+  hash = (hash ^ hash >> 15) * 0x85ebca6bu;
+  hash = (hash ^ hash >> 13) * 0xc2b2ae35u;
+  return bits_float((hash & ~kMagnitudeMask) | float_bits(1.0f));
+}
+
+enum class Fold : uint8_t { sum, maximum };
+
+// Returns the sum or maximum of the first `count` terms to all threads, and leaves the terms free for other use.
+template <Fold kind, class Team>
+DANCE_HD float fold(const Team& team, uint32_t count) {
+  team.sync();
+  while (count > 1) {
+    const uint32_t half = (count + 1) / 2;
+    float* __restrict lower = team.terms;
+    const float* __restrict upper = team.terms + half;
+    for (uint32_t i = team.first(); i < count - half; i += Team::kSize) {
+      lower[i] = kind == Fold::sum ? lower[i] + upper[i] : larger(lower[i], upper[i]);
+    }
+    count = half;
+    team.sync();
+  }
+  const float result = team.terms[0];
+  team.sync();
+  return result;
+}
+
+template <class Team>
+DANCE_HD float find_peak(const Team& team, const float* factor, uint32_t directions, uint32_t length) {
+  float* peaks = team.terms;
+  for (uint32_t i = team.first(); i < length; i += Team::kSize) peaks[i] = 0.0f;
+  for (uint64_t k = 0; k < directions; ++k) {
+    for (uint32_t i = team.first(); i < length; i += Team::kSize) {
+      peaks[i] = larger(bits_float(magnitude(factor[k * length + i])), peaks[i]);
+    }
+  }
+  return fold<Fold::maximum>(team, length);
+}
+
+// Writes the sum of the squares of `scale * factor` at each position.
+template <class Team>
+DANCE_HD void add_squares(const Team& team, const float* factor, float scale, uint32_t directions, uint32_t length,
+                          float* sums) {
+  for (uint32_t i = team.first(); i < length; i += Team::kSize) sums[i] = 0.0f;
+  for (uint64_t k = 0; k < directions; ++k) {
+    for (uint32_t i = team.first(); i < length; i += Team::kSize) {
+      const float value = factor[k * length + i] * scale;
+      sums[i] += value * value;
+    }
+  }
+}
+
+// Writes the scales that balance rows and columns, and as the raw basis the latest mean factor of that side. Random
+// signs are added to it, so that new directions, and those that have become zero, start from noise.
+template <class Team>
+DANCE_HD void prepare(const Team& team, const Stack& stack, uint64_t index) {
+  const Tile tile = stack.tiles[index];
+  const uint32_t rows = stack.rows, positions = rows + stack.columns;
+  const float unit = unit_of(*tile.history) * (stack.rank == 0 ? 1.0f : kMaxCode);
+  float* scales = stack.scales_of(index);
+  for (uint32_t i = team.first(); i < positions; i += Team::kSize) {
+    scales[i] = 1.0f / (square_root(tile.powers[i] + kMinPower) * (i < rows ? unit : 1.0f));
+  }
+
+  const uint32_t length = stack.basis_length(), seed = stack.seed;
+  for (uint32_t k = 0; k < stack.rank; ++k) {
+    const int8_t* __restrict codes = tile.factors + k * tile.factor_stride + stack.first_basis_position();
+    float* __restrict vector = stack.basis_of(index) + uint64_t{k} * length;
+    for (uint32_t i = team.first(); i < length; i += Team::kSize) {
+      vector[i] = static_cast<float>(codes[i]) + random_sign(seed, k * kMaxSide + i);
+    }
+  }
+}
+
+// vectors[k] -= the sum over l < k of cholesky[l][k] * vectors[l], at the positions from `start` on.
+template <class Team>
+DANCE_HD void subtract_earlier(const Team& team, const float* cholesky, uint64_t rank, uint64_t k, float* vectors,
+                               uint64_t start, uint64_t length) {
+  float* __restrict vector = vectors + k * length;
+  uint64_t l = 0;
+  for (; l + 4 <= k; l += 4) {  // four at a time save loads and stores
+    const float* weights = cholesky + l * rank + k;
+    const float w0 = weights[0], w1 = weights[rank], w2 = weights[2 * rank], w3 = weights[3 * rank];
+    const float* __restrict earlier = vectors + l * length;
+    for (uint64_t i = start + team.first(); i < length; i += Team::kSize) {
+      vector[i] -=
+          (w0 * earlier[i] + w1 * earlier[length + i]) + (w2 * earlier[2 * length + i] + w3 * earlier[3 * length + i]);
+    }
+  }
+  for (; l < k; ++l) {
+    const float weight = cholesky[l * rank + k];
+    const float* __restrict earlier = vectors + l * length;
+    for (uint64_t i = start + team.first(); i < length; i += Team::kSize) vector[i] -= weight * earlier[i];
+  }
+}
+
+// Cholesky QR: factors the Gram matrix into U'U in place, solves U' Q = basis, and rounds kMaxCode * Q to integers.
+template <class Team>
+DANCE_HD void orthonormalize(const Team& team, const Stack& stack, uint64_t index) {
+  const uint64_t rank = stack.rank, length = stack.basis_length();
+  float* gram = stack.gram + index * rank * rank;
+  float* basis = stack.basis_of(index);
+  for (uint64_t k = 0; k < rank; ++k) {
+    float* gram_row = gram + k * rank;
+    const float ridge = larger(gram_row[k], 1.0f) * kRidge;
+    team.sync();
+    subtract_earlier(team, gram, rank, k, gram, k, rank);
+    subtract_earlier(team, gram, rank, k, basis, 0, length);
+    team.sync();
+    const float inverse_norm = 1.0f / square_root(larger(gram_row[k], 0.0f) + ridge);
+    for (uint64_t j = k + 1 + team.first(); j < rank; j += Team::kSize) gram_row[j] *= inverse_norm;
+    for (uint64_t i = team.first(); i < length; i += Team::kSize) basis[k * length + i] *= inverse_norm;
+  }
+  team.sync();
+  for (uint64_t i = team.first(); i < rank * length; i += Team::kSize) {
+    basis[i] = round_to_integer(kMaxCode * smaller(larger(basis[i], -1.0f), 1.0f));
+  }
+}
+
+// Writes this rank's report: the norm of its factor, and where it has a gradient.
+template <class Team>
+DANCE_HD void report(const Team& team, const Stack& stack, uint64_t index) {
+  const Tile tile = stack.tiles[index];
+  const uint32_t rows = stack.rows, length = stack.factor_length();
+  const float* factor = stack.local_factor + index * stack.factor_numel();
+  const float* used_rows = stack.used_rows + index * rows;
+  float* fields = stack.reports + tile.report_offset;
+
+  const float peak = larger(find_peak(team, factor, stack.directions(), length), kNegligible);
+  add_squares(team, factor, 1.0f / peak, stack.directions(), length, team.terms);
+  const float norm = peak * square_root(fold<Fold::sum>(team, length));
+  const float has_gradient = find_peak(team, used_rows, 1, rows);
+  if (team.first() == 0) {
+    fields[kNorm] = norm;
+    fields[kRanksWithGradient] = has_gradient;
+  }
+  if (tile.lifetimes == nullptr) return;
+  const uint32_t rows_per_word = kExactBits / stack.count_bits;
+  for (uint32_t word = team.first(); word * rows_per_word < rows; word += Team::kSize) {
+    uint32_t counts = 0;
+    for (uint32_t slot = 0; slot < rows_per_word; ++slot) {
+      const uint32_t row = word * rows_per_word + slot;
+      if (row < rows && used_rows[row] != 0.0f) counts |= 1u << (slot * stack.count_bits);
+    }
+    fields[kRowCounts + word] = static_cast<float>(counts);
+  }
+}
+
+// Renews the lifetimes of the rows that some rank has used, and shortens the others. Rows whose time is up get the
+// scale 0. Returns 1 if any row was unused.
+template <class Team>
+DANCE_HD float age_rows(const Team& team, const Stack& stack, const Tile& tile, float* scales) {
+  const float* words = stack.reports + tile.report_offset + kRowCounts;
+  const uint32_t rows_per_word = kExactBits / stack.count_bits, count_mask = (1u << stack.count_bits) - 1;
+  for (uint32_t row = team.first(); row < stack.rows; row += Team::kSize) {
+    const auto counts = static_cast<uint32_t>(smaller(larger(words[row / rows_per_word], 0.0f), 0x1p24f));
+    const bool is_used = (counts >> (row % rows_per_word * stack.count_bits) & count_mask) != 0;
+    const float lifetime = is_used ? kRowLifetime : tile.lifetimes[row];
+    if (lifetime == 0.0f) scales[row] = 0.0f;
+    tile.lifetimes[row] = larger(lifetime - 1.0f, 0.0f);
+    team.terms[row] = is_used ? 0.0f : 1.0f;
+  }
+  return fold<Fold::maximum>(team, stack.rows);
+}
+
+// Divides the mean factor by `code_size` and rounds it, and turns the local factor into this rank's part of that. The
+// parts of all ranks add up to the rounded mean. Positions with the scale 0 are cleared.
+template <class Team>
+DANCE_HD void round_factors(const Team& team, const Stack& stack, uint64_t index, float code_size) {
+  const uint32_t length = stack.factor_length();
+  const float* __restrict scales = stack.scales_of(index) + stack.first_factor_position();
+  const float inverse_size = 1.0f / code_size, share = stack.share;
+  const bool is_whole = stack.rank == 0;
+  for (uint64_t k = 0; k < stack.directions(); ++k) {
+    const uint64_t start = index * stack.factor_numel() + k * length;
+    float* __restrict mean = stack.mean_factor + start;
+    float* __restrict local = stack.local_factor + start;
+    const float* __restrict errors = stack.errors + start;
+    for (uint32_t i = team.first(); i < length; i += Team::kSize) {
+      const float exact = mean[i] * (scales[i] == 0.0f ? 0.0f : inverse_size);
+      const float code = is_whole ? exact : round_to_integer(exact);
+      local[i] = (local[i] - errors[i]) * inverse_size + (code - exact) * share;
+      mean[i] = code;
+    }
+  }
+}
+
+// Moves the powers of the side that was sent towards those of this step. `team.energies` are the balanced ones.
+template <class Team>
+DANCE_HD void update_powers(const Team& team, const Stack& stack, uint64_t index, float steps) {
+  const uint32_t length = stack.factor_length();
+  const float* scales = stack.scales_of(index) + stack.first_factor_position();
+  float* powers = stack.tiles[index].powers + stack.first_factor_position();
+  for (uint32_t i = team.first(); i < length; i += Team::kSize) team.terms[i] = scales[i] == 0.0f ? 0.0f : 1.0f;
+  const float num_live = fold<Fold::sum>(team, length);
+  for (uint32_t i = team.first(); i < length; i += Team::kSize) {
+    team.energies[i] *= powers[i] + kMinPower;
+    team.terms[i] = team.energies[i];
+  }
+  const float total = fold<Fold::sum>(team, length);
+  if (total < kNegligible) return;
+  const float inverse_mean = num_live / total;
+  const float rate = larger(kPowerRate, 2.0f / (steps + 6.0f));  // a plain average of the first steps
+  for (uint32_t i = team.first(); i < length; i += Team::kSize) {
+    powers[i] += (scales[i] == 0.0f ? 0.0f : rate) * (team.energies[i] * inverse_mean - powers[i]);
+  }
+}
+
+// Puts the mean factor in front of the earlier ones, of which a larger next rank keeps some.
+template <class Team>
+DANCE_HD void store_factor(const Team& team, const Stack& stack, uint64_t index) {
+  const Tile tile = stack.tiles[index];
+  const uint32_t length = stack.factor_length();
+  for (uint64_t k = stack.next_rank; k > stack.rank; --k) {
+    int8_t* __restrict codes = tile.factors + (k - 1) * tile.factor_stride + stack.first_factor_position();
+    const int8_t* __restrict newer_codes = codes - stack.rank * tile.factor_stride;
+    for (uint32_t i = team.first(); i < length; i += Team::kSize) codes[i] = newer_codes[i];
+  }
+  for (uint64_t k = 0; k < stack.rank; ++k) {
+    const float* __restrict mean = stack.mean_factor + index * stack.factor_numel() + k * length;
+    int8_t* __restrict codes = tile.factors + k * tile.factor_stride + stack.first_factor_position();
+    for (uint32_t i = team.first(); i < length; i += Team::kSize) {
+      codes[i] = static_cast<int8_t>(static_cast<int32_t>(mean[i]));
+    }
+  }
+}
+
+// Takes the results of the all-reduce: rounds the mean factor to 8 bits, learns from it, and writes the scales that
+// undo the balancing. A tile that is not finite becomes NaN, and one that no rank has used 0; both keep their state.
+template <class Team>
+DANCE_HD void accept(const Team& team, const Stack& stack, uint64_t index) {
+  const Tile tile = stack.tiles[index];
+  const History history = *tile.history;
+  const uint32_t rows = stack.rows, positions = rows + stack.columns, length = stack.factor_length();
+  const float* fields = stack.reports + tile.report_offset;
+  const float* mean = stack.mean_factor + index * stack.factor_numel();
+  float* scales = stack.scales_of(index);
+  const float norm_bound = fields[kNorm];  // the sum of the ranks' norms
+  if (!is_finite(norm_bound) || fields[kRanksWithGradient] == 0.0f) {
+    const float scale = is_finite(norm_bound) ? 0.0f : bits_float(kNanBits);
+    for (uint32_t row = team.first(); row < rows; row += Team::kSize) scales[row] = scale;
+    if (team.first() == 0) stack.verdicts[index] = {0.0f, 1.0f};
+    return;
+  }
+
+  const float has_unused_rows = tile.lifetimes == nullptr ? 0.0f : age_rows(team, stack, tile, scales);
+  const float code_size = larger(find_peak(team, mean, stack.directions(), length), kNegligible) / kMaxCode;
+  round_factors(team, stack, index, code_size);
+  add_squares(team, mean, 1.0f, stack.directions(), length, team.energies);
+  for (uint32_t i = team.first(); i < length; i += Team::kSize) team.terms[i] = team.energies[i];
+  const float code_norm = square_root(fold<Fold::sum>(team, length));
+
+  const float numel = static_cast<float>(stack.directions() * length);
+  const float unit = larger(unit_of(history) * (norm_bound / square_root(numel)), kNegligible);
+  const bool is_spike = history.usual_unit > 0.0f && unit > kSpikeGrowth * history.usual_unit;
+  if (!is_spike) {
+    update_powers(team, stack, index, history.steps);
+    store_factor(team, stack, index);
+  }
+  team.sync();
+  if (team.first() == 0) {
+    stack.verdicts[index] = {is_spike ? 0.0f : 1.0f, has_unused_rows};
+    if (is_spike) {
+      tile.history->usual_unit = kSpikeGrowth * history.usual_unit;
+    } else if (norm_bound > 0.0f) {
+      *tile.history = {unit, larger(unit, kUsualDecay * history.usual_unit), history.steps + 1.0f};
+    }
+  }
+
+  // A mean that exceeds the bound is noise from larger tiles in the same packet, as in the first step.
+  const float bounded_size = smaller(code_size, norm_bound / larger(code_norm, 1.0f));
+  const float row_factor = stack.rank == 0 ? bounded_size : bounded_size / (kMaxCode * kMaxCode);
+  for (uint32_t i = team.first(); i < positions; i += Team::kSize) {
+    scales[i] = scales[i] == 0.0f ? 0.0f : (i < rows ? row_factor : 1.0f) / scales[i];
+  }
+}
+
+template <class Team>
+DANCE_HD void run_on_tile(Pass pass, const Team& team, const Stack& stack, uint64_t index) {
+  if (pass == Pass::prepare) {
+    prepare(team, stack, index);
+  } else if (pass == Pass::orthonormalize) {
+    orthonormalize(team, stack, index);
+  } else if (pass == Pass::report) {
+    report(team, stack, index);
+  } else {
+    accept(team, stack, index);
+  }
+}
+
+}  // namespace dance::lowrank

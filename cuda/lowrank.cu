@@ -1,0 +1,61 @@
+// The teams that run the passes of csrc/lowrank on a GPU: a warp for each row of a tile, or a thread block for each
+// tile. Neighbouring threads take neighbouring elements, so all accesses to large arrays are coalesced.
+#include "cuda/check.h"
+#include "cuda/lowrank.h"
+#include "lowrank/row_passes.h"
+#include "lowrank/tile_passes.h"
+
+namespace dance::cuda {
+namespace {
+
+using lowrank::Pass;
+using lowrank::Stack;
+
+struct RowWarp {
+  static constexpr uint32_t kSize = 32;
+  static constexpr uint32_t kAllLanes = 0xffffffffu;
+
+  __device__ uint32_t first() const { return threadIdx.x % kSize; }
+  __device__ bool any(bool condition) const { return __ballot_sync(kAllLanes, condition) != 0; }
+};
+
+struct TileBlock {
+  static constexpr uint32_t kSize = 512;
+  float* terms;
+  float* energies;
+
+  __device__ uint32_t first() const { return threadIdx.x; }
+  __device__ void sync() const { __syncthreads(); }
+};
+
+constexpr uint32_t kRowsPerBlock = kThreads / RowWarp::kSize;
+
+__global__ void __launch_bounds__(kThreads) lowrank_rows(Pass pass, Stack stack, uint64_t num_rows) {
+  const uint64_t first = uint64_t{blockIdx.x} * kRowsPerBlock + threadIdx.x / RowWarp::kSize;
+  for (uint64_t row = first; row < num_rows; row += uint64_t{gridDim.x} * kRowsPerBlock) {
+    lowrank::run_on_row(pass, RowWarp{}, stack, row);
+  }
+}
+
+__global__ void __launch_bounds__(TileBlock::kSize) lowrank_tiles(Pass pass, Stack stack) {
+  __shared__ float terms[lowrank::kMaxSide];
+  __shared__ float energies[lowrank::kMaxSide];
+  for (uint64_t tile = blockIdx.x; tile < stack.num_tiles; tile += gridDim.x) {
+    lowrank::run_on_tile(pass, TileBlock{terms, energies}, stack, tile);
+  }
+}
+
+}  // namespace
+
+void run_lowrank(Pass pass, const Stack& stack, Device device) {
+  const DeviceGuard guard(device.ordinal);
+  const uint64_t num_items = lowrank::count_items(pass, stack);
+  if (lowrank::works_on_rows(pass)) {
+    const uint64_t num_blocks = (num_items + kRowsPerBlock - 1) / kRowsPerBlock;
+    launch("dance lowrank rows", lowrank_rows, {num_blocks, kThreads, stream_of(device)}, pass, stack, num_items);
+  } else {
+    launch("dance lowrank tiles", lowrank_tiles, {num_items, TileBlock::kSize, stream_of(device)}, pass, stack);
+  }
+}
+
+}  // namespace dance::cuda
