@@ -243,7 +243,7 @@ def _parse_value(text: str, option: Field[Any], value: str) -> int | float | str
     try:
         if option.type == "int":
             return int(value)
-        if option.type == "float":
+        if option.type in ("float", "float | None"):
             return float(value)
     except ValueError:
         expected = "an integer" if option.type == "int" else "a number"

@@ -1,6 +1,6 @@
 """Compressed gradients for DistributedDataParallel, with state by parameter name (docs/training.md).
 
-state = dance.ddp.attach(ddp_model, codec="auto")
+state = dance.ddp.attach(ddp_model, codec="lowrank", optimizer=optimizer)
 """
 
 from dance.errors import needed_by

@@ -21,15 +21,17 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from dance.codecs import DTYPES
-from dance.ddp.algorithm import Algorithm
+from dance.ddp.algorithm import Algorithm, warn_if_harmful
 from dance.ddp.buckets import Batch, Bucket, strides_in_bucket
 from dance.ddp.futures import run_after
+from dance.ddp.low_rank import announce_bucket, uses_low_rank
 from dance.ddp.parameters import find_ddp_module
 from dance.ddp.reduction import reduce_batch
 from dance.ddp.state import CompressionState
 from dance.distributed.bypass import bypass
 from dance.distributed.group import get_group_and_state
 from dance.distributed.settings_check import check_same, common_seed
+from dance.lowrank.look_ahead import LookAhead, Optimizers
 
 GradBucket: TypeAlias = dist.GradBucket  # type: ignore[attr-defined,name-defined,unused-ignore]
 _COMPRESSIBLE_DTYPES = tuple(getattr(torch, name) for name in DTYPES)
@@ -39,6 +41,7 @@ def attach(
     ddp: torch.nn.Module,
     codec: Algorithm = "auto",
     *,
+    optimizer: Optimizers | None = None,
     state: CompressionState | None = None,
     **options: Any,
 ) -> CompressionState:
@@ -49,7 +52,9 @@ def attach(
 
     Args:
         ddp: A DistributedDataParallel module, or a wrapper of one, such as the result of `torch.compile`.
-        codec: A codec, its string, a policy, "auto" or "powersgd:rank=4".
+        codec: "lowrank", "lowrank:bits=0.25", a codec or its string, a policy, "auto" or "powersgd:rank=4".
+        optimizer: The model's optimizer, or a list of them. Gradients are then taken a few updates ahead,
+            which makes up for the delay of error feedback. "lowrank" needs it.
         state: An existing state to continue with, instead of ``codec`` and ``options``. The model must have
             the same parameter names.
         **options: Arguments of `CompressionState`.
@@ -62,18 +67,25 @@ def attach(
 
     Example:
         >>> ddp = DistributedDataParallel(model)
-        >>> state = dance.ddp.attach(ddp, codec="int8", rules={"*.bias": "none"})
+        >>> state = dance.ddp.attach(ddp, codec="lowrank", optimizer=optimizer)
     """
     ddp = find_ddp_module(ddp)
     copied_state = _find_copied_state(ddp, codec)
     if getattr(ddp, "skip_all_reduce_unused_params", False):
         raise ValueError("attach: skip_all_reduce_unused_params hides the end of a step; leave it False")
     if state is None:
-        state = CompressionState(codec, **options)
+        state = CompressionState(codec, optimizer=optimizer, **options)
         if copied_state is not None:
             state.load_state_dict(copied_state.state_dict())
     elif options or codec != "auto":
         raise ValueError("attach: state has a codec and options of its own; pass no others, set state.codec")
+    elif optimizer is not None:
+        state.look_ahead = state.look_ahead or LookAhead("auto")
+        state.look_ahead.add_optimizers(optimizer)
+    if state.look_ahead is None:
+        warn_if_harmful(state.codec)
+    else:
+        state.look_ahead.check_parameters(ddp.parameters())
     try:
         state.check_loaded(ddp)  # raises if the state does not fit the model or its ranks
     except ValueError as error:
@@ -126,8 +138,10 @@ def _register_hook(ddp: DistributedDataParallel, state: CompressionState) -> Non
 def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.Tensor]:
     """Replaces the gradients in ``bucket`` by their mean over all ranks, in place.
 
-    It waits for other ranks only at the last bucket of a step with PowerSGD, and when a policy that learns
-    shares its measurements. If a gradient is not finite at any rank, it becomes NaN at all ranks, with
+    It waits for other ranks only at the last bucket of a step with "lowrank" or PowerSGD, and when a policy
+    that learns shares its measurements.
+
+    If a gradient is not finite at any rank, it becomes NaN at all ranks, with
     everything that was encoded together with it, so that every rank's GradScaler skips the step. Residuals
     stay finite. Sparse, float64 and complex gradients are reduced uncompressed.
 
@@ -141,6 +155,8 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
     parameters = bucket.parameters()
     description = _describe_bucket(state, bucket, parameters)
     _, group_state = get_group_and_state(state.module.group)
+    if uses_low_rank(state):
+        announce_bucket(state, bucket.buffer(), is_first=bucket.index() == 0)
     with group_state.use_side_stream(parameters[0].device):  # on a GPU, in the group's side stream
         # The first bucket begins the step. The parameter tells whether gradients are being accumulated.
         state.begin(parameters[0])
@@ -148,7 +164,10 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
             future = _reduce_uncompressed(state.module.group, bucket)
         else:
             future = _reduce_bucket(state, description, bucket.buffer())
-        if bucket.is_last():
+    if bucket.is_last():
+        if state.look_ahead is not None:
+            state.look_ahead.go_back()  # while that bucket travels
+        with group_state.use_side_stream(parameters[0].device):
             _finish_step(state)
     return future
 
@@ -174,6 +193,8 @@ def _finish_step(state: CompressionState) -> None:
         state.layout.release(futures)  # completes the futures of the held buckets once these are done
     if state.has_factors():
         state.factors.finish()
+    if uses_low_rank(state):
+        state.low_rank.finish_step()
     state.end_step()
 
 

@@ -17,6 +17,7 @@ from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.ddp.buckets import Bucket
 from dance.distributed.torch_internals import all_ddp_modules
+from dance.lowrank.budget import Budget
 from dance.policy import Policy
 
 _MAX_SAMPLED_PARAMS = 512  # parameters checked per step, which takes 0.1 ms
@@ -85,6 +86,7 @@ class ModuleRef:
         self._params: dict[int, weakref.ref[torch.Tensor]] = {}  # by id
         self._names: dict[int, str] = {}  # by id of the parameter
         self.sizes: dict[str, int] = {}  # elements, by name
+        self.budget = Budget([])  # by which "lowrank" divides its bits among the parameters
         self._buckets: dict[tuple[int, ...], Bucket] = {}  # by the ids of their parameters
 
     @property
@@ -105,13 +107,12 @@ class ModuleRef:
         self._params = {id(param): weakref.ref(param) for param in params.values()}
         self._names = {id(param): name for name, param in params.items()}
         self.sizes = {name: param.numel() for name, param in params.items()}
+        ignored_names = {name.replace(_COMPILED_PREFIX, "") for name in ddp.parameters_to_ignore}
+        sent_params = [param for name, param in params.items() if name not in ignored_names]
+        self.budget = Budget(param.shape for param in sent_params if param.requires_grad)
 
     def _get_ddp(self) -> DistributedDataParallel | None:
         return None if self._ddp is None else self._ddp()
-
-    def owns(self, module: object) -> bool:
-        """Returns whether the DDP module that this refers to is ``module``, or is in it."""
-        return self._get_ddp() is find_ddp_module(module)
 
     def has(self, parameters: Sequence[torch.Tensor]) -> bool:
         """Returns whether the module still exists and all ``parameters`` are its own."""
@@ -193,14 +194,21 @@ class Rules:
                 unused_patterns.append(pattern)
         return unused_patterns
 
+    def find(self, name: str) -> Codec | None:
+        """Returns the codec of the first pattern that matches ``name``, if any."""
+        for pattern, codec in self._patterns:
+            if fnmatchcase(name, pattern):
+                return codec
+        return None
+
     def choose(self, name: str, ndim: int, default: Codec | Policy) -> Codec | Policy:
         """Returns the codec of a parameter of ``ndim`` dimensions; ``default`` is a codec or a policy.
 
         1-D parameters (biases, norms) use bf16, unless the default codec sends at least as many bytes.
         """
-        for pattern, codec in self._patterns:
-            if fnmatchcase(name, pattern):
-                return codec
+        codec = self.find(name)
+        if codec is not None:
+            return codec
         if ndim > 1:
             return default
         vector_nbytes = _VECTOR_CODEC.packet_nbytes(_COMPARED_NUMEL)

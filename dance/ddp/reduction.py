@@ -1,4 +1,4 @@
-"""Averages a batch of gradients over all ranks, by compressed collectives or by PowerSGD.
+"""Averages a batch of gradients over all ranks, by compressed collectives, "lowrank" or PowerSGD.
 
 A `Batch` is usually one bucket of DDP. It is divided into parts, one per method: a codec, a policy that
 chooses a codec, or a role in PowerSGD. ``batch.take(part)`` returns a part's gradients, possibly as copies,
@@ -26,6 +26,7 @@ from dance.codecs import Codec
 from dance.ddp.algorithm import UNCOMPRESSED
 from dance.ddp.buckets import Batch, BucketPart
 from dance.ddp.futures import run_after
+from dance.ddp.low_rank import start_tiles, uses_low_rank
 from dance.ddp.overlap import submit_bucket
 from dance.ddp.powersgd import LowRank, Matrices
 from dance.ddp.powersgd_settings import PowerSGD
@@ -53,7 +54,7 @@ class _BesideFactors:
     """PowerSGD sends a gradient uncompressed, in the message of the left factors."""
 
 
-_LowRankMethod: TypeAlias = _AsFactors | _BesideFactors | Codec | Policy
+_PowerSgdMethod: TypeAlias = _AsFactors | _BesideFactors | Codec | Policy
 
 
 def reduce_batch(state: CompressionState, batch: Batch) -> Futures:
@@ -62,10 +63,26 @@ def reduce_batch(state: CompressionState, batch: Batch) -> Futures:
     if state.step < state.start_step or dist.get_world_size(state.module.group) == 1:
         parts = batch.bucket.parts("none", UNCOMPRESSED, lambda name, shape: UNCOMPRESSED)
     elif isinstance(state.codec, PowerSGD) and batch.nbytes >= state.min_bytes:
-        return _reduce_low_rank(state, batch, state.codec)
+        return _reduce_powersgd(state, batch, state.codec)
+    elif uses_low_rank(state) and batch.nbytes >= state.min_bytes:
+        return _reduce_low_rank(state, batch)
     else:
         parts = batch.bucket.parts("codec", state.codec, lambda name, shape: state.codec_of(name, len(shape)))
     return _reduce_encoded(state, batch, parts)
+
+
+def _reduce_low_rank(state: CompressionState, batch: Batch) -> Futures:
+    """Reduces parameters with a rule by its codec, and the others as the rate of this step demands."""
+    encoding = state.low_rank.encoding
+    plain_codec = encoding.choose_plain_codec(batch.get_grad(0).element_size())
+    parts = batch.bucket.parts("lowrank", encoding, lambda name, shape: state.find_rule(name) or plain_codec)
+    futures = _reduce_encoded(
+        state, batch, [cast(CodecPart, part) for part in parts if part.codec is not None]
+    )
+    tile_parts = [
+        part for part in parts if part.codec is None and any(shape.numel() for shape in part.shapes)
+    ]
+    return futures + [start_tiles(state, batch, part) for part in tile_parts]
 
 
 def _reduce_encoded(state: CompressionState, batch: Batch, parts: Sequence[CodecPart]) -> Futures:
@@ -119,9 +136,9 @@ def _start_all_reduce(
     return run_after([future], store_results, first_grad)
 
 
-def _choose_low_rank_method(
+def _choose_powersgd_method(
     state: CompressionState, settings: PowerSGD, name: str, shape: torch.Size
-) -> _LowRankMethod:
+) -> _PowerSgdMethod:
     """Returns how the gradient of a parameter is sent in a step with PowerSGD."""
     codec = state.codec_of(name, len(shape))
     if codec != UNCOMPRESSED:  # the user's rules give this parameter a codec of its own
@@ -134,9 +151,9 @@ def _choose_low_rank_method(
     return _AsFactors(rows=shape[0], group=name)
 
 
-def _reduce_low_rank(state: CompressionState, batch: Batch, settings: PowerSGD) -> Futures:
+def _reduce_powersgd(state: CompressionState, batch: Batch, settings: PowerSGD) -> Futures:
     """Reduces matrices by PowerSGD, vectors in the same messages, and parameters with a rule by its codec."""
-    parts = batch.bucket.parts("factors", settings, partial(_choose_low_rank_method, state, settings))
+    parts = batch.bucket.parts("factors", settings, partial(_choose_powersgd_method, state, settings))
     matrices = []
     dense_grads = []
     codec_parts = []
@@ -165,7 +182,7 @@ def _reduce_low_rank(state: CompressionState, batch: Batch, settings: PowerSGD) 
         for part, grads in parts_and_grads:
             batch.put_back(part, grads)
 
-    low_rank = _configure_low_rank(state, settings)
+    low_rank = _configure_powersgd(state, settings)
     future = low_rank.start(matrices, dense_grads)
 
     all_grads = [stack.gradient for stack in matrices] + dense_grads
@@ -175,7 +192,7 @@ def _reduce_low_rank(state: CompressionState, batch: Batch, settings: PowerSGD) 
     return futures
 
 
-def _configure_low_rank(state: CompressionState, settings: PowerSGD) -> LowRank:
+def _configure_powersgd(state: CompressionState, settings: PowerSGD) -> LowRank:
     """Returns the state's PowerSGD reducer with the present settings, which may change between steps."""
     low_rank = state.factors
     low_rank.settings = settings
@@ -185,7 +202,7 @@ def _configure_low_rank(state: CompressionState, settings: PowerSGD) -> LowRank:
     return low_rank
 
 
-def _add_old_residuals(state: CompressionState, batch: Batch, part: BucketPart[_LowRankMethod]) -> None:
+def _add_old_residuals(state: CompressionState, batch: Batch, part: BucketPart[_PowerSgdMethod]) -> None:
     """Adds residuals that another codec has left to gradients that are sent uncompressed.
 
     What a 16-bit gradient cannot hold stays in the residual, for the next step.

@@ -9,15 +9,25 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias, TypedDict, cast
 
+import torch
+
 from dance.base.snapshot import check_rank_and_world, reshard_snapshots, unwrap_snapshot
 from dance.codecs import feedback as error_feedback
 from dance.codecs.feedback_snapshot import FeedbackSnapshot
 from dance.ddp.powersgd import LowRankSnapshot
+from dance.lowrank.reducer import ReducerSnapshot
 
 RankStates: TypeAlias = Sequence[Mapping[str, Any]]  # the results of `state_dict` at all ranks, in order
 
 
-class RankSnapshot(TypedDict):
+class _OptionalEntries(TypedDict, total=False):
+    """Entries that only runs with these features have, in tuples like the policy."""
+
+    low_rank: tuple[ReducerSnapshot]
+    look_ahead: tuple[dict[str, torch.Tensor]]
+
+
+class RankSnapshot(_OptionalEntries):
     """The entries of `CompressionState.state_dict`.
 
     `wrap_snapshot` packs them for checkpoint libraries, and `unwrap_snapshot` unpacks them.

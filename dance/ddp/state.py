@@ -45,6 +45,9 @@ from dance.distributed.connections import link_stats
 from dance.distributed.hierarchy import GroupLike, parse_sites
 from dance.distributed.settings_check import describe_codec
 from dance.distributed.totals import Totals
+from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
+from dance.lowrank.reducer import Reducer
+from dance.lowrank.settings import LowRankCodec
 from dance.policy import Auto, Policy
 
 
@@ -55,14 +58,19 @@ class CompressionState(HasRankState):
     world size. A copy or pickle of a state is a snapshot that is not attached to a module.
 
     Args:
-        codec: The codec, policy or `PowerSGD` of parameters without a rule. It may be changed between steps.
+        codec: The codec, policy, "lowrank" or `PowerSGD` of parameters without a rule. It may be changed
+            between steps.
+        optimizer: The model's optimizer, or a list of them. Gradients are then taken a few updates ahead,
+            which makes up for the delay of error feedback. "lowrank" needs it.
+        look_ahead: That number of updates; 0 turns it off. By default it follows the optimizer's momentum.
         rules: Codecs by pattern of parameter names; the first match wins, and a pattern without one warns.
             Vectors without a rule use bf16, unless ``codec`` sends as many bytes.
         start_step: Number of initial steps that are not compressed.
         min_bytes: Smaller buckets are not compressed.
         feedback: Whether to use error feedback. None: for codecs with bounded residuals.
         seed: Seed of the run, for stochastic codecs.
-        undo: False saves 4 bytes per parameter, but `forget_step` then drops all residuals.
+        undo: False saves 4 bytes per parameter, but `forget_step` then drops all residuals. "lowrank"
+            always works that way.
         residual_dtype: "bfloat16" halves the memory of residuals. It suits dense codecs, but not PowerSGD.
         hierarchical: Reduce exactly within each site, and compress only between sites.
         group: The sites, one in each row, as a 2-D `DeviceMesh` or as lists of the module's ranks. By default
@@ -85,7 +93,11 @@ class CompressionState(HasRankState):
         residual_dtype: str = "float32",
         hierarchical: bool = True,
         group: GroupLike = None,
+        optimizer: Optimizers | None = None,
+        look_ahead: Length | None = None,
     ) -> None:
+        self.look_ahead = make_look_ahead(optimizer, look_ahead)
+        self.low_rank = Reducer()
         self.hierarchical = hierarchical
         self.sites = parse_sites(group)
         if group is not None and self.sites is None:
@@ -122,7 +134,7 @@ class CompressionState(HasRankState):
 
     def settings(self) -> dict[str, str]:
         """Returns the settings that must be equal at all ranks, as texts."""
-        codec = str(self._codec) if isinstance(self._codec, PowerSGD) else self._codec
+        codec = str(self._codec) if isinstance(self._codec, (PowerSGD, LowRankCodec)) else self._codec
         return {
             "codec": describe_codec(codec),
             "start_step": str(self.start_step),
@@ -130,10 +142,11 @@ class CompressionState(HasRankState):
             "hierarchical": str(self.hierarchical),
             "group": str(self.sites),
             "rules": str(self._rules),
+            "look_ahead": str(0 if self.look_ahead is None else self.look_ahead.length),
         }
 
     def __repr__(self) -> str:
-        codec = str(self._codec) if isinstance(self._codec, (Codec, PowerSGD)) else self._codec
+        codec = str(self._codec) if isinstance(self._codec, (Codec, PowerSGD, LowRankCodec)) else self._codec
         return f"CompressionState({codec!r}; {self.step} steps)"
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -150,6 +163,8 @@ class CompressionState(HasRankState):
             "hierarchical": self.hierarchical,
             "group": self.sites,
         }
+        if self.look_ahead is not None:  # the copy follows no optimizer until it is attached
+            options |= {"optimizer": (), "look_ahead": self.look_ahead.length}
         snapshot = unpack_snapshot(self.state_dict())
         # The residuals go to the CPU, because a copy of a model for weight averaging never uses them.
         feedback_snapshot = snapshot["residuals"]
@@ -181,11 +196,19 @@ class CompressionState(HasRankState):
         elif isinstance(codec, str):
             algorithm = parse_algorithm(codec)
         check_algorithm(algorithm, self._feedback, self.residuals.residual_dtype)
+        if isinstance(algorithm, LowRankCodec):
+            require_look_ahead(self.look_ahead, algorithm)
+            self.residuals.undo = False  # it needs no copy to skip a step that is not finite
         self._codec = algorithm
 
+    def find_rule(self, name: str) -> Codec | None:
+        """Returns the codec that ``rules`` give a parameter, if any."""
+        return self._rules.find(name)
+
     def codec_of(self, name: str, ndim: int) -> Codec | Policy:
-        """Returns the codec or policy of a parameter; with PowerSGD, for the case that it is not factored."""
-        default: Codec | Policy = UNCOMPRESSED if isinstance(self.codec, PowerSGD) else self.codec
+        """Returns the codec or policy of a parameter that is not sent as factors."""
+        sends_factors = isinstance(self.codec, (PowerSGD, LowRankCodec))
+        default: Codec | Policy = UNCOMPRESSED if sends_factors else self.codec
         if hasattr(default, "for_tensor"):
             default, has_rule = default.for_tensor(name)
             if has_rule:  # the rules of a `PerLayer` policy come first
@@ -205,6 +228,8 @@ class CompressionState(HasRankState):
         self._unchecked_origin = None
         self.is_copy = False
         self.module.bind(ddp)
+        if self.look_ahead is not None:
+            self.look_ahead.bind(ddp, ddp.module, named_parameters(ddp))
         self._reorder_old_residuals(named_parameters(ddp))
         for pattern in self._rules.find_unused(self.module.sizes):
             example_name = next(iter(self.module.sizes), "")
@@ -222,7 +247,9 @@ class CompressionState(HasRankState):
         for call in self.calls:
             with suppress(RuntimeError):  # that error, or a consequence
                 call.wait()
-        self.forget_step()
+        self.low_rank.abandon_step()
+        if not isinstance(self._codec, LowRankCodec):  # its residuals change only when a bucket completes
+            self.forget_step()
         self.factors.abandon()
         self.layout.abandon()
         self._in_step = False
@@ -323,6 +350,11 @@ class CompressionState(HasRankState):
     def count(self, work: Work) -> None:
         """Adds the statistics of a completed collective; may be called on any thread."""
         self._nonfinite.add(work.stats())
+        self.low_rank.rate.add_call(work.stats())
+        self.count_traffic(work)
+
+    def count_traffic(self, work: Work) -> None:
+        """Like `count`, for a collective whose caller deals with non-finite gradients."""
         self._totals.add(work.stats(), failed=work.exception() is not None)
 
     def end_step(self) -> None:
@@ -344,15 +376,23 @@ class CompressionState(HasRankState):
         self._totals.add(call, failed=False)
 
     def stats(self) -> dict[str, Any]:
-        """Returns the totals of this rank, as `dance.distributed.stats` does, and the number of steps."""
+        """Returns the totals of this rank, as `dance.distributed.stats` does, and the number of steps.
+
+        With "lowrank", ``bits`` is the present number of bits per parameter.
+        """
         totals = {"steps": self.step, **self._totals.read()}
         for name, value in self.factors.stats().items():
             totals[name] += value
+        if isinstance(self._codec, LowRankCodec):
+            totals["bits"] = self._codec.bits or self.low_rank.rate.bits
         return totals | link_stats(group=None)  # rate, round trip and loss of the links to other machines
 
     def rescale(self, factor: float) -> None:
         """Multiplies all residuals by ``factor``, for a loss scale that has changed (torch.amp)."""
         self._forget_nonfinite_step()
+        if factor == 1.0 and isinstance(self._codec, LowRankCodec):
+            return
+        self.low_rank.rescale(factor)
         snapshot = self.residuals.state_dict()
         for residual in snapshot["residuals"].values():
             residual.mul_(factor)
@@ -378,6 +418,9 @@ class CompressionState(HasRankState):
             "layout": self.layout.buckets,
             "policy": policy_state,
         }
+        if self.look_ahead is not None:
+            snapshot["low_rank"] = (self.low_rank.state_dict(),)
+            snapshot["look_ahead"] = (self.look_ahead.state_dict(),)
         return wrap_snapshot(dict(snapshot))  # packed for torch.distributed.checkpoint
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -407,6 +450,10 @@ class CompressionState(HasRankState):
         self.factors.load_state_dict(snapshot["factors"])
         self.residuals.begin_step()  # `forget_step` must not go back before the snapshot
         self.factors.begin_step()
+        self.low_rank = Reducer(*snapshot.get("low_rank", ()))
+        if self.look_ahead is not None:
+            [offsets] = snapshot.get("look_ahead", ({},))
+            self.look_ahead.load_state_dict(offsets)
 
         policy_state = snapshot["policy"]
         if policy_state is not None and hasattr(self._codec, "load_state_dict"):

@@ -33,8 +33,12 @@ from dance.distributed.direct import torch_all_gather, torch_reduce_scatter
 from dance.distributed.request import MIN_BYTES
 from dance.distributed.settings_check import check_same, common_seed, describe_codec
 from dance.errors import UnavailableError
+from dance.fsdp.low_rank import describe_shards, make_budget, make_peers
 from dance.fsdp.message import GradientMessage, find_gradient_messages
 from dance.fsdp.replicas import ReplicaGroup, get_replica_group
+from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
+from dance.lowrank.reducer import Reducer
+from dance.lowrank.settings import LowRankCodec, is_low_rank
 
 # Results of attach, by id of the FSDP module. Each keeps its modules alive, so that no id is reused.
 _COMPRESSIONS: WeakValueDictionary[int, Compression] = WeakValueDictionary()
@@ -51,12 +55,14 @@ def attach(
     seed: int = 0,
     undo: bool = True,
     hierarchical: bool = True,
+    optimizer: Optimizers | None = None,
+    look_ahead: Length | None = None,
 ) -> Compression:
     """Compresses the communication of FSDP2 modules. All ranks call it, after ``fully_shard``.
 
     Args:
         module: The model.
-        codec: A codec, its string, a policy or "auto", for the gradients.
+        codec: A codec, its string, a policy or "auto", for the gradients; under HSDP also "lowrank".
         feedback: Use error feedback. Residuals are float32, and sharded only on a replicated mesh.
         gather_codec: A dense codec or a policy for all-gathered weights; None leaves them uncompressed. The
             shards that the optimizer updates stay exact.
@@ -66,6 +72,7 @@ def attach(
         hierarchical: Reduce gradients exactly within each site, and compress them between sites: the replicas
             of a 2-D mesh (HSDP), or else the machines of torchrun. With False the reduce-scatter is
             compressed on all links, and the all-reduce between replicas is not.
+        optimizer, look_ahead: As for `dance.ddp.CompressionState`.
 
     Returns:
         The state, for statistics and checkpoints.
@@ -92,13 +99,22 @@ def attach(
             f"fsdp: {gather_codec} leaves out most of the weights; pass a dense gather_codec such as int8"
         )
     compression = Compression(
-        module, codec, feedback=feedback, min_bytes=min_bytes, seed=seed, undo=undo, hierarchical=hierarchical
+        module,
+        codec,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        undo=undo,
+        hierarchical=hierarchical,
+        optimizer=optimizer,
+        look_ahead=look_ahead,
     )
     settings = {
-        "codec": describe_codec(compression.codec),
+        "codec": describe_codec(str(codec) if is_low_rank(codec) else compression.codec),
         "gather_codec": None if gather_codec is None else describe_codec(gather_codec),
         "min_bytes": min_bytes,
         "hierarchical": hierarchical,
+        "look_ahead": 0 if compression.look_ahead is None else compression.look_ahead.length,
     }
     first_message = compression.messages[0]
     device = _get_mesh_device(module)
@@ -113,7 +129,18 @@ def attach(
             fsdp_module.set_custom_reduce_scatter(_ReduceScatter(compression, message))
             if gather_codec is not None:
                 fsdp_module.set_custom_all_gather(_AllGather(compression, gather_codec))
+    if compression.look_ahead is not None:
+        compression.look_ahead.bind(module, module, _name_sharded_parameters(compression.messages))
     return compression
+
+
+def _name_sharded_parameters(messages: Sequence[GradientMessage]) -> dict[str, torch.Tensor]:
+    """Returns the parameters that optimizers update; a module may be holding gathered ones instead."""
+    params = {}
+    for message in messages:
+        for param, fsdp_param in zip(message.parameters, message.fsdp_params, strict=True):
+            params[param.name] = fsdp_param.sharded_param
+    return params
 
 
 def _get_mesh_device(module: torch.nn.Module) -> torch.device:
@@ -145,9 +172,17 @@ class Compression(HasRankState):
         seed: int,
         undo: bool = True,
         hierarchical: bool = True,
+        optimizer: Optimizers | None = None,
+        look_ahead: Length | None = None,
     ) -> None:
+        if is_low_rank(codec):
+            codec = LowRankCodec.parse(str(codec))
+        self.look_ahead = make_look_ahead(optimizer, look_ahead)
+        self.low_rank = Reducer()
+        self._is_in_backward = False  # between the first message of a backward pass and its end
         self.codec = to_codec(codec) if isinstance(codec, str) and codec != "auto" else codec
         self.messages = find_gradient_messages(module)
+        self._budget = make_budget(self.messages)
         self.attached = True
         module_ids = []
         for message in self.messages:
@@ -174,7 +209,24 @@ class Compression(HasRankState):
         self._nonfinite_calls = NonFiniteCalls()  # true if one of them had NaN or infinity, at any rank
         self.bytes_sent = {"gradients": 0, "parameters": 0}
         self.raw_bytes = {"gradients": 0, "parameters": 0}
+        if is_low_rank(codec):
+            self._prepare_low_rank()
+        if self.look_ahead is not None:
+            self.look_ahead.check_parameters(_name_sharded_parameters(self.messages).values())
         _COMPRESSIONS.update(dict.fromkeys(module_ids, self))
+
+    def _prepare_low_rank(self) -> None:
+        """Raises ValueError unless the mesh and the options suit the codec "lowrank"."""
+        if len(self.replicas) < len(self.messages):
+            raise ValueError(
+                "fsdp: 'lowrank' works between the replicas of HSDP; shard the model on a 2-D mesh with a "
+                "replica at each site and leave hierarchical on, or pass a codec such as 'int8'"
+            )
+        if self.feedback is None:
+            raise ValueError("fsdp: 'lowrank' does not converge without feedback; pass feedback=True")
+        require_look_ahead(self.look_ahead, self.codec)
+        self.codec = LowRankCodec.parse(str(self.codec))
+        self.feedback.undo = False  # it needs no copy to skip a step that is not finite
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -191,6 +243,8 @@ class Compression(HasRankState):
         if self.attached:
             for group in self.replicas.values():
                 group.remove()
+            if self.look_ahead is not None:
+                self.look_ahead.unbind()
         self.attached = False
 
     def options(self) -> dict[str, Any]:
@@ -204,9 +258,10 @@ class Compression(HasRankState):
 
     def reduce(self, message: GradientMessage, call: Callable[..., Any], result: torch.Tensor) -> dist.Work:
         """Starts ``call``, a collective that reduces the gradients of ``message`` into ``result``."""
-        work = call(
-            codec=self.codec, feedback=self.feedback, key=message.key, nonfinite="zero", **self.options()
-        )
+        codec = self.codec
+        if is_low_rank(codec):
+            codec = self.low_rank.encoding.choose_plain_codec(result.element_size()) or "none"
+        work = call(codec=codec, feedback=self.feedback, key=message.key, nonfinite="zero", **self.options())
         return _CompressedWork(self, "gradients", work, result)
 
     def _sum_between_replicas(
@@ -214,16 +269,44 @@ class Compression(HasRankState):
     ) -> None:
         """All-reduces this rank's shard of a message in place, compressed."""
         self.check(message, shard.numel() * message.world)
-        work = self.reduce(message, partial(dd.all_reduce, shard, group=group), shard)
-        work.wait()
+        if is_low_rank(self.codec) and not self.low_rank.encoding.is_plain and shard.nbytes >= self.min_bytes:
+            assert self.feedback is not None
+            peers = make_peers(group, self.seed, partial(self._count_bytes, "gradients"))
+            gradients = describe_shards(message, shard, self.feedback, self._budget)
+            self.low_rank.start(gradients, peers, weight=1.0)
+            self.low_rank.wait()
+        else:
+            self.reduce(message, partial(dd.all_reduce, shard, group=group), shard).wait()
+
+    def _follow_backward_pass(self, message: GradientMessage) -> None:
+        """Begins a step of "lowrank" and of the look-ahead, which ends together with the backward pass."""
+        if is_low_rank(self.codec):
+            self._prepare_low_rank()  # the codec may have been set since the last step
+            peers = make_peers(
+                self.replicas[message.key].group, self.seed, partial(self._count_bytes, "gradients")
+            )
+            self.low_rank.begin_step(self.codec, peers, message.param_group.device)
+        if self.look_ahead is not None:
+            self._is_in_backward = True
+            torch.autograd.Variable._execution_engine.queue_callback(self._end_backward_pass)
+
+    def _end_backward_pass(self) -> None:
+        assert self.look_ahead is not None
+        self._is_in_backward = False
+        self.look_ahead.go_back()
+        if is_low_rank(self.codec):
+            self.low_rank.finish_step()
 
     def count(self, kind: str, work: dd.Work) -> None:
         """Adds the statistics of a completed collective; ``kind`` is "gradients" or "parameters"."""
-        stats = work.stats()
-        self.bytes_sent[kind] += stats.bytes_sent
-        self.raw_bytes[kind] += stats.raw_bytes
+        self._count_bytes(kind, work)
         if kind == "gradients" and self.feedback is not None:
-            self._nonfinite_calls.add(stats)
+            self._nonfinite_calls.add(work.stats())
+            self.low_rank.rate.add_call(work.stats())
+
+    def _count_bytes(self, kind: str, work: dd.Work) -> None:
+        self.bytes_sent[kind] += work.stats().bytes_sent
+        self.raw_bytes[kind] += work.stats().raw_bytes
 
     def forget_step(self, applied: float = 0.0) -> None:
         """Restores the residuals from before the last step (`dance.ddp.CompressionState.forget_step`)."""
@@ -233,6 +316,7 @@ class Compression(HasRankState):
 
     def rescale(self, factor: float) -> None:
         """Multiplies all residuals by ``factor``, for a loss scale that has changed (torch.amp)."""
+        self.low_rank.rescale(factor)
         if self.feedback is not None:
             if self._nonfinite_calls:
                 self.forget_step()
@@ -246,6 +330,8 @@ class Compression(HasRankState):
 
         Raises ValueError unless FSDP's tensor of ``numel`` elements has the gradients of all its parameters.
         """
+        if not self._is_in_backward:
+            self._follow_backward_pass(message)
         if self.feedback is None:
             return
         if numel != message.numel:
@@ -294,6 +380,12 @@ class Compression(HasRankState):
             if message.key in self.replicas:
                 residual = self.replicas[message.key].unshard_residual(residual)
             residuals.update(message.split(residual))
+        if self.look_ahead is not None:  # a tuple keeps checkpoint libraries from flattening it
+            state["shards"] = (
+                self._describe_mesh(),
+                self.low_rank.state_dict(),
+                self.look_ahead.state_dict(),
+            )
         # "owed" lists the residuals, so that loading notices if a checkpoint format has dropped any.
         return wrap_snapshot({**state, "residuals": residuals, "steps": steps, "owed": tuple(residuals)})
 
@@ -328,6 +420,16 @@ class Compression(HasRankState):
         self.feedback.load_state_dict({**state, "residuals": local_residuals, "steps": steps, "owed": ()})
         for key, group in self.replicas.items():
             group.keep_foreign_rows(residuals.get(key))
+
+        # Bases and offsets belong to a shard. On another mesh they start anew, which takes a few steps.
+        mesh, low_rank, offsets = state.get("shards", (None, None, {}))
+        has_same_mesh = mesh == self._describe_mesh()
+        self.low_rank = Reducer(low_rank if has_same_mesh else None)
+        if self.look_ahead is not None:
+            self.look_ahead.load_state_dict(offsets if has_same_mesh else {})
+
+    def _describe_mesh(self) -> str:
+        return str(self.messages[0].param_group.mesh_info.mesh.mesh.tolist())
 
     def _join_residuals(self, param_residuals: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Turns residuals by parameter into residuals by message. Raises ValueError if they do not fit."""

@@ -13,11 +13,12 @@ from dance.ddp import CompressionState
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.arguments import as_codec, check_arguments, check_extra_steps
 from dance.local_sgd.limits import Limits
+from dance.lowrank.settings import is_low_rank
 
 
 def _list_options(function: Callable[..., object]) -> set[str]:
     """Returns the names of the options of a class or function that compresses a model."""
-    return inspect.signature(function).parameters.keys() - {"parameters", "module"}
+    return inspect.signature(function).parameters.keys() - {"parameters", "module", "optimizer"}
 
 
 def check_options(codec: object, every: object, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -30,8 +31,12 @@ def check_options(codec: object, every: object, options: Mapping[str, Any]) -> d
     if codec is not None:
         kwargs["codec"] = codec
     if every is None:
-        hook_names = kwargs.keys() & _list_options(CompressionState)
+        if is_low_rank(codec) or kwargs.get("look_ahead") is not None:
+            kwargs["optimizer"] = ()  # the run adds the trainer's, once they exist
+        hook_names = kwargs.keys() & {"optimizer", *_list_options(CompressionState)}
         CompressionState(**{name: kwargs[name] for name in hook_names})  # its constructor checks them
+    elif is_low_rank(codec):
+        raise ValueError(f"attach: the codec {codec!r} sends gradients in every step; leave every out")
     else:
         kwargs["every"] = every
         _check_local_sgd_values(kwargs)
@@ -46,7 +51,9 @@ def _check_names(names: Iterable[str], *, is_local: bool) -> None:
     for name in names:
         if name in valid_names:
             continue
-        if name in local_names:
+        if name == "optimizer":
+            remedy = "the trainer's optimizers are found by themselves, and look_ahead='auto' uses them"
+        elif name in local_names:
             remedy = "it needs every=..."
         elif name in gradient_names:
             remedy = "it is for gradients, so leave every out"
@@ -76,7 +83,7 @@ def check_gradient_options(options: Mapping[str, object], *, sharded: bool) -> N
     valid_names = _list_options(dance.fsdp.attach if sharded else CompressionState)
     wrapper = "FSDP" if sharded else "DDP"
     for name in options:
-        if name not in valid_names:
+        if name not in valid_names and name != "optimizer":
             raise ValueError(
                 f"attach: the option {name!r} is not for a model under {wrapper}; there are "
                 f"{', '.join(sorted(valid_names))}"

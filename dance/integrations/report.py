@@ -18,6 +18,7 @@ from dance.fsdp import Compression
 from dance.integrations.patching import warn
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.overheads import NEGLIGIBLE_NBYTES
+from dance.lowrank.settings import LowRankCodec
 
 State = LocalSGD | CompressionState | Compression  # of local SGD, DDP and FSDP
 
@@ -29,6 +30,7 @@ _LOGGED_FIGURES = (
     "ddp_bytes",
     "wait_s",
     "codec",
+    "bits",
     "link_mbps",
     "link_is_lower_bound",
     "round_trip_s",
@@ -89,6 +91,9 @@ def collect_figures(state: State) -> dict[str, Any]:
         figures = state.stats()
     else:
         figures = {"codec": describe_codec(state.codec), **link_stats(group=None)}
+        if isinstance(state.codec, LowRankCodec):
+            figures["codec"] = str(state.codec)
+            figures["bits"] = state.codec.bits or state.low_rank.rate.bits
         if isinstance(state, Compression):
             figures["bytes_sent"] = int(sum(state.bytes_sent.values()))
             figures["ddp_bytes"] = int(sum(state.raw_bytes.values()))

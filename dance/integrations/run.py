@@ -73,6 +73,7 @@ class Run(Attachment):
         self.has_extra_steps = bool(options.get("extra_steps"))
         self.notices = report.Notices(at_every_rank=self.members is not None)
         self.averaging = Averaging(self.gather, self.notices, self.restart_watch)
+        self._optimizers: list[torch.optim.Optimizer] = []  # for the look-ahead
         self._loss_scale: float | None = None
         self._store_prefix = ""
         self._interruptions: Interruptions | None = None
@@ -111,6 +112,8 @@ class Run(Attachment):
             num_ranks = len(state.nodes)
         else:
             state = self._compress_gradients(model)
+            if state.look_ahead is not None:
+                state.look_ahead.add_optimizers(self._optimizers)
             num_ranks = dist.get_world_size()
         self.states.append(state)
         self.models.append(model)
@@ -147,7 +150,9 @@ class Run(Attachment):
         self.averaging.models[local] = model
         return local
 
-    def _compress_gradients(self, model: torch.nn.Module) -> report.State:
+    def _compress_gradients(
+        self, model: torch.nn.Module
+    ) -> dance.ddp.CompressionState | dance.fsdp.Compression:
         """Attaches compression to a model under FSDP2 or DDP, and returns its state.
 
         The adapters turn DDP's initial broadcast off, so the tensors that differ are copied from rank 0 here.
@@ -188,11 +193,15 @@ class Run(Attachment):
             raise ValueError(f"attach: {fault}")
 
     def add_optimizer(self, optimizer: torch.optim.Optimizer, after_eval: Callable[[], object]) -> None:
-        """Gives local SGD an inner optimizer, for the present models and later ones.
+        """Gives an optimizer to local SGD or the look-ahead, for the present models and later ones.
 
         Calls ``after_eval`` when ``optimizer.eval()`` has moved the weights, as schedule-free optimizers do.
         """
         self.check_optimizer(optimizer)
+        if "optimizer" in self._options:
+            self._optimizers.append(optimizer)
+            for state in self.states:
+                state.look_ahead.add_optimizers(optimizer)
         if not self.is_local:
             return
         self.averaging.optimizers.append(optimizer)
@@ -222,6 +231,7 @@ class Run(Attachment):
                 state.detach()
         self.states = []
         self.models = []
+        self._optimizers = []
         self.averaging.clear()
         self._setup_nbytes = 0
         self._resumed_nbytes = 0

@@ -87,6 +87,11 @@ def test_ties_and_overflows_give_the_bits_of_the_reference() -> None:
     assert ran.returncode == 0, ran.stderr
 
 
+def test_the_passes_of_lowrank_give_the_bits_of_the_cpu() -> None:
+    ran = run_on_gpu("lowrank")
+    assert ran.returncode == 0, ran.stderr
+
+
 def test_recommended_codecs_are_cheap_and_their_sums_take_one_launch() -> None:
     build.core()  # or skips
     counts = {(count.subject, count.quantity): count.value for count in kernels.measure()}

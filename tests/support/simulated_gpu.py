@@ -361,7 +361,17 @@ def _replace_kernels() -> None:
             _launch("mix", device, stream, [(neighbours, size), (reference, size)], [(x, size)])
         core.mix(*given[:6], -1, 0)
 
+    def lowrank_pass(kernel: int, numbers: Any, addresses: Any, device: int, stream: int) -> None:
+        if device >= 0:
+            table, *arrays = addresses
+            fields = (ctypes.c_uint64 * (9 * numbers[0])).from_address(table)
+            arrays += fields[2::9] + fields[3::9]  # the residual and the history of each tile
+            _launch("lowrank", device, stream, [(table, 8)], [(array, 2) for array in arrays if array])
+        core.lowrank_pass(kernel, numbers, addresses, -1, 0)
+
     native: Any = _native
+    core.lowrank_pass = native.lowrank_pass
+    native.lowrank_pass = lowrank_pass
     there = {"cuda_available": lambda: True, "cuda_built": lambda: True, "cuda_problem": lambda: ""}
     there["cuda_launch_problem"] = lambda: ""
     native._core = SimpleNamespace(**{**vars(native._core), **there})  # for dance.info

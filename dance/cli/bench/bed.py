@@ -8,14 +8,17 @@ from __future__ import annotations
 
 from copy import copy
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 import dance
-from dance.cli.bench.config import SUMS, Case
+from dance.cli.bench.config import STEP, SUMS, Case
 from dance.cli.roofline import REDUCED, Machine, TimedCall, element_nbytes
 from dance.codecs import SPARSE
+
+if TYPE_CHECKING:
+    from dance.cli.bench.low_rank import LowRankStep
 
 _SECTOR_NBYTES = 32  # the least that a GPU reads from its memory
 
@@ -43,12 +46,14 @@ class Bed:
         self.target = machine.array(other, dtype)
         self.arrays_nbytes = 2 * self.input_nbytes + 2 * other.nbytes
         self._packets_by_codec: dict[str, list[Any]] = {}
+        self._low_rank_steps: dict[str, LowRankStep] = {}
         self._buffers: dict[tuple[int, int], Any] = {}
 
     def twin(self, *, own_arrays: bool) -> Bed:
         """Returns a bed on a GPU with the same values, its own packets, and its own or the same arrays."""
         twin = copy(self)
         twin._packets_by_codec = {}
+        twin._low_rank_steps = {}
         twin._buffers = {}
         if own_arrays:
             twin.x = self.x.clone()
@@ -91,7 +96,9 @@ class Bed:
         """Returns arrays as large as those that the case only reads, and as those that it writes."""
         if case.operation == "mix":
             return [self.x, self._get_buffer(self.input_nbytes)], [self.target]
-        packet_nbytes = self.packets(case.codec, 1)[0].nbytes
+        if case.operation == STEP:
+            return [self.x], [self.state, self.target]
+        packet_nbytes = self.packet_nbytes(case)
         if case.operation in SUMS:
             peer_packets = [self._get_buffer(packet_nbytes, peer) for peer in range(1, REDUCED)]
             total = self._get_buffer(packet_nbytes) if case.operation == "reduce" else self.target
@@ -113,6 +120,9 @@ class Bed:
         """Returns the case's operation, which has run once and uses the same memory in every call."""
         if case.operation == "mix":
             work = self._prepare_mix()
+        elif case.operation == STEP:
+            step = self._get_low_rank_step(case.codec)
+            work = TimedCall(call=partial(step.run_with_threads, dance.info()["threads"]), before=step.reset)
         elif case.operation in SUMS:
             work = self._prepare_sum(case)
         elif case.operation.startswith("decode"):
@@ -151,6 +161,18 @@ class Bed:
         codec = dance.codec(case.codec)
         total = dance.reduce(shares, codec=codec, nonfinite="zero")
         return TimedCall(call=lambda: dance.reduce(shares, codec=codec, nonfinite="zero", out=total))
+
+    def _get_low_rank_step(self, codec: str) -> LowRankStep:
+        from dance.cli.bench.low_rank import LowRankStep  # it needs torch
+
+        if codec not in self._low_rank_steps:
+            self._low_rank_steps[codec] = LowRankStep(codec, self.x)
+        return self._low_rank_steps[codec]
+
+    def packet_nbytes(self, case: Case) -> int:
+        if case.operation == STEP:
+            return self._get_low_rank_step(case.codec).packet_nbytes
+        return int(self.packets(case.codec, 1)[0].nbytes)
 
     def packets(self, codec: str, count: int) -> list[Any]:
         """Returns packets of the input with different seeds."""

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from importlib.util import find_spec
 from typing import Literal
 
 import dance
 from dance.cli.roofline import element_nbytes
 from dance.codecs import CODECS, Codec
+from dance.lowrank.settings import LowRankCodec, is_low_rank
 
 SUMS = ("reduce", "reduce_scatter")
 OPERATIONS = ("encode", "encode_feedback", "encode_difference", "decode", "decode_add", *SUMS, "mix")
+STEP = "step"  # the only operation of "lowrank"
 _UNITS = {"Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30}
 # Codecs that have no default for an option: on Gaussian data this sends about 1 % of the elements.
 _EXAMPLES = {"threshold": "threshold:value=2.5758"}
@@ -21,7 +24,8 @@ class BenchConfig:
     """The flags of `dance bench`."""
 
     codec: tuple[str, ...] = ()
-    """Codecs, for example int8 sign:block=64 topk:ratio=0.01; none given: every codec with its defaults."""
+    """Codecs, for example int8 sign:block=64 topk:ratio=0.01; none given: every codec with its defaults.
+    lowrank needs torch, and has one operation: a whole step on a square matrix."""
     operation: tuple[str, ...] = OPERATIONS
     """Operations: encode, encode_feedback, encode_difference, decode, decode_add, reduce (the sum of three
     packets and an uncompressed one, encoded again; GB/s are those of one array), reduce_scatter (the same sum
@@ -67,12 +71,16 @@ def cases(config: BenchConfig) -> list[Case]:
         codec_texts = list(default_codecs())
         if config.device == "cpu":
             codec_texts.append("lossless")
-    codecs = [str(codec_of(text)) for text in codec_texts]
+        if config.operation == OPERATIONS and find_spec("torch") is not None:
+            codec_texts.append("lowrank:bits=0.25")
+    codecs = [str(codec_of(text)) for text in codec_texts if not is_low_rank(text)]
+    low_rank_codecs = [str(LowRankCodec.parse(text)) for text in codec_texts if is_low_rank(text)]
     codec_operations = [operation for operation in config.operation if operation != "mix"]
     all_cases = []
     for numel in map(elements, config.numel):
         for codec in codecs:
             all_cases += [Case(codec=codec, operation=name, numel=numel) for name in codec_operations]
+        all_cases += [Case(codec=codec, operation=STEP, numel=numel) for codec in low_rank_codecs]
         if "mix" in config.operation:
             all_cases.append(Case(codec="-", operation="mix", numel=numel))
     if not all_cases:

@@ -19,7 +19,7 @@ from typing import Any
 import dance
 from dance.cli.bench import gpu
 from dance.cli.bench.bed import Bed
-from dance.cli.bench.config import BenchConfig, Case, cases
+from dance.cli.bench.config import STEP, BenchConfig, Case, cases
 from dance.cli.bench.results import Measurement, Measurements
 from dance.cli.roofline import CpuMachine, CudaMachine, Machine, TimedCall
 from dance.codecs import _native
@@ -152,7 +152,7 @@ def _weigh_packets(machine: CudaMachine, bed: Bed, case: Case) -> int:
 def _prepare_rows(beds: Sequence[Bed], case: Case, peers: Any, device: str) -> list[_Row]:
     """Returns the row of the case and those of its peers, without times; calls use ``beds`` in turn."""
     row = _prepare_dance_row(beds, case)
-    if peers is None:
+    if peers is None or case.operation == STEP:
         return [row]
     rows = [row]
     first_bed, *other_beds = beds
@@ -185,9 +185,9 @@ def _prepare_dance_row(beds: Sequence[Bed], case: Case) -> _Row:
     _, moved_nbytes = passes[0]
     result = Measurement(case=case, input_nbytes=bed.input_nbytes, bytes_moved=moved_nbytes / bed.numel)
     if case.operation != "mix":
-        (packet,) = bed.packets(case.codec, 1)
-        result.bytes_per_element = packet.nbytes / bed.numel
+        result.bytes_per_element = bed.packet_nbytes(case) / bed.numel
         if case.operation == "encode":
+            (packet,) = bed.packets(case.codec, 1)
             result.relative_error = bed.relative_error(bed.machine.host(dance.decode(packet)))
     return _Row(result, memcpy, bare_pass, work)
 

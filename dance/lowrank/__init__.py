@@ -1,0 +1,12 @@
+"""The codec "lowrank" and the look-ahead, which `dance.ddp` and `dance.fsdp` share (docs/lowrank.md).
+
+Nothing here is public. Start with ``algorithm.py``, which has the whole method.
+
+- A *tile* is a rectangle of a gradient matrix, which is compressed by itself (``tiles.py``).
+- A *stack* is several tiles of one shape, which are computed together (``kernels.py``, ``plan.py``).
+- A tile's *factor* is its product with a *basis* of a few orthonormal *directions*.
+- A tile's *report* is the few numbers that travel uncompressed beside its factor.
+- The *rate* is the number of bits per parameter and step (``settings.py``, ``rate.py``).
+
+``reducer.py`` runs the all-reduces of a step and holds the state. ``look_ahead.py`` works with any codec.
+"""

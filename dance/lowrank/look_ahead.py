@@ -1,0 +1,270 @@
+"""Takes gradients a few updates ahead of the optimizer's weights.
+
+Error feedback delivers a gradient late, on top of the lag of the optimizer's momentum. A gradient from where
+the weights are heading makes up for that. The model is ahead only from a training forward pass to the end of
+the backward pass, so evaluations, checkpoints and the optimizer see the weights that they would expect.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal, TypeAlias
+
+import torch
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+Optimizers: TypeAlias = Optimizer | Sequence[Optimizer]
+Length: TypeAlias = float | Literal["auto"]
+_Tensors: TypeAlias = list[torch.Tensor]
+_Arguments: TypeAlias = tuple[tuple[object, ...], dict[str, object]]
+
+_MAX_AUTOMATIC_LENGTH = 3.0
+_SHARE_OF_LAG = 1 / 3
+_CPU_BATCH_NUMEL = 1 << 16  # stays in the cache, per thread
+_GPU_BATCH_NUMEL = 1 << 24
+
+
+def make_look_ahead(optimizers: Optimizers | None, length: Length | None) -> LookAhead | None:
+    """Returns the look-ahead for the options ``optimizer`` and ``look_ahead``; None if neither is given."""
+    if optimizers is None and length is None:
+        return None
+    look_ahead = LookAhead("auto" if length is None else length)
+    if optimizers is not None:
+        look_ahead.add_optimizers(optimizers)
+    elif length != 0:
+        raise ValueError(f"attach: look_ahead={length!r} follows the optimizer; pass optimizer=optimizer too")
+    return look_ahead
+
+
+def require_look_ahead(look_ahead: LookAhead | None, codec: object) -> None:
+    if look_ahead is None:
+        raise ValueError(
+            f"attach: the codec {str(codec)!r} needs the optimizer, to take gradients ahead of its updates; "
+            "pass optimizer=optimizer, or a list of all optimizers of this model"
+        )
+
+
+def choose_length(group: Mapping[str, Any]) -> float:
+    """Returns by how many updates a parameter group looks ahead. Without momentum that would harm."""
+    if "train_mode" in group:  # a schedule-free optimizer chooses by itself where gradients are taken
+        return 0.0
+    candidates = [group.get(key) for key in ("momentum", "beta1", "mu")]
+    candidates.append((group.get("betas") or [None])[0])
+    momentum = next((float(value) for value in candidates if value), 0.0)
+    lag = momentum / (1.0 - momentum) if momentum < 1.0 else math.inf
+    return min(_SHARE_OF_LAG * lag, _MAX_AUTOMATIC_LENGTH)
+
+
+class LookAhead:
+    """Moves a model's weights ahead and back, with one buffer per parameter.
+
+    Between steps a buffer holds the offset: ``length`` times the last update. While the model is ahead, and
+    during an optimizer's step, it holds the weights instead, so these come back exactly in any dtype.
+    """
+
+    def __init__(self, length: Length) -> None:
+        is_number = isinstance(length, (int, float)) and not isinstance(length, bool)
+        if length != "auto" and not (is_number and 0 <= length < math.inf):
+            raise ValueError(
+                f'attach: expected look_ahead to be "auto" or a number of updates such as 3, got {length!r}'
+            )
+        self.length = length
+        self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._params: dict[str, torch.Tensor] = {}
+        self._names: dict[int, str] = {}  # by id of the parameter
+        self._offsets: dict[str, torch.Tensor] = {}
+        self._old_weights: dict[str, torch.Tensor] = {}  # the buffers of an optimizer that is in its step
+        self._module_hooks: list[RemovableHandle] = []
+        self._is_ahead = False
+        self._is_in_eval_mode = False  # in the latest forward pass with gradients
+        self._trains_in_eval_mode = False
+
+    def add_optimizers(self, optimizers: Optimizers) -> None:
+        for optimizer in optimizers if isinstance(optimizers, (list, tuple)) else [optimizers]:
+            while isinstance(getattr(optimizer, "optimizer", None), Optimizer):  # a trainer's wrapper
+                optimizer = optimizer.optimizer  # type: ignore[union-attr]
+            if not isinstance(optimizer, Optimizer):
+                raise ValueError(
+                    "attach: expected as optimizer a torch.optim.Optimizer or a list of them, "
+                    f"got {type(optimizer).__name__}"
+                )
+            if optimizer not in self._optimizers and self.length != 0:
+                self._optimizers.add(optimizer)
+                optimizer.register_step_pre_hook(_WeakHook(self._before_step))
+                optimizer.register_step_post_hook(_WeakHook(self._after_step))
+
+    def check_parameters(self, params: Iterable[torch.Tensor]) -> None:
+        """Raises ValueError if there are optimizers, but none for any of ``params``."""
+        trained_ids: set[int] = set()
+        for optimizer in self._optimizers:
+            for group in optimizer.param_groups:
+                trained_ids.update(map(id, group["params"]))
+        if trained_ids and trained_ids.isdisjoint(map(id, params)):
+            raise ValueError(
+                "attach: the optimizer has none of this model's parameters; pass the one that trains them, "
+                "or look_ahead=0 if it works on copies"
+            )
+
+    def bind(
+        self, wrapper: torch.nn.Module, model: torch.nn.Module, params: Mapping[str, torch.Tensor]
+    ) -> None:
+        """Follows the forward passes of ``wrapper``, which is or contains ``model``."""
+        self.unbind()
+        self._params = dict(params)
+        self._names = {id(param): name for name, param in params.items()}
+        self._module_hooks = [
+            wrapper.register_forward_pre_hook(_WeakHook(self._before_forward), prepend=True),
+            # For a forward pass that no synchronized backward pass has followed, as after Ctrl-C.
+            model.register_state_dict_pre_hook(_WeakHook(self.go_back)),
+            model.register_load_state_dict_pre_hook(_WeakHook(self.go_back)),
+        ]
+
+    def unbind(self) -> None:
+        self.go_back()
+        for hook in self._module_hooks:
+            hook.remove()
+        self._params = {}
+        self._names = {}
+
+    def go_back(self, *_: object) -> None:
+        """Gives the model the optimizer's weights again."""
+        if self._is_ahead:
+            self._is_ahead = False
+            for weights, buffers in self._batch(self._offsets):
+                offsets = torch._foreach_sub(weights, buffers)
+                torch._foreach_copy_(weights, buffers)
+                torch._foreach_copy_(buffers, offsets)
+
+    def _go_ahead(self) -> None:
+        if not self._is_ahead:
+            self._fit_offsets()
+            for weights, buffers in self._batch(self._offsets):
+                weights_ahead = torch._foreach_add(weights, buffers)
+                torch._foreach_copy_(buffers, weights)
+                torch._foreach_copy_(weights, weights_ahead)
+            self._is_ahead = True
+
+    def _before_forward(self, module: torch.nn.Module, _: object) -> None:
+        is_in_eval_mode = not (module.training and getattr(module, "module", module).training)
+        may_train = self._trains_in_eval_mode or not is_in_eval_mode
+        if not may_train:
+            self.go_back()
+        if torch.is_grad_enabled():
+            self._is_in_eval_mode = is_in_eval_mode
+            if may_train:
+                self._go_ahead()
+
+    def _before_step(
+        self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> _Arguments | None:
+        """Keeps the old weights; if a closure computes the gradients, as under Lightning, only after it."""
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if not callable(closure):
+            self._keep_old_weights(optimizer)
+            return None
+
+        def run_closure() -> object:
+            loss = closure()
+            self._keep_old_weights(optimizer)
+            return loss
+
+        if len(args) > 1:
+            return (args[0], run_closure, *args[2:]), kwargs
+        return args, kwargs | {"closure": run_closure}
+
+    def _keep_old_weights(self, optimizer: Optimizer) -> None:
+        self.go_back()
+        self._trains_in_eval_mode = self._is_in_eval_mode
+        for length, names in self._list_groups(optimizer):
+            buffers = {}
+            for name in names:
+                buffer = self._offsets.pop(name, None)
+                if length > 0 and self._params[name].requires_grad:
+                    buffers[name] = torch.empty_like(self._get_weights(name)) if buffer is None else buffer
+            if buffers:
+                torch._foreach_copy_(list(buffers.values()), [self._get_weights(name) for name in buffers])
+            self._old_weights |= buffers
+
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        for length, names in self._list_groups(optimizer):
+            group_buffers = {name: self._old_weights.pop(name) for name in names if name in self._old_weights}
+            for weights, buffers in self._batch(group_buffers):
+                torch._foreach_sub_(buffers, weights)
+                torch._foreach_mul_(buffers, -length)
+            self._offsets |= group_buffers
+
+    def _list_groups(self, optimizer: Optimizer) -> Iterator[tuple[float, list[str]]]:
+        """Yields the length of each parameter group, and the names of its parameters in this model."""
+        for group in optimizer.param_groups:
+            names = [self._names[id(param)] for param in group["params"] if id(param) in self._names]
+            yield choose_length(group) if self.length == "auto" else self.length, names
+
+    def _get_weights(self, name: str) -> torch.Tensor:
+        """Returns this rank's elements of a parameter, as a tensor whose changes autograd does not see."""
+        param = self._params[name]
+        local: torch.Tensor = param.detach().to_local() if hasattr(param, "to_local") else param  # type: ignore[attr-defined]
+        return local.data
+
+    def _fit_offsets(self) -> None:
+        """Moves offsets to their parameters, which may have moved, and drops those that fit none."""
+        for name, offset in list(self._offsets.items()):
+            weights = self._get_weights(name) if name in self._params else None
+            if weights is None or weights.shape != offset.shape:
+                del self._offsets[name]
+            else:
+                self._offsets[name] = offset.to(weights)
+
+    def _batch(self, buffers: Mapping[str, torch.Tensor]) -> Iterator[tuple[_Tensors, _Tensors]]:
+        """Yields weights and their buffers, in pieces that keep temporary results small."""
+        weight_pieces: _Tensors = []
+        buffer_pieces: _Tensors = []
+        numel = 0
+        cpu_numel = _CPU_BATCH_NUMEL * torch.get_num_threads()
+        for name, buffer in buffers.items():
+            max_numel = cpu_numel if buffer.is_cpu else _GPU_BATCH_NUMEL
+            pieces = [(self._get_weights(name), buffer)]
+            if buffer.numel() > max_numel:
+                count = math.ceil(buffer.numel() / max_numel)
+                pieces = list(zip(pieces[0][0].chunk(count), buffer.chunk(count), strict=True))
+            for weight_piece, buffer_piece in pieces:
+                if buffer_pieces and numel + buffer_piece.numel() > max_numel:
+                    yield weight_pieces, buffer_pieces
+                    weight_pieces = []
+                    buffer_pieces = []
+                    numel = 0
+                weight_pieces.append(weight_piece)
+                buffer_pieces.append(buffer_piece)
+                numel += buffer_piece.numel()
+        if buffer_pieces:
+            yield weight_pieces, buffer_pieces
+
+    def state_dict(self) -> dict[str, torch.Tensor]:
+        """Returns copies of the offsets by parameter name, on the CPU."""
+        self.go_back()
+        return {name: offset.to("cpu", copy=True) for name, offset in self._offsets.items()}
+
+    def load_state_dict(self, offsets: Mapping[str, torch.Tensor]) -> None:
+        self.go_back()
+        self._offsets = {} if self.length == 0 else {name: offset.clone() for name, offset in offsets.items()}
+
+
+class _WeakHook:
+    """Calls a method while its object lives, outside of `torch.compile`. Copies and pickles do nothing."""
+
+    def __init__(self, method: Callable[..., object] | None = None) -> None:
+        method_ref = None if method is None else weakref.WeakMethod(method)
+
+        def call(*args: object) -> object:
+            live_method = None if method_ref is None else method_ref()
+            return None if live_method is None else live_method(*args)
+
+        self._call = torch.compiler.disable(call)
+
+    def __call__(self, *args: object) -> Any:
+        return self._call(*args)
+
+    def __reduce__(self) -> tuple[type[_WeakHook], tuple[()]]:
+        return _WeakHook, ()

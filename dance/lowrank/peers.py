@@ -1,0 +1,26 @@
+"""`Peers`: how the low-rank method reaches the ranks that it averages with."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from dance.distributed.request import Request
+from dance.distributed.work import Work
+
+
+@dataclass(frozen=True, kw_only=True)
+class Peers:
+    """A group of ``world`` ranks.
+
+    Attributes:
+        submit: Starts an asynchronous collective among them.
+        hierarchical, seed: As in `dance.distributed.all_reduce`.
+        count: Gets each call that has ended, for the statistics.
+    """
+
+    world: int
+    submit: Callable[[Request], Work]
+    hierarchical: bool
+    seed: int
+    count: Callable[[Work], None]

@@ -1,0 +1,97 @@
+"""`Planner`: the states of a model's tiles by parameter name, and the plans of its buckets."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import torch
+
+from dance.lowrank.budget import Budget
+from dance.lowrank.kernels import HAS_UNUSED_ROWS
+from dance.lowrank.plan import Matrix, Plan
+from dance.lowrank.tiles import TileState, divide_into_tiles
+
+
+@dataclass(frozen=True, kw_only=True)
+class Gradients:
+    """The gradients of a bucket, one after another in the flat ``values``.
+
+    Their ``residuals`` are contiguous float32 tensors on the device that computes. The ``budget`` is that
+    of all buckets together.
+    """
+
+    names: tuple[str, ...]
+    shapes: Sequence[torch.Size]
+    values: torch.Tensor
+    residuals: Sequence[torch.Tensor]
+    budget: Budget
+
+
+@dataclass(kw_only=True)
+class _Bucket:
+    """The plans of one bucket, which hold as long as its ``conditions`` do."""
+
+    conditions: tuple[float, int, list[int]]  # density, world size and addresses of the residuals
+    matrices: list[Matrix]
+    plans: dict[int, Plan] = field(default_factory=dict)  # by parity of the step
+
+
+class Planner:
+    """Makes a plan once, and again when the buckets, the rate or the reported rows have changed."""
+
+    def __init__(self, states: Mapping[str, TileState]) -> None:
+        self.states = dict(states)
+        self._buckets: dict[tuple[str, ...], _Bucket] = {}
+
+    def get_plan(self, gradients: Gradients, *, density: float, step: int, world: int) -> Plan:
+        conditions = (density, world, [residual.data_ptr() for residual in gradients.residuals])
+        bucket = self._buckets.get(gradients.names)
+        if bucket is None or bucket.conditions != conditions:
+            self._drop_plans(set(gradients.names))
+            bucket = _Bucket(conditions=conditions, matrices=self._describe_matrices(gradients, density))
+            self._buckets[gradients.names] = bucket
+        parity = step % 2
+        if parity not in bucket.plans:
+            bucket.plans[parity] = Plan(bucket.matrices, parity=parity, world=world)
+        return bucket.plans[parity]
+
+    def read_verdicts(self, plan: Plan, verdicts: torch.Tensor) -> None:
+        """Stops reporting the rows of the parameters in which every row had a gradient."""
+        has_unused_rows = verdicts[:, HAS_UNUSED_ROWS].tolist()
+        dense_names = set()
+        for name, tile_numbers in plan.tiles_with_lifetimes.items():
+            if not any(has_unused_rows[number] for number in tile_numbers):
+                self.states[name].lifetimes = None
+                dense_names.add(name)
+        if dense_names:
+            self._drop_plans(dense_names)
+
+    def drop_all_plans(self) -> None:
+        """Lets go of the residuals, which another codec may move."""
+        self._buckets.clear()
+
+    def _drop_plans(self, names: set[str]) -> None:
+        self._buckets = {key: bucket for key, bucket in self._buckets.items() if names.isdisjoint(key)}
+
+    def _describe_matrices(self, gradients: Gradients, density: float) -> list[Matrix]:
+        matrices = []
+        offset = 0
+        for name, shape, residual in zip(gradients.names, gradients.shapes, gradients.residuals, strict=True):
+            tiles = divide_into_tiles(shape)
+            if not tiles:
+                continue
+            state = self.states.get(name)
+            if state is None or not state.fits(tiles):
+                state = TileState.create(tiles, residual.device)
+            elif state.powers.device != residual.device:
+                state = state.copy_to(residual.device)
+            self.states[name] = state
+            tensor_density = gradients.budget.choose_density(shape, density)
+            ranks = [tile.choose_ranks(tensor_density) for tile in tiles]
+            state.set_rank(max(map(max, ranks)))
+            matrices.append(
+                Matrix(name=name, offset=offset, tiles=tiles, ranks=ranks, state=state, residual=residual)
+            )
+            offset += shape.numel()
+        return matrices

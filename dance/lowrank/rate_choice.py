@@ -1,0 +1,106 @@
+"""Which rate one rank would choose, given the costs of its steps."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from dance.bandwidth import LinkMeter
+from dance.lowrank.settings import MAX_BITS, MIN_AUTOMATIC_BITS
+
+RATES = (MIN_AUTOMATIC_BITS, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, MAX_BITS)
+
+_TOLERANCE = 0.05  # the share of a step that a higher rate may cost beyond the lowest
+_MAX_GROWTH = 8.0  # small messages say little about much larger ones
+_RISE_MARGIN = 1.5  # a higher rate must also suit a link that is this much slower
+_STEPS_TO_FALL = 2
+_MIN_STEPS_TO_RISE = 3
+_MAX_STEPS_TO_RISE = 24
+_RECENT_STEPS = 8
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepCost:
+    """What one step has cost this rank.
+
+    Attributes:
+        bits: Its rate.
+        seconds: Its whole duration.
+        arithmetic_s: The time of compression.
+        num_bytes, transfer_s: Its traffic, and the time for which that kept the link busy.
+        buckets: For each, its elements, and how long before the end of the backward pass it was ready.
+    """
+
+    bits: float
+    seconds: float
+    arithmetic_s: float
+    num_bytes: int
+    transfer_s: float
+    buckets: Sequence[tuple[int, float]]
+
+    def predict_wait_s(self, transfer_s: float) -> float:
+        """Returns how long a transfer of all buckets in ``transfer_s`` would outlast the backward pass."""
+        total_numel = sum(numel for numel, _ in self.buckets)
+        queued_numel = 0
+        wait_s = 0.0
+        for numel, lead_s in reversed(self.buckets):
+            queued_numel += numel
+            wait_s = max(wait_s, transfer_s * queued_numel / total_numel - lead_s)
+        return wait_s
+
+
+class RateChoice:
+    """Prefers the highest rate whose steps are about as short as those of the lowest.
+
+    It falls quickly and rises slowly, and more slowly after each fall.
+    """
+
+    def __init__(self) -> None:
+        self._meter = LinkMeter()
+        self._arithmetic_s: dict[float, deque[float]] = {}  # of recent steps, by rate
+        self._durations_s: deque[float] = deque(maxlen=_RECENT_STEPS)
+        self._bits = 0.0  # of the latest step
+        self._best_rates: deque[float] = deque(maxlen=_MAX_STEPS_TO_RISE)  # after each step at that rate
+        self._steps_to_rise = _MIN_STEPS_TO_RISE
+        self._has_risen = False  # in the latest change
+
+    def observe(self, cost: StepCost) -> None:
+        if cost.bits != self._bits:
+            self._note_change(cost.bits)
+        self._meter.observe(cost.num_bytes, cost.transfer_s)
+        self._arithmetic_s.setdefault(cost.bits, deque(maxlen=_RECENT_STEPS)).append(cost.arithmetic_s)
+        self._durations_s.append(cost.seconds)
+        self._best_rates.append(self._find_best_rate(cost))
+
+    def propose(self, bits: float) -> float:
+        """Returns the rate that should follow the present one, ``bits``."""
+        best_rates = list(self._best_rates) if bits == self._bits else []
+        if len(best_rates) >= _STEPS_TO_FALL and max(best_rates[-_STEPS_TO_FALL:]) < bits:
+            return best_rates[-1]
+        if len(best_rates) >= self._steps_to_rise:
+            lower_quartile = sorted(best_rates[-self._steps_to_rise :])[self._steps_to_rise // 4]
+            return max(bits, lower_quartile)
+        return bits
+
+    def _note_change(self, bits: float) -> None:
+        is_rise = bits > self._bits
+        if self._has_risen and is_rise:
+            self._steps_to_rise = _MIN_STEPS_TO_RISE
+        elif self._has_risen:
+            self._steps_to_rise = min(2 * self._steps_to_rise, _MAX_STEPS_TO_RISE)
+        self._has_risen = is_rise
+        self._bits = bits
+        self._best_rates.clear()
+
+    def _find_best_rate(self, cost: StepCost) -> float:
+        seconds_per_bit = (self._meter.predict_s(cost.num_bytes) or 0.0) / cost.bits
+
+        def predict_overhead_s(bits: float) -> float:
+            margin = _RISE_MARGIN if bits > cost.bits else 1.0
+            arithmetic_s = min(self._arithmetic_s.get(bits, [0.0]))  # an unknown rate gets its trial
+            return arithmetic_s + cost.predict_wait_s(margin * bits * seconds_per_bit)
+
+        limit_s = predict_overhead_s(RATES[0]) + _TOLERANCE * min(self._durations_s)
+        candidates = [bits for bits in RATES if bits <= _MAX_GROWTH * cost.bits]
+        return max(bits for bits in candidates if predict_overhead_s(bits) <= limit_s)

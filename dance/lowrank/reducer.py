@@ -1,0 +1,189 @@
+"""`Reducer`: sends the buckets of a step as low-rank factors, each in one all-reduce."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TypedDict
+
+import torch
+import torch.distributed as dist
+from torch.futures import Future
+
+from dance.codecs import _native
+from dance.codecs.feedback import ErrorFeedback
+from dance.codecs.packet import derive_seed
+from dance.distributed.call_stats import NonFiniteCalls
+from dance.distributed.request import NONE, Request, make_bundle
+from dance.distributed.staging import working_device
+from dance.distributed.streams import Download
+from dance.distributed.work import Work
+from dance.errors import PeerError
+from dance.lowrank.algorithm import expand, project
+from dance.lowrank.peers import Peers
+from dance.lowrank.plan import Message, Plan
+from dance.lowrank.planner import Gradients, Planner
+from dance.lowrank.rate import Rate
+from dance.lowrank.settings import MIN_AUTOMATIC_BITS, Encoding, LowRankCodec, choose_encoding
+from dance.lowrank.tiles import TileState
+
+_CPU = torch.device("cpu")
+_WINDOW_NBYTES = 1 << 23
+_FACTORS = "low-rank factors"  # the keys of a call's two vectors
+_REPORTS = "low-rank reports"
+
+
+class ReducerSnapshot(TypedDict):
+    """The entries of `Reducer.state_dict`, which are equal at all ranks."""
+
+    step: int
+    bits: float
+    tiles: dict[str, dict[str, torch.Tensor]]  # the fields of each parameter's `TileState`
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Transfer:
+    """A bucket on its way. ``feedback`` gets the rounding errors of its all-reduce."""
+
+    plan: Plan
+    message: Message
+    feedback: ErrorFeedback
+    work: Work
+    peers: Peers
+    grads: torch.Tensor
+    future: Future[torch.Tensor]
+
+
+class Reducer:
+    """Reduces gradients in place, to the same bits at all ranks.
+
+    A step is `begin_step`, a `start` for each bucket, and `finish_step`. All arithmetic runs within these
+    calls, in the current stream. A bucket that is not finite at some rank becomes NaN at all ranks and keeps
+    its state, so no copy of the residuals is needed for a skipped step.
+
+    Args:
+        snapshot: A result of `state_dict` to continue from. The link is measured anew.
+    """
+
+    def __init__(self, snapshot: ReducerSnapshot | None = None) -> None:
+        if snapshot is None:
+            snapshot = {"step": 0, "bits": MIN_AUTOMATIC_BITS, "tiles": {}}
+        states = {name: TileState(**fields).copy_to(_CPU) for name, fields in snapshot["tiles"].items()}
+        self.rate = Rate(snapshot["bits"])
+        self._planner = Planner(states)
+        self._step = snapshot["step"]  # without those that were not finite
+        self._transfers: deque[_Transfer] = deque()
+        # What the last step has found. It is read in the next one, so that the host need not wait for a GPU.
+        self._nonfinite = NonFiniteCalls()
+        self._verdicts: list[tuple[Plan, Download]] = []
+
+    @property
+    def encoding(self) -> Encoding:
+        """The encoding of this step. If it is plain, the caller sends the gradients itself."""
+        return choose_encoding(self.rate.bits)
+
+    def begin_step(self, settings: LowRankCodec, peers: Peers, device: torch.device) -> None:
+        self._read_last_step()
+        self.rate.begin_step(settings.bits, peers, working_device(device))
+        if self.encoding.is_plain:
+            self._planner.drop_all_plans()
+
+    def start(self, gradients: Gradients, peers: Peers, *, weight: float) -> Future[torch.Tensor]:
+        """Starts the sum of ``weight * gradients``, and completes the earlier buckets that have arrived."""
+        grads = gradients.values
+        _native.sync_threads_with_torch(grads.numel() if grads.is_cpu else 0)
+        density = self.encoding.density
+        plan = self._planner.get_plan(gradients, density=density, step=self._step, world=peers.world)
+        seed = derive_seed(peers.seed, step=self._step, sender=0, key="", phase="lowrank")
+        with self.rate.time_arithmetic():
+            message = plan.allocate(grads.to(gradients.residuals[0].device), weight=weight, seed=seed)
+            project(message)
+
+        feedback = ErrorFeedback(self.encoding.codec)
+        device = working_device(grads.device)  # NCCL takes no CPU tensors, even if the CPU has to compute
+        request = Request(
+            collective="all_reduce",
+            inputs=[
+                make_bundle(message.factors.to(device), self.encoding.codec, _FACTORS),
+                make_bundle(message.reports.to(device), NONE, _REPORTS),
+            ],
+            op=dist.ReduceOp.SUM,
+            async_op=True,
+            feedback=feedback,
+            seed=seed,
+            nonfinite="zero",
+            hierarchical=peers.hierarchical,
+            two_hops=True,
+            window_nbytes=_WINDOW_NBYTES if self.rate.follows_link else None,  # such calls are always timed
+        )
+        work = peers.submit(request)
+        future: Future[torch.Tensor] = Future(devices=[grads.device] if grads.is_cuda else None)
+        transfer = _Transfer(
+            plan=plan, message=message, feedback=feedback, work=work, peers=peers, grads=grads, future=future
+        )
+        self._transfers.append(transfer)
+        while self._transfers and self._transfers[0].work.get_future().done():
+            self._complete(self._transfers.popleft())
+        return future
+
+    def wait(self) -> None:
+        """Completes all buckets that were started."""
+        while self._transfers:
+            self._complete(self._transfers.popleft())
+
+    def finish_step(self) -> None:
+        self.wait()
+        self.rate.finish_step()
+        self._step += 1
+
+    def abandon_step(self) -> None:
+        """Drops the buckets of a step that will not end."""
+        while self._transfers:
+            with suppress(RuntimeError, PeerError):  # the error that ended the step
+                self._transfers.popleft().work.wait()
+        self._nonfinite.clear()
+        self.rate = Rate(self.rate.bits)
+
+    def _complete(self, transfer: _Transfer) -> None:
+        message = transfer.message
+        transfer.work.wait()
+        stats = transfer.work.stats()
+        factors, reports = transfer.work.result()
+        with self.rate.time_arithmetic():
+            stats.fill_nan_if_nonfinite(reports)
+            message.factors.copy_(factors)  # these copies do nothing if the gradients' own device computes
+            message.reports.copy_(reports)
+            errors = transfer.feedback.residual(_FACTORS).to(message.factors.device)
+            if errors.is_cuda:  # it was made in a stream of the collective
+                errors.record_stream(torch.cuda.current_stream(errors.device))
+            expand(message, errors)
+            transfer.grads.copy_(message.stacks[0].grads)
+        if transfer.plan.tiles_with_lifetimes:
+            self._verdicts.append((transfer.plan, Download(message.verdicts)))
+        self._nonfinite.add(stats)
+        self.rate.add_call(stats)
+        # Without compression the gradients would have been sent, and not their factors.
+        stats.raw_bytes = stats.raw_bytes * transfer.grads.nbytes // (factors.nbytes + reports.nbytes)
+        stats.codec = str(LowRankCodec(bits=self.rate.bits))
+        transfer.peers.count(transfer.work)
+        transfer.future.set_result(transfer.grads)
+
+    def _read_last_step(self) -> None:
+        while self._verdicts:  # the latest first: after it, none has to be waited for
+            plan, verdicts = self._verdicts.pop()
+            self._planner.read_verdicts(plan, verdicts.wait())
+        if self._nonfinite:
+            self._step -= 1  # the next step takes its place
+            self._nonfinite.clear()
+
+    def rescale(self, factor: float) -> None:
+        """Expects gradients that are ``factor`` times as large; the caller scales the residuals."""
+        for state in self._planner.states.values():
+            state.rescale(factor)
+
+    def state_dict(self) -> ReducerSnapshot:
+        """Returns copies of all state but the residuals, on the CPU."""
+        self._read_last_step()
+        tiles = {name: vars(state.copy_to(_CPU)) for name, state in self._planner.states.items()}
+        return {"step": self._step, "bits": self.rate.bits, "tiles": tiles}

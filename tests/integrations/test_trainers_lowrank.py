@@ -1,0 +1,62 @@
+"""The codec "lowrank" and the look-ahead under the three trainers."""
+
+import pytest
+import torch
+from trainers import at_ranks, lit, prepared, rows, take_step, trainer_of, weights
+
+from dance.integrations.options import check_options
+
+LINE = {"codec": "lowrank:bits=0.25", "min_bytes": 0}
+
+
+def under_transformers(line, resumes):
+    options = {"max_steps": 6, "gradient_accumulation_steps": 2, "logging_steps": 1}
+    trainer = trainer_of(rows(64), line, save_strategy="steps", save_steps=3, **options)
+    trainer.train("out/checkpoint-3" if resumes else None)
+    assert trainer.state.log_history[-1]["dance/bits"] == 0.25
+    return weights(trainer.model)
+
+
+def under_accelerate(line, resumes):
+    accelerator, model, optimizer = prepared(line)
+    if resumes:
+        accelerator.load_state("saved")
+    for step in range(3 * resumes, 6):
+        take_step(accelerator, model, optimizer, step)
+        if step == 2:
+            accelerator.save_state("saved")
+    return weights(model)
+
+
+def under_lightning(line, resumes):
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    saver = ModelCheckpoint("saved", "{epoch}", save_top_k=-1)
+    trainer, module = lit(saver, line=line, max_epochs=2, enable_checkpointing=True)
+    trainer.fit(
+        module, torch.utils.data.DataLoader(rows(12), 2), ckpt_path="saved/epoch=0.ckpt" if resumes else None
+    )
+    return weights(module)
+
+
+def train_three_times(rank, train):
+    return train(LINE, False), train(LINE, True), train(LINE | {"look_ahead": 0}, False)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("train", [under_transformers, under_accelerate, under_lightning])
+def test_ranks_look_ahead_stay_equal_and_resume_exactly(train):
+    first, second = at_ranks(train_three_times, train)
+    uninterrupted, resumed, without_look_ahead = first.found
+    assert first.found == second.found
+    assert uninterrupted == resumed != without_look_ahead
+    assert first.warned == ""
+
+
+def test_released_calls_get_no_look_ahead():
+    assert check_options("sign", None, {}) == {"codec": "sign"}
+
+
+def test_local_sgd_refuses_it():
+    with pytest.raises(ValueError, match="leave every out"):
+        check_options("lowrank", 5, {})

@@ -1,0 +1,165 @@
+"""The arithmetic of "lowrank" beside its plain version, without a process group."""
+
+import math
+from itertools import product
+
+import pytest
+import torch
+from lowrank_oracle import PlainLowRank
+
+from dance.codecs import _native
+from dance.lowrank.algorithm import expand, project
+from dance.lowrank.budget import Budget
+from dance.lowrank.planner import Gradients, Planner
+from dance.lowrank.settings import LowRankCodec
+from dance.lowrank.tiles import divide_into_tiles
+
+SHAPES = [(), (7,), (5000,), (1, 40, 50), (700, 1), (400, 2), (16, 768), (33, 65), (8, 6, 5, 5), (531, 1030)]
+
+
+class Ranks:
+    """One tensor at several ranks, whose factors are added up after ``lose`` of each was dropped."""
+
+    def __init__(self, world, shape, lose=0.0):
+        self.shape = torch.Size(shape)
+        self.planners = [Planner({}) for _ in range(world)]
+        self.residuals = torch.zeros(world, *shape)
+        self.lose = lose
+        self.steps = 0
+
+    def step(self, grads, density=0.125):
+        grads = grads.clone()
+        world = len(grads)
+        self.messages = []
+        for planner, grad, residual in zip(self.planners, grads, self.residuals, strict=True):
+            gradients = Gradients(
+                names=("w",),
+                shapes=[self.shape],
+                values=grad.view(-1),
+                residuals=[residual],
+                budget=Budget([]),
+            )
+            plan = planner.get_plan(gradients, density=density, step=self.steps, world=world)
+            self.messages.append(plan.allocate(grad, weight=1 / world, seed=self.steps))
+            project(self.messages[-1])
+        factors = torch.stack([message.factors for message in self.messages])
+        reports = sum(message.reports for message in self.messages)
+        for message, errors in zip(self.messages, self.lose * factors, strict=True):
+            message.factors.copy_((1 - self.lose) * factors.sum(0))
+            message.reports.copy_(reports)
+            expand(message, errors)
+        self.steps += 1
+        assert all(torch.equal(grad, grads[0]) for grad in grads)
+        return grads[0]
+
+
+def distance(result, expected):
+    return float((result - expected).norm() / expected.norm())
+
+
+@pytest.fixture(autouse=True)
+def seed():
+    torch.manual_seed(0)
+
+
+def test_steps_are_those_of_the_plain_version():
+    """Rounding a basis of n = 64 values to 1/127 costs sqrt(n / 12) / 127 = 1.8 %. A step uses it twice, and
+    rounds and dithers its factor about as much; independent errors add up over the steps."""
+    ranks = Ranks(3, (48, 64), lose=0.2)
+    sizes = torch.outer(torch.logspace(0, 0.7, 48), torch.logspace(0, 0.7, 64))
+    plain = None
+    for step in range(1, 6):
+        grads = torch.randn(3, 48, 64) * sizes
+        result = ranks.step(grads)
+        plain = plain or PlainLowRank(3, 48, ranks.messages[0].stacks[0].basis[0].T)
+        expected = plain.step(grads, lambda factors: (0.8 * factors.sum(0), 0.2 * factors))
+        bound = 4 * 0.018 * math.sqrt(step)
+        assert distance(result, expected) < bound
+        assert distance(ranks.residuals, plain.residuals) < bound
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("shape", SHAPES, ids=str)
+def test_nothing_is_lost_while_the_rate_changes(shape, dtype):
+    ranks = Ranks(3, shape, lose=0.1)
+    unsent = 0.0
+    for density in (0.1, 0.1, 0.3, 1.0, 0.01, 0.1):
+        grads = (1 + torch.randn(3, *shape)).to(dtype)
+        unsent += grads.double().mean(0) - ranks.step(grads, density)
+    # 18 updates, each with a few float32 roundings of values below 32.
+    assert (ranks.residuals.sum(0) - unsent).abs().max() < 18 * 4 * 2**-20
+
+
+@pytest.mark.parametrize("magnitude", [1e-20, 1.0, 1e25])
+def test_a_gradient_of_low_rank_arrives_at_any_magnitude(magnitude):
+    ranks = Ranks(2, (100, 120))
+    grad = torch.randn(100, 3) @ torch.randn(3, 120)
+    total = sum(ranks.step(grad.expand(2, -1, -1) * magnitude) / magnitude for _ in range(10))
+    assert distance(total, 10 * grad) < 0.05  # less than half a step is outstanding
+
+
+def test_a_spike_does_not_enter_the_residual():
+    ranks = Ranks(2, (40, 40))
+    ranks.step(torch.randn(2, 40, 40))
+    residuals = ranks.residuals.clone()
+    assert ranks.step(1e6 * torch.randn(2, 40, 40)).norm() > 1e6
+    assert torch.equal(ranks.residuals, residuals)
+
+
+@pytest.mark.parametrize("density", [0.125, 1.0])
+@pytest.mark.parametrize("world", [2, 4, 9])
+def test_rows_get_gradients_only_for_16_steps_after_their_use(world, density):
+    ranks = Ranks(world, (1100, 32), lose=0.5)
+    for step in range(18):
+        grads = torch.zeros(world, 1100, 32)
+        grads[:, ::10] = torch.randn(world, 110, 32)
+        grads[-1, 1001] = float(step == 0)
+        has_moved = ranks.step(grads, density).any(dim=1)
+        if step == 0 or step >= 16:
+            assert has_moved[1001] == (step == 0)
+        has_moved[1001] = False
+        assert has_moved.nonzero().flatten().tolist() == list(range(0, 1100, 10))
+
+
+def test_a_thin_tile_keeps_its_latest_long_factors():
+    ranks = Ranks(1, (768, 16))
+    factors = []
+    for _ in range(7):
+        ranks.step(torch.randn(1, 768, 16))
+        factors.insert(0, ranks.messages[0].stacks[0].mean_factor[0])
+    assert torch.equal(ranks.planners[0].states["w"].factors[:, :768].float(), torch.cat(factors[::2]))
+
+
+def test_threads_and_autocast_change_no_bit():
+    grads = torch.randn(2, 600, 1100)
+    expected = Ranks(2, (600, 1100)).step(grads)
+    with _native.num_threads(3), _native.small_grains(), torch.autocast("cpu"):
+        assert torch.equal(Ranks(2, (600, 1100)).step(grads), expected)
+
+
+@pytest.mark.parametrize("shape", [*SHAPES, (0, 5), (50257, 17), (1025, 1025)], ids=str)
+def test_tiles_cover_each_element_once(shape):
+    counts = torch.zeros(math.prod(shape))
+    for tile in divide_into_tiles(shape):
+        assert max(tile.rows, tile.columns) * 128**2 <= 2**24
+        counts.as_strided((tile.rows, tile.columns), (tile.stride, 1), tile.offset).add_(1)
+    assert (counts == 1).all()
+
+
+@pytest.mark.parametrize("density", [0.08, 0.3])
+def test_the_budget_is_spent_but_not_exceeded(density):
+    shapes = [torch.Size(shape) for shape in SHAPES]
+    budget = Budget(shapes)
+    sizes = []
+    for shape, step in product(shapes, (0, 1)):
+        grad = torch.zeros(shape).view(-1)
+        gradients = Gradients(names=("w",), shapes=[shape], values=grad, residuals=[grad], budget=budget)
+        plan = Planner({}).get_plan(gradients, density=density, step=step, world=2)
+        sizes.append(len(plan.allocate(grad, weight=1.0, seed=0).factors))
+    assert 0.9 * density < sum(sizes) / 2 / sum(shape.numel() for shape in shapes) <= density
+
+
+@pytest.mark.parametrize("text", ["bits=0", "bits=33", "bits=nan", "bits=few", "rank=4"])
+def test_invalid_settings_name_the_option(text):
+    with pytest.raises(ValueError, match="bits"):
+        LowRankCodec.parse(f"lowrank:{text}")

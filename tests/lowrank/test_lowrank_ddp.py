@@ -1,0 +1,343 @@
+"""The hook with "lowrank" on real ranks, crossed with what training scripts do."""
+
+import copy
+import io
+import os
+import subprocess
+import sys
+import warnings
+from contextlib import nullcontext
+from functools import partial
+
+import pytest
+import simulated_gpu
+import torch
+import torch.distributed as dist
+from processes import HANGS_S, run_once, run_ranks
+from simulated_ranks import on_gpu
+from torch import nn
+
+import dance.ddp
+from benchmarks.outside import tcp_bytes
+from dance.ddp import algorithm
+
+pytestmark = pytest.mark.processes
+
+CODEC = "lowrank:bits=0.5"
+SEEN_TOKENS = 40
+HABITS = [
+    "plain", "two optimizers", "no_sync", "accumulation", "scaler", "bfloat16", "tied", "frozen", "unused",
+    "compile", "sites", "bucket view", "rules", "start_step", "changing rate",
+]  # fmt: skip
+GPU_HABITS = ["plain", "bfloat16", "sites", "changing rate"]
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embedding = nn.Embedding(100, 48)
+        self.hidden = nn.Linear(48, 48)
+        self.branch = nn.Linear(48, 48)
+        self.head = nn.Linear(48, 100)
+
+    def forward(self, tokens, uses_branch=True):
+        features = self.hidden(self.embedding(tokens)).tanh()
+        if uses_branch:
+            features = features + self.branch(features)
+        return nn.functional.cross_entropy(self.head(features).float(), tokens + 1)
+
+
+class Script:
+    def __init__(self, habit="plain", codec=CODEC, group=None, **options):
+        torch.manual_seed(0)
+        self.habit = habit
+        self.model = Net().to(torch.bfloat16 if habit == "bfloat16" else torch.float32)
+        if habit == "tied":
+            self.model.head.weight = self.model.embedding.weight
+        self.model.hidden.requires_grad_(habit != "frozen")
+        self.ddp = nn.parallel.DistributedDataParallel(
+            self.model,
+            process_group=group,
+            bucket_cap_mb=1 if habit == "compile" else 0.02,
+            find_unused_parameters=habit == "unused",
+            gradient_as_bucket_view=habit == "bucket view",
+        )
+        if habit == "compile":
+            self.ddp = torch.compile(self.ddp, backend="eager")
+        params = list(self.model.parameters())
+        self.optimizers = [torch.optim.Adam(params, 0.02)]
+        if habit == "two optimizers":
+            self.optimizers = [torch.optim.SGD(params[:2], 0.1, 0.5), torch.optim.Adam(params[2:], 0.02)]
+        self.scaler = torch.amp.GradScaler("cpu", enabled=habit == "scaler")
+        options |= {
+            "sites": {"group": [[0, 1], [2]]},
+            "rules": {"rules": {"*.bias": "none", "head.*": "int8"}},
+            "start_step": {"start_step": 2},
+        }.get(habit, {})
+        self.state = dance.ddp.attach(self.ddp, codec, optimizer=self.optimizers, min_bytes=0, **options)
+
+    def compute_loss(self, module, step, rank):
+        torch.manual_seed(100 * step + rank)
+        return module(torch.randint(SEEN_TOKENS, (32,)), self.habit != "unused" or step % 4 == rank)
+
+    def backward(self, step):
+        rank = dist.get_rank()
+        if self.habit == "changing rate":
+            self.state.codec = f"lowrank:bits={(0.25, 1, 3, 0.5, 8, 0.25, 32, 0.5)[step % 8]}"
+        self.model.zero_grad()
+        if self.habit in ("no_sync", "accumulation"):
+            with self.ddp.no_sync() if self.habit == "no_sync" else nullcontext():
+                self.compute_loss(self.ddp, step + 99, rank).backward()
+        overflows = self.habit == "scaler" and step in (4, 7) and rank == 1
+        self.scaler.scale(
+            self.compute_loss(self.ddp, step, rank) * (torch.inf if overflows else 1)
+        ).backward()
+
+    def train(self, steps):
+        for step in steps:
+            self.backward(step)
+            for optimizer in self.optimizers:
+                self.scaler.step(optimizer)
+            self.scaler.update()
+        return nn.utils.parameters_to_vector(self.model.parameters()).detach().cpu()
+
+    def list_parts(self):
+        return [self.state, self.model, self.scaler, *self.optimizers]
+
+
+def train_and_resume(habit):
+    script = Script(habit)
+    first_loss = script.compute_loss(script.model, 1000, 0).item()
+    unseen_rows = script.model.embedding.weight[SEEN_TOKENS:].detach().clone()
+    script.train(range(5))
+    file = io.BytesIO()
+    torch.save([part.state_dict() for part in script.list_parts()], file)
+    weights = script.train(range(5, 8))
+    resumed = Script(habit)
+    for part, snapshot in zip(resumed.list_parts(), torch.load(io.BytesIO(file.getvalue())), strict=True):
+        part.load_state_dict(snapshot)
+    return {
+        "resumes": torch.equal(resumed.train(range(5, 8)), weights),
+        "weights": script.train(range(8, 16)),
+        "learns": script.compute_loss(script.model, 1000, 0).item() < first_loss / 2,
+        "rows rest": habit == "tied" or torch.equal(script.model.embedding.weight[SEEN_TOKENS:], unseen_rows),
+    }
+
+
+def measure_lost_gradient(habit, codec=CODEC):
+    """Returns the largest difference between true gradients, and those delivered or in the residuals."""
+    script = Script(habit, codec)
+    twin = copy.deepcopy(script.model)
+    delivered = dict.fromkeys(dict(twin.named_parameters()), 0.0)
+    for step in range(12):
+        script.backward(step)
+        for rank in range(3):
+            (script.compute_loss(twin, step, rank) / 3).backward()
+        for name, param in script.model.named_parameters():
+            delivered[name] += 0.0 if param.grad is None else param.grad
+    errors = []
+    for name, param in twin.named_parameters():
+        residual = script.state.residuals.residual(name).clone()
+        dist.all_reduce(residual)
+        errors.append((param.grad - delivered[name] - residual.view_as(param)).abs().max().item())
+    return max(errors)
+
+
+def skip_a_step():
+    script = Script()
+    script.train(range(3))
+    (script.compute_loss(script.ddp, 3, 0) * (torch.inf if dist.get_rank() else 1)).backward()
+    is_nan = all(param.grad.isnan().all() for param in script.model.parameters())
+    return is_nan and torch.equal(script.train(range(3, 6)), Script().train(range(6)))
+
+
+def resume_on_two_ranks():
+    script = Script()
+    script.train(range(5))
+    snapshot = script.state.full_state_dict()
+    pair = dist.new_group([0, 1])
+    if dist.get_rank() == 2:
+        return None
+    resumed = Script(group=pair)
+    resumed.state.load_state_dict(snapshot)
+    residual = resumed.state.residuals.residual("head.weight").clone()
+    dist.all_reduce(residual, group=pair)
+    torch.testing.assert_close(
+        residual, sum(part["residuals"]["residuals"]["head.weight"] for part in snapshot["ranks"])
+    )
+    return resumed.train(range(5, 8))
+
+
+def count_bits(bits):
+    """Returns the bits per parameter and step by the kernel; a rank of three sends 4/3 of a message."""
+    ddp = nn.parallel.DistributedDataParallel(
+        nn.Sequential(nn.Linear(500, 1500), nn.Linear(1500, 300)), bucket_cap_mb=99
+    )
+    dance.ddp.attach(ddp, f"lowrank:bits={bits}", look_ahead=0)
+    counts = []
+    for _ in range(4):
+        ddp(torch.randn(4, 500)).square().mean().backward()
+        dist.barrier()
+        counts.append(tcp_bytes())
+    return 8 * (counts[3] - counts[1]) / 2 / (4 / 3) / sum(param.numel() for param in ddp.parameters())
+
+
+def follow_remedies():
+    ddp = nn.parallel.DistributedDataParallel(Net())
+    optimizer = torch.optim.Adam(ddp.parameters())
+    for options, message in [
+        ({}, "pass optimizer=optimizer"),
+        ({"look_ahead": 2}, "pass optimizer=optimizer"),
+        ({"optimizer": torch.optim.Adam(Net().parameters())}, "none of this model's"),
+        ({"optimizer": torch.optim.Adam}, "got type"),
+        ({"optimizer": optimizer, "feedback": False}, "feedback=None"),
+        ({"optimizer": optimizer, "look_ahead": dist.get_rank()}, "look_ahead"),
+    ]:
+        with pytest.raises(ValueError, match=message):
+            dance.ddp.attach(ddp, "lowrank", **options)
+    dance.ddp.attach(ddp, "lowrank", optimizer=optimizer)
+    twin = copy.deepcopy(ddp)
+    dance.ddp.attach(twin, "lowrank", optimizer=torch.optim.Adam(twin.parameters()))
+
+    algorithm._warn_once.cache_clear()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        Script(codec="eden:bits=1")
+        for codec in ("sign", "sign", "int8", "powersgd:rank=1", "powersgd:rank=4"):
+            dance.ddp.attach(nn.parallel.DistributedDataParallel(Net()), codec)
+    return [str(warning.message).split("'")[1] for warning in caught if "look-ahead" in str(warning.message)]
+
+
+def run_scripts(rank, world):
+    results = {habit: train_and_resume(habit) for habit in HABITS}
+    results["lost"] = {habit: measure_lost_gradient(habit) for habit in ("unused", "sites", "changing rate")}
+    results["lost"]["automatic"] = measure_lost_gradient("plain", "lowrank")
+    results["skips"] = skip_a_step()
+    results["pair"] = resume_on_two_ranks()
+    results["bits"] = {bits: count_bits(bits) for bits in (0.25, 1, 4)}
+    results["warned"] = follow_remedies()
+    results["sign"] = [Script(codec="sign", look_ahead=length).train(range(3)) for length in (0, 3, None)]
+    return results
+
+
+def collect(name):
+    return [results[name] for results in run_once(run_scripts, 3)]
+
+
+def check_runs(runs):
+    for run in runs:
+        assert torch.equal(run["weights"], runs[0]["weights"])
+        assert [name for name, holds in run.items() if holds is False] == []
+
+
+@pytest.mark.parametrize("habit", HABITS)
+def test_ranks_learn_stay_equal_and_resume_exactly(habit):
+    check_runs(collect(habit))
+
+
+@pytest.mark.parametrize("habit", ["unused", "sites", "changing rate", "automatic"])
+def test_no_gradient_is_lost(habit):
+    assert collect("lost")[0][habit] < 36 * 2**-23  # 36 updates of float32 values below 1
+
+
+def test_a_step_that_is_not_finite_leaves_no_trace():
+    assert all(collect("skips"))
+
+
+def test_fewer_ranks_resume_with_the_whole_residual():
+    first, second, _ = collect("pair")
+    assert torch.equal(first, second)
+
+
+def test_the_kernel_counts_the_bits_that_were_asked_for():
+    for bits, counted_bits in collect("bits")[0].items():
+        assert counted_bits == pytest.approx(bits, rel=0.1)  # ranks are rounded, and there are headers
+
+
+def test_only_harmful_codecs_without_look_ahead_warn_and_only_once():
+    assert collect("warned")[0] == ["sign:block=256", "powersgd:rank=1"]
+
+
+def test_other_codecs_look_ahead_too():
+    without, three_updates, automatic = collect("sign")[0]
+    assert torch.equal(automatic, three_updates)
+    assert not torch.equal(automatic, without)
+
+
+def lose_a_peer(rank):
+    script = Script(codec="lowrank")
+    script.train(range(3))
+    if rank == 1:
+        return None
+    weights = script.train([])
+    with pytest.raises((RuntimeError, dance.errors.PeerError), match="rank 1"):
+        script.train([3])
+    script.model.state_dict()
+    return torch.equal(script.train([]), weights)
+
+
+def test_a_lost_peer_raises_and_leaves_the_optimizers_weights():
+    assert run_ranks(lose_a_peer, 2)[0]
+
+
+def run_gpu_scripts(rank):
+    assert measure_lost_gradient("plain", "lowrank") < 36 * 2**-23
+    assert skip_a_step()
+    return [train_and_resume(habit) for habit in GPU_HABITS]
+
+
+@pytest.mark.slow
+def test_on_simulated_gpus():
+    simulated_gpu.require()
+    for runs in zip(*run_ranks(partial(on_gpu, run_gpu_scripts), 3), strict=True):
+        check_runs(runs)
+
+
+def count_gpu_work(rank):
+    import simulated_nccl
+
+    from benchmarks.gpu_counts.lowrank import count_steps
+
+    simulated_gpu.start(simulated_gpu.build())
+    groups = (dist.group.WORLD, simulated_nccl.new_group())
+    counts = [
+        [count.value for count in count_steps("", group, layers)] for group in groups for layers in (2, 12)
+    ]
+    return counts, simulated_gpu.faults()
+
+
+@pytest.mark.slow
+def test_only_packets_leave_a_gpu_and_no_work_is_per_matrix():
+    simulated_gpu.require()
+    (gloo_few, gloo_many, nccl_few, nccl_many), faults = run_ranks(count_gpu_work, 2)[0]
+    assert faults == []
+    assert gloo_many[0] < 1.05
+    assert nccl_many[0] < 0.01
+    assert gloo_few[2] == gloo_many[2]
+    assert nccl_few[1:] == nccl_many[1:]
+
+
+MIXED_RANK = """
+import hashlib, sys, torch, dance.ddp
+torch.distributed.init_process_group("gloo", sys.argv[1], world_size=2, rank=int(sys.argv[2]))
+model = torch.nn.Sequential(torch.nn.Linear(1000, 300), torch.nn.Linear(300, 9))
+ddp = torch.nn.parallel.DistributedDataParallel(model)
+dance.ddp.attach(ddp, "lowrank:bits=0.5", look_ahead=0)
+for _ in range(8):
+    ddp.zero_grad()
+    ddp(torch.randn(64, 1000)).square().mean().backward()
+    print([hashlib.sha256(param.grad.numpy()).hexdigest() for param in ddp.parameters()])
+"""
+
+
+@pytest.mark.slow
+def test_ranks_with_other_instructions_get_equal_bits(tmp_path):
+    old_cpu = {"DANCE_CPU": "baseline", "ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE"}
+    command = [sys.executable, "-c", MIXED_RANK, f"file://{tmp_path}/store"]
+    ranks = [
+        subprocess.Popen([*command, str(rank)], env=os.environ | settings, stdout=subprocess.PIPE)
+        for rank, settings in enumerate([old_cpu, {"OMP_NUM_THREADS": "2"}])
+    ]
+    first, second = (rank.communicate(timeout=HANGS_S)[0].splitlines() for rank in ranks)
+    assert len(set(first)) == 8
+    assert first == second

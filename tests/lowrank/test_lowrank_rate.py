@@ -1,0 +1,44 @@
+"""The choice of a rate, on a modelled link: 10 million parameters, and steps of one second."""
+
+import pytest
+
+from dance.lowrank.rate_choice import RateChoice, StepCost
+
+NUMEL = 10**7
+OVERLAPPED = [(NUMEL // 20, 0.03 * remaining) for remaining in reversed(range(20))]
+ONE_BUCKET = [(NUMEL, 0.0)]
+
+
+def follow(link_mbps, buckets=OVERLAPPED, arithmetic_s=lambda bits: 0.0):
+    choice = RateChoice()
+    rates = [0.25]
+    for mbps in link_mbps:
+        bits = rates[-1]
+        transfer = {"num_bytes": int(bits * NUMEL / 8), "transfer_s": bits * NUMEL / (1e6 * mbps)}
+        choice.observe(
+            StepCost(bits=bits, seconds=1.0, arithmetic_s=arithmetic_s(bits), buckets=buckets, **transfer)
+        )
+        rates.append(choice.propose(bits))
+    return rates
+
+
+@pytest.mark.parametrize(("mbps", "bits"), [(0.1, 0.25), (30, 1), (120, 4), (10_000, 32)])
+def test_it_sends_what_the_backward_pass_hides(mbps, bits):
+    """These rates take 0.33 s of the 0.57 + 0.05 s that there are; the next ones would take 0.67 s."""
+    assert set(follow([mbps] * 40)[15:]) == {bits}
+
+
+def test_a_single_bucket_hides_nothing():
+    assert follow([120] * 40, ONE_BUCKET)[-1] == 0.5
+
+
+def test_it_stops_compressing_where_that_takes_longer_than_sending():
+    assert follow([2000] * 40, ONE_BUCKET)[-1] < 32
+    assert follow([2000] * 40, ONE_BUCKET, lambda bits: 0.3 * (bits < 8))[-1] == 32
+
+
+def test_it_follows_a_change_but_not_one_odd_step():
+    rates = follow([10_000] * 20 + [3] * 10 + [10_000] + [3] * 10 + [120] * 30)
+    assert rates[20] == 32
+    assert set(rates[25:42]) == {0.25}
+    assert rates[-1] == 4
