@@ -1,12 +1,14 @@
-// Binds the passes of low-rank gradients.
+// Binds the passes of low-rank gradients and of the look-ahead.
 #include <pybind11/stl.h>
 
 #include <array>
 #include <tuple>
+#include <vector>
 
 #include "bindings/bindings.h"
 #include "cuda/lowrank.h"
 #include "lowrank/kernels.h"
+#include "lowrank/look_ahead.h"
 
 namespace py = pybind11;
 
@@ -47,9 +49,18 @@ void run_pass(uint8_t pass_number, const Numbers& numbers, const Addresses& addr
   }
 }
 
+// Each array is the address of weights, that of their buffer, and their number.
+void move_weights(uint8_t move, const std::vector<std::tuple<uintptr_t, uintptr_t, uint64_t>>& arrays, float length) {
+  for (const auto& [weights, buffer, numel] : arrays) {
+    lowrank::move_weights(static_cast<lowrank::Move>(move), reinterpret_cast<float*>(weights),
+                          reinterpret_cast<float*>(buffer), numel, length);
+  }
+}
+
 }  // namespace
 
 void bind_lowrank(py::module_& module) {
+  module.def("move_weights", move_weights, py::call_guard<py::gil_scoped_release>());
   module.def("lowrank_pass", run_pass, py::call_guard<py::gil_scoped_release>());
 }
 

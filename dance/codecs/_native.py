@@ -56,6 +56,7 @@ lossless_cuda_decode_packet = _core.lossless_cuda_decode_packet
 lossless_cuda_packet_scratch_nbytes = _core.lossless_cuda_packet_scratch_nbytes
 lossless_cuda_scratch_nbytes = _core.lossless_cuda_scratch_nbytes
 lowrank_pass = _core.lowrank_pass
+move_weights = _core.move_weights
 version = _core.version
 
 # With fewer elements (in a reduce: times packets) the core uses one thread, however many are allowed.

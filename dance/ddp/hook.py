@@ -82,6 +82,8 @@ def attach(
     elif optimizer is not None:
         state.look_ahead = state.look_ahead or LookAhead("auto")
         state.look_ahead.add_optimizers(optimizer)
+    elif state.is_copy and state.look_ahead is not None and state.look_ahead.lacks_optimizer:
+        raise ValueError("attach: a copy of a state does not know its optimizer; pass optimizer=optimizer")
     if state.look_ahead is None:
         warn_if_harmful(state.codec)
     else:

@@ -9,12 +9,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias, TypedDict, cast
 
-import torch
-
 from dance.base.snapshot import check_rank_and_world, reshard_snapshots, unwrap_snapshot
 from dance.codecs import feedback as error_feedback
 from dance.codecs.feedback_snapshot import FeedbackSnapshot
 from dance.ddp.powersgd import LowRankSnapshot
+from dance.lowrank.look_ahead import LookAheadSnapshot
 from dance.lowrank.reducer import ReducerSnapshot
 
 RankStates: TypeAlias = Sequence[Mapping[str, Any]]  # the results of `state_dict` at all ranks, in order
@@ -24,7 +23,7 @@ class _OptionalEntries(TypedDict, total=False):
     """Entries that only runs with these features have, in tuples like the policy."""
 
     low_rank: tuple[ReducerSnapshot]
-    look_ahead: tuple[dict[str, torch.Tensor]]
+    look_ahead: tuple[LookAheadSnapshot]
 
 
 class RankSnapshot(_OptionalEntries):

@@ -313,6 +313,8 @@ class CompressionState(HasRankState):
             self.residuals.begin_step()
             if self.has_factors():
                 self.factors.begin_step()
+            if self.look_ahead is not None and self._codec != UNCOMPRESSED:
+                self.look_ahead.count_fresh_gradients()
 
     def forget_step(self, applied: float = 0.0) -> None:
         """Restores the residuals from before the last step.
@@ -349,7 +351,8 @@ class CompressionState(HasRankState):
 
     def count(self, work: Work) -> None:
         """Adds the statistics of a completed collective; may be called on any thread."""
-        self._nonfinite.add(work.stats())
+        if not isinstance(self._codec, LowRankCodec):  # forgetting its step would drop all residuals
+            self._nonfinite.add(work.stats())
         self.low_rank.rate.add_call(work.stats())
         self.count_traffic(work)
 
@@ -418,7 +421,8 @@ class CompressionState(HasRankState):
             "layout": self.layout.buckets,
             "policy": policy_state,
         }
-        if self.look_ahead is not None:
+        # Without these entries, a new state can be the target of any save of torch.distributed.checkpoint.
+        if self.look_ahead is not None and self.step > 0:
             snapshot["low_rank"] = (self.low_rank.state_dict(),)
             snapshot["look_ahead"] = (self.look_ahead.state_dict(),)
         return wrap_snapshot(dict(snapshot))  # packed for torch.distributed.checkpoint
@@ -452,8 +456,7 @@ class CompressionState(HasRankState):
         self.factors.begin_step()
         self.low_rank = Reducer(*snapshot.get("low_rank", ()))
         if self.look_ahead is not None:
-            [offsets] = snapshot.get("look_ahead", ({},))
-            self.look_ahead.load_state_dict(offsets)
+            self.look_ahead.load_state_dict(*snapshot.get("look_ahead", ()))
 
         policy_state = snapshot["policy"]
         if policy_state is not None and hasattr(self._codec, "load_state_dict"):

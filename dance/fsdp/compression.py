@@ -179,8 +179,8 @@ class Compression(HasRankState):
             codec = LowRankCodec.parse(str(codec))
         self.look_ahead = make_look_ahead(optimizer, look_ahead)
         self.low_rank = Reducer()
-        self._is_in_backward = False  # between the first message of a backward pass and its end
-        self.codec = to_codec(codec) if isinstance(codec, str) and codec != "auto" else codec
+        self._is_in_step = False  # of `low_rank`
+        self.codec: Any = to_codec(codec) if isinstance(codec, str) and codec != "auto" else codec
         self.messages = find_gradient_messages(module)
         self._budget = make_budget(self.messages)
         self.attached = True
@@ -225,7 +225,8 @@ class Compression(HasRankState):
         if self.feedback is None:
             raise ValueError("fsdp: 'lowrank' does not converge without feedback; pass feedback=True")
         require_look_ahead(self.look_ahead, self.codec)
-        self.codec = LowRankCodec.parse(str(self.codec))
+        if isinstance(self.codec, str):
+            self.codec = LowRankCodec.parse(self.codec)
         self.feedback.undo = False  # it needs no copy to skip a step that is not finite
 
     def __reduce__(self) -> NoReturn:
@@ -269,40 +270,39 @@ class Compression(HasRankState):
     ) -> None:
         """All-reduces this rank's shard of a message in place, compressed."""
         self.check(message, shard.numel() * message.world)
-        if is_low_rank(self.codec) and not self.low_rank.encoding.is_plain and shard.nbytes >= self.min_bytes:
-            assert self.feedback is not None
-            peers = make_peers(group, self.seed, partial(self._count_bytes, "gradients"))
-            gradients = describe_shards(message, shard, self.feedback, self._budget)
-            self.low_rank.start(gradients, peers, weight=1.0)
-            self.low_rank.wait()
+        if is_low_rank(self.codec):
+            self._reduce_low_rank(message, shard, group)
         else:
             self.reduce(message, partial(dd.all_reduce, shard, group=group), shard).wait()
 
-    def _follow_backward_pass(self, message: GradientMessage) -> None:
-        """Begins a step of "lowrank" and of the look-ahead, which ends together with the backward pass."""
-        if is_low_rank(self.codec):
-            self._prepare_low_rank()  # the codec may have been set since the last step
-            peers = make_peers(
-                self.replicas[message.key].group, self.seed, partial(self._count_bytes, "gradients")
+    def _reduce_low_rank(
+        self, message: GradientMessage, shard: torch.Tensor, group: dist.ProcessGroup
+    ) -> None:
+        """Sums a shard at the present rate. A step ends with its last message, or when one comes again."""
+        assert self.feedback is not None
+        peers = make_peers(group, self.seed, partial(self._count_bytes, "gradients"))
+        if len(self._reduced_keys) == 1:
+            if self._is_in_step:
+                self.low_rank.finish_step()
+            self.low_rank.begin_step(self.codec, peers, shard.device)
+        self._is_in_step = len(self._reduced_keys) < len(self.messages)
+        if self.low_rank.encoding.is_plain or shard.nbytes < self.min_bytes:
+            self.reduce(message, partial(dd.all_reduce, shard, group=group), shard).wait()
+        else:
+            self.low_rank.start(
+                describe_shards(message, shard, self.feedback, self._budget), peers, weight=1.0
             )
-            self.low_rank.begin_step(self.codec, peers, message.param_group.device)
-        if self.look_ahead is not None:
-            self._is_in_backward = True
-            torch.autograd.Variable._execution_engine.queue_callback(self._end_backward_pass)
-
-    def _end_backward_pass(self) -> None:
-        assert self.look_ahead is not None
-        self._is_in_backward = False
-        self.look_ahead.go_back()
-        if is_low_rank(self.codec):
+            self.low_rank.wait()
+        if not self._is_in_step:
             self.low_rank.finish_step()
 
     def count(self, kind: str, work: dd.Work) -> None:
         """Adds the statistics of a completed collective; ``kind`` is "gradients" or "parameters"."""
         self._count_bytes(kind, work)
-        if kind == "gradients" and self.feedback is not None:
-            self._nonfinite_calls.add(work.stats())
+        if kind == "gradients" and is_low_rank(self.codec):  # forgetting its step would drop all residuals
             self.low_rank.rate.add_call(work.stats())
+        elif kind == "gradients" and self.feedback is not None:
+            self._nonfinite_calls.add(work.stats())
 
     def _count_bytes(self, kind: str, work: dd.Work) -> None:
         self.bytes_sent[kind] += work.stats().bytes_sent
@@ -330,8 +330,8 @@ class Compression(HasRankState):
 
         Raises ValueError unless FSDP's tensor of ``numel`` elements has the gradients of all its parameters.
         """
-        if not self._is_in_backward:
-            self._follow_backward_pass(message)
+        if is_low_rank(self.codec):
+            self._prepare_low_rank()  # the codec may have been set since the last step
         if self.feedback is None:
             return
         if numel != message.numel:
@@ -380,7 +380,7 @@ class Compression(HasRankState):
             if message.key in self.replicas:
                 residual = self.replicas[message.key].unshard_residual(residual)
             residuals.update(message.split(residual))
-        if self.look_ahead is not None:  # a tuple keeps checkpoint libraries from flattening it
+        if self.look_ahead is not None and residuals:  # a tuple keeps checkpoint libraries from flattening it
             state["shards"] = (
                 self._describe_mesh(),
                 self.low_rank.state_dict(),
@@ -422,11 +422,12 @@ class Compression(HasRankState):
             group.keep_foreign_rows(residuals.get(key))
 
         # Bases and offsets belong to a shard. On another mesh they start anew, which takes a few steps.
-        mesh, low_rank, offsets = state.get("shards", (None, None, {}))
+        mesh, low_rank, offsets = state.get("shards", (None, None, None))
         has_same_mesh = mesh == self._describe_mesh()
+        self._is_in_step = False
         self.low_rank = Reducer(low_rank if has_same_mesh else None)
         if self.look_ahead is not None:
-            self.look_ahead.load_state_dict(offsets if has_same_mesh else {})
+            self.look_ahead.load_state_dict(offsets if has_same_mesh else None)
 
     def _describe_mesh(self) -> str:
         return str(self.messages[0].param_group.mesh_info.mesh.mesh.tolist())

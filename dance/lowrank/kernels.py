@@ -15,7 +15,6 @@ _DTYPE_NUMBERS = {getattr(torch, name): number for number, name in enumerate(DTY
 _FIXED_REPORT_FIELDS = 2
 _EXACT_BITS = 24
 VERDICT_FIELDS = 2
-HAS_UNUSED_ROWS = 1  # the field of a verdict
 
 
 class Pass(IntEnum):

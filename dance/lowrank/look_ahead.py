@@ -7,24 +7,34 @@ the backward pass, so evaluations, checkpoints and the optimizer see the weights
 
 from __future__ import annotations
 
+import logging
 import math
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Literal, TypeAlias
+from functools import partial
+from typing import Any, Literal, TypeAlias, TypedDict
 
 import torch
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 from torch.utils.hooks import RemovableHandle
+
+from dance.lowrank.moves import Move, move_weights
 
 Optimizers: TypeAlias = Optimizer | Sequence[Optimizer]
 Length: TypeAlias = float | Literal["auto"]
-_Tensors: TypeAlias = list[torch.Tensor]
 _Arguments: TypeAlias = tuple[tuple[object, ...], dict[str, object]]
 
 _MAX_AUTOMATIC_LENGTH = 3.0
 _SHARE_OF_LAG = 1 / 3
-_CPU_BATCH_NUMEL = 1 << 16  # stays in the cache, per thread
-_GPU_BATCH_NUMEL = 1 << 24
+_WATCHED_PASSES = 32
+_MAX_DISCARDED_PASSES = 4  # of those; a GradScaler that has found its scale skips fewer
+
+
+class LookAheadSnapshot(TypedDict):
+    offsets: dict[str, torch.Tensor]  # by parameter name
+    trains_in_eval_mode: bool
 
 
 def make_look_ahead(optimizers: Optimizers | None, length: Length | None) -> LookAhead | None:
@@ -81,6 +91,12 @@ class LookAhead:
         self._is_ahead = False
         self._is_in_eval_mode = False  # in the latest forward pass with gradients
         self._trains_in_eval_mode = False
+        self._num_passes = 0
+        self._num_updates = 0
+
+    @property
+    def lacks_optimizer(self) -> bool:
+        return self.length != 0 and not self._optimizers
 
     def add_optimizers(self, optimizers: Optimizers) -> None:
         for optimizer in optimizers if isinstance(optimizers, (list, tuple)) else [optimizers]:
@@ -117,9 +133,10 @@ class LookAhead:
         self._names = {id(param): name for name, param in params.items()}
         self._module_hooks = [
             wrapper.register_forward_pre_hook(_WeakHook(self._before_forward), prepend=True),
-            # For a forward pass that no synchronized backward pass has followed, as after Ctrl-C.
-            model.register_state_dict_pre_hook(_WeakHook(self.go_back)),
-            model.register_load_state_dict_pre_hook(_WeakHook(self.go_back)),
+            wrapper.register_forward_hook(_WeakHook(self._after_forward)),
+            # For a forward pass that no backward pass has followed, as after Ctrl-C.
+            model.register_state_dict_pre_hook(_WeakHook(self.go_back)),  # type: ignore[no-untyped-call]
+            model.register_load_state_dict_pre_hook(_WeakHook(self._before_load)),  # type: ignore[no-untyped-call]
         ]
 
     def unbind(self) -> None:
@@ -133,18 +150,12 @@ class LookAhead:
         """Gives the model the optimizer's weights again."""
         if self._is_ahead:
             self._is_ahead = False
-            for weights, buffers in self._batch(self._offsets):
-                offsets = torch._foreach_sub(weights, buffers)
-                torch._foreach_copy_(weights, buffers)
-                torch._foreach_copy_(buffers, offsets)
+            move_weights(Move.BACK, self._pair(self._offsets))
 
     def _go_ahead(self) -> None:
         if not self._is_ahead:
             self._fit_offsets()
-            for weights, buffers in self._batch(self._offsets):
-                weights_ahead = torch._foreach_add(weights, buffers)
-                torch._foreach_copy_(buffers, weights)
-                torch._foreach_copy_(weights, weights_ahead)
+            move_weights(Move.AHEAD, self._pair(self._offsets))
             self._is_ahead = True
 
     def _before_forward(self, module: torch.nn.Module, _: object) -> None:
@@ -156,6 +167,38 @@ class LookAhead:
             self._is_in_eval_mode = is_in_eval_mode
             if may_train:
                 self._go_ahead()
+
+    def _after_forward(self, _module: torch.nn.Module, _inputs: object, outputs: object) -> None:
+        if self._is_ahead:
+            for output in tree_leaves(outputs):
+                if isinstance(output, torch.Tensor) and output.grad_fn is not None:
+                    output.grad_fn.register_prehook(self._before_backward)
+
+    def _before_backward(self, _grads: object) -> None:
+        """Gives the backward pass the weights of its forward pass, whatever has happened in between."""
+        self._go_ahead()
+        if not torch.is_grad_enabled():  # with create_graph, as for a gradient penalty, another pass follows
+            torch.autograd.Variable._execution_engine.queue_callback(self.go_back)
+
+    def _before_load(self, *_: object) -> None:
+        """Lets a script that has diverged return to an earlier checkpoint."""
+        self.go_back()
+        for offset in self._offsets.values():
+            offset.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
+
+    def count_fresh_gradients(self) -> None:
+        """Notes a backward pass after ``zero_grad``, and warns if the optimizer often does not get one."""
+        self._num_passes += 1
+        if self._num_passes == _WATCHED_PASSES:
+            self._num_updates = 0
+        is_due = self._num_passes == 2 * _WATCHED_PASSES
+        if is_due and 0 < self._num_updates < _WATCHED_PASSES - _MAX_DISCARDED_PASSES:
+            warnings.warn(
+                f"attach: only {self._num_updates} of {_WATCHED_PASSES} backward passes led to an optimizer "
+                "step, but error feedback delivers parts of the others later. Run such passes, like a "
+                "generator's through its discriminator, under this module's no_sync()",
+                stacklevel=2,
+            )
 
     def _before_step(
         self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]
@@ -177,6 +220,7 @@ class LookAhead:
 
     def _keep_old_weights(self, optimizer: Optimizer) -> None:
         self.go_back()
+        self._fit_offsets()
         self._trains_in_eval_mode = self._is_in_eval_mode
         for length, names in self._list_groups(optimizer):
             buffers = {}
@@ -189,11 +233,10 @@ class LookAhead:
             self._old_weights |= buffers
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        self._num_updates += 1
         for length, names in self._list_groups(optimizer):
             group_buffers = {name: self._old_weights.pop(name) for name in names if name in self._old_weights}
-            for weights, buffers in self._batch(group_buffers):
-                torch._foreach_sub_(buffers, weights)
-                torch._foreach_mul_(buffers, -length)
+            move_weights(Move.MEASURE, self._pair(group_buffers), length)
             self._offsets |= group_buffers
 
     def _list_groups(self, optimizer: Optimizer) -> Iterator[tuple[float, list[str]]]:
@@ -217,54 +260,39 @@ class LookAhead:
             else:
                 self._offsets[name] = offset.to(weights)
 
-    def _batch(self, buffers: Mapping[str, torch.Tensor]) -> Iterator[tuple[_Tensors, _Tensors]]:
-        """Yields weights and their buffers, in pieces that keep temporary results small."""
-        weight_pieces: _Tensors = []
-        buffer_pieces: _Tensors = []
-        numel = 0
-        cpu_numel = _CPU_BATCH_NUMEL * torch.get_num_threads()
-        for name, buffer in buffers.items():
-            max_numel = cpu_numel if buffer.is_cpu else _GPU_BATCH_NUMEL
-            pieces = [(self._get_weights(name), buffer)]
-            if buffer.numel() > max_numel:
-                count = math.ceil(buffer.numel() / max_numel)
-                pieces = list(zip(pieces[0][0].chunk(count), buffer.chunk(count), strict=True))
-            for weight_piece, buffer_piece in pieces:
-                if buffer_pieces and numel + buffer_piece.numel() > max_numel:
-                    yield weight_pieces, buffer_pieces
-                    weight_pieces = []
-                    buffer_pieces = []
-                    numel = 0
-                weight_pieces.append(weight_piece)
-                buffer_pieces.append(buffer_piece)
-                numel += buffer_piece.numel()
-        if buffer_pieces:
-            yield weight_pieces, buffer_pieces
+    def _pair(self, buffers: Mapping[str, torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        return [(self._get_weights(name), buffer) for name, buffer in buffers.items()]
 
-    def state_dict(self) -> dict[str, torch.Tensor]:
-        """Returns copies of the offsets by parameter name, on the CPU."""
+    def state_dict(self) -> LookAheadSnapshot:
+        """Returns a snapshot with copies of the offsets, on the CPU."""
         self.go_back()
-        return {name: offset.to("cpu", copy=True) for name, offset in self._offsets.items()}
+        offsets = {name: offset.to("cpu", copy=True) for name, offset in self._offsets.items()}
+        return {"offsets": offsets, "trains_in_eval_mode": self._trains_in_eval_mode}
 
-    def load_state_dict(self, offsets: Mapping[str, torch.Tensor]) -> None:
+    def load_state_dict(self, snapshot: LookAheadSnapshot | None = None) -> None:
+        """Continues from ``snapshot``; without one, the next gradient is taken at the weights themselves."""
         self.go_back()
-        self._offsets = {} if self.length == 0 else {name: offset.clone() for name, offset in offsets.items()}
+        self._offsets = {}
+        if snapshot is not None and self.length != 0:
+            self._offsets = {name: offset.clone() for name, offset in snapshot["offsets"].items()}
+            self._trains_in_eval_mode = snapshot["trains_in_eval_mode"]
 
 
 class _WeakHook:
     """Calls a method while its object lives, outside of `torch.compile`. Copies and pickles do nothing."""
 
-    def __init__(self, method: Callable[..., object] | None = None) -> None:
-        method_ref = None if method is None else weakref.WeakMethod(method)
+    def __init__(self, method: Callable[..., object]) -> None:
+        method_ref = weakref.WeakMethod(method)
 
         def call(*args: object) -> object:
-            live_method = None if method_ref is None else method_ref()
+            live_method = method_ref()
             return None if live_method is None else live_method(*args)
 
-        self._call = torch.compiler.disable(call)
+        self._call = torch.compiler.disable(call)  # type: ignore[no-untyped-call]
 
     def __call__(self, *args: object) -> Any:
         return self._call(*args)
 
-    def __reduce__(self) -> tuple[type[_WeakHook], tuple[()]]:
-        return _WeakHook, ()
+    def __reduce__(self) -> tuple[object, ...]:
+        # A saved model must load without dance. This call takes any arguments, and its level is never logged.
+        return partial, (logging.getLogger("dance").log, logging.NOTSET, "")

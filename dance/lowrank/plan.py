@@ -52,7 +52,7 @@ class Plan:
     """The layout of a bucket in even or in odd steps. It holds addresses of residuals and states.
 
     Attributes:
-        tiles_with_lifetimes: For each parameter whose rows are reported, the numbers of its tiles.
+        tile_numbers: For each parameter that is no vector, the numbers of its tiles.
     """
 
     def __init__(self, matrices: Sequence[Matrix], *, parity: int, world: int) -> None:
@@ -62,13 +62,13 @@ class Plan:
         self._places: list[_Place] = []
         self._factors_numel = 0
         self._reports_numel = 0
-        self.tiles_with_lifetimes: dict[str, list[int]] = {}
+        self.tile_numbers: dict[str, list[int]] = {}
         table: list[list[int]] = []
         for kind, members in _group_tiles(matrices, parity).items():
             self._add_stacks(kind, range(len(table), len(table) + len(members)), device)
             for matrix, tile in members:
-                if matrix.state.lifetimes is not None:
-                    self.tiles_with_lifetimes.setdefault(matrix.name, []).append(len(table))
+                if matrix.tiles[0].rows > 1:
+                    self.tile_numbers.setdefault(matrix.name, []).append(len(table))
                 offsets = {"grad_offset": matrix.offset, "report_offset": self._reports_numel}
                 table.append(describe_tile(tile, matrix.state, matrix.residual, **offsets))
                 self._reports_numel += count_report_fields(tile, matrix.state, world)

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 import torch
 
 from dance.lowrank.budget import Budget
-from dance.lowrank.kernels import HAS_UNUSED_ROWS
 from dance.lowrank.plan import Matrix, Plan
 from dance.lowrank.tiles import TileState, divide_into_tiles
 
@@ -56,16 +55,20 @@ class Planner:
             bucket.plans[parity] = Plan(bucket.matrices, parity=parity, world=world)
         return bucket.plans[parity]
 
-    def read_verdicts(self, plan: Plan, verdicts: torch.Tensor) -> None:
-        """Stops reporting the rows of the parameters in which every row had a gradient."""
-        has_unused_rows = verdicts[:, HAS_UNUSED_ROWS].tolist()
+    def read_verdicts(self, plan: Plan, verdicts: torch.Tensor) -> bool:
+        """Stops reporting the rows of fully used matrices; returns whether any matrix was not used at all."""
+        was_updated, has_unused_rows = verdicts.T.tolist()
+        has_unused_matrix = False
         dense_names = set()
-        for name, tile_numbers in plan.tiles_with_lifetimes.items():
-            if not any(has_unused_rows[number] for number in tile_numbers):
-                self.states[name].lifetimes = None
+        for name, numbers in plan.tile_numbers.items():
+            has_unused_matrix |= not any(was_updated[number] for number in numbers)
+            state = self.states[name]
+            if state.lifetimes is not None and not any(has_unused_rows[number] for number in numbers):
+                state.lifetimes = None
                 dense_names.add(name)
         if dense_names:
             self._drop_plans(dense_names)
+        return has_unused_matrix
 
     def drop_all_plans(self) -> None:
         """Lets go of the residuals, which another codec may move."""

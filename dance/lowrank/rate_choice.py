@@ -102,5 +102,5 @@ class RateChoice:
             return arithmetic_s + cost.predict_wait_s(margin * bits * seconds_per_bit)
 
         limit_s = predict_overhead_s(RATES[0]) + _TOLERANCE * min(self._durations_s)
-        candidates = [bits for bits in RATES if bits <= _MAX_GROWTH * cost.bits]
-        return max(bits for bits in candidates if predict_overhead_s(bits) <= limit_s)
+        best_bits = max(bits for bits in RATES if predict_overhead_s(bits) <= limit_s)
+        return min(best_bits, _MAX_GROWTH * cost.bits)  # also if the rate on the way costs more

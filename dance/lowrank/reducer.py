@@ -30,8 +30,8 @@ from dance.lowrank.tiles import TileState
 
 _CPU = torch.device("cpu")
 _WINDOW_NBYTES = 1 << 23
-_FACTORS = "low-rank factors"  # the keys of a call's two vectors
-_REPORTS = "low-rank reports"
+_FACTORS = "low-rank factors"
+_STEPS_PER_SLIP = 4
 
 
 class ReducerSnapshot(TypedDict):
@@ -72,7 +72,7 @@ class Reducer:
         states = {name: TileState(**fields).copy_to(_CPU) for name, fields in snapshot["tiles"].items()}
         self.rate = Rate(snapshot["bits"])
         self._planner = Planner(states)
-        self._step = snapshot["step"]  # without those that were not finite
+        self._step = snapshot["step"]  # chooses sides and seeds
         self._transfers: deque[_Transfer] = deque()
         # What the last step has found. It is read in the next one, so that the host need not wait for a GPU.
         self._nonfinite = NonFiniteCalls()
@@ -95,9 +95,9 @@ class Reducer:
         _native.sync_threads_with_torch(grads.numel() if grads.is_cpu else 0)
         density = self.encoding.density
         plan = self._planner.get_plan(gradients, density=density, step=self._step, world=peers.world)
-        seed = derive_seed(peers.seed, step=self._step, sender=0, key="", phase="lowrank")
+        shared_seed = self._derive_seed(0)  # over gloo, the ranks' own seeds may differ
         with self.rate.time_arithmetic():
-            message = plan.allocate(grads.to(gradients.residuals[0].device), weight=weight, seed=seed)
+            message = plan.allocate(grads.to(gradients.residuals[0].device), weight=weight, seed=shared_seed)
             project(message)
 
         feedback = ErrorFeedback(self.encoding.codec)
@@ -106,12 +106,13 @@ class Reducer:
             collective="all_reduce",
             inputs=[
                 make_bundle(message.factors.to(device), self.encoding.codec, _FACTORS),
-                make_bundle(message.reports.to(device), NONE, _REPORTS),
+                # Ranks compare keys, and so notice if only some of them have loaded a snapshot.
+                make_bundle(message.reports.to(device), NONE, f"low-rank reports of step {self._step}"),
             ],
             op=dist.ReduceOp.SUM,
             async_op=True,
             feedback=feedback,
-            seed=seed,
+            seed=self._derive_seed(peers.seed),
             nonfinite="zero",
             hierarchical=peers.hierarchical,
             two_hops=True,
@@ -159,8 +160,7 @@ class Reducer:
                 errors.record_stream(torch.cuda.current_stream(errors.device))
             expand(message, errors)
             transfer.grads.copy_(message.stacks[0].grads)
-        if transfer.plan.tiles_with_lifetimes:
-            self._verdicts.append((transfer.plan, Download(message.verdicts)))
+        self._verdicts.append((transfer.plan, Download(message.verdicts)))
         self._nonfinite.add(stats)
         self.rate.add_call(stats)
         # Without compression the gradients would have been sent, and not their factors.
@@ -170,12 +170,18 @@ class Reducer:
         transfer.future.set_result(transfer.grads)
 
     def _read_last_step(self) -> None:
+        has_unused_matrix = False
         while self._verdicts:  # the latest first: after it, none has to be waited for
             plan, verdicts = self._verdicts.pop()
-            self._planner.read_verdicts(plan, verdicts.wait())
+            has_unused_matrix |= self._planner.read_verdicts(plan, verdicts.wait())
         if self._nonfinite:
             self._step -= 1  # the next step takes its place
             self._nonfinite.clear()
+        elif has_unused_matrix and self._derive_seed(0) % _STEPS_PER_SLIP == 0:
+            self._step += 1  # or a matrix that is used in every second step would always send one side
+
+    def _derive_seed(self, run_seed: int) -> int:
+        return derive_seed(run_seed, step=self._step, sender=0, key="", phase="lowrank")
 
     def rescale(self, factor: float) -> None:
         """Expects gradients that are ``factor`` times as large; the caller scales the residuals."""

@@ -13,7 +13,7 @@ from dance.lowrank.look_ahead import choose_length, make_look_ahead
 class Probe(torch.nn.Module):
     def __init__(self, dtype):
         super().__init__()
-        self.weight = torch.nn.Parameter(torch.linspace(-1, 1, 90_000).view(300, 300).to(dtype))
+        self.weight = torch.nn.Parameter(torch.linspace(-1, 1, 300_000).view(300, 1000).to(dtype))
 
     def forward(self):
         self.seen = self.weight.detach().clone()

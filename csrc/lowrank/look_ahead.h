@@ -1,0 +1,36 @@
+// The passes of dance/lowrank/look_ahead.py over float32 weights on the CPU. Memory limits their speed.
+#pragma once
+
+#include <cstdint>
+
+#include "cpu/parallel.h"
+
+namespace dance::lowrank {
+
+enum class Move : uint8_t { ahead, back, measure };
+
+inline void move_range(Move move, float* __restrict weights, float* __restrict buffer, uint64_t numel, float length) {
+  if (move == Move::ahead) {
+    for (uint64_t i = 0; i < numel; ++i) {
+      const float weight = weights[i];
+      weights[i] = weight + buffer[i];
+      buffer[i] = weight;
+    }
+  } else if (move == Move::back) {
+    for (uint64_t i = 0; i < numel; ++i) {
+      const float weight = buffer[i];
+      buffer[i] = weights[i] - weight;
+      weights[i] = weight;
+    }
+  } else {
+    for (uint64_t i = 0; i < numel; ++i) buffer[i] = (buffer[i] - weights[i]) * -length;
+  }
+}
+
+inline void move_weights(Move move, float* weights, float* buffer, uint64_t numel, float length) {
+  cpu::parallel_for(numel, cpu::kGrain, [&](uint32_t, uint64_t first, uint64_t last) {
+    move_range(move, weights + first, buffer + first, last - first, length);
+  });
+}
+
+}  // namespace dance::lowrank
