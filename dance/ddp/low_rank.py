@@ -59,5 +59,5 @@ def _make_peers(state: CompressionState) -> Peers:
         submit=lambda request: submit_bucket(request, module.group, state.sites),
         hierarchical=state.hierarchical,
         seed=state.seed,
-        count=state.count_traffic,
+        count=state.count_low_rank,
     )

@@ -125,6 +125,7 @@ class CompressionState(HasRankState):
         self._unchecked_origin: SnapshotOrigin | None = None  # of a snapshot loaded before `bind`
         self.is_copy = False  # a copy, or from a pickle, that was not attached since
         self._totals = Totals()
+        self._projected_nbytes = 0  # what "lowrank" has saved before its collectives
         self._by_shape = True  # False: residuals are in the memory order of their parameters
         self._accumulation = AccumulationDetector(self.module.count_missing_gradients)
         self._in_step = False  # between the first and the last bucket of a step
@@ -354,11 +355,12 @@ class CompressionState(HasRankState):
         if not isinstance(self._codec, LowRankCodec):  # forgetting its step would drop all residuals
             self._nonfinite.add(work.stats())
         self.low_rank.rate.add_call(work.stats())
-        self.count_traffic(work)
-
-    def count_traffic(self, work: Work) -> None:
-        """Like `count`, for a collective whose caller deals with non-finite gradients."""
         self._totals.add(work.stats(), failed=work.exception() is not None)
+
+    def count_low_rank(self, work: Work, raw_bytes: int) -> None:
+        """Adds a collective of "lowrank", which took the place of ``raw_bytes`` of gradients."""
+        self._totals.add(work.stats(), failed=False)
+        self._projected_nbytes += raw_bytes - work.stats().raw_bytes
 
     def end_step(self) -> None:
         """Ends a step, after its last bucket."""
@@ -384,6 +386,7 @@ class CompressionState(HasRankState):
         With "lowrank", ``bits`` is the present number of bits per parameter.
         """
         totals = {"steps": self.step, **self._totals.read()}
+        totals["raw_bytes"] += self._projected_nbytes
         for name, value in self.factors.stats().items():
             totals[name] += value
         if isinstance(self._codec, LowRankCodec):

@@ -6,6 +6,7 @@ As in ZeRO++ (Wang et al. 2023) and QSDP (Markov et al. 2023), with error feedba
 from dance.errors import needed_by
 
 with needed_by(__name__):
-    from dance.fsdp.compression import Compression, attach
+    from dance.fsdp.compression import Compression
+    from dance.fsdp.hooks import attach
 
 __all__ = ["Compression", "attach"]

@@ -19,7 +19,7 @@ from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
 
 
-def make_peers(group: dist.ProcessGroup, seed: int, count: Callable[[Work], None]) -> Peers:
+def make_peers(group: dist.ProcessGroup, seed: int, count: Callable[[Work, int], None]) -> Peers:
     return Peers(
         world=group.size(), submit=partial(_submit, group), hierarchical=True, seed=seed, count=count
     )

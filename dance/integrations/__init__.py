@@ -36,13 +36,14 @@ def attach(
 
     Example:
         >>> trainer = transformers.Trainer(model=model, args=args, train_dataset=data)
-        >>> dance.integrations.attach(trainer, every=5, delay=1, codec="eden:bits=1", scale_lr=True)
+        >>> dance.integrations.attach(trainer, codec="lowrank")
         >>> trainer.train()
 
     Args:
         trainer: A `transformers.Trainer` or a subclass, an `accelerate.Accelerator`, or a Lightning
             `Trainer`.
-        codec: A codec, its string or a policy. By default "auto" for gradients, and "int8" for local SGD.
+        codec: A codec, its string or a policy; for gradients "lowrank" is recommended. By default "auto"
+            for gradients, and "int8" for local SGD.
         every: Optimizer steps in a round of local SGD, or "auto".
         **options: Those of `dance.local_sgd.LocalSGD` with ``every``, else of `dance.ddp.CompressionState`
             or, for a model under FSDP2, of `dance.fsdp.attach`. And ``own_data``: whether each rank reads all

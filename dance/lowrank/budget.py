@@ -13,7 +13,7 @@ from dance.lowrank.tiles import Tile, divide_into_tiles
 
 _MAX_WEIGHED_NUMEL = 1 << 22  # larger tensors all get the same density
 _REPORT_VALUES = 48  # as many bytes as a tile's report costs the busiest rank
-_PADDING_VALUES = 512  # for the last blocks of the packets
+_PADDING_VALUES = 256  # for the last blocks of the packets
 _BISECTIONS = 10
 
 

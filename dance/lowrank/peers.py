@@ -16,11 +16,11 @@ class Peers:
     Attributes:
         submit: Starts an asynchronous collective among them.
         hierarchical, seed: As in `dance.distributed.all_reduce`.
-        count: Gets each call that has ended, for the statistics.
+        count: Gets each call that has ended, and the bytes that uncompressed gradients would have taken.
     """
 
     world: int
     submit: Callable[[Request], Work]
     hierarchical: bool
     seed: int
-    count: Callable[[Work], None]
+    count: Callable[[Work, int], None]

@@ -166,8 +166,7 @@ class _Vote:
     def finish(self) -> None:
         assert self._peers is not None
         self._work.wait()
-        self._work.stats().raw_bytes = 0
-        self._peers.count(self._work)
+        self._peers.count(self._work, 0)
         self._peers = None  # it would keep the process group alive
         self._download = Download(self._counts)
 

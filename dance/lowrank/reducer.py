@@ -164,9 +164,8 @@ class Reducer:
         self._nonfinite.add(stats)
         self.rate.add_call(stats)
         # Without compression the gradients would have been sent, and not their factors.
-        stats.raw_bytes = stats.raw_bytes * transfer.grads.nbytes // (factors.nbytes + reports.nbytes)
-        stats.codec = str(LowRankCodec(bits=self.rate.bits))
-        transfer.peers.count(transfer.work)
+        raw_bytes = stats.raw_bytes * transfer.grads.nbytes // (factors.nbytes + reports.nbytes)
+        transfer.peers.count(transfer.work, raw_bytes)
         transfer.future.set_result(transfer.grads)
 
     def _read_last_step(self) -> None:

@@ -72,6 +72,28 @@ def test_evaluations_files_and_copies_have_the_optimizers_weights():
     assert torch.equal(model.state_dict()["weight"], 2 * weight)
 
 
+def test_an_evaluation_before_the_backward_pass_changes_no_gradient():
+    model, optimizer, _look_ahead = follow()
+    optimizer.step(lambda: model().backward())
+    optimizer.zero_grad()
+    weight = model.weight.detach().clone()
+    loss = model()
+    weight_ahead = model.seen
+    model.eval()()
+    loss.backward()
+    assert torch.equal(model.weight.grad, weight_ahead)
+    assert torch.equal(model.weight, weight)
+
+
+def test_a_diverged_model_can_return_to_a_checkpoint():
+    model, optimizer, _look_ahead = follow()
+    checkpoint = copy.deepcopy(model.state_dict())
+    optimizer.step(lambda: (torch.nan * model()).backward())
+    model.load_state_dict(checkpoint)
+    assert model().isfinite()
+    assert b"dance.lowrank" not in pickle.dumps(model)
+
+
 @pytest.mark.parametrize(
     ("optimizer_class", "length"),
     [

@@ -27,7 +27,7 @@ CODEC = "lowrank:bits=0.5"
 SEEN_TOKENS = 40
 HABITS = [
     "plain", "two optimizers", "no_sync", "accumulation", "scaler", "bfloat16", "tied", "frozen", "unused",
-    "compile", "sites", "bucket view", "rules", "start_step", "changing rate",
+    "compile", "sites", "bucket view", "rules", "start_step", "changing rate", "own seeds", "eval mode",
 ]  # fmt: skip
 GPU_HABITS = ["plain", "bfloat16", "sites", "changing rate"]
 
@@ -62,6 +62,7 @@ class Script:
             find_unused_parameters=habit == "unused",
             gradient_as_bucket_view=habit == "bucket view",
         )
+        self.ddp.train(habit != "eval mode")
         if habit == "compile":
             self.ddp = torch.compile(self.ddp, backend="eager")
         params = list(self.model.parameters())
@@ -72,6 +73,7 @@ class Script:
         options |= {
             "sites": {"group": [[0, 1], [2]]},
             "rules": {"rules": {"*.bias": "none", "head.*": "int8"}},
+            "own seeds": {"seed": dist.get_rank()},
             "start_step": {"start_step": 2},
         }.get(habit, {})
         self.state = dance.ddp.attach(self.ddp, codec, optimizer=self.optimizers, min_bytes=0, **options)
@@ -144,11 +146,11 @@ def measure_lost_gradient(habit, codec=CODEC):
 
 
 def skip_a_step():
-    script = Script()
+    script = Script(rules={"*.bias": "none"})
     script.train(range(3))
     (script.compute_loss(script.ddp, 3, 0) * (torch.inf if dist.get_rank() else 1)).backward()
     is_nan = all(param.grad.isnan().all() for param in script.model.parameters())
-    return is_nan and torch.equal(script.train(range(3, 6)), Script().train(range(6)))
+    return is_nan and torch.equal(script.train(range(3, 6)), Script(rules={"*.bias": "none"}).train(range(6)))
 
 
 def resume_on_two_ranks():
@@ -206,6 +208,27 @@ def follow_remedies():
         for codec in ("sign", "sign", "int8", "powersgd:rank=1", "powersgd:rank=4"):
             dance.ddp.attach(nn.parallel.DistributedDataParallel(Net()), codec)
     return [str(warning.message).split("'")[1] for warning in caught if "look-ahead" in str(warning.message)]
+
+
+def discard_gradients(*, follows_remedy):
+    """Returns the number of warnings of a script that, like a GAN, drops every second gradient."""
+    script = Script()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for step in range(65 if follows_remedy else 33):
+            with script.ddp.no_sync() if follows_remedy else nullcontext():
+                script.backward(step)
+            script.train([step])
+    return sum("no_sync" in str(warning.message) for warning in caught)
+
+
+def discard_with_and_without_remedy(rank):
+    return discard_gradients(follows_remedy=False), discard_gradients(follows_remedy=True)
+
+
+@pytest.mark.slow
+def test_discarded_gradients_warn_until_they_stay_local():
+    assert run_ranks(discard_with_and_without_remedy, 2)[0] == (1, 0)
 
 
 def run_scripts(rank, world):

@@ -37,6 +37,11 @@ def test_it_stops_compressing_where_that_takes_longer_than_sending():
     assert follow([2000] * 40, ONE_BUCKET, lambda bits: 0.3 * (bits < 8))[-1] == 32
 
 
+def test_it_passes_rates_that_are_known_to_be_costly():
+    link_mbps = [120] * 20 + [3] * 10 + [10_000] * 60
+    assert follow(link_mbps, arithmetic_s=lambda bits: 0.3 * (0.25 < bits < 8))[-1] == 32
+
+
 def test_it_follows_a_change_but_not_one_odd_step():
     rates = follow([10_000] * 20 + [3] * 10 + [10_000] + [3] * 10 + [120] * 30)
     assert rates[20] == 32
