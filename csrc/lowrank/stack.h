@@ -16,8 +16,10 @@ constexpr uint8_t kNumPasses = 6;
 
 // Magnitudes that all ranks remember of a tile. All are 0 before its first step.
 struct History {
-  float unit;        // of the values that it sends, so that tiles of any magnitude can share a packet
-  float usual_unit;  // a slowly decaying maximum of that, which shows spikes
+  // Of its factors by column and by row, added up over the ranks. Values are sent relative to these, so that tiles of
+  // any magnitude can share a packet. A thin tile's two factors differ too much to share one.
+  float norms[2];
+  float usual_norm;  // a slowly decaying maximum of both, which shows spikes
   float steps;
 };
 

@@ -12,16 +12,27 @@ constexpr float kMinPower = 1e-4f;       // bounds how far balancing amplifies a
 constexpr float kPowerRate = 0.04f;      // the weight of a step in the running powers
 constexpr float kRidge = 0x1p-12f;       // shortens nearly dependent basis vectors, which rounding would spoil
 constexpr float kRowLifetime = 16.0f;    // steps in which a row's residual is delivered after its last gradient
+constexpr float kMaxNormFall = 0.5f;     // the norm of a few values is often small by chance
 constexpr float kSpikeGrowth = 30.0f;    // as in dance/distributed/spikes.py
 constexpr float kUsualDecay = 0.999f;    // likewise
-constexpr float kNegligible = 0x1p-80f;  // the least unit and norm; their reciprocals leave room for products
+constexpr float kNegligible = 0x1p-80f;  // the least norm; its reciprocal leaves room for products
 constexpr uint32_t kNanBits = 0x7fc00000u;
 
 DANCE_HD float larger(float a, float b) { return a > b ? a : b; }
 DANCE_HD float smaller(float a, float b) { return a < b ? a : b; }
 // For magnitudes below 2^22; ties go to even.
 DANCE_HD float round_to_integer(float value) { return (value + 0x1.8p23f) - 0x1.8p23f; }
-DANCE_HD float unit_of(const History& history) { return history.unit > 0.0f ? history.unit : 1.0f; }
+
+DANCE_HD float last_norm_of(const Stack& stack, const History& history) {
+  return stack.sends_rows ? history.norms[1] : history.norms[0];
+}
+
+// The expected magnitude of a value in this step's factor.
+DANCE_HD float unit_of(const Stack& stack, const History& history) {
+  const float last_norm = last_norm_of(stack, history);
+  const float norm = last_norm > 0.0f ? last_norm : history.usual_norm;
+  return norm > 0.0f ? norm / square_root(static_cast<float>(stack.directions() * stack.factor_length())) : 1.0f;
+}
 
 // -1 or 1, by a multiplicative hash.
 DANCE_HD float random_sign(uint32_t seed, uint32_t counter) {
@@ -83,7 +94,7 @@ template <class Team>
 DANCE_HD void prepare(const Team& team, const Stack& stack, uint64_t index) {
   const Tile tile = stack.tiles[index];
   const uint32_t rows = stack.rows, positions = rows + stack.columns;
-  const float unit = unit_of(*tile.history) * (stack.rank == 0 ? 1.0f : kMaxCode);
+  const float unit = unit_of(stack, *tile.history) * (stack.rank == 0 ? 1.0f : kMaxCode);
   float* scales = stack.scales_of(index);
   for (uint32_t i = team.first(); i < positions; i += Team::kSize) {
     scales[i] = 1.0f / (square_root(tile.powers[i] + kMinPower) * (i < rows ? unit : 1.0f));
@@ -277,9 +288,8 @@ DANCE_HD void accept(const Team& team, const Stack& stack, uint64_t index) {
   for (uint32_t i = team.first(); i < length; i += Team::kSize) team.terms[i] = team.energies[i];
   const float code_norm = square_root(fold<Fold::sum>(team, length));
 
-  const float numel = static_cast<float>(stack.directions() * length);
-  const float unit = larger(unit_of(history) * (norm_bound / square_root(numel)), kNegligible);
-  const bool is_spike = history.usual_unit > 0.0f && unit > kSpikeGrowth * history.usual_unit;
+  const float norm = larger(unit_of(stack, history) * norm_bound, kNegligible);
+  const bool is_spike = history.usual_norm > 0.0f && norm > kSpikeGrowth * history.usual_norm;
   if (!is_spike) {
     update_powers(team, stack, index, history.steps);
     store_factor(team, stack, index);
@@ -288,14 +298,18 @@ DANCE_HD void accept(const Team& team, const Stack& stack, uint64_t index) {
   if (team.first() == 0) {
     stack.verdicts[index] = {is_spike ? 0.0f : 1.0f, has_unused_rows};
     if (is_spike) {
-      tile.history->usual_unit = kSpikeGrowth * history.usual_unit;
+      tile.history->usual_norm = kSpikeGrowth * history.usual_norm;
     } else if (norm_bound > 0.0f) {
-      *tile.history = {unit, larger(unit, kUsualDecay * history.usual_unit), history.steps + 1.0f};
+      tile.history->norms[stack.sends_rows ? 1 : 0] = larger(norm, kMaxNormFall * last_norm_of(stack, history));
+      tile.history->usual_norm = larger(norm, kUsualDecay * history.usual_norm);
+      tile.history->steps = history.steps + 1.0f;
     }
   }
 
-  // A mean that exceeds the bound is noise from larger tiles in the same packet, as in the first step.
-  const float bounded_size = smaller(code_size, norm_bound / larger(code_norm, 1.0f));
+  // A mean that exceeds the bound is mostly noise from larger tiles in the same packet, as in the first step. It is
+  // damped as by a Wiener filter, so that the noise cannot build up in the residual.
+  const float signal_share = smaller(norm_bound / (code_size * larger(code_norm, 1.0f)), 1.0f);
+  const float bounded_size = code_size * signal_share * signal_share;
   const float row_factor = stack.rank == 0 ? bounded_size : bounded_size / (kMaxCode * kMaxCode);
   for (uint32_t i = team.first(); i < positions; i += Team::kSize) {
     scales[i] = scales[i] == 0.0f ? 0.0f : (i < rows ? row_factor : 1.0f) / scales[i];

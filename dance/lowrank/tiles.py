@@ -17,7 +17,7 @@ _SIDE_ALIGNMENT = 16
 _MAX_WHOLE_NUMEL = 512  # factors would save only a few bytes of such a tile
 _THIN_ASPECT = 4
 _MAX_KEPT_FACTORS = 4
-_HISTORY_FIELDS = 3  # History in csrc/lowrank/stack.h; the first two are magnitudes
+_HISTORY_FIELDS = 4  # History in csrc/lowrank/stack.h; all but the last are magnitudes
 
 
 class Ranks(NamedTuple):
@@ -150,7 +150,7 @@ class TileState:
 
     def rescale(self, factor: float) -> None:
         """Expects gradients that are ``factor`` times as large from now on."""
-        self.histories[:, :2] *= factor
+        self.histories[:, :-1] *= factor
 
 
 def _count_positions(tiles: Sequence[Tile]) -> int:

@@ -32,9 +32,9 @@ def test_every_codec_and_operation_is_measured() -> None:
     run = bench.measure(QUICK, seen.append)
     assert dance.info()["threads"] == threads
     names = {kind.name for kind in CODECS} | {"lossless"}
-    assert {result.case.codec.partition(":")[0] for result in run.results} == names | {"-"}
-    # Each codec with every operation but mix.
-    assert len(seen) == 2 * ((len(bench.OPERATIONS) - 1) * len(names) + 1)
+    assert {result.case.codec.partition(":")[0] for result in run.results} == names | {"-", "lowrank"}
+    # Each codec with every operation but mix; these two have one row each.
+    assert len(seen) == 2 * ((len(bench.OPERATIONS) - 1) * len(names) + 2)
     assert len(run.results) == len(seen)
     assert not run.not_built
     for result in run.results:

@@ -149,7 +149,7 @@ def skip_a_step():
     script = Script(rules={"*.bias": "none"})
     script.train(range(3))
     (script.compute_loss(script.ddp, 3, 0) * (torch.inf if dist.get_rank() else 1)).backward()
-    is_nan = all(param.grad.isnan().all() for param in script.model.parameters())
+    is_nan = not any(param.grad.isfinite().any() for param in script.model.parameters())
     return is_nan and torch.equal(script.train(range(3, 6)), Script(rules={"*.bias": "none"}).train(range(6)))
 
 
@@ -231,10 +231,39 @@ def test_discarded_gradients_warn_until_they_stay_local():
     assert run_ranks(discard_with_and_without_remedy, 2)[0] == (1, 0)
 
 
+class OddShapes(nn.Module):
+    """Thin and square matrices of very different magnitudes, which share packets."""
+
+    def __init__(self):
+        shapes = [(2, 384), (384,), (600, 2), (64, 64), (3, 1000), (16, 768), (1000, 3), (100,)]
+        super().__init__()
+        self.weights = nn.ParameterList(torch.zeros(shape) for shape in shapes)
+        self.magnitudes = torch.logspace(-3, 3, len(shapes))
+
+    def forward(self):
+        sums = [(param * (1 + torch.randn_like(param))).sum() for param in self.weights]
+        return torch.stack(sums) @ self.magnitudes
+
+
+def measure_largest_residual():
+    """Returns the largest root mean square of a residual, in units of its gradient's noise."""
+    ddp = nn.parallel.DistributedDataParallel(OddShapes())
+    state = dance.ddp.attach(ddp, "lowrank:bits=0.25", look_ahead=0)
+    torch.manual_seed(dist.get_rank())
+    for _ in range(100):
+        ddp.zero_grad()
+        ddp().backward()
+    sizes = [
+        state.residuals.residual(name).square().mean().sqrt() for name, _ in ddp.module.named_parameters()
+    ]
+    return float((3 * torch.stack(sizes) / ddp.module.magnitudes).max())
+
+
 def run_scripts(rank, world):
     results = {habit: train_and_resume(habit) for habit in HABITS}
     results["lost"] = {habit: measure_lost_gradient(habit) for habit in ("unused", "sites", "changing rate")}
     results["lost"]["automatic"] = measure_lost_gradient("plain", "lowrank")
+    results["residual"] = measure_largest_residual()
     results["skips"] = skip_a_step()
     results["pair"] = resume_on_two_ranks()
     results["bits"] = {bits: count_bits(bits) for bits in (0.25, 1, 4)}
@@ -265,6 +294,10 @@ def test_no_gradient_is_lost(habit):
 
 def test_a_step_that_is_not_finite_leaves_no_trace():
     assert all(collect("skips"))
+
+
+def test_the_noise_of_shared_packets_does_not_build_up():
+    assert max(collect("residual")) < 10  # what 100 steps of noise would leave if none of it were sent
 
 
 def test_fewer_ranks_resume_with_the_whole_residual():
