@@ -152,7 +152,46 @@ def wide_area(results: Path) -> Figure:
     return figure
 
 
-PLOTS: Sequence[Callable[[Path], Figure]] = (kernels, time_by_link, quality_by_bytes, gan_by_bytes, wide_area)
+def loss_by_time(results: Path) -> Figure:
+    """Returns the held-out loss over wall time on both slow links; each method shows its best run."""
+    stored = _read(results / "lowrank_wall_time.json")
+    figure = _figure("Two ranks fine-tune MiniLM (11 million weights) over a slow link", stored, 4.2)
+    colours = {
+        "dance lowrank": OURS[0],
+        "dance local SGD": OURS[1],
+        "PowerSGD": OTHERS[1],
+        "DDP": OTHERS[3],
+        "one rank alone": OTHERS[0],
+        "one rank with look-ahead": OTHERS[2],
+    }
+    by_link = _grouped(stored["records"], "link")
+    lone_runs = [run for run in by_link["unlimited"] if run["method"].startswith("one rank")]
+    panels = figure.subplots(1, 2, sharey=True)
+    for axes, link in zip(panels, ("distant", "trace"), strict=True):
+        for method, colour in colours.items():
+            runs = [run for run in by_link[link] + lone_runs if run["method"].startswith(method)]
+            run = min(runs, key=lambda run: run["losses"][-1])
+            look = {"lw": 2.6 if method == "dance lowrank" else 1.4, "ls": "--" if run in lone_runs else "-"}
+            label = f"{run['losses'][-1]:.2f}  {run['method']}"
+            axes.plot(run["times_s"], run["losses"], color=colour, label=label, **look)
+        title = f"{run['mbps']:g} Mbit/s, {1e3 * run['round_trip_s']:g} ms round trip"
+        axes.set(
+            title=title if link == "distant" else "a recorded trace with that mean rate", xlabel="seconds"
+        )
+        axes.grid()
+        axes.legend(fontsize=8, loc="upper right")
+    panels[0].set_ylabel("held-out loss (lower is better)")
+    return figure
+
+
+PLOTS: Sequence[Callable[[Path], Figure]] = (
+    kernels,
+    time_by_link,
+    quality_by_bytes,
+    gan_by_bytes,
+    wide_area,
+    loss_by_time,
+)
 
 
 def _by_bytes(axes: Axes, methods: Mapping[str, Sequence[Stored]], measure: str) -> None:

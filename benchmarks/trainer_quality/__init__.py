@@ -1,1 +1,1 @@
-"""What the README's line keeps of DDP's gain under transformers.Trainer."""
+"""What "lowrank" and local SGD keep of DDP's gain under transformers.Trainer."""

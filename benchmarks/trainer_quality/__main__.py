@@ -1,11 +1,12 @@
-"""What the README's line keeps of DDP's gain under transformers.Trainer, at DDP's best learning rate.
+"""What "lowrank" and local SGD keep of DDP's gain under transformers.Trainer, at DDP's best learning rate.
 
-    python -m benchmarks.trainer_quality     25 minutes; downloads all-MiniLM-L6-v2 and distilgpt2
+    python -m benchmarks.trainer_quality     90 minutes; downloads all-MiniLM-L6-v2 and distilgpt2
 
-It needs peft and Debian's wordnet-base. tasks.py describes the four tasks. All ways take the same batches
-and the Trainer's defaults: AdamW, clipping, and a linear schedule, here after 10 steps of warm-up. The gain
+It needs peft and Debian's wordnet-base and dataset-fashion-mnist. tasks.py describes the tasks.
+
+All ways take the same batches, clipping, and a linear schedule after 10 steps of warm-up. The gain
 is the held-out loss of a rank that trains alone, at its own best rate, minus that of DDP. Bytes are the
-kernel's TCP count at the busiest rank: all of the line's, and DDP's without its initial broadcast.
+kernel's TCP count at the busiest rank: all of dance's, and DDP's without its initial broadcast.
 """
 
 from __future__ import annotations
@@ -21,7 +22,18 @@ from benchmarks.findings import RESULTS, Findings, findings, heading, load, save
 from benchmarks.markdown import table, write_page
 from benchmarks.testbed.ranks import Loopback, end_on_sigterm
 from benchmarks.testbed.trial import Parent, at_rank, trial
-from benchmarks.trainer_quality.ways import ALONE, DDP, LINE, ONCE, OPTIONS, RATES
+from benchmarks.trainer_quality.ways import (
+    ALONE,
+    DDP,
+    LINE,
+    LOCAL_SGD_TASKS,
+    LONG_TASKS,
+    LOOK_AHEAD,
+    LOW_RANK_WAYS,
+    ONCE,
+    OPTIONS,
+    RATES,
+)
 
 MODULE = "benchmarks.trainer_quality"
 _COLUMNS = ("task", "way", "ranks", "rate", "loss", "% of DDP's gain (least..most)", "MB", "of DDP's bytes")
@@ -37,8 +49,8 @@ class Config:
     """Numbers of ranks."""
     seeds: tuple[int, ...] = (1, 2, 3)
     """Orders of the examples, and initial values of new layers."""
-    ways: tuple[str, ...] = (ALONE, DDP, LINE)
-    """Rows of the table; alone adds the row of averaging once. ways.py has variants of the line."""
+    ways: tuple[str, ...] = ()
+    """Rows of the table, from ways.py; by default those of the manual. alone adds averaging once."""
     rates: tuple[float, ...] = ()
     """Learning rates to try, instead of the chosen ones."""
     resume: bool = False
@@ -49,12 +61,26 @@ class Config:
     """Where results go; the table is written beside it."""
 
 
+def list_default_ways(task: str, ranks: int, *, is_first_seed: bool) -> list[str]:
+    if task in LONG_TASKS and not is_first_seed:
+        return []
+    ways = [ALONE, DDP]
+    if task in LOCAL_SGD_TASKS:
+        ways.append(LINE)
+    if ranks == 4:
+        ways.extend(LOW_RANK_WAYS)
+        if is_first_seed:
+            ways.append(LOOK_AHEAD)
+    return ways
+
+
 def runs(config: Config) -> list[dict[str, Any]]:
     """Returns all runs."""
     return [
         {"task": task, "way": way, "ranks": ranks, "rate": rate, "seed": seed, "options": OPTIONS.get(way)}
-        for seed, task, way, ranks in product(config.seeds, config.tasks, config.ways, config.ranks)
+        for seed, task, ranks in product(config.seeds, config.tasks, config.ranks)
         if ranks in RATES[task]
+        for way in config.ways or list_default_ways(task, ranks, is_first_seed=seed == config.seeds[0])
         for rate in config.rates or [RATES[task][1 if way == ALONE else ranks]]
     ]
 
@@ -109,13 +135,14 @@ def main() -> int:
             with trial(MODULE, Loopback(ranks), work, timeout_s=4 * 3600) as records:
                 for record in records:
                     found.records.append(record)
+                    save(found, config.out)
                     say("{task}, {way}, {ranks} ranks, rate {rate}, seed {seed}: {loss:.4f}".format(**record))
     if earlier is not None:
         found.seconds += earlier.seconds
         save(found, config.out)
     parts = heading(found), describe_ways(found), table(_COLUMNS, rows(found), left=2)
     print(*parts, sep="\n\n")
-    write_page(config.out, "The README's line under transformers.Trainer", *parts)
+    write_page(config.out, "Quality under transformers.Trainer", *parts)
     return 0 if found.complete else 1
 
 

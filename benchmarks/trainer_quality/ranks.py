@@ -62,7 +62,13 @@ def run(task: Task, way: str, rate: float, seed: int) -> Iterator[dict[str, Any]
             disable_tqdm=True,
             report_to=[],
         )
-        trainer = transformers.Trainer(model=model, args=args, train_dataset=data, callbacks=[start])
+        trainer = transformers.Trainer(
+            model=model,
+            args=args,
+            train_dataset=data,
+            callbacks=[start],
+            optimizers=(task.make_optimizer(model, rate), None),
+        )
         trainer.remove_callback(transformers.PrinterCallback)
         if way == ALONE:
             trainer.accelerator.prepare_model = lambda model, **_: model

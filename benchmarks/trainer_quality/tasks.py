@@ -1,15 +1,17 @@
-"""Three small fine-tuning tasks, and a small transformer that is trained from scratch.
+"""Small tasks of fine-tuning, and of training from scratch.
 
-Fine-tuning trains only a model's last block, so the inputs of that block are computed once.
+Where only a model's last block is trained, the inputs of that block are computed once.
 """
 
 from __future__ import annotations
 
 import copy
+import gzip
 import random
 import sysconfig
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
@@ -21,6 +23,7 @@ from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer, LlamaCo
 MOST_RANKS = 4
 _ENCODER, _GPT = "sentence-transformers/all-MiniLM-L6-v2", "distilbert/distilgpt2"
 _NOUNS = Path("/usr/share/wordnet/data.noun")
+_FASHION = Path("/usr/share/datasets/fashion-mnist")
 
 
 def _cached(path: Path, compute: Callable[[], Any]) -> Any:
@@ -32,10 +35,21 @@ def _cached(path: Path, compute: Callable[[], Any]) -> Any:
     return torch.load(path, mmap=True)
 
 
-def _read_python_sources() -> str:
+def read_python_sources(num_characters: int = 8000) -> str:
     """Returns the beginnings of the modules of the standard library."""
     paths = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
-    return "".join(path.read_text("utf8")[:8000] for path in paths)
+    return "".join(path.read_text("utf8")[:num_characters] for path in paths)
+
+
+def _read_glosses(count: int) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Returns tokens, masks and classes of ``count`` of WordNet's nouns."""
+    if not _NOUNS.exists():
+        raise SystemExit(f"{_NOUNS} is missing; install it with: apt-get install wordnet-base")
+    nouns = [line for line in _NOUNS.read_text("utf8").splitlines() if line[0] != " "]
+    nouns = random.Random(0).sample(nouns, count)
+    cut = {"max_length": 14, "truncation": True, "padding": "max_length", "return_tensors": "pt"}
+    text = AutoTokenizer.from_pretrained(_ENCODER)([line.split("| ")[1] for line in nouns], **cut)
+    return text.input_ids, text.attention_mask, torch.tensor([int(line.split()[1]) - 3 for line in nouns])
 
 
 class Top(torch.nn.Module):
@@ -65,6 +79,10 @@ class Task(ABC):
     def loss(self, layers: torch.nn.ModuleDict, rows: torch.Tensor) -> torch.Tensor:
         """Returns the mean loss of the examples ``rows``."""
 
+    def make_optimizer(self, model: Top, rate: float) -> torch.optim.Optimizer | None:
+        """Returns the optimizer; None leaves it to the Trainer."""
+        return None
+
     def batches(self, seed: int) -> torch.Tensor:
         """Returns the examples by step and rank, for `MOST_RANKS` ranks."""
         order = torch.randperm(self.training.numel(), generator=torch.Generator().manual_seed(seed))
@@ -84,15 +102,10 @@ class Classification(Task):
         self._inputs, self._masks, self._classes = _cached(folder / "glosses.pt", self._features)
 
     def _features(self) -> tuple[torch.Tensor, ...]:
-        if not _NOUNS.exists():
-            raise SystemExit(f"{_NOUNS} is missing; install it with: apt-get install wordnet-base")
-        nouns = [line for line in _NOUNS.read_text("utf8").splitlines() if line[0] != " "]
-        nouns = random.Random(0).sample(nouns, len(self.training) + len(self.held_out))
-        cut = {"max_length": 14, "truncation": True, "padding": "max_length", "return_tensors": "pt"}
-        text = AutoTokenizer.from_pretrained(_ENCODER)([line.split("| ")[1] for line in nouns], **cut)
-        parts = zip(text.input_ids.split(100), text.attention_mask.split(100), strict=True)
+        tokens, masks, classes = _read_glosses(len(self.training) + len(self.held_out))
+        parts = zip(tokens.split(100), masks.split(100), strict=True)
         inputs = torch.cat([self._encoder(ids, mask).last_hidden_state for ids, mask in parts])
-        return inputs, text.attention_mask.bool(), torch.tensor([int(line.split()[1]) - 3 for line in nouns])
+        return inputs, masks.bool(), classes
 
     def model(self) -> Top:
         return Top(self, block=copy.deepcopy(self._block), head=torch.nn.Linear(384, 26))
@@ -124,7 +137,7 @@ class Texts(Task):
         del self._body
 
     def _features(self) -> tuple[torch.Tensor, ...]:
-        code = _read_python_sources()
+        code = read_python_sources()
         english = "\n".join(dict.fromkeys(part for each in topics.values() for part in each.split("\n\n")))
         tokenizer, chosen = AutoTokenizer.from_pretrained(_GPT), []
         for text in (code, english):
@@ -175,7 +188,7 @@ class FromScratch(Task):
     def __init__(self, _folder: Path) -> None:
         count = self.steps * MOST_RANKS * self.batch
         self.training, self.held_out = torch.arange(count + 512).tensor_split([count])
-        text = " ".join(_read_python_sources().split())
+        text = " ".join(read_python_sources().split())
         characters = torch.tensor(list(text.encode("ascii", errors="ignore")))
         windows = characters.unfold(0, self._CONTEXT + 1, self._CONTEXT + 1)
         order = torch.randperm(len(windows), generator=torch.Generator().manual_seed(0))
@@ -198,9 +211,106 @@ class FromScratch(Task):
         return cross_entropy(logits.flatten(0, 1), windows[:, 1:].flatten())
 
 
+class LargeBatch(FromScratch):
+    """The same with eight times the batch, for half the steps."""
+
+    steps, batch = 150, 32
+
+
+class LongRun(FromScratch):
+    """The same with five times the steps."""
+
+    steps = 1500
+
+
+class UnderMuon(FromScratch):
+    """The same with Muon for the matrices of the blocks."""
+
+    def make_optimizer(self, model: Top, rate: float) -> torch.optim.Optimizer:
+        blocks = model.layers["llama"].model.layers
+        matrices = dict.fromkeys(param for param in blocks.parameters() if param.ndim == 2)
+        other_params = [param for param in model.parameters() if param not in matrices]
+        muon = torch.optim.Muon(list(matrices), rate, weight_decay=0.0, adjust_lr_fn="match_rms_adamw")
+        return _JointOptimizer(muon, torch.optim.AdamW(other_params, rate, weight_decay=0.0))
+
+
+class _JointOptimizer(torch.optim.Optimizer):
+    """Presents several optimizers as the one that a Trainer takes."""
+
+    def __init__(self, *optimizers: torch.optim.Optimizer) -> None:
+        super().__init__([group for optimizer in optimizers for group in optimizer.param_groups], {})
+        self._optimizers = optimizers
+
+    def step(self, closure: None = None) -> None:
+        for optimizer, group in zip(self._optimizers, self.param_groups, strict=True):
+            optimizer.param_groups[0]["lr"] = group["lr"]
+            optimizer.step()
+
+
+class Cnn(Task):
+    """Four convolutions learn Fashion-MNIST under SGD with a momentum of 0.9."""
+
+    steps, batch = 300, 8
+
+    def __init__(self, _folder: Path) -> None:
+        count = self.steps * MOST_RANKS * self.batch
+        self.training, self.held_out = torch.arange(count + 3200).tensor_split([count])
+        self._images = self._read("images-idx3", header_nbytes=16).view(-1, 1, 28, 28)
+        self._classes = self._read("labels-idx1", header_nbytes=8).long()
+
+    def _read(self, name: str, *, header_nbytes: int) -> torch.Tensor:
+        path = _FASHION / f"train-{name}-ubyte.gz"
+        if not path.exists():
+            raise SystemExit(f"{path} is missing; install it with: apt-get install dataset-fashion-mnist")
+        return torch.frombuffer(bytearray(gzip.decompress(path.read_bytes())), dtype=torch.uint8)[
+            header_nbytes:
+        ]
+
+    def model(self) -> Top:
+        network = torch.nn.Sequential()
+        for inputs, outputs in pairwise((1, 32, 64, 96, 128)):
+            network.append(torch.nn.Conv2d(inputs, outputs, 3, stride=2, padding=1, bias=False))
+            network.extend([torch.nn.GroupNorm(4, outputs), torch.nn.ReLU()])
+        network.extend([torch.nn.Flatten(), torch.nn.Linear(512, 10)])
+        return Top(self, network=network)
+
+    def make_optimizer(self, model: Top, rate: float) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), rate, momentum=0.9)
+
+    def loss(self, layers: torch.nn.ModuleDict, rows: torch.Tensor) -> torch.Tensor:
+        return cross_entropy(layers["network"](self._images[rows] / 128 - 0.5), self._classes[rows])
+
+
+class WholeModel(Task):
+    """All 23 million weights of all-MiniLM-L6-v2, half of them embeddings, learn WordNet's noun classes."""
+
+    steps, batch = 60, 8
+
+    def __init__(self, _folder: Path) -> None:
+        count = self.steps * MOST_RANKS * self.batch
+        self.training, self.held_out = torch.arange(count + 800).tensor_split([count])
+        self._tokens, self._masks, self._classes = _read_glosses(count + len(self.held_out))
+        self._encoder = AutoModel.from_pretrained(_ENCODER)
+        self._encoder.pooler = None
+
+    def model(self) -> Top:
+        return Top(self, encoder=copy.deepcopy(self._encoder), head=torch.nn.Linear(384, 26))
+
+    def loss(self, layers: torch.nn.ModuleDict, rows: torch.Tensor) -> torch.Tensor:
+        mask = self._masks[rows]
+        tokens = layers["encoder"](self._tokens[rows], mask).last_hidden_state
+        pooled = (tokens * mask[..., None]).sum(1) / mask.sum(1, keepdim=True)
+        return cross_entropy(layers["head"](pooled), self._classes[rows])
+
+
 TASKS: dict[str, Callable[[Path], Task]] = {
     "classification": Classification,
     "two texts": TwoTexts,
     "LoRA": Lora,
     "from scratch": FromScratch,
+    "CNN": Cnn,
+    "Muon": UnderMuon,
+    "large batch": LargeBatch,
+    "long run": LongRun,
+    "whole model": WholeModel,
 }

@@ -8,6 +8,11 @@ DDP = "DDP"
 ALONE = "alone"
 ONCE = "averaged once"
 LINE = "line"
+LOW_RANK_WAYS = ("0.25 bits", "1 bit")
+LOOK_AHEAD = "look-ahead"  # without compression
+
+LOCAL_SGD_TASKS = ("classification", "two texts", "LoRA", "from scratch")
+LONG_TASKS = ("large batch", "long run", "whole model")  # by default they get one seed
 
 _RECOMMENDED = {"every": 5, "delay": 1, "codec": "eden:bits=1", "scale_lr": True}
 OPTIONS: dict[str, dict[str, Any]] = {
@@ -20,6 +25,12 @@ OPTIONS: dict[str, dict[str, Any]] = {
     # A momentum of 0.5 doubles the steps, as scale_lr does on four ranks.
     "momentum": _RECOMMENDED | {"scale_lr": False, "outer_optimizer": {"lr": 1.0, "momentum": 0.5}},
     "sparse": _RECOMMENDED | {"every": 2, "codec": "topk:ratio=0.08,values=sign"},
+    "0.25 bits": {"codec": "lowrank:bits=0.25"},
+    "1 bit": {"codec": "lowrank:bits=1"},
+    "0.25 bits, no look-ahead": {"codec": "lowrank:bits=0.25", "look_ahead": 0},
+    "sign": {"codec": "sign", "look_ahead": 0},
+    "sign, look-ahead": {"codec": "sign", "look_ahead": "auto"},
+    LOOK_AHEAD: {"codec": "none", "look_ahead": "auto"},
 }
 """The arguments of `dance.integrations.attach`; ``outer_optimizer`` holds those of `OuterSGD`."""
 
@@ -28,8 +39,13 @@ RATES = {
     "two texts": {1: 6e-4, 2: 1.5e-3, 4: 2e-3},
     "LoRA": {1: 5e-3, 2: 7e-3, 4: 1e-2},
     "from scratch": {1: 1.2e-3, 4: 2e-3},
+    "CNN": {1: 0.025, 4: 0.05},
+    "Muon": {1: 1.2e-2, 4: 1.2e-2},
+    "large batch": {1: 2e-3, 4: 3e-3},
+    "long run": {1: 1.2e-3, 4: 2e-3},
+    "whole model": {1: 4e-4, 4: 6e-4},
 }
-"""By task and number of ranks, the best rate for DDP, which the line takes too; at 1, for training alone.
+"""By task and number of ranks, the best rate for DDP, which all ways take too; at 1, for training alone.
 
 A task runs only with the numbers of ranks that have a rate.
 """

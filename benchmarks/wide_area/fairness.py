@@ -1,7 +1,7 @@
 """Mbit/s that a CUBIC download keeps while two ranks share its link.
 
 The link has 50 Mbit/s and a round trip of 100 ms, and loses packets only when its queue is full. The ranks
-either reduce 4 MB without a pause, or 1 MB every 3.5 s, which loads the link as the README's settings load
+either reduce 4 MB without a pause, or 1 MB every 3.5 s, which loads the link as local SGD loads
 one of 100 Mbit/s. The download is measured for 30 s, after 10 s.
 """
 

@@ -1,7 +1,7 @@
 """Share of the time in which two ranks train, over links of 100 Mbit/s.
 
-The model has the 82 million parameters of distilgpt2, and a sleep of 3.5 s stands for a step. dance has the
-README's settings. PowerSGD is PyTorch's hook, with rank 4 and one bucket; it sends about as many bytes. DDP
+The model has the 82 million parameters of distilgpt2, and a sleep of 3.5 s stands for a step. dance runs
+local SGD. PowerSGD is PyTorch's hook, with rank 4 and one bucket; it sends about as many bytes. DDP
 would need up to half an hour per step, so its model and its sleep are 1/64 as large. Neither rival overlaps
 its traffic with the step, and PowerSGD's arithmetic, which a GPU would shorten, counts as lost time.
 Cells have the median, the least and the greatest of the runs.

@@ -11,6 +11,8 @@ from dance.lowrank.settings import MAX_BITS, MIN_AUTOMATIC_BITS
 
 RATES = (MIN_AUTOMATIC_BITS, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, MAX_BITS)
 
+# The cost of compression relative to the lowest rate, which is assumed until a rate has been used.
+_RELATIVE_ARITHMETIC = dict(zip(RATES, (1.0, 1.5, 2.5, 2.0, 2.0, 0.5, 0.25, 0.0), strict=True))
 _TOLERANCE = 0.05  # the share of a step that a higher rate may cost beyond the lowest
 _MAX_GROWTH = 8.0  # small messages say little about much larger ones
 _RISE_MARGIN = 1.5  # a higher rate must also suit a link that is this much slower
@@ -93,13 +95,17 @@ class RateChoice:
         self._bits = bits
         self._best_rates.clear()
 
+    def _predict_arithmetic_s(self, bits: float) -> float:
+        if bits in self._arithmetic_s:
+            return min(self._arithmetic_s[bits])
+        return _RELATIVE_ARITHMETIC[bits] * min(self._arithmetic_s.get(RATES[0], [0.0]))
+
     def _find_best_rate(self, cost: StepCost) -> float:
         seconds_per_bit = (self._meter.predict_s(cost.num_bytes) or 0.0) / cost.bits
 
         def predict_overhead_s(bits: float) -> float:
             margin = _RISE_MARGIN if bits > cost.bits else 1.0
-            arithmetic_s = min(self._arithmetic_s.get(bits, [0.0]))  # an unknown rate gets its trial
-            return arithmetic_s + cost.predict_wait_s(margin * bits * seconds_per_bit)
+            return self._predict_arithmetic_s(bits) + cost.predict_wait_s(margin * bits * seconds_per_bit)
 
         limit_s = predict_overhead_s(RATES[0]) + _TOLERANCE * min(self._durations_s)
         best_bits = max(bits for bits in RATES if predict_overhead_s(bits) <= limit_s)

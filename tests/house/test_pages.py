@@ -81,10 +81,10 @@ def test_the_scripts_of_the_front_pages_run(page, tmp_path):
 
 
 @pytest.mark.processes
-def test_the_front_page_sends_a_quarter_of_the_bytes(tmp_path):
-    count = "print('{bytes_sent} bytes instead of {raw_bytes}'.format(**dance.distributed.stats()))"
-    sent, raw = bytes_of(run(tmp_path, block("docs/index.md", "a quarter"), count)[0][0])
-    assert 0.25 < sent / raw < 0.26  # a byte for each element, and a scale for 256
+def test_the_front_page_sends_a_hundredth_of_the_bytes(tmp_path):
+    count = "print('{bytes_sent} bytes instead of {raw_bytes}'.format(**state.stats()))"
+    sent, raw = bytes_of(run(tmp_path, block("docs/index.md", "a hundredth"), count)[0][0])
+    assert 0 < sent / raw < 0.01
 
 
 @pytest.mark.processes

@@ -84,9 +84,9 @@ def _trainer(rank: int, lines: str, folder: str) -> tuple[Any, ...]:
     names = {"transformers": transformers, "dance": dance, "model": model, "args": args, "data": data}
     before = loss()
     exec(lines, names)
-    (local,) = names["trainer"]._dance_attachment.states
+    (state,) = names["trainer"]._dance_attachment.states
     weights = torch.nn.utils.parameters_to_vector(model.parameters()).tolist()
-    return weights, before, loss(), local.round, local.raw_bytes / local.bytes_sent
+    return weights, before, loss(), state.stats()
 
 
 def test_the_line_for_a_trainer_trains_one_model_with_few_bytes(tmp_path: Path) -> None:
@@ -97,16 +97,16 @@ def test_the_line_for_a_trainer_trains_one_model_with_few_bytes(tmp_path: Path) 
     lines = "\n".join(line[2:] for line in diff.splitlines() if not line.startswith("-"))
     first, second = run_ranks(_trainer, 2, lines, str(tmp_path))
     assert first[0] == second[0]
-    _, before, after, rounds, saving = second
+    _, before, after, stats = second
     assert after < 0.75 * before
-    assert rounds == 6  # five of 5 steps, and the end of training
-    assert saving > 8  # one bit in place of 32, and headers
+    assert stats["steps"] == 25
+    assert stats["bytes_sent"] < 0.9 * stats["raw_bytes"]  # the rate starts low, and rises on this fast link
 
 
 @pytest.mark.slow
 def test_collectives_under_torchrun(tmp_path: Path) -> None:
     sent, raw = torchrun(block("README.md", "dd.all_reduce"), 2, tmp_path)
-    assert 0 < sent < raw  # what "auto" decides is its own, the last call is int8
+    assert 0 < sent < raw  # the rate starts low, and then follows the link
 
 
 def test_encode_by_hand(tmp_path: Path) -> None:

@@ -42,6 +42,10 @@ def test_it_passes_rates_that_are_known_to_be_costly():
     assert follow(link_mbps, arithmetic_s=lambda bits: 0.3 * (0.25 < bits < 8))[-1] == 32
 
 
+def test_it_does_not_try_rates_whose_arithmetic_would_cost_too_much():
+    assert set(follow([60] * 40, arithmetic_s=lambda bits: 0.8 * bits)) == {0.25}
+
+
 def test_it_follows_a_change_but_not_one_odd_step():
     rates = follow([10_000] * 20 + [3] * 10 + [10_000] + [3] * 10 + [120] * 30)
     assert rates[20] == 32

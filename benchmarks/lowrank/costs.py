@@ -1,0 +1,123 @@
+"""Arithmetic and memory of "lowrank" on the matrices of GPT-2's blocks, at two ranks of one thread each.
+
+    python -m benchmarks.lowrank.costs        two minutes; needs two idle cores and 14 GB
+
+Arithmetic is given in tokens: three matrix products per layer on so many tokens take as long. It is measured
+in turn with those products, as `dance bench` times it, and as the CPU time that the whole hook adds to a step
+without communication. Memory is the kernel's peak resident size, beyond that of plain DDP.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks import debugging_hooks
+
+import dance.ddp
+from benchmarks.outside import peak_nbytes
+from benchmarks.wide_area.launch import side_by_side
+from dance.cli.bench.low_rank import LowRankStep
+
+_SHAPES = [torch.Size(shape) for shape in ((2304, 768), (768, 768), (3072, 768), (768, 3072))]
+_BLOCK_NUMEL = sum(shape.numel() for shape in _SHAPES)
+_TOKENS = 1024
+_MEMORY_BLOCKS = (12, 30)
+_Result = TypeVar("_Result")
+
+
+class _Blocks(torch.nn.Module):
+    def __init__(self, count: int) -> None:
+        super().__init__()
+        self.weights = torch.nn.ParameterList(torch.randn(shape) for shape in _SHAPES * count)
+
+    def forward(self, tokens: int) -> torch.Tensor:
+        return sum(
+            (torch.randn(tokens, weight.shape[1]) @ weight.T).square().mean() for weight in self.weights
+        )
+
+
+def _prepare_step(num_blocks: int, codec: str | None, **options: float) -> Callable[[], None]:
+    ddp = torch.nn.parallel.DistributedDataParallel(_Blocks(num_blocks), gradient_as_bucket_view=True)
+    optimizer = torch.optim.AdamW(ddp.parameters(), fused=True)
+    if codec == "nothing":
+        ddp.register_comm_hook(None, debugging_hooks.noop_hook)
+    elif codec is not None:
+        dance.ddp.attach(ddp, codec, optimizer=optimizer, **options)
+
+    def step() -> None:
+        optimizer.zero_grad()
+        ddp(8).backward()
+        optimizer.step()
+
+    return step
+
+
+def _measure_cpu_s(work: Callable[[], object]) -> float:
+    """Returns the mean of two calls, because even and odd steps differ."""
+    start_s = time.process_time()
+    work()
+    work()
+    return (time.process_time() - start_s) / 2
+
+
+def _measure_tokens(codec: str) -> dict[str, float]:
+    operands = [(torch.randn(_TOKENS, shape[1]), torch.randn(shape)) for shape in _SHAPES]
+    works = {
+        "arithmetic": LowRankStep(codec, torch.randn(_BLOCK_NUMEL), _SHAPES).run,
+        "no communication": _prepare_step(1, "nothing"),
+        "plain DDP": _prepare_step(1, None),
+        "the hook without look-ahead": _prepare_step(1, codec, look_ahead=0),
+        "the hook": _prepare_step(1, codec),
+    }
+    tokens: dict[str, list[float]] = {name: [] for name in works}
+    for _ in range(7):
+        token_s = 3 * _measure_cpu_s(lambda: [batch @ weight.T for batch, weight in operands]) / _TOKENS
+        for name, work in works.items():
+            tokens[name].append(_measure_cpu_s(work) / token_s)
+    return {name: statistics.median(values) for name, values in tokens.items()}
+
+
+def _measure_peak(num_blocks: int, codec: str | None) -> int:
+    step = _prepare_step(num_blocks, codec)
+    for _ in range(4):
+        step()
+    return peak_nbytes()
+
+
+def _run_at_ranks(function: Callable[[], _Result]) -> _Result:
+    def run_at(rank: int) -> _Result:
+        dist.init_process_group("gloo", f"file://{folder}/store", world_size=2, rank=rank)
+        return function()
+
+    with tempfile.TemporaryDirectory() as folder:
+        return side_by_side([partial(run_at, rank) for rank in range(2)])[0]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--bits", type=float, default=0.25, help="bits per parameter (default: 0.25)")
+    codec = f"lowrank:bits={parser.parse_args().bits}"
+    torch.set_num_threads(1)
+    tokens = _run_at_ranks(partial(_measure_tokens, codec))
+    print(f"arithmetic: {tokens.pop('arithmetic'):.0f} tokens")
+    base_tokens = tokens.pop("no communication")
+    for name, step_tokens in tokens.items():
+        print(f"{name} adds {step_tokens - base_tokens:.0f} tokens to a step without communication")
+    for num_blocks in _MEMORY_BLOCKS:
+        peak, plain_peak = (_run_at_ranks(partial(_measure_peak, num_blocks, name)) for name in (codec, None))
+        numel = num_blocks * _BLOCK_NUMEL
+        print(
+            f"memory with {numel / 1e6:.0f} million parameters: {(peak - plain_peak) / numel:.2f} bytes each"
+        )
+
+
+if __name__ == "__main__":
+    main()
