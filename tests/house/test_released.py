@@ -28,6 +28,7 @@ from released import (
     surface,
     trainers,
 )
+from safetensors.torch import load_file
 from tiers import slow_except
 
 import dance
@@ -122,6 +123,7 @@ def test_pickles_snapshots_and_checkpoints_go_on(release: Path, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("release", SINCE_0_4, ids=lambda path: path.name)
+@pytest.mark.skipif(np.__version__ < "2", reason="NumPy 1 does not open the pickles of NumPy 2")
 def test_pickled_meters_and_policies_go_on(release: Path) -> None:
     run_ranks(policies.go_on, 2, release)
 
@@ -168,6 +170,14 @@ def test_experts_go_on(run: str) -> None:
     assert json.loads(Path(run, "summary.json").read_text())["rounds"] == 10
 
 
+def read_mixture(run: str) -> list[torch.Tensor]:
+    """Returns shares, means and covariances. Samples depend on signs of eigenvectors, so on the CPU."""
+    tensors = load_file(f"{run}/generator.safetensors")
+    roots = tensors["directions"] @ tensors["factors"]
+    means = tensors["centres"] @ tensors["directions"].T
+    return [tensors["bounds"], tensors["rests"], means, roots @ roots.mT]
+
+
 def test_offline_files_serve_the_next_step(drawn: dict[str, Any]) -> None:
     generators.write_photos()
     for words in (
@@ -180,7 +190,7 @@ def test_offline_files_serve_the_next_step(drawn: dict[str, Any]) -> None:
     ):
         assert generators.dance("by-hand", *words) == 0, words
     assert_same_images(generators.drawn("again"), drawn["joined"])
-    assert_same_images(generators.drawn("again-private"), drawn["joined-private"])
+    torch.testing.assert_close(read_mixture("again-private"), read_mixture("joined-private"))
 
 
 @pytest.mark.usefixtures("drawn")
