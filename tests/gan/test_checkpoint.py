@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 
+import dance
 from dance.base import files
 from dance.base.store import CheckpointStore
 from dance.errors import DanceError
@@ -245,7 +246,8 @@ def test_a_damaged_earlier_round_is_no_common_one(tmp_path: Path) -> None:
     for round_ in (10, 20, 30):
         save(tmp_path, round_)
     (tmp_path / "round-00000020/node-000.safetensors").write_bytes(b"")
-    text = json.dumps({"parts": [{"rank": 1, "run": "", "step": step} for step in (10, 20)]}).encode()
+    parts = [{"rank": 1, "run": "", "step": step} for step in (10, 20)]
+    text = json.dumps({"parts": parts, "dance/version": dance.__version__}).encode()
 
     def gather(own: torch.Tensor) -> torch.Tensor:
         if len(own) <= 2:  # the node's number, or digest and length of its text
