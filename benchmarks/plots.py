@@ -179,7 +179,7 @@ def loss_by_time(results: Path) -> Figure:
             title=title if link == "distant" else "a recorded trace with that mean rate", xlabel="seconds"
         )
         axes.grid()
-        axes.legend(fontsize=8, loc="upper right")
+        axes.legend(fontsize=8, loc="center right", bbox_to_anchor=(1, 0.55))
     panels[0].set_ylabel("held-out loss (lower is better)")
     return figure
 

@@ -100,7 +100,7 @@ def rows(found: Findings) -> list[list[str]]:
         gains = [100 * (worst - loss) / (worst - best) for worst, loss, best in ends]
         nbytes, loss = max(r["nbytes"] for r in own), fmean(r["loss"] for r in own)
         gain = f"{fmean(gains):.0f} ({min(gains):.0f}..{max(gains):.0f})" if known else ""
-        share = f"1/{ddp[known[0]['seed']]['nbytes'] // nbytes}" if known else ""
+        share = f"1/{max(1, ddp[known[0]['seed']]['nbytes'] // nbytes)}" if known else ""
         lines.append([task, way, str(ranks), f"{rate:g}", f"{loss:.3f}", gain, f"{nbytes / 1e6:,.1f}", share])
     return lines
 

@@ -38,7 +38,7 @@ def start_tiles(
 ) -> Future[torch.Tensor]:
     """Starts to average ``part``; the future completes with the step, if not earlier."""
     [grads] = batch.take(part, whole=True)
-    template = torch.empty(1, device=coding_device(grads.device))
+    template = torch.empty(1, dtype=torch.float32, device=coding_device(grads.device))
     names_and_sizes = zip(part.names, part.shapes, strict=True)
     gradients = Gradients(
         names=part.names,
