@@ -48,6 +48,10 @@ class PeerError(DanceError):
     """A peer sent an invalid message, or did not respond."""
 
 
+class RunEndedError(PeerError):
+    """The run has ended while this node was away."""
+
+
 # By module: its package, and the extra of pyproject.toml that installs it ("" for a required dependency).
 PACKAGES = {
     "numpy": ("numpy", ""),

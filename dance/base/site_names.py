@@ -20,6 +20,7 @@ FOLDER_VARIABLE = (
     "DANCE_SITES"  # environment variable: a private folder with the run's plan and the tunnel's socket
 )
 INVITATION_VARIABLE = "DANCE_INVITATION"  # environment variable: the invitation file of this site
+ABSENT_VARIABLE = "DANCE_ABSENT_NODES"  # environment variable: the nodes that will not come, such as "2,5"
 PLAN_FILE = "plan.json"
 SOCKET_FILE = "tunnel"
 PATH_ESTIMATE_FILE = "path.json"  # what the tunnel has measured of its connections
@@ -76,9 +77,14 @@ def get_site_names(ranks: Sequence[int]) -> list[str]:
 
 
 def get_withdrawn_ranks() -> frozenset[int]:
-    """Returns the ranks whose invitations were withdrawn; nobody waits for them."""
+    """Returns the ranks that are declared absent, or no longer invited; nobody waits for them."""
+    text = os.environ.get(ABSENT_VARIABLE, "")
+    numbers = text.replace(",", " ").split()
+    if not all(number.isdecimal() for number in numbers):
+        raise ValueError(f"{ABSENT_VARIABLE}: expected ranks such as 2,5, got {text!r}")
     plan = _read_plan()
-    return frozenset(rank for rank, site in enumerate(plan.get("ranks", [])) if site in plan["withdrawn"])
+    ranks = frozenset(rank for rank, site in enumerate(plan.get("ranks", [])) if site in plan["withdrawn"])
+    return ranks.union(map(int, numbers))
 
 
 def _read_plan() -> _Plan:

@@ -3,9 +3,12 @@
 members        `Members`: the public interface
 heartbeats     heartbeats in the store, written and read by a thread
 arrivals       data received from a node whose heartbeats are late
+records        what a process requests, and what its node has trained and saved
+mesh           the process groups of a generation
 watch          idle connections that show at once when a process ends
 generation     the membership, decided by one compare_set in the store
 liveness       which processes count as alive
+quorum         the rule: whether nodes continue the run, restart it, or have missed its end
 proposal       whom the next generation waits for, and whom it leaves out
 connection     separate connections to the store
 interface      the network interface on which groups listen

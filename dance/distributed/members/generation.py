@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
+from functools import lru_cache
 
 from dance.distributed.torch_internals import Store
 
@@ -12,47 +13,76 @@ KEY = "generation"
 
 @dataclass(frozen=True, kw_only=True)
 class Generation:
-    """The processes of a run from one regrouping to the next.
+    """The processes of a run from one regrouping to the next. Number 0 is the empty one before a run.
 
-    ``starts`` maps each node to its process number; a restarted node gets a new one. ``joined`` are the nodes
-    that lack the model. ``left_out`` has the nodes of the previous generation that are missing, and why.
-    ``expected`` is set only after a restart of the store, to the former nodes, which are awaited again.
+    Attributes:
+        starts: The process number of each node; a restarted node gets a new one.
+        joined: The nodes that lack the model.
+        left_out: The nodes of the previous generation that are missing, and why.
+        holders: The nodes that had the newest model when it was decided, in memory or on disk.
+        added: All nodes beyond the initial ones that the run has ever admitted.
+        start_number: The number of the generation with which the run last started or restarted.
+        expected: Only in the placeholder at a restarted store, which has no ``starts``: the nodes of the
+            generation that it stands for.
+        is_certain: False for a placeholder after which the lost store may have decided another generation.
     """
 
     number: int = 0
     starts: dict[int, int] = field(default_factory=dict)
     joined: tuple[int, ...] = ()
     left_out: dict[int, str] = field(default_factory=dict)
+    holders: tuple[int, ...] = ()
+    added: tuple[int, ...] = ()
+    start_number: int = 0
     expected: tuple[int, ...] = ()
+    is_certain: bool = True
 
     @property
     def nodes(self) -> tuple[int, ...]:
-        return tuple(sorted(self.starts))
+        return tuple(sorted(self.starts)) or self.expected
+
+    @property
+    def is_start(self) -> bool:
+        return self.number == self.start_number
 
     def to_json(self) -> str:
-        return json.dumps(asdict(self), sort_keys=True)
+        return json.dumps(vars(self), sort_keys=True, separators=(",", ":"))
 
 
+@lru_cache(maxsize=16)  # every heartbeat reads it
 def parse(text: bytes) -> Generation:
-    values = json.loads(text)
+    values = vars(Generation()) | json.loads(text)  # the store may have outlived a run of an earlier release
     return Generation(
         number=int(values["number"]),
         starts={int(node): int(start) for node, start in values["starts"].items()},
         joined=tuple(map(int, values["joined"])),
         left_out={int(node): str(reason) for node, reason in values["left_out"].items()},
+        holders=tuple(map(int, values["holders"])),
+        added=tuple(map(int, values["added"])),
+        start_number=int(values["start_number"]),
         expected=tuple(map(int, values["expected"])),
+        is_certain=bool(values["is_certain"]),
     )
 
 
-def initialize(store: Store) -> None:
-    """Writes the empty generation 0, unless there is one already, so that reading never waits."""
-    store.compare_set(KEY, "", Generation().to_json())
+def initialize(store: Store) -> bytes:
+    """Returns the stored generation. It writes the empty one if there is none, so that reads never wait."""
+    return store.compare_set(KEY, "", Generation().to_json())
 
 
-def read(store: Store) -> Generation:
-    return parse(store.get(KEY))
+def decide(store: Store, before: bytes, proposal: Generation) -> bytes:
+    """Replaces the text ``before`` by ``proposal``, unless another one came first. Returns the winner."""
+    return store.compare_set(KEY, before.decode(), proposal.to_json())
 
 
-def decide(store: Store, before: Generation, proposal: Generation) -> None:
-    """Makes ``proposal`` the generation after ``before``, unless another proposal came first."""
-    store.compare_set(KEY, before.to_json(), proposal.to_json())
+def restore(store: Store, placeholder: Generation) -> None:
+    """Puts ``placeholder`` into a restarted store, unless that has a newer one or a real generation."""
+    text = initialize(store)
+    while True:
+        stored = parse(text)
+        if stored.starts or (stored.number, stored.is_certain) >= (
+            placeholder.number,
+            placeholder.is_certain,
+        ):
+            return
+        text = decide(store, text, placeholder)

@@ -5,14 +5,13 @@ Each process has a number N, drawn from the counter "starts". The other keys in 
     node/N      "NODE ADDRESS"
     sign/N      "COUNT PATIENCE_S SLOW_S", then "M:SECONDS" for each silent process M whose data still
                 arrives there; or "left"
-    ready/N     "GENERATION JOINS": the generation that it waits for, and 1 if it lacks the model
+    ready/N     the generation that it waits for (`Ready`)
+    history/N   what its node has done for the run (`History`)
     last/N      its final heartbeat, written by a peer that has seen it end
     called      "GENERATION REASON": the latest generation that a member has requested
     expelled    the nodes that the next generation must leave out, as JSON
 
-"sign/N" is the heartbeat, or sign of life; its COUNT grows with each one. A *node* is a participant of the
-run, whose process may be restarted. A *generation* is the membership from one regrouping to the next. A
-`Meeting` opens connections to this run's part of the store; its ``root`` is the store without prefixes.
+"sign/N" is the heartbeat, or sign of life; its COUNT grows with each one.
 """
 
 from __future__ import annotations
@@ -25,10 +24,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+import dance
 from dance.distributed.members import generation
 from dance.distributed.members.arrivals import Arrivals, find_local_address
 from dance.distributed.members.connection import Meeting
 from dance.distributed.members.generation import Generation
+from dance.distributed.members.records import History, Ready, parse_history, parse_ready
+from dance.distributed.settings_check import make_version_error
 from dance.distributed.sockets import NETWORK
 from dance.distributed.store_logging import without_store_logging
 from dance.distributed.torch_internals import Store
@@ -56,8 +58,7 @@ class Process:
     silent_s: float = 0.0
     patience_s: float = 0.0  # how long it may be silent, because its messages saturate its link
     slow_s: float = 0.0  # duration of its last messages, if far longer than usual
-    awaited_generation: int = 0  # the generation that it waits for, 0: none
-    joins: bool = False
+    ready: Ready | None = None  # None until it is read, and for a release that connects differently
     has_left: bool = False
     closed_s: float = math.inf  # when the connection to it closed; inf once it has proved to be alive
     heartbeats_since_close: int = 0
@@ -84,22 +85,25 @@ class Process:
             self.patience_s = float(patience_s)
             self.slow_s = float(slow_s)
 
-    def record_ready(self, text: bytes) -> None:
-        number, joins = text.split()
-        self.joins = joins == b"1"
-        self.awaited_generation = int(number)
-
 
 class Heartbeats:
     """Writes heartbeats of ``node`` and reads those of the others, ``timeout_s`` / 10 apart.
 
     ``number`` identifies this process in the run. ``changed`` is called on a background thread after each
     read, and when the store has long been silent. Heartbeats continue while other threads wait or compute in
-    C++. Raises ValueError if another process of the node is alive.
+    C++. Changes of ``history`` go out with the next one; without that argument the node's last process
+    supplies it. Raises ValueError if another process of the node is alive.
     """
 
     @without_store_logging()
-    def __init__(self, meeting: Meeting, node: int, timeout_s: float, changed: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        meeting: Meeting,
+        node: int,
+        timeout_s: float,
+        changed: Callable[[], None],
+        history: History | None = None,
+    ) -> None:
         self._meeting = meeting
         self._interval_s = timeout_s / _HEARTBEATS_PER_TIMEOUT
         self._timeout_s = timeout_s
@@ -110,6 +114,8 @@ class Heartbeats:
         self._read_s = time.monotonic()
         self._silent_s = 0.0  # time since the store last answered
         self._hurried_s = 0.0  # until when heartbeats are frequent
+        self.start_s = time.monotonic()
+        self.saw_store_end = False  # whether the store failed so soon after a read that nothing was missed
         self.patience_s = 0.0  # how long others let this process be silent
         self.slow_s = 0.0  # see `Process`
         self._arrivals = Arrivals(meeting.root)  # tells when other machines last sent anything here
@@ -128,8 +134,11 @@ class Heartbeats:
         store.compare_set("expelled", "", "{}")
         store.add("starts", 0)
         self._wait_until_free(store, node)
+        self.history = history or self._inherit_history(store, node)
+        self._stored_history = self.history
         self.number = store.add("starts", 1)
-        store.set(f"ready/{self.number}", "0 0")
+        store.set(f"history/{self.number}", self.history.to_text())
+        store.set(f"ready/{self.number}", Ready().to_text())
         store.set(f"sign/{self.number}", "0 0 0")
         store.set(f"node/{self.number}", f"{node} {find_local_address(meeting.root)}")
         self._read(store)
@@ -138,27 +147,35 @@ class Heartbeats:
         self._start_thread(self._watch_store)
 
     def _wait_until_free(self, store: Store, node: int) -> None:
-        """Waits until an earlier process of ``node`` is known to be lost. ValueError if it is still alive."""
-        self._read(store)
-        heartbeats = set()
+        """Waits until the processes of ``node`` and of other releases are lost. Raises if one is alive."""
+        heartbeats: dict[int, set[bytes]] = {}
         while True:
-            numbers = {process.node: number for number, process in self.processes.items()}
-            if node not in numbers:
-                return
-            process = self.processes[numbers[node]]
-            key = f"last/{numbers[node]}"
-            if process.has_left or process.silent_s >= self._timeout_s:
-                return
-            if store.check([key]) and store.get(key) == process.heartbeat:
-                return
-            heartbeats.add(process.heartbeat)
-            if len(heartbeats) > _PROOF_OF_LIFE:
-                raise ValueError(
-                    f"members: node {node} is running already, at {process.address or 'this machine'}; give "
-                    "this process another RANK, or stop that one first"
-                )
-            time.sleep(self._interval_s / 4.0)
             self._read(store)
+            rivals = {
+                number: process
+                for number, process in self.processes.items()
+                if (process.node == node or process.ready is None) and self._may_be_alive(store, number)
+            }
+            if not rivals:
+                return
+            for number, process in rivals.items():
+                heartbeats.setdefault(number, set()).add(process.heartbeat)
+                if len(heartbeats[number]) > _PROOF_OF_LIFE:
+                    raise _make_rival_error(process)
+            time.sleep(self._interval_s / 4.0)
+
+    def _may_be_alive(self, store: Store, number: int) -> bool:
+        process = self.processes[number]
+        if process.has_left or process.silent_s >= self._timeout_s:
+            return False
+        key = f"last/{number}"
+        return not (store.check([key]) and store.get(key) == process.heartbeat)
+
+    def _inherit_history(self, store: Store, node: int) -> History:
+        for number, process in self.processes.items():
+            if process.node == node and process.ready is not None:
+                return parse_history(store.get(f"history/{number}"))
+        return History()
 
     def record_closed(self, number: int) -> None:
         """Notes that the connection to a process has closed: it has ended, or the connection was reset."""
@@ -212,20 +229,27 @@ class Heartbeats:
                     self._send_heartbeat(store)
                     if threading.current_thread() is not self._heartbeat_thread:
                         return
+                    history = self.history
+                    if history != self._stored_history:
+                        store.set(f"history/{self.number}", history.to_text())
                     request_sent_s = time.monotonic()
                     self._read(store)
+                self._stored_history = history  # the answer shows that it has arrived
                 answer_s = time.monotonic() - request_sent_s
             except RuntimeError:
                 if threading.current_thread() is not self._heartbeat_thread:
                     return
                 if store is not None:  # it may only have been reset
                     self.hurry()
+                if time.monotonic() - self._read_s < self._timeout_s / 2.0 and store is None:
+                    self.saw_store_end = True  # a new connection was refused
                 store = None
                 continue
             self._on_change()
-        if store is not None:
-            with suppress(RuntimeError), without_store_logging():
-                store.set(f"sign/{self.number}", "left")
+        with suppress(RuntimeError), without_store_logging():
+            store = store or self._meeting.connect(again=True)
+            store.set(f"history/{self.number}", self.history.to_text())
+            store.set(f"sign/{self.number}", "left")
 
     def _send_heartbeat(self, store: Store) -> None:
         self._count += 1
@@ -287,6 +311,7 @@ class Heartbeats:
         elapsed_s = min(now_s - self._read_s, 2.0 * self._interval_s)
         self._read_s = now_s
         self._silent_s = 0.0
+        self.saw_store_end = False
         new_heartbeats = []
         for number, process in processes.items():
             heartbeat = values[f"sign/{number}"]
@@ -295,7 +320,7 @@ class Heartbeats:
             else:
                 new_heartbeats.append(heartbeat)
                 process.record_heartbeat(heartbeat, request_sent_s)
-            process.record_ready(values[f"ready/{number}"])
+            process.ready = parse_ready(values[f"ready/{number}"])
         self._credit_data(processes, new_heartbeats)
         for number, process in processes.items():
             # With "last/N", the node's next process need not wait for a timeout in `_wait_until_free`.
@@ -359,13 +384,10 @@ class Heartbeats:
         return silences_s
 
 
-def read_ready(store: Store, processes: dict[int, Process]) -> None:
-    """Reads the generations that ``processes`` wait for."""
-    texts = store.multi_get([f"ready/{number}" for number in processes])
-    for process, text in zip(processes.values(), texts, strict=True):
-        process.record_ready(text)
-
-
-def write_ready(store: Store, number: int, for_generation: int, joins: bool) -> None:
-    """Announces that process ``number`` waits for a generation, and whether it lacks the model."""
-    store.set(f"ready/{number}", f"{for_generation} {int(joins)}")
+def _make_rival_error(process: Process) -> Exception:
+    if process.ready is None:
+        return make_version_error(f"0.5.0 or older at node {process.node}, {dance.__version__} here", "node")
+    return ValueError(
+        f"members: node {process.node} is running already, at {process.address or 'this machine'}; give "
+        "this process another RANK, or stop that one first"
+    )

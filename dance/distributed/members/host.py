@@ -3,7 +3,7 @@
     python -m dance.distributed.members.host 29500
 
 Rank 0 starts it, unless torchrun provides the store. If a service manager kills the children of a member,
-run it as a service. It ends soon after the last member has left, or ten minutes after all were killed.
+run it as a service. It ends soon after all nodes have left. If some were lost, it waits ten minutes for them.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import os
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from datetime import timedelta
 
 from dance.base.launch import SHORT_DNS_TIMEOUT_ENV
@@ -20,8 +21,8 @@ from dance.distributed.torch_internals import Store, TCPStore
 
 _CONNECT_TIMEOUT = timedelta(minutes=5)  # machines may start one after the other
 _POLL_S = 5.0
-_ENDED_S = 15.0  # without a heartbeat after a member has left
-_IDLE_S = 600.0  # if none has left: all may have lost power
+_ENDED_S = 15.0  # without a heartbeat after all nodes have left
+_IDLE_S = 600.0  # otherwise: all may have lost power, or a late node must learn that the run has ended
 
 
 def join(rank: int) -> Store:
@@ -36,7 +37,7 @@ def join(rank: int) -> Store:
     return TCPStore(address, port, is_master=False, wait_for_workers=False, timeout=_CONNECT_TIMEOUT)
 
 
-def serve(port: int) -> None:
+def serve(port: int, on_listening: Callable[[], None] = lambda: None) -> None:
     """Runs the store until heartbeats have stopped. Returns at once if the port is in use.
 
     The key "starts" counts the member processes that have started. The N-th of them keeps changing its
@@ -49,13 +50,18 @@ def serve(port: int) -> None:
             return
         raise
     store = Meeting(server, timeout_s=_POLL_S).connect()  # a client with the prefix of the members' keys
+    on_listening()
     heartbeats: list[bytes] = []
     idle_s = 0.0
-    while idle_s < (_ENDED_S if b"left" in heartbeats else _IDLE_S):
+    while idle_s < (_ENDED_S if set(heartbeats) == {b"left"} else _IDLE_S):
         time.sleep(_POLL_S)
         num_started = store.add("starts", 0)
-        keys = [f"sign/{number}" for number in range(1, num_started + 1)]
-        keys = [key for key in keys if store.check([key])]  # a process may be killed before it writes one
+        key_by_node = {}
+        for number in range(1, num_started + 1):
+            if store.check([f"node/{number}"]):  # a process may be killed before it writes that
+                node, *_ = store.get(f"node/{number}").split()
+                key_by_node[node] = f"sign/{number}"
+        keys = list(key_by_node.values())
         previous_heartbeats = heartbeats
         heartbeats = store.multi_get(keys) if keys else []
         if heartbeats == previous_heartbeats:
@@ -64,5 +70,12 @@ def serve(port: int) -> None:
             idle_s = 0.0
 
 
+def _release_output() -> None:
+    """Closes the pipes of rank 0, whose reader would otherwise wait for this process."""
+    null = os.open(os.devnull, os.O_WRONLY)
+    for stream in (sys.stdout, sys.stderr):
+        os.dup2(null, stream.fileno())
+
+
 if __name__ == "__main__":
-    serve(int(sys.argv[1]))
+    serve(int(sys.argv[1]), _release_output)

@@ -1,8 +1,5 @@
 """Decides from the heartbeats which processes of a run are alive.
 
-A *generation* is the membership from one regrouping to the next. Its ``starts`` map each node to the number
-of its process, which changes when the node is restarted.
-
 The ``closed_s`` of a process is the time at which the connection to it closed, and otherwise infinite. If it
 then proves to be alive, the connection ``was_reset``; if it does not do so soon, it ``has_ended``.
 """
@@ -41,7 +38,7 @@ class Liveness:
         nodes = []
         for number, process in self.find_live_processes().items():
             is_member = latest.starts.get(process.node) == number
-            if process.awaited_generation > latest.number and not is_member:
+            if process.ready and process.ready.generation > latest.number and not is_member:
                 nodes.append(process.node)
         return tuple(sorted(nodes))
 
@@ -75,6 +72,13 @@ class Liveness:
             return "it has left"
         limit_s = max(self.timeout_s, process.patience_s)  # a process with a saturated link asks for more
         return f"no heartbeat for {process.silent_s:.1f} s" if process.silent_s >= limit_s else ""
+
+    def is_gone(self, number: int) -> bool:
+        """Returns whether the process ``number`` has ended or left, and is not merely silent."""
+        process = self.heartbeats.processes.get(number)
+        if process is None:
+            return number in self.heartbeats.replaced
+        return process.has_ended or process.has_left
 
     def may_block(self, number: int) -> bool:
         """Returns whether others could wait forever for the lost process ``number``.

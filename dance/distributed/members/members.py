@@ -1,18 +1,7 @@
-"""Membership of a run: tracks live and lost nodes, and forms new process groups of the live ones.
+"""`Members`: tracks live and lost nodes, and forms new process groups of the live ones.
 
-A *generation* is the membership from one regrouping to the next. Its ``starts`` map each node to the number
-of its process, which changes when the node is restarted. The *meeting* is the part of the store in which the
-nodes agree on it. A member that wants a new generation writes that generation's number and the reason to the
-key "called", and the nodes that it wants excluded to "expelled".
-
-`Heartbeats` exchanges signs of life through the store, on a thread; ``hurry()`` makes it do so at once. Its
-``number`` is that of this process. It holds what it has last read: the newest ``generation``, the
-``requested_generation`` and ``reason`` of "called", the ``processes`` by number, and the numbers of those
-that a restart has ``replaced``. An *outage* is a long silence of the store.
-
-A `Watch` keeps an idle connection to every other node, and reports when one closes. That node is then a
-*suspect*, until it turns out that its process has ended or that the connection was only *reset*. `Liveness`
-judges from both sources which nodes are lost.
+A member that wants a new generation writes its number and the reason to the key "called", which ends the
+current group at all nodes, and the nodes that it wants excluded to "expelled".
 """
 
 from __future__ import annotations
@@ -22,27 +11,27 @@ import json
 import logging
 import math
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import timedelta
 
 import torch.distributed as dist
 
-from dance.base.site_names import NEW_GROUP_RANKS, get_withdrawn_ranks
-from dance.distributed import lifetime
-from dance.distributed.members import generation
+from dance.base.site_names import get_withdrawn_ranks
+from dance.distributed.members import generation, mesh
 from dance.distributed.members.connection import Meeting, Notes
 from dance.distributed.members.generation import Generation
-from dance.distributed.members.heartbeats import Heartbeats, write_ready
-from dance.distributed.members.interface import NO_ROUTE, choose_interface
+from dance.distributed.members.heartbeats import Heartbeats
+from dance.distributed.members.interface import NO_ROUTE
 from dance.distributed.members.liveness import Liveness
-from dance.distributed.members.proposal import Expulsion, Proposer
-from dance.distributed.members.watch import Watch
-from dance.distributed.sockets import NETWORK, keep_alive
+from dance.distributed.members.proposal import Expulsion, Proposer, read_ballot
+from dance.distributed.members.records import History, Ready
+from dance.distributed.sockets import NETWORK
 from dance.distributed.store_logging import without_store_logging
-from dance.distributed.torch_internals import PrefixStore, Store
+from dance.distributed.torch_internals import Store
 from dance.errors import DanceError, PeerError
 
 _LOG = logging.getLogger("dance.members")
@@ -65,19 +54,25 @@ class Group:
     joined: tuple[int, ...] = ()
     left_out: Mapping[int, str] = field(default_factory=dict)
     """Nodes of the previous group that are missing from this one, and why."""
+    is_start: bool = False
+    """Whether no node has brought a running model, so that the run starts, or resumes from checkpoints."""
+    second_group: dist.ProcessGroup | None = field(default=None, repr=False)
+
+    @property
+    def message_group(self) -> dist.ProcessGroup:
+        """The group of dance's own messages, which share neither order nor timeout with the script's."""
+        return self.process_group if self.second_group is None else self.second_group
 
 
 @dataclass(kw_only=True)
 class _Attempt:
     """One call of `Members.regroup`, executed by a background thread."""
 
-    min_nodes: int
-    late_s: float
+    proposer: Proposer
     start_s: float = field(default_factory=time.monotonic)
-    obstacle: str = ""  # why there is no group yet
-    group: Group | None = None
     error: Exception | None = None
     is_abandoned: bool = False
+    num_failures: int = 0  # of connecting
 
 
 class Members:
@@ -117,7 +112,7 @@ class Members:
         if node not in nodes and not joins:
             raise ValueError(f"members: node {node} is none of {sorted(nodes)}; pass joins=True to add it")
         self.node = node
-        self._nodes = tuple(sorted(nodes))
+        self._nodes = frozenset(nodes)
         self._timeout_s = timeout_s
         self._group_timeout = group_timeout or dist.default_pg_timeout
         self._meeting = Meeting(store, timeout_s)
@@ -125,19 +120,22 @@ class Members:
         # The thread of `regroup` may outlive it, and must neither renew twice nor continue after `close`.
         self._renewal_lock = threading.Lock()
         self._closed = False
-        self._renewed = False  # this node has moved here from a lost store, and still has its model
-        self._arrived_s = time.monotonic()  # when this node arrived at the current store
+        # For the same reason only one thread connects at a time, and the next call takes over its group.
+        self._connection_lock = threading.Lock()
+        self._unclaimed_group: Group | None = None
+        self._last_tried = 0  # the latest generation that this node has tried to connect
+        self._is_new = True  # it has never been in a group
+        self._is_resuming = False
         self._generation = Generation()
-        self._group: dist.ProcessGroup | None = None
+        self._mesh: mesh.Mesh | None = None  # its watch outlasts its groups
+        self._has_group = False
         self._is_over = False  # the group's operations were interrupted
         self._outage = ""  # why, if the store was silent
-        self._watch: Watch | None = None
         self._store: Store | None = None  # the connection on which nodes regroup
         self._expulsion = Expulsion(after=-1, reasons={})
         self._heartbeats = Heartbeats(self._meeting, node, timeout_s, self._check_group)
-        atexit.register(self.close)  # threads must not wake up in an interpreter that is gone
-        self.joins = joins or self._heartbeats.generation.number > 0
-        """Whether this node lacks the model. Set it to False once the node has received it from a peer."""
+        atexit.register(self._close_at_exit)  # threads must not wake up in an interpreter that is gone
+        self._joins = joins or self._heartbeats.generation.number > 0
 
     @classmethod
     def from_env(cls, *, timeout_s: float = 5.0, joins: bool = False) -> Members:
@@ -154,6 +152,40 @@ class Members:
         nodes = set(range(world_size)) - get_withdrawn_ranks()  # those are no longer invited to the run
         nodes.add(rank)
         return cls(host.join(rank), rank, nodes, timeout_s=timeout_s, joins=joins)
+
+    @property
+    def joins(self) -> bool:
+        """Whether this node lacks the model. Set it to False once the node has received it from a peer."""
+        return self._joins
+
+    @joins.setter
+    def joins(self, joins: bool) -> None:
+        self._joins = joins
+        self._record_training()
+
+    @property
+    def is_resuming(self) -> bool:
+        """Set it from before the first `regroup` until the first round, if checkpoints are loaded between.
+
+        The loss of the node with the newest checkpoint then makes the others wait for it.
+        """
+        return self._is_resuming
+
+    @is_resuming.setter
+    def is_resuming(self, is_resuming: bool) -> None:
+        self._is_resuming = is_resuming
+        self._record_training()
+
+    def record_checkpoint(self, step: int) -> None:
+        """Notes that this node has the model of ``step`` on disk. A restart needs a node with the newest."""
+        # One that is found at a resume must not outrank those that were saved before the restart.
+        start_number = self._generation.start_number if self._has_running_model else 0
+        history = self._heartbeats.history
+        self._publish(replace(history, checkpoint=max(history.checkpoint, (start_number, step))))
+
+    def end_run(self) -> None:
+        """Declares the run complete: the current group stays usable, but `regroup` raises RunEndedError."""
+        self._publish(replace(self._heartbeats.history, ended_in=self._generation.number))
 
     def alive(self) -> tuple[int, ...]:
         """Returns the live nodes, including this one and those that wait to join."""
@@ -187,6 +219,7 @@ class Members:
         unless: Callable[[], bool] | None = None,
         late_s: float = math.inf,
         least: int = 1,
+        leader: int | None = None,
     ) -> Group:
         """Agrees with all live nodes on the new membership, and returns the new group.
 
@@ -194,10 +227,20 @@ class Members:
         PeerError if that takes longer than ``timeout_s``, or once ``unless``, which is polled every second,
         returns True. It waits for at least ``min_nodes`` nodes (default 1; ``least`` is its earlier name).
         Live nodes that have not called it after ``late_s`` are left out, if a node with the model has; they
-        rejoin when they call it.
+        rejoin when they call it. Until then the node ``leader`` is awaited even if it is silent.
+
+        If no live node has the running model, it waits up to 12 heartbeat timeouts for all nodes, and beyond
+        that for those with the newest work. Raises RunEndedError if the run has ended without this node.
         """
-        self.end_group()
-        attempt = _Attempt(min_nodes=least if min_nodes is None else min_nodes, late_s=late_s)
+        self._end_group(keeps_unclaimed=True)
+        proposer = Proposer(
+            self._nodes,
+            min_nodes=least if min_nodes is None else min_nodes,
+            timeout_s=timeout_s,
+            late_s=late_s,
+            leader=leader,
+        )
+        attempt = _Attempt(proposer=proposer)
         thread = threading.Thread(target=self._agree, args=(attempt,), name="dance-members", daemon=True)
         thread.start()
         deadline_s = time.monotonic() + timeout_s  # the store may never answer
@@ -212,10 +255,14 @@ class Members:
             self._store = None  # its connection has yet to answer
         if attempt.error is not None:
             raise attempt.error
-        if attempt.group is None:
-            obstacle = self._heartbeats.describe_outage() or attempt.obstacle
-            raise PeerError(f"members: no new group within {timeout_s:g} s: {obstacle}")
-        return attempt.group
+        with self._lock:
+            group = self._unclaimed_group
+            self._unclaimed_group = None
+        if group is None:
+            obstacle = self._heartbeats.describe_outage() or proposer.obstacle
+            raise proposer.error_type(f"members: no new group within {timeout_s:g} s: {obstacle}")
+        self._record_training()
+        return group
 
     def expel(self, reasons: Mapping[int, str]) -> None:
         """Excludes nodes whose values must not spread from the next group; call `regroup` afterwards.
@@ -257,22 +304,53 @@ class Members:
 
     def end_group(self) -> None:
         """Aborts all operations of the current group, at all of its nodes."""
-        with self._lock:
-            group = self._group
-            self._group = None
-        if group is not None:
-            lifetime.destroy(group)
+        self._end_group(keeps_unclaimed=False)
 
-    def close(self) -> None:
-        """Leaves the run: others learn that this node has left."""
-        atexit.unregister(self.close)
+    def close(self, *, finished: bool | None = None) -> None:
+        """Leaves the run, which has ended if this node has ``finished`` and no other member goes on.
+
+        By default it has finished unless an exception is being handled.
+        """
+        atexit.unregister(self._close_at_exit)
+        if finished is None:
+            finished = sys.exc_info()[1] is None
         with self._renewal_lock:
+            if finished and not self._closed and not self._joins:
+                self._publish(replace(self._heartbeats.history, finished_in=self._generation.number))
             self._closed = True
         self.end_group()
         self._heartbeats.close()
-        if self._watch is not None:
-            self._watch.close()
-            self._watch = None
+        if self._mesh is not None:
+            self._mesh.close()
+            self._mesh = None
+
+    def _close_at_exit(self) -> None:
+        self.close(finished=not hasattr(sys, "last_value"))  # an uncaught exception sets it
+
+    def _end_group(self, *, keeps_unclaimed: bool) -> None:
+        with self._lock:
+            if keeps_unclaimed and self._unclaimed_group is not None and not self._is_over:
+                return
+            open_mesh = self._mesh if self._has_group else None
+            self._has_group = False
+            self._unclaimed_group = None
+        if open_mesh is not None:
+            open_mesh.destroy_groups()
+
+    # ----------------------------------------------------------------------------------------------- history
+
+    @property
+    def _has_running_model(self) -> bool:
+        return not (self._is_new or self._joins or self._is_resuming)
+
+    def _record_training(self) -> None:
+        history = self._heartbeats.history
+        if self._has_running_model and self._generation.number > history.trained_in:
+            self._publish(replace(history, trained_in=self._generation.number))
+
+    def _publish(self, history: History) -> None:
+        self._heartbeats.history = history
+        self._heartbeats.hurry()
 
     # ---------------------------------------------------------------------------------------------- liveness
 
@@ -308,7 +386,7 @@ class Members:
     def _check_group(self) -> None:
         """Interrupts the current group if it has become unusable. Called on background threads."""
         with self._lock:
-            if self._group is None or self._is_over:
+            if self._mesh is None or not self._has_group or self._is_over:
                 return
             heartbeats = self._heartbeats
             is_outdated = (
@@ -320,44 +398,31 @@ class Members:
             if is_outdated or is_blocked or outage or self._liveness.describe_resets():
                 self._is_over = True
                 self._outage = outage or ""
-                lifetime.interrupt(self._group)
+                self._mesh.interrupt()
 
     # -------------------------------------------------------------------------------------------- regrouping
 
     @without_store_logging()
     def _agree(self, attempt: _Attempt) -> None:
         """Takes part in the decision on the next generation until there is a group."""
-        last_tried = self._generation.number  # the latest generation that this node has tried to connect
-        is_reconnect = self._generation.number > 0
-        connect_s = self._timeout_s * max(1.0, len(self._nodes) / 8)  # all pairs of nodes connect
+        is_reconnect = not self._is_new
         while not attempt.is_abandoned:
             asked_s = time.monotonic()
             try:
-                with self._renewal_lock:
-                    if self._closed:
+                with self._connection_lock, self._renewal_lock:
+                    if self._closed or self._unclaimed_group is not None or attempt.is_abandoned:
                         return
                     if self._meeting.is_gone:
                         self._renew()
-                        last_tried = 0
                 if self._heartbeats.number in self._heartbeats.replaced:
                     raise DanceError(f"members: another process has taken over node {self.node}; end one")
                 # Reused across groups: torch looks up the host name of each client, which can be slow.
                 store = self._store or self._meeting.connect(again=is_reconnect)
                 self._store = store
-                latest = generation.read(store)
-                is_member = latest.starts.get(self.node) == self._heartbeats.number
-                if is_member and latest.number > last_tried:
-                    last_tried = latest.number
-                    attempt.group = self._connect_group(store, latest, connect_s)
-                    if attempt.group is not None:
-                        return
-                    connect_s *= 2.0  # the link may be slow
+                if self._poll(store, attempt):
                     continue
-                self._request_generation(store, latest, is_member)
-                # If all nodes are ready, this writes the next generation, which the next iteration reads.
-                attempt.obstacle = self._make_proposer(attempt).propose(store, latest)
             except RuntimeError as error:
-                attempt.obstacle = f"{self._meeting} has failed: {str(error).splitlines()[0]}"
+                attempt.proposer.obstacle = f"{self._meeting} has failed: {str(error).splitlines()[0]}"
                 if self._store is None:  # else its connection may only have been reset
                     time.sleep(_RETRY_S)
                 self._store = None
@@ -368,55 +433,72 @@ class Members:
             self._heartbeats.hurry()
             _pause_polling(attempt.start_s, asked_s)
 
+    def _poll(self, store: Store, attempt: _Attempt) -> bool:
+        """Connects, or asks for the next generation, or proposes it. Returns False if it can only wait."""
+        number = self._heartbeats.number
+        ballot = read_ballot(store, self._heartbeats.processes)
+        latest = ballot.latest
+        with self._connection_lock:
+            if attempt.is_abandoned:
+                return True
+            if latest.starts.get(self.node) == number and latest.number > self._last_tried:
+                self._last_tried = latest.number
+                self._connect_group(store, latest, attempt)
+                return True
+        request = self._request_generation(store, latest)
+        if ballot.requests.get(number) != request:
+            return True
+        proposal = attempt.proposer.propose(ballot, self._liveness, request)
+        if proposal is not None:
+            generation.decide(store, ballot.text, proposal)
+        return proposal is not None
+
     def _renew(self) -> None:
-        """Moves to the restarted store, and records there which nodes to expect."""
+        """Moves to the restarted store, and records there the last generation that this node knows."""
         if not self._meeting.can_renew:
             raise PeerError(f"members: {self._meeting} was started again; start node {self.node} again, too")
         meeting = self._meeting.reopen()
-        old_heartbeats = self._heartbeats
         store = meeting.connect()
-        generation.initialize(store)
-        # A placeholder without processes lists the nodes of the last group, or else the initial ones. It
-        # replaces the store's empty generation, unless another node's placeholder came first.
-        expected = Generation(
-            number=max(1, self._generation.number), expected=self._generation.nodes or self._nodes
+        old_heartbeats = self._heartbeats
+        last = max(old_heartbeats.generation, self._generation, key=lambda known: known.number)
+        if last.number > 0:
+            is_member = self._is_member_of(last)
+            self._joins = self._joins or not is_member
+            is_certain = last.is_certain and is_member and old_heartbeats.saw_store_end
+            placeholder = replace(last, starts={}, left_out={}, expected=last.nodes, is_certain=is_certain)
+            generation.restore(store, placeholder)
+        heartbeats = Heartbeats(
+            meeting, self.node, self._timeout_s, self._check_group, old_heartbeats.history
         )
-        generation.decide(store, before=Generation(), proposal=expected)
-        heartbeats = Heartbeats(meeting, self.node, self._timeout_s, self._check_group)
         self._generation = Generation()
+        self._last_tried = 0
         self._meeting = meeting
         self._heartbeats = heartbeats
         self._store = store
-        self._renewed = True
-        self._arrived_s = time.monotonic()
         old_heartbeats.close()
 
-    def _request_generation(self, store: Store, latest: Generation, is_member: bool) -> None:
-        """Tells others that this node waits for the generation after ``latest``.
+    def _is_member_of(self, latest: Generation) -> bool:
+        if latest.expected:  # a restarted store has numbered the processes anew
+            return self.node in latest.expected and not self._is_new
+        return latest.starts.get(self.node) == self._heartbeats.number
 
-        A node that is no member of ``latest`` needs the model from a peer, except at the start of a run, or
-        if it has just moved to a restarted store and ``latest`` is the placeholder of `_renew`.
-        """
-        if is_member:
+    def _request_generation(self, store: Store, latest: Generation) -> Ready:
+        """Tells the others that this node waits for the generation after ``latest``."""
+        if self._is_member_of(latest):
             if self._expulsion.after == latest.number:
                 store.set("expelled", json.dumps(asdict(self._expulsion)))
-            store.set(
-                "called", f"{latest.number + 1} {self._describe_losses() or self._liveness.describe_resets()}"
-            )
-        elif latest.number > 0 and not (self._renewed and latest.expected):
-            self.joins = True  # the others have continued without it
-        write_ready(store, self._heartbeats.number, latest.number + 1, self.joins)
-
-    def _make_proposer(self, attempt: _Attempt) -> Proposer:
-        return Proposer(
-            liveness=self._liveness,
-            initial_nodes=self._nodes,
-            joins=self.joins,
-            min_nodes=attempt.min_nodes,
-            start_s=attempt.start_s,
-            late_s=attempt.late_s,
-            arrived_s=self._arrived_s,
+            reason = self._describe_losses() or self._liveness.describe_resets()
+            store.set("called", f"{latest.number + 1} {reason}")
+        elif latest.number > 0:
+            self._joins = True  # the others have continued without it
+        request = Ready(
+            generation=latest.number + 1,
+            joins=self._joins,
+            is_resuming=self._is_resuming,
+            is_new=self._is_new,
         )
+        store.set(f"ready/{self._heartbeats.number}", request.to_text())
+        return request
 
     def _await_addresses(self, latest: Generation) -> list[str]:
         """Returns the addresses of the nodes of ``latest``, once the heartbeats have read them."""
@@ -430,73 +512,75 @@ class Members:
             time.sleep(_POLL_S)
         return [process.address for process in heartbeats.processes.values() if process.node in latest.starts]
 
-    def _connect_group(self, store: Store, latest: Generation, connect_s: float) -> Group | None:
-        """Returns the group of generation ``latest``, or None if one of its nodes did not come."""
+    def _connect_group(self, store: Store, latest: Generation, attempt: _Attempt) -> None:
+        """Makes the group of ``latest`` the current one, unless one of its nodes does not come."""
         heartbeats = self._heartbeats
         addresses = self._await_addresses(latest)
         for number in latest.starts.values():
             if (process := heartbeats.processes.get(number)) is not None:
                 process.closed_s = math.inf  # the new connection will show whether it is alive
-        choose_interface(addresses)  # makes gloo use the network interface that leads to them
-        # dance hooks into the creation of groups; this tells those hooks the node of each rank.
-        NEW_GROUP_RANKS.set(latest.nodes)
-        watch = None
+        liveness = replace(self._liveness, generation=latest)
+
+        def is_cancelled() -> bool:
+            has_lost_node = any(liveness.may_block(number) for number in latest.starts.values())
+            return self._closed or heartbeats.generation.number > latest.number or has_lost_node
+
+        # All pairs of nodes connect, and a failure may mean that the link is slow.
+        connect_s = self._timeout_s * max(1.0, len(latest.nodes) / 8) * 2.0**attempt.num_failures
         try:
-            watch = Watch(
-                PrefixStore(f"watch/{latest.number}", store),
-                latest.nodes,
+            new_mesh = mesh.connect(
+                store,
+                latest,
                 self.node,
-                lambda node: heartbeats.record_closed(latest.starts[node]),
-                connect_s=connect_s,
-            )
-            group = lifetime.make_group(
-                PrefixStore("group", store),
-                f"dance/members/{latest.number}",
-                latest.nodes,
-                self.node,
+                addresses=addresses,
+                on_closed=lambda node: heartbeats.record_closed(latest.starts[node]),
                 connect_s=connect_s,
                 timeout=self._group_timeout,
+                is_cancelled=is_cancelled,
             )
         except RuntimeError as error:
-            _LOG.warning(
-                "node %d did not connect to all of nodes %s (%s); one was lost meanwhile%s",
-                self.node,
-                ", ".join(str(node) for node in latest.nodes if node != self.node),
-                str(error).partition("\n")[0].partition(", keys: ")[0],
-                # The hint about firewalls does not apply if one machine relays all traffic.
-                "" if NETWORK.is_star else NO_ROUTE,
-            )
-            if watch is not None:
-                watch.close()
-            return None
-        keep_alive()  # turns on TCP keepalive, since firewalls drop idle connections
-        self._adopt_group(latest, group, watch)
+            if not is_cancelled():
+                attempt.num_failures += 1
+                _warn_about_connection(self.node, latest, error)
+            return
+        self._adopt_group(latest, new_mesh)
         if self._closed:
             self.close()
-            return None
         self._check_group()  # handles failures that were detected while connecting
-        return Group(
-            generation=latest.number,
-            nodes=latest.nodes,
-            process_group=group,
-            joined=latest.joined,
-            left_out=latest.left_out,
-        )
 
-    def _adopt_group(self, latest: Generation, group: dist.ProcessGroup, watch: Watch) -> None:
-        """Makes ``group`` the current one, and forgets the failures of the last."""
-        old_watch = self._watch
-        self._watch = watch
-        if old_watch is not None:
-            old_watch.close()
+    def _adopt_group(self, latest: Generation, new_mesh: mesh.Mesh) -> None:
+        """Makes ``new_mesh`` the current one, and forgets the failures of the last."""
+        if self._mesh is not None:
+            self._mesh.close()
         with self._lock:
             self._generation = latest
-            self._group = group
+            self._mesh = new_mesh
+            self._has_group = True
+            self._is_new = False
             self._is_over = False
             self._outage = ""
-            self._renewed = False
             for process in self._liveness.list_group_processes():
                 process.was_reset = False
+            self._unclaimed_group = Group(
+                generation=latest.number,
+                nodes=latest.nodes,
+                process_group=new_mesh.process_group,
+                second_group=new_mesh.message_group,
+                joined=latest.joined,
+                left_out=dict(latest.left_out),
+                is_start=latest.is_start,
+            )
+
+
+def _warn_about_connection(node: int, latest: Generation, error: RuntimeError) -> None:
+    _LOG.warning(
+        "node %d did not connect to all of nodes %s (%s); one was lost meanwhile%s",
+        node,
+        ", ".join(str(peer) for peer in latest.nodes if peer != node),
+        str(error).partition("\n")[0].partition(", keys: ")[0],
+        # The hint about firewalls does not apply if one machine relays all traffic.
+        "" if NETWORK.is_star else NO_ROUTE,
+    )
 
 
 def _pause_polling(first_poll_s: float, last_poll_s: float) -> None:

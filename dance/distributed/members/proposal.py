@@ -1,28 +1,34 @@
 """Proposes the next generation. Every node does so, and the first proposal in the store wins.
 
-A *generation* is the membership from one regrouping to the next. Its ``starts`` map each node to the number
-of its process, which changes when the node is restarted. A process is *ready* when it has announced that it
-waits for the next generation.
-
-Generation 0 is the empty one before a run. `Liveness.explain_loss` returns why a process is lost, or "" if it
-is not.
+A process is *ready* when it has asked for a place in the next generation. `Proposer` waits for the live
+members to be ready, and then asks `Quorum` whether they may go on.
 """
 
 from __future__ import annotations
 
 import json
+import logging
 import math
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass
 
+from dance.base.site_names import get_withdrawn_ranks
 from dance.distributed.members import generation
 from dance.distributed.members.generation import Generation
-from dance.distributed.members.heartbeats import read_ready
+from dance.distributed.members.heartbeats import Process
 from dance.distributed.members.liveness import Liveness
+from dance.distributed.members.quorum import Quorum
+from dance.distributed.members.records import History, Ready, parse_history, parse_ready
 from dance.distributed.torch_internals import Store
+from dance.errors import PeerError, RunEndedError
 
+_LOG = logging.getLogger("dance.members")
 _WAITING_S = 1.0  # how long members wait for a node that has asked to join but is not ready yet
-_RESTART_TIMEOUTS = 2.0  # timeouts for which nodes wait for each other at a restarted store
+# These count heartbeat timeouts.
+_ARRIVAL_TIMEOUTS = 2.0  # between nodes that start together, or move to a restarted store
+_RESTART_TIMEOUTS = 12.0  # for which a restart waits for all known nodes
+_RESTART_SHARE = 0.75  # at most, of the time that is left for regrouping
 
 
 @dataclass(frozen=True)
@@ -33,90 +39,166 @@ class Expulsion:
     reasons: dict[int, str]
 
 
-def _read_expulsions(store: Store, after: int) -> dict[int, str]:
-    """Returns the reasons of the stored `Expulsion`, if it is of the generation ``after``."""
-    expulsion = json.loads(store.get("expelled"))
-    if expulsion.get("after") != after:
-        return {}
-    return {int(node): str(reason) for node, reason in expulsion["reasons"].items()}
-
-
 @dataclass(frozen=True, kw_only=True)
+class Ballot:
+    """The content of the store at one moment. ``requests`` are by process number, the others by node."""
+
+    text: bytes  # of `latest`
+    latest: Generation
+    requests: Mapping[int, Ready | None]
+    histories: Mapping[int, History]
+    expulsions: Mapping[int, str]
+
+
+def read_ballot(store: Store, processes: Mapping[int, Process]) -> Ballot:
+    """Reads all that a proposal depends on, in one round trip."""
+    nodes = {number: process.node for number, process in processes.items() if process.ready is not None}
+    keys = [generation.KEY]
+    for number in nodes:
+        keys += [f"ready/{number}", f"history/{number}"]
+    keys.append("expelled")  # last, because members write it before they are ready
+    texts = dict(zip(keys, store.multi_get(keys), strict=True))
+    latest = generation.parse(texts[generation.KEY])
+    expulsion = json.loads(texts["expelled"])
+    reasons = expulsion["reasons"] if expulsion.get("after") == latest.number else {}
+    return Ballot(
+        text=texts[generation.KEY],
+        latest=latest,
+        requests={number: parse_ready(texts[f"ready/{number}"]) for number in nodes},
+        histories={node: parse_history(texts[f"history/{number}"]) for number, node in nodes.items()},
+        expulsions={int(node): str(reason) for node, reason in reasons.items()},
+    )
+
+
 class Proposer:
-    """Decides for one node whom to wait for, and whom to leave out.
+    """Decides, during one call of `Members.regroup`, whom to wait for and whom to leave out."""
 
-    Attributes:
-        liveness: Which processes are alive.
-        initial_nodes: The nodes that the run starts with.
-        joins: Whether this node lacks the model.
-        min_nodes: The smallest size of the new group.
-        start_s: When this node began to regroup.
-        late_s: How long it waits from then on for live nodes that are busy.
-        arrived_s: When it connected to the store, which may have been restarted.
-    """
+    def __init__(
+        self,
+        initial_nodes: frozenset[int],
+        *,
+        min_nodes: int,
+        timeout_s: float,
+        late_s: float,
+        leader: int | None,
+    ) -> None:
+        self.obstacle = "the nodes have not connected"
+        """Why there is no group yet."""
+        self.error_type = PeerError
+        """What to raise if the obstacle stays."""
+        self._initial_nodes = initial_nodes
+        self._min_nodes = min_nodes
+        self._late_s = late_s
+        self._leader = leader
+        self._start_s = time.monotonic()
+        self._deadline_s = self._start_s + timeout_s
+        self._stalled_s: dict[bytes, float] = {}  # by generation: since when no member continues it
+        self._logged_obstacle = ""
 
-    liveness: Liveness
-    initial_nodes: tuple[int, ...]
-    joins: bool
-    min_nodes: int
-    start_s: float
-    late_s: float
-    arrived_s: float
+    def propose(self, ballot: Ballot, liveness: Liveness, request: Ready) -> Generation | None:
+        """Returns the next generation, or None and sets `obstacle`. ``request`` is that of this node.
 
-    def propose(self, store: Store, latest: Generation) -> str:
-        """Proposes the generation after ``latest`` if all its nodes are ready; returns the reason to wait."""
-        if latest.number == 0 and self.joins:
-            return "there is no run to join yet"
-        live_processes = self.liveness.find_live_processes()
-        read_ready(store, live_processes)
-        starts = {}
-        for number, process in live_processes.items():
-            is_connected = process.closed_s == math.inf
-            if is_connected and process.awaited_generation == latest.number + 1:
-                starts[process.node] = number
-        awaited_nodes = self._find_awaited_nodes(latest)
-        # Read after all were ready, so that it includes the expulsions that any of them wrote.
-        exclusions = _read_expulsions(store, latest.number)
-        for node in exclusions:
-            starts.pop(node, None)
-        absent_nodes = sorted(awaited_nodes - starts.keys() - exclusions.keys())
-        is_late = time.monotonic() - self.start_s >= self.late_s
-        may_leave_out = is_late and bool(latest.starts) and not self.joins
-        if absent_nodes and not may_leave_out:
-            return f"nodes {absent_nodes} have not come"
-        for node in absent_nodes:
-            exclusions[node] = f"it is alive, but has been busy for {self.late_s:g} s"
-        if len(starts) < self.min_nodes:
-            return f"only nodes {sorted(starts)} are left, and at least {self.min_nodes} must be"
-        left_out = {}
-        # Without previous members the initial nodes count. They get process number 0, which is never lost.
-        for node in latest.starts or self.initial_nodes:
-            if node not in starts:
-                left_out[node] = exclusions.get(node) or self.liveness.explain_loss(
-                    latest.starts.get(node, 0)
-                )
-        joined = sorted(node for node, number in starts.items() if live_processes[number].joins)
-        proposal = Generation(
-            number=latest.number + 1, starts=starts, joined=tuple(joined), left_out=left_out
+        Raises RunEndedError if this node has missed the end of the run.
+        """
+        latest = ballot.latest
+        starts = _find_ready_processes(ballot, liveness)
+        quorum = self._make_quorum(ballot, starts)
+        awaited_nodes = self._find_awaited_nodes(latest, liveness) - starts.keys() - ballot.expulsions.keys()
+        is_late = time.monotonic() - self._start_s >= self._late_s
+        may_leave_out = is_late and bool(latest.starts) and not request.joins
+        if latest.number == 0 and request.joins:
+            self.obstacle = "there is no run to join yet"
+        elif awaited_nodes and not may_leave_out and not quorum.was_ended:
+            self.obstacle = f"nodes {sorted(awaited_nodes)} have not come"
+        elif obstacle := self._consult(quorum, ballot, liveness, request):
+            self.obstacle = obstacle
+        elif len(starts) < self._min_nodes:
+            self.obstacle = f"only nodes {sorted(starts)} are left, and at least {self._min_nodes} must be"
+        else:
+            self.obstacle = "the nodes have not connected"
+            return Generation(
+                number=latest.number + 1,
+                starts=starts,
+                joined=tuple(node for node in sorted(starts) if quorum.requests[node].joins),
+                left_out=self._explain_absences(ballot, liveness, starts, awaited_nodes),
+                holders=tuple(sorted(quorum.holders)),
+                added=tuple(sorted(quorum.known_nodes.union(starts) - self._initial_nodes)),
+                start_number=latest.start_number if quorum.continues else latest.number + 1,
+            )
+        return None
+
+    def _make_quorum(self, ballot: Ballot, starts: Mapping[int, int]) -> Quorum:
+        latest = ballot.latest
+        requests = {node: ballot.requests[number] or Ready() for node, number in starts.items()}
+        members = {node for node, number in starts.items() if latest.starts.get(node) == number}
+        # A restarted store has numbered the processes anew.
+        members.update(node for node in latest.expected if node in starts and not requests[node].is_new)
+        known_nodes = self._initial_nodes.union(latest.added) - get_withdrawn_ranks()
+        return Quorum(
+            latest=latest,
+            requests=requests,
+            members=frozenset(members),
+            histories=ballot.histories,
+            known_nodes=known_nodes.union(starts),
         )
-        generation.decide(store, latest, proposal)  # stores it, unless another proposal came first
-        return "another generation was decided"
 
-    def _find_awaited_nodes(self, latest: Generation) -> set[int]:
-        """Returns the nodes that must be ready before the generation after ``latest`` is proposed."""
-        if latest.number == 0:
-            processes = self.liveness.heartbeats.processes
-            lost_nodes = {
-                process.node for number, process in processes.items() if self.liveness.explain_loss(number)
-            }
-            return set(self.initial_nodes) - lost_nodes
-        # `expected` is set only at a restarted store, and lists the nodes that the run had.
-        if (
-            latest.expected
-            and time.monotonic() - self.arrived_s < _RESTART_TIMEOUTS * self.liveness.timeout_s
-        ):
-            return set(latest.expected)
-        nodes = {node for node, number in latest.starts.items() if not self.liveness.explain_loss(number)}
-        if time.monotonic() - self.start_s < _WAITING_S:
-            nodes.update(self.liveness.find_waiting_nodes())
+    def _find_awaited_nodes(self, latest: Generation, liveness: Liveness) -> set[int]:
+        """Returns the nodes that are, or may be, alive and on their way."""
+        now_s = time.monotonic()
+        nodes = {node for node, number in latest.starts.items() if not liveness.explain_loss(number)}
+        if now_s - self._start_s < _WAITING_S:
+            nodes.update(liveness.find_waiting_nodes())
+        if now_s - liveness.heartbeats.start_s < _ARRIVAL_TIMEOUTS * liveness.timeout_s:
+            nodes.update(latest.expected)
+        if not latest.starts:
+            live_nodes = {process.node for process in liveness.find_live_processes().values()}
+            nodes.update(live_nodes.intersection(latest.expected or self._initial_nodes))
+        is_member = latest.starts.get(liveness.node) == liveness.heartbeats.number
+        if is_member and self._leader in latest.starts and not liveness.is_gone(latest.starts[self._leader]):
+            nodes.add(self._leader)
         return nodes
+
+    def _consult(self, quorum: Quorum, ballot: Ballot, liveness: Liveness, request: Ready) -> str:
+        """Returns the obstacle that ``quorum`` sees after the time that this node has waited."""
+        now_s = time.monotonic()
+        stalled_s = now_s if quorum.continues else self._stalled_s.setdefault(ballot.text, now_s)
+        waited_s = now_s - stalled_s
+        restart_s = min(
+            _RESTART_TIMEOUTS * liveness.timeout_s, _RESTART_SHARE * (self._deadline_s - stalled_s)
+        )
+        obstacle = quorum.find_obstacle(has_waited=waited_s >= restart_s)
+        self.error_type = RunEndedError if obstacle and quorum.has_ended else PeerError
+        is_lasting = bool(obstacle) and waited_s >= _ARRIVAL_TIMEOUTS * liveness.timeout_s
+        is_latecomer = not request.is_new or (is_lasting and not quorum.is_launched_again)
+        if quorum.has_ended and is_latecomer:
+            raise RunEndedError(
+                f"members: the run has ended without node {liveness.node}; take its result from a node that "
+                "has finished, or start all nodes for a new run"
+            )
+        if is_lasting and obstacle != self._logged_obstacle and ballot.latest.number > 0:
+            _LOG.warning("node %d waits: %s", liveness.node, obstacle)
+            self._logged_obstacle = obstacle
+        return obstacle
+
+    def _explain_absences(
+        self, ballot: Ballot, liveness: Liveness, starts: Mapping[int, int], late_nodes: set[int]
+    ) -> dict[int, str]:
+        """Returns the nodes of the last generation, or else the initial ones, that are missing, and why."""
+        reasons = {}
+        for node in sorted(set(ballot.latest.nodes or self._initial_nodes) - starts.keys()):
+            number = ballot.latest.starts.get(node, 0)  # process 0 is never lost
+            reasons[node] = ballot.expulsions.get(node) or liveness.explain_loss(number)
+            if node in late_nodes and not reasons[node]:
+                reasons[node] = f"it is alive, but has been busy for {self._late_s:g} s"
+        return reasons
+
+
+def _find_ready_processes(ballot: Ballot, liveness: Liveness) -> dict[int, int]:
+    """Returns by node the numbers of the live processes that are ready, and neither suspect nor expelled."""
+    starts = {}
+    for number, process in liveness.find_live_processes().items():
+        request = ballot.requests.get(number)
+        is_ready = request is not None and request.generation == ballot.latest.number + 1
+        if is_ready and process.closed_s == math.inf and process.node not in ballot.expulsions:
+            starts[process.node] = number
+    return starts

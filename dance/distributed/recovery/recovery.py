@@ -11,6 +11,7 @@ import logging
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol, TypedDict, TypeVar, cast
 
 import torch
@@ -24,7 +25,7 @@ from dance.distributed.settings_check import (
     gather_across_versions,
     make_version_error,
 )
-from dance.errors import PeerError
+from dance.errors import PeerError, RunEndedError
 
 _LOG = logging.getLogger("dance.recovery")
 _SPARE_TIMEOUT_S = 5.0  # timeout for connecting to a backup store
@@ -95,6 +96,7 @@ class Recovery:
         least: The number of nodes below which the others wait for more.
         wait_s: How long they wait for a new group. After three quarters of it they continue without nodes
             that are alive but busy; those rejoin later.
+        leader: A node that the others cannot replace. They wait that long for it even if it is silent.
         tries: Failures in a row, without progress and with no node lost, after which the error is raised.
         spares: Backup stores. With them nodes continue only while a majority of the group is left, because
             the others may have regrouped at another store.
@@ -110,6 +112,7 @@ class Recovery:
         *,
         least: int = 1,
         wait_s: float = 60.0,
+        leader: int | None = None,
         tries: int = 10,
         spares: SpareStores | None = None,
         check: Callable[[], None] = lambda: None,
@@ -123,6 +126,7 @@ class Recovery:
         self._settings = dict(settings)
         self._min_nodes = least
         self._wait_s = wait_s
+        self._leader = leader
         self._tries = tries
         self._spares = spares
         self._report = report
@@ -143,6 +147,7 @@ class Recovery:
 
         Raises ValueError if a run with other settings is in progress.
         """
+        self.members.is_resuming = True
         return self._meet(None, least or self._min_nodes)
 
     def attach(self, replica: Replica, *, begun: bool = False) -> None:
@@ -154,6 +159,10 @@ class Recovery:
         elif (error := self._try_rebuild()) is not None:
             self.recover(error)
 
+    def record_round(self) -> None:
+        """Notes that a round is complete, so that this node's model is the run's, not just a checkpoint."""
+        self.members.is_resuming = False
+
     def changed(self) -> bool:
         """Returns whether a node is lost, asks to join, or has asked for a new group."""
         return bool(self.members.lost() or self.members.waiting() or self.members.is_called())
@@ -162,11 +171,14 @@ class Recovery:
         """Returns the result of ``work``, which is called again in a new group after each PeerError."""
         while True:
             try:
-                return work()
-            except AbortError:
+                result = work()
+            except (AbortError, RunEndedError):
                 raise
             except PeerError as error:
                 failure = error
+            else:
+                self.record_round()
+                return result
             self.recover(failure)
 
     def recover(self, error: Exception | None = None) -> None:
@@ -224,10 +236,15 @@ class Recovery:
             return False  # only its exceptions end the wait
 
         group = self.members.regroup(
-            min_nodes=min_nodes, timeout_s=self._wait_s, unless=run_check, late_s=_LATE_SHARE * self._wait_s
+            min_nodes=min_nodes,
+            timeout_s=self._wait_s,
+            unless=run_check,
+            late_s=_LATE_SHARE * self._wait_s,
+            leader=self._leader,
         )
+        self.members.is_resuming = group.is_start
         if self.members is not old_members:  # a store that is gone takes long to time out
-            threading.Thread(target=old_members.close, daemon=True).start()
+            threading.Thread(target=partial(old_members.close, finished=False), daemon=True).start()
         self._lost |= {node: reason for node, reason in group.left_out.items() if reason}
         return group
 
@@ -247,7 +264,7 @@ class Recovery:
         greeting = _Greeting(
             status=status, joins=status is None or self.members.joins, settings=local_settings
         )
-        gathered = gather_across_versions(greeting, GroupGather(group.process_group, torch.device("cpu")))
+        gathered = gather_across_versions(greeting, GroupGather(group.message_group, torch.device("cpu")))
         # Nothing is gathered if all are equal.
         greetings = cast("list[_Greeting] | None", gathered) or [greeting] * len(group.nodes)
         statuses = {}
@@ -269,7 +286,7 @@ class Recovery:
         local_settings = roster.settings[self.members.node]
         run_version = run_settings.get("version", UNSTATED_VERSION)
         if run_version != dance.__version__:
-            self.members.close()
+            self.members.close(finished=False)
             raise make_version_error(f"{run_version} at node {leader}, {dance.__version__} here", "node")
         differences = []
         for name in {**run_settings, **local_settings}:
@@ -278,7 +295,7 @@ class Recovery:
             if local_value != run_value:
                 differences.append(f"{name}={run_value} (here {local_value})")
         if differences:
-            self.members.close()
+            self.members.close(finished=False)
             raise ValueError(
                 f"{self._name}: node {leader} has other settings: {', '.join(differences)}; start this node "
                 "with the same ones"
@@ -294,7 +311,7 @@ class Recovery:
         try:
             self._compare_settings(self.roster)
             self._replica.rebuild(self.roster)
-        except AbortError:
+        except (AbortError, RunEndedError):
             raise
         except (PeerError, RuntimeError) as error:
             return error

@@ -1,0 +1,68 @@
+"""What a process writes about itself into the store, beside its heartbeat."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from functools import lru_cache
+
+# Earlier releases connect differently. They expect a number here, and so fail with this text at once.
+_FORMAT = "needs-dance-0.6"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Ready:
+    """The request of a process for a place in a generation.
+
+    Attributes:
+        generation: The number of that generation; 0 before the first request.
+        joins: Whether it lacks the model.
+        is_resuming: Whether it has not trained since the run started or restarted.
+        is_new: Whether it has never been in a group.
+    """
+
+    generation: int = 0
+    joins: bool = False
+    is_resuming: bool = False
+    is_new: bool = True
+
+    def to_text(self) -> str:
+        return f"{_FORMAT} {self.generation},{self.joins:d},{self.is_resuming:d},{self.is_new:d}"
+
+
+@lru_cache(maxsize=64)
+def parse_ready(text: bytes) -> Ready | None:
+    """Returns None for the request of a release with another format."""
+    format_name, _, fields = text.decode().partition(" ")
+    if format_name != _FORMAT:
+        return None
+    number, joins, is_resuming, is_new = map(int, fields.split(","))
+    return Ready(generation=number, joins=bool(joins), is_resuming=bool(is_resuming), is_new=bool(is_new))
+
+
+@dataclass(frozen=True, kw_only=True)
+class History:
+    """What a node has done for the run. Its next process inherits this, so it outlasts a restart of all.
+
+    Attributes:
+        trained_in: The last generation in which it had the running model; 0 for none, as below.
+        finished_in: The generation that it has left with its work done.
+        ended_in: The generation in which it has declared the run complete.
+        checkpoint: Its newest checkpoint, as the run's ``start_number`` at that time and the step.
+    """
+
+    trained_in: int = 0
+    finished_in: int = 0
+    ended_in: int = 0
+    checkpoint: tuple[int, int] = (0, 0)
+
+    def to_text(self) -> str:
+        return json.dumps([self.trained_in, self.finished_in, self.ended_in, *self.checkpoint])
+
+
+@lru_cache(maxsize=64)
+def parse_history(text: bytes) -> History:
+    trained_in, finished_in, ended_in, start_number, step = map(int, json.loads(text))
+    return History(
+        trained_in=trained_in, finished_in=finished_in, ended_in=ended_in, checkpoint=(start_number, step)
+    )
