@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections.abc import Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -13,8 +15,10 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed import torch_internals
+from dance.distributed.backends import connect_backends
 from dance.distributed.connections import watch_connections
-from dance.distributed.torch_internals import PrefixStore, Store
+from dance.distributed.torch_internals import GlooBackend, PrefixStore, Store
+from dance.distributed.tracebacks import mark_tracebacks
 
 _UNUSED_TAG = (1 << 31) - 1  # no message ever has it
 _AT_ONCE = timedelta(milliseconds=1)  # gloo reads 0 as no timeout
@@ -30,33 +34,43 @@ def make_group(
     It becomes the default group of a process that has none. Raises RuntimeError if a node does not come
     within ``connect_s``. ``timeout`` applies to the group's operations.
     """
-    rank = nodes.index(node)
-    world = len(nodes)
+    (backend,) = connect_backends(
+        PrefixStore(name, store), 1, nodes.index(node), len(nodes), connect_s=connect_s, timeout=timeout
+    )
+    return register_group(backend, store, name, nodes, node, timeout=timeout)
+
+
+def register_group(
+    backend: GlooBackend, store: Store, name: str, nodes: Sequence[int], node: int, *, timeout: timedelta
+) -> dist.ProcessGroup:
+    """Like `make_group`, for a backend that is connected. It waits for nobody."""
     group_store = PrefixStore(name, store)
-    connect_timeout = timedelta(seconds=connect_s)
-    if not dist.is_initialized():
-        # torch names a group by a counter that failed tries also raise, and all ranks need the same name.
-        torch_internals.reset_group_count()
-        try:
-            dist.init_process_group(
-                "gloo", store=group_store, rank=rank, world_size=world, timeout=connect_timeout
-            )
-        except RuntimeError:
-            if dist.is_initialized():
-                dist.destroy_process_group()
-            raise
-        group = dist.group.WORLD
-        assert group is not None
-    else:
+    if dist.is_initialized():
         # torch.distributed.new_group only accepts processes of the default group.
         ranks = _global_ranks(nodes, node, dist.get_rank())
-        group = torch_internals.new_group(
-            name, ranks, backend="gloo", store=group_store, timeout=connect_timeout
+        create = partial(
+            torch_internals.new_group, name, ranks, backend="gloo", store=group_store, timeout=timeout
         )
-    torch_internals.set_timeout(group, timeout)
+    else:
+        create = partial(_init_default_group, group_store, nodes, node, timeout)
+    group = torch_internals.create_with_backend(backend, create)
     watch_connections(group)  # tunes and measures the group's TCP sockets
     _ENDED_AT_S[group] = math.inf  # it has not ended
     return group
+
+
+def _init_default_group(
+    store: Store, nodes: Sequence[int], node: int, timeout: timedelta
+) -> dist.ProcessGroup:
+    # torch names a group by a counter that failed tries also raise, and all ranks need the same name.
+    torch_internals.reset_group_count()
+    hook = sys.excepthook
+    dist.init_process_group(
+        "gloo", store=store, rank=nodes.index(node), world_size=len(nodes), timeout=timeout
+    )
+    sys.excepthook = hook  # torch adds a prefix for each group, with a rank that need not be the node
+    mark_tracebacks(node)
+    return torch_internals.default_group()
 
 
 def is_interruptible(group: dist.ProcessGroup) -> bool:
@@ -96,7 +110,7 @@ def interrupt(group: Any) -> None:
         try:
             wait_for_nothing(group, peer, _AT_ONCE)
         except RuntimeError as error:
-            if "timed out" in str(error).lower():
+            if "timed out waiting" in str(error).lower():
                 break  # any other error is that of one connection, which was closed before
     if group in _ENDED_AT_S:
         _ENDED_AT_S[group] = min(_ENDED_AT_S[group], time.monotonic())

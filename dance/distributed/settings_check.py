@@ -1,7 +1,8 @@
 """Comparison of settings that must be the same at all ranks.
 
 Ranks send a digest, and the settings themselves only if the digests differ. These two messages must keep
-their form in all releases, because ranks compare their versions through them.
+their form in all releases, because ranks compare their versions through them. So the first comparison in
+a program's group takes gloo's ring, with a hop for each rank; later ones go straight to all peers.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import json
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -19,14 +21,17 @@ import dance
 from dance.codecs import Codec
 from dance.distributed.connections import watch_connections
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
+from dance.distributed.lifetime import is_interruptible
 from dance.distributed.store_logging import without_store_logging
-from dance.distributed.torch_internals import get_store
+from dance.distributed.torch_internals import default_group, get_store
 from dance.errors import VersionError
 
 Gather = Callable[[torch.Tensor], torch.Tensor]
 UNSTATED_VERSION = "0.5.0 or earlier"  # of a peer that sends none
 _VERSION_KEY = "dance/version"
 _CPU = torch.device("cpu")
+_MAX_RING_RANKS = 4  # so few hops cost little
+_DIRECT_GROUPS: WeakSet[dist.ProcessGroup] = WeakSet()
 
 
 def gather_settings(settings: Mapping[str, object], gather: Gather) -> list[dict[str, Any]] | None:
@@ -36,16 +41,19 @@ def gather_settings(settings: Mapping[str, object], gather: Gather) -> list[dict
     different versions of dance.
     """
     settings_by_rank = gather_across_versions({**settings, _VERSION_KEY: dance.__version__}, gather)
-    if settings_by_rank is None:
-        return None
-    for rank_settings in settings_by_rank:
-        rank_settings.setdefault(_VERSION_KEY, UNSTATED_VERSION)
-    versions = describe_differences(settings_by_rank, _VERSION_KEY, "rank")
+    if settings_by_rank is not None:
+        _pop_equal_versions(settings_by_rank)
+    if isinstance(gather, GroupGather):
+        gather.record_equal_versions()
+    return settings_by_rank
+
+
+def _pop_equal_versions(settings_by_rank: Sequence[dict[str, Any]]) -> None:
+    """Removes the version from the settings of each rank. Raises VersionError if they differ."""
+    rows = [{_VERSION_KEY: settings.pop(_VERSION_KEY, UNSTATED_VERSION)} for settings in settings_by_rank]
+    versions = describe_differences(rows, _VERSION_KEY, "rank")
     if versions is not None:
         raise make_version_error(versions, "rank")
-    for rank_settings in settings_by_rank:
-        del rank_settings[_VERSION_KEY]
-    return settings_by_rank
 
 
 def gather_across_versions(settings: Mapping[str, object], gather: Gather) -> list[dict[str, Any]] | None:
@@ -138,10 +146,33 @@ class GroupGather:
 
     def __call__(self, values: torch.Tensor) -> torch.Tensor:
         world = dist.get_world_size(self._group)
+        group = self._group or default_group()
+        if is_interruptible(group) or group in _DIRECT_GROUPS:  # earlier releases are in neither
+            self.bytes_sent += (world - 1) * (values.nbytes + SEND_FRAMING_NBYTES + RECEIVE_FRAMING_NBYTES)
+            return gather_directly(group, values)
         rows = [torch.empty_like(values, device=self._device) for _ in range(world)]
         dist.all_gather(rows, values.to(self._device), group=self._group)
         self.bytes_sent += gather_nbytes(values.nbytes, world)
         return torch.stack(rows).to(values.device)
+
+    def record_equal_versions(self) -> None:
+        """Lets later gathers of the group avoid the ring. All ranks call it together."""
+        group = self._group or default_group()
+        if group.size() > _MAX_RING_RANKS and has_gloo(group):
+            _DIRECT_GROUPS.add(group)
+
+
+def gather_directly(group: dist.ProcessGroup, values: torch.Tensor) -> torch.Tensor:
+    """Returns the ``values`` of all ranks of a gloo group, stacked, after one round trip."""
+    copies = torch.stack([values.cpu()] * group.size())
+    rows = torch.empty_like(copies)
+    dist.all_to_all_single(rows, copies, group=group)
+    return rows.to(values.device)
+
+
+def wait_for_ranks(group: dist.ProcessGroup) -> None:
+    """A barrier of a gloo group that takes one round trip."""
+    gather_directly(group, torch.zeros(1, dtype=torch.int64, device="cpu"))
 
 
 def gather_nbytes(num_bytes: int, world: int) -> int:

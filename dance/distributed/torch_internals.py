@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import gc
 import itertools
+import os
 import socket
 import struct
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import wraps
 from typing import Any, TypeVar, cast
@@ -30,6 +32,8 @@ from torch.nn.parallel import DistributedDataParallel
 from dance.base.tcp.connection import Address, normalize_address
 
 _IDLE_AFTER_S = 2.0
+_NEVER_SENT_TAG = (1 << 31) - 100
+_BATCH_VARIABLE = "GLOO_ENABLE_STORE_V2_API"
 _METHODS_AND_OPTIONS = {
     "all_reduce": ("allreduce", "AllreduceOptions"),
     "reduce_scatter": ("_reduce_scatter_base", "ReduceScatterOptions"),
@@ -149,6 +153,83 @@ def new_group(
     return group
 
 
+@dataclass(frozen=True, kw_only=True)
+class GlooBackend:
+    """Connections that belong to no process group yet. Their addresses are under ``prefix`` in ``store``."""
+
+    gloo: dist.ProcessGroupGloo
+    store: Store
+    prefix: str
+
+
+_ADDRESS_STORES: WeakKeyDictionary[dist.ProcessGroup, tuple[Store, str]] = WeakKeyDictionary()
+_BACKEND_LOCK = threading.Lock()
+
+
+def create_with_backend(backend: GlooBackend, create: Callable[[], dist.ProcessGroup]) -> dist.ProcessGroup:
+    """Returns the gloo group that ``create`` makes, with ``backend`` in place of new connections."""
+    module: Any = c10d
+    gloo_class: Any = dist.ProcessGroupGloo
+    backends_by_thread = {threading.get_ident(): backend.gloo}
+
+    class StandIn:
+        def __call__(self, *args: object, **kwargs: object) -> object:
+            return backends_by_thread.pop(threading.get_ident(), None) or gloo_class(*args, **kwargs)
+
+        def __instancecheck__(self, instance: object) -> bool:
+            return isinstance(instance, gloo_class)
+
+    with _BACKEND_LOCK:
+        module.ProcessGroupGloo = StandIn()
+        try:
+            group = create()
+        finally:
+            module.ProcessGroupGloo = gloo_class
+    _ADDRESS_STORES[group] = (backend.store, backend.prefix)
+    return group
+
+
+def can_overlap_handshakes() -> bool:
+    """Returns whether `connect_overlapped` works: with a torch that it was tested with, on one interface."""
+    interface = os.environ.get("GLOO_SOCKET_IFNAME", "")
+    return torch.__version__ >= "2.13" and bool(interface) and "," not in interface
+
+
+def connect_overlapped(store: Store, rank: int, world: int, timeout: timedelta) -> dist.ProcessGroupGloo:
+    """Like the constructor of a gloo backend, but it calls all peers at once. All ranks must use it."""
+    gloo: Any = dist.ProcessGroupGloo
+    options = gloo._Options()
+    options._timeout = timeout
+    options._devices = [gloo.create_device(interface=os.environ["GLOO_SOCKET_IFNAME"], lazy_init=True)]
+    backend = gloo(store, rank, world, options)
+    greetings = torch.zeros(world, dtype=torch.uint8, device="cpu")
+    # A lazy backend calls a peer at its first use. This uses all of them, and waits for none.
+    backend.recv_anysource([greetings], _NEVER_SENT_TAG)
+    backend.alltoall_base(torch.empty_like(greetings), greetings, [], []).wait()
+    return cast(dist.ProcessGroupGloo, backend)
+
+
+@contextmanager
+def batch_address_reads() -> Iterator[None]:
+    """Makes new gloo groups read all addresses in one request. Peers need not do the same.
+
+    They then wait for late ranks with the timeout of the store. torch 2.6 ignores it.
+    """
+    was_set = _BATCH_VARIABLE in os.environ
+    os.environ.setdefault(_BATCH_VARIABLE, "1")
+    try:
+        yield
+    finally:
+        if not was_set:
+            os.environ.pop(_BATCH_VARIABLE, None)
+
+
+def list_gloo_groups() -> list[dist.ProcessGroup]:
+    """Returns the groups of this process that move CPU tensors with gloo. Any thread may call it."""
+    backends_by_group = c10d._world.pg_backend_config.copy()
+    return [group for group, backends in backends_by_group.items() if "cpu:gloo" in backends]
+
+
 def gloo_options(timeout: Any, hostname: str) -> tuple[Any, timedelta]:
     """Returns the options of a gloo group that listens on ``hostname``, and their timeout.
 
@@ -165,11 +246,11 @@ def gloo_options(timeout: Any, hostname: str) -> tuple[Any, timedelta]:
 
 def gloo_listeners(group: dist.ProcessGroup) -> set[Address]:
     """Returns the addresses at which gloo listens for the ranks of ``group``, if its store has them."""
-    store = get_store(group)
+    store, prefix = _ADDRESS_STORES.get(group) or (get_store(group), "cpu/")
     listeners: set[Address] = set()
     with suppress(RuntimeError, ValueError, struct.error):  # the store is gone, or has another format
         for device in itertools.count():
-            keys = [f"cpu//{device}/{rank}" for rank in range(group.size())]
+            keys = [f"{prefix}/{device}/{rank}" for rank in range(group.size())]
             if not store.check(keys):
                 break
             listeners.update(map(_parse_listener, store.multi_get(keys)))
@@ -241,11 +322,11 @@ def all_ddp_modules() -> Iterator[DistributedDataParallel]:
             yield referrer
 
 
-def count_collectives() -> int:
-    """Returns a number that grows with every operation of the default group; 0 if its backend has none."""
-    group: Any = default_group()
+def count_collectives(group: dist.ProcessGroup | None = None) -> int:
+    """Returns a number that grows with every operation of ``group``; 0 if its backend has none."""
+    counted_group: Any = group or default_group()
     try:
-        return int(group._get_sequence_number_for_group())
+        return int(counted_group._get_sequence_number_for_group())
     except RuntimeError:
         return 0
 

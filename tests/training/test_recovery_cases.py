@@ -99,9 +99,10 @@ def _die_while_donating(*_: Any) -> None:
     transfer = importlib.import_module("dance.distributed.recovery.transfer")
     move = transfer._move
 
-    def half(group: Any, operation: Any, ranks: Any, data: bytearray, *, begins: bool) -> None:
-        move(group, operation, ranks, data if begins else data[: transfer._CHUNK_NBYTES], begins=begins)
-        if not begins:
+    def half(group: Any, operation: Any, data_by_rank: dict[int, bytearray], *, is_first: bool) -> None:
+        first_chunks = {rank: data[: transfer._CHUNK_NBYTES] for rank, data in data_by_rank.items()}
+        move(group, operation, first_chunks, is_first=is_first)
+        if not is_first:
             os.kill(os.getpid(), SIGKILL)
 
     transfer._move = half  # type: ignore[attr-defined]

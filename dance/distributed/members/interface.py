@@ -65,7 +65,7 @@ def agree_on_interface(store: Store, rank: int, world_size: int) -> None:
         return
     keys = [f"dance/address/{peer}" for peer in range(world_size)]
     store.set(keys[rank], address_towards(server.host, server.port))
-    addresses = [store.get(key).decode() for key in keys]
+    addresses = [address.decode() for address in store.multi_get(keys)]
     choose_interface(addresses)
 
 

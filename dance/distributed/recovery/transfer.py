@@ -75,8 +75,7 @@ def lacking(
         send_state(group, [nodes.index(donors[node])], digests)
         return dict(tensors)
     missing: dict[str, torch.Tensor | None] = dict.fromkeys(tensors)
-    for rank in receiver_ranks:
-        peer_digests = receive_state(group, rank, _NAME_NBYTES * (len(tensors) + 1))
+    for peer_digests in receive_states(group, receiver_ranks, _NAME_NBYTES * (len(tensors) + 1)):
         if not isinstance(peer_digests, Mapping):
             peer_digests = {}
         missing |= {name: tensors[name] for name in tensors if peer_digests.get(name) != digests[name]}
@@ -91,19 +90,30 @@ def send_state(group: ProcessGroup, ranks: Sequence[int], state: object) -> None
     """Sends ``state`` (see `dance.base.packing.pack`) to ``ranks``. Raises PeerError if one is lost."""
     packed = bytearray(_compress(pack(state)))
     head = bytearray(len(packed).to_bytes(_LENGTH_NBYTES, "little") + hashlib.sha256(packed).digest())
-    _move(group, group.send, ranks, head, is_first=True)
-    _move(group, group.send, ranks, packed, is_first=False)
+    _move(group, group.send, dict.fromkeys(ranks, head), is_first=True)
+    _move(group, group.send, dict.fromkeys(ranks, packed), is_first=False)
 
 
 def receive_state(group: ProcessGroup, rank: int, most_nbytes: int) -> Any:
     """Returns the state that ``rank`` sends. Raises PeerError if it is lost, or sends anything else."""
-    head = bytearray(_HEAD_NBYTES)
-    _move(group, group.recv, [rank], head, is_first=True)
-    size = int.from_bytes(head[:_LENGTH_NBYTES], "little")
-    if not 0 < size <= most_nbytes:
-        raise PeerError(f"rank {rank} announced a state of {size} bytes; expected at most {most_nbytes}")
-    packed = bytearray(size)
-    _move(group, group.recv, [rank], packed, is_first=False)
+    return receive_states(group, [rank], most_nbytes)[0]
+
+
+def receive_states(group: ProcessGroup, ranks: Sequence[int], most_nbytes: int) -> list[Any]:
+    """Like `receive_state`, from all of ``ranks`` at once."""
+    heads = {rank: bytearray(_HEAD_NBYTES) for rank in ranks}
+    _move(group, group.recv, heads, is_first=True)
+    bodies = {}
+    for rank, head in heads.items():
+        size = int.from_bytes(head[:_LENGTH_NBYTES], "little")
+        if not 0 < size <= most_nbytes:
+            raise PeerError(f"rank {rank} announced a state of {size} bytes; expected at most {most_nbytes}")
+        bodies[rank] = bytearray(size)
+    _move(group, group.recv, bodies, is_first=False)
+    return [_parse_state(rank, heads[rank], bodies[rank], most_nbytes) for rank in ranks]
+
+
+def _parse_state(rank: int, head: bytearray, packed: bytearray, most_nbytes: int) -> object:
     if hashlib.sha256(packed).digest() != head[_LENGTH_NBYTES:]:
         raise PeerError(f"rank {rank} sent a state with a wrong checksum")
     try:
@@ -132,12 +142,11 @@ def _decompress(compressed: bytearray, most_nbytes: int) -> bytearray:
 def _move(
     group: ProcessGroup,
     operation: Callable[[list[torch.Tensor], int, int], Work],
-    ranks: Sequence[int],
-    data: bytearray,
+    data_by_rank: Mapping[int, bytearray],
     *,
     is_first: bool,
 ) -> None:
-    """Sends or receives ``data`` in chunks. The first message may wait for the group's whole timeout.
+    """Sends or receives all chunks at once. The first message may wait for the group's whole timeout.
 
     Threads wait for gloo, which does not end a half-received message when its sender is lost.
     """
@@ -145,8 +154,9 @@ def _move(
 
     def move_chunks(rank: int) -> None:
         try:
-            for chunk in torch.split(torch.frombuffer(data, dtype=torch.uint8), _CHUNK_NBYTES):
-                work = operation([chunk], rank, _TAG)
+            chunks = torch.frombuffer(data_by_rank[rank], dtype=torch.uint8).split(_CHUNK_NBYTES)
+            works = [operation([chunk], rank, _TAG) for chunk in chunks]
+            for work in works:
                 if is_first:
                     work.wait()
                 else:
@@ -156,7 +166,7 @@ def _move(
 
     waiters = Waiters(group)
     try:
-        is_complete = waiters.run({rank: partial(move_chunks, rank) for rank in ranks})
+        is_complete = waiters.run({rank: partial(move_chunks, rank) for rank in data_by_rank})
     finally:
         waiters.close()
     if errors or not is_complete:
