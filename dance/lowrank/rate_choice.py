@@ -13,6 +13,7 @@ RATES = (MIN_AUTOMATIC_BITS, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, MAX_BITS)
 
 # The cost of compression relative to the lowest rate, which is assumed until a rate has been used.
 _RELATIVE_ARITHMETIC = dict(zip(RATES, (1.0, 1.5, 2.5, 2.0, 2.0, 0.5, 0.25, 0.0), strict=True))
+_BUCKET_COST_NUMEL = 500_000  # at any rate, handling a bucket takes as long as compressing so many elements
 _TOLERANCE = 0.05  # the share of a step that a higher rate may cost beyond the lowest
 _MAX_GROWTH = 8.0  # small messages say little about much larger ones
 _RISE_MARGIN = 1.5  # a higher rate must also suit a link that is this much slower
@@ -20,6 +21,8 @@ _STEPS_TO_FALL = 2
 _MIN_STEPS_TO_RISE = 3
 _MAX_STEPS_TO_RISE = 24
 _RECENT_STEPS = 8
+_MIN_TIMED_S = 2e-3  # a shorter transfer measures the scheduler, not the link
+_STEPS_TO_PROBE_AGAIN = 100  # after a fall
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +58,8 @@ class StepCost:
 class RateChoice:
     """Prefers the highest rate whose steps are about as short as those of the lowest.
 
-    It falls quickly and rises slowly, and more slowly after each fall.
+    It falls quickly and rises slowly, and more slowly after each fall. If messages are too short to be timed,
+    it probes the link with a higher rate.
     """
 
     def __init__(self) -> None:
@@ -66,10 +70,12 @@ class RateChoice:
         self._best_rates: deque[float] = deque(maxlen=_MAX_STEPS_TO_RISE)  # after each step at that rate
         self._steps_to_rise = _MIN_STEPS_TO_RISE
         self._has_risen = False  # in the latest change
+        self._steps_since_fall = _STEPS_TO_PROBE_AGAIN
 
     def observe(self, cost: StepCost) -> None:
         if cost.bits != self._bits:
             self._note_change(cost.bits)
+        self._steps_since_fall += 1
         self._meter.observe(cost.num_bytes, cost.transfer_s)
         self._arithmetic_s.setdefault(cost.bits, deque(maxlen=_RECENT_STEPS)).append(cost.arithmetic_s)
         self._durations_s.append(cost.seconds)
@@ -91,21 +97,35 @@ class RateChoice:
             self._steps_to_rise = _MIN_STEPS_TO_RISE
         elif self._has_risen:
             self._steps_to_rise = min(2 * self._steps_to_rise, _MAX_STEPS_TO_RISE)
+        if not is_rise:
+            self._steps_since_fall = 0
         self._has_risen = is_rise
         self._bits = bits
         self._best_rates.clear()
 
-    def _predict_arithmetic_s(self, bits: float) -> float:
-        if bits in self._arithmetic_s:
-            return min(self._arithmetic_s[bits])
-        return _RELATIVE_ARITHMETIC[bits] * min(self._arithmetic_s.get(RATES[0], [0.0]))
+    def _predict_arithmetic_s(self, bits: float, cost: StepCost) -> float:
+        measured_s = self._arithmetic_s.get(bits, ())
+        if len(measured_s) == _RECENT_STEPS:
+            return min(measured_s)
+        numel = sum(numel for numel, _ in cost.buckets)
+        variable_share = numel / (numel + _BUCKET_COST_NUMEL * len(cost.buckets))
+        factor = _RELATIVE_ARITHMETIC[bits]
+        if factor > 1.0:
+            factor = 1.0 + variable_share * (factor - 1.0)
+        assumed_s = factor * min(self._arithmetic_s.get(RATES[0], [0.0]))
+        return min([assumed_s, *measured_s])  # a few slow steps must not rule out a rate for good
 
     def _find_best_rate(self, cost: StepCost) -> float:
-        seconds_per_bit = (self._meter.predict_s(cost.num_bytes) or 0.0) / cost.bits
+        transfer_s = self._meter.predict_s(cost.num_bytes) or 0.0
+        is_too_short = min(transfer_s, cost.transfer_s) < _MIN_TIMED_S
+        should_probe = is_too_short and self._steps_since_fall >= _STEPS_TO_PROBE_AGAIN
+        seconds_per_bit = 0.0 if should_probe else transfer_s / cost.bits
 
         def predict_overhead_s(bits: float) -> float:
             margin = _RISE_MARGIN if bits > cost.bits else 1.0
-            return self._predict_arithmetic_s(bits) + cost.predict_wait_s(margin * bits * seconds_per_bit)
+            return self._predict_arithmetic_s(bits, cost) + cost.predict_wait_s(
+                margin * bits * seconds_per_bit
+            )
 
         limit_s = predict_overhead_s(RATES[0]) + _TOLERANCE * min(self._durations_s)
         best_bits = max(bits for bits in RATES if predict_overhead_s(bits) <= limit_s)

@@ -51,3 +51,34 @@ def test_it_follows_a_change_but_not_one_odd_step():
     assert rates[20] == 32
     assert set(rates[25:42]) == {0.25}
     assert rates[-1] == 4
+
+
+def follow_small_model(mbps):
+    """A model of 100,000 parameters with steps of 10 ms, whose transfers take 0.8 ms beyond their bytes."""
+    choice = RateChoice()
+    rates = [0.25]
+    for _ in range(300):
+        bits = rates[-1]
+        transfer = {"num_bytes": int(bits * 1e5 / 8), "transfer_s": 8e-4 + bits * 0.1 / mbps}
+        choice.observe(
+            StepCost(bits=bits, seconds=0.01, arithmetic_s=3e-3 * (bits < 8), buckets=ONE_BUCKET, **transfer)
+        )
+        rates.append(choice.propose(bits))
+    return rates
+
+
+def test_messages_that_are_too_short_to_time_do_not_hide_a_fast_link():
+    assert set(follow_small_model(10_000)[12:]) == {32}
+
+
+def test_a_slow_link_is_probed_rarely():
+    assert follow_small_model(30).count(0.25) >= 285
+
+
+def test_a_few_slow_steps_do_not_rule_out_a_rate():
+    stalls_s = [0.5] * 3
+
+    def arithmetic_s(bits):
+        return stalls_s.pop() if bits == 1 and stalls_s else 0.0
+
+    assert follow([30] * 60, arithmetic_s=arithmetic_s)[-1] == 1
