@@ -183,12 +183,13 @@ class FromScratch(Task):
     """All 246,000 weights of a Llama with two blocks learn the characters of Python's sources."""
 
     steps, batch = 300, 4
+    characters_per_file = 8000
     _CONTEXT = 32
 
     def __init__(self, _folder: Path) -> None:
         count = self.steps * MOST_RANKS * self.batch
         self.training, self.held_out = torch.arange(count + 512).tensor_split([count])
-        text = " ".join(read_python_sources().split())
+        text = " ".join(read_python_sources(num_characters=self.characters_per_file).split())
         characters = torch.tensor(list(text.encode("ascii", errors="ignore")))
         windows = characters.unfold(0, self._CONTEXT + 1, self._CONTEXT + 1)
         order = torch.randperm(len(windows), generator=torch.Generator().manual_seed(0))
@@ -212,9 +213,10 @@ class FromScratch(Task):
 
 
 class LargeBatch(FromScratch):
-    """The same with eight times the batch, for half the steps."""
+    """The same with eight times the batch, and so more text."""
 
-    steps, batch = 150, 32
+    batch = 32
+    characters_per_file = 100_000
 
 
 class LongRun(FromScratch):
