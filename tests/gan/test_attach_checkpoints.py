@@ -313,7 +313,7 @@ def test_nan_and_a_failing_disk_leave_the_last_checkpoint(tmp_path, caplog):
     train_alone(tmp_path, 4, lambda g: g.bias.data.fill_(torch.nan))
     (tmp_path / "gan-step-00000008").touch()  # the folder cannot be made
     assert train_alone(tmp_path, 2) == train_alone(tmp_path, 0) == STEPS
-    assert "that of step 4 stays" in caplog.text
+    assert caplog.text.count("that of step 4 stays") == 2  # once for each run that could not save
 
 
 def test_a_long_epoch_is_saved_at_intervals(tmp_path, monkeypatch):

@@ -8,7 +8,7 @@ Both layouts
     role, stats                    the interface between that loop and a layout
     model_set, weights, rng        the script's networks, their flat weights, and its random generators
     checkpoints, checkpoint_files  automatic checkpoints
-    network, codecs                process groups, and the codec for each kind of tensor
+    network, recovery, codecs      process groups, and the codec for each kind of tensor
     sectors                        the noise of `AttachedGan.randn`
     watch, habits, stalls          warnings about scripts that would go wrong in silence
     advice, report                 measurements and progress lines for the log
@@ -26,6 +26,7 @@ The data parallel layout, in which every site trains a whole GAN
     data_parallel                  decides when to average, and when an epoch ends
     averager, shared_state         one round of averaging, and the tensors that it sends
     background_round               a round that runs while the site takes extra steps
+    round_threads                  its thread, and its deadlocks with the script's collectives
 """
 
 from __future__ import annotations
@@ -101,6 +102,7 @@ def attach(
 
     Raises:
         ValueError: An argument is invalid or does not suit the layout, or the ranks' settings differ.
+        RunEndedError: The other ranks have ended the run.
 
     Example::
 
@@ -133,7 +135,7 @@ def attach(
     )
 
     builder = RoleBuilder(generators, discriminators, options, members)
-    with arguments.name_tensors_in_errors(generators, discriminators):
+    with builder.leave_on_error(), arguments.name_tensors_in_errors(generators, discriminators):
         if checkpoints is not None:
             builder.load_checkpoint(checkpoints)
         # Through this object the ranks tell each other how long their loaders are.

@@ -12,41 +12,59 @@ import os
 import time
 import warnings
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from functools import partial
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-import dance.distributed as dd
+from dance.codecs import Codec
 from dance.distributed.bypass import bypass
-from dance.distributed.members import Members
 from dance.distributed.pcie import are_finite
-from dance.gan.attached import trees, weights
+from dance.distributed.recovery import Recovery
+from dance.distributed.settings_check import gather_directly
+from dance.gan.attached import round_threads, trees, weights
 from dance.gan.attached.arguments import Options
 from dance.gan.attached.codecs import MODEL
 from dance.gan.attached.model_set import ModelSet
-from dance.gan.attached.network import destroy_group, get_rank, new_gloo_group
+from dance.gan.attached.network import Cluster
 from dance.gan.attached.shared_state import SharedState
 from dance.local_sgd import LocalSGD
 
 # `LocalSGD.sync` warns if compression has left a part of the change unsent. Here the next round sends it.
-RESIDUAL_WARNING = "local_sgd: after sync"
+_RESIDUAL_WARNING = "local_sgd: after sync"
+_FIRST_ROUND_S = 15.0  # assumed until a round has been timed
+
+
+class _ClusterSGD(LocalSGD):
+    """`LocalSGD` in the group that ``cluster`` has formed already."""
+
+    def __init__(self, shared_state: SharedState, cluster: Cluster, codec: Codec | str) -> None:
+        self._recovery = cluster.recovery
+        members = None if cluster.recovery is None else cluster.recovery.members
+        group = cluster.group.message_group if members is None else None
+        super().__init__(shared_state, every=1, codec=codec, group=group, members=members, hierarchical=False)
+
+    def _enter(self, *args: object, **kwargs: object) -> Recovery:
+        assert self._recovery is not None
+        return self._recovery
 
 
 class Averager:
     """Moves weights between ``models``, their shared copy and the other ranks.
 
-    The constructor gives all ranks the same networks. With ``members``, which tracks the live ranks of a
-    fault-tolerant run, `LocalSGD` forms its own process groups; otherwise the group is fixed.
+    The constructor gives all ranks the same networks.
     """
 
-    def __init__(self, models: ModelSet, members: Members | None, options: Options) -> None:
+    def __init__(self, models: ModelSet, cluster: Cluster, options: Options) -> None:
         self.models = models
-        self.rank = get_rank(members)
-        self.has_fixed_group = members is None
+        self.rank = cluster.node
+        self.has_fixed_group = cluster.recovery is None
         self.wait_s = 0.0
+        self._cluster = cluster
+        self._codec: Codec | str = options.codecs.fixed_codecs.get(MODEL, "auto")
+        self._has_extra_steps = options.extra_steps > 0
         self._statistics_locations = _find_statistics(models)
 
         parameters = models.trained_parameters()
@@ -59,17 +77,8 @@ class Averager:
             parameters, statistics, constants, world_size, has_paces=options.extra_steps > 0
         )
 
-        self._group = new_gloo_group() if self.has_fixed_group else None
-        self._make_local_sgd = partial(
-            LocalSGD,
-            self.shared_state,
-            every=1,
-            codec=options.codecs.fixed_codecs.get(MODEL, "auto"),
-            group=self._group,
-            members=members,
-            hierarchical=False,
-        )
-        self.local_sgd = self._make_local_sgd()  # copies the shared state of rank 0 to all ranks
+        cluster.allow_heartbeat_delay(_FIRST_ROUND_S)
+        self.local_sgd = _ClusterSGD(self.shared_state, cluster, self._codec)  # copies the state of rank 0
         self.write_to_networks()
         self.shared_state.copy_constants_to(constants)
         # The codec and the ranks of the last round, which can still be read after the group is closed.
@@ -106,20 +115,62 @@ class Averager:
 
     def average(self) -> None:
         """Replaces the shared state by its mean over the ranks. All ranks call it."""
-        with self.record_round(), warnings.catch_warnings():
-            warnings.filterwarnings("ignore", RESIDUAL_WARNING)
+        if self._has_extra_steps:  # only a wait for a thread can be given up
+            self.wait_for_round(self.start_round())
+            return
+        with self._record_round(), warnings.catch_warnings():
+            warnings.filterwarnings("ignore", _RESIDUAL_WARNING)
+            self._sync()
+
+    def start_round(self) -> Future[None]:
+        """Starts to average in a thread."""
+        # The filter is permanent, because `warnings.catch_warnings` is not thread-safe.
+        warnings.filterwarnings("ignore", _RESIDUAL_WARNING, module=r"dance\.gan\.")
+        return round_threads.run_in_thread(self._sync, self.shared_state.weights.device)
+
+    def wait_for_round(self, future: Future[None]) -> None:
+        """Blocks until the round of `start_round` has ended, and raises its error if it has failed."""
+        with self._record_round():
+            round_threads.wait_for_round(self._cluster, future)
+
+    def outside_script(self) -> AbstractContextManager[None]:
+        """Returns the context for the work between two batches."""
+        return round_threads.outside_script(self._cluster) if self._has_extra_steps else nullcontext()
+
+    def _sync(self) -> None:
+        self.local_sgd.sync()
+        self.join_pending_round()
+
+    def join_pending_round(self) -> None:
+        """Takes part, without a row, in the round of the peer whose state this rank has just copied."""
+        while self._has_copied_pending_round():
+            peer_rows = self.shared_state.rows.clone()
+            self.shared_state.rows.zero_()
+            self.shared_state.sketches.zero_()
             self.local_sgd.sync()
+            if not self.shared_state.read_rows():  # that peer is gone
+                self.shared_state.rows.copy_(peer_rows)
+
+    def _has_copied_pending_round(self) -> bool:
+        """Returns whether no round has ended in this group, and the table is that of a single peer."""
+        recovery = self._cluster.recovery
+        if recovery is None:
+            return False
+        roster = recovery.roster
+        rounds = [roster.statuses[node]["round"] for node in roster.current or roster.statuses]
+        if self.local_sgd.round != max(rounds, default=None):
+            return False
+        rows = self.shared_state.read_rows()
+        return self.rank not in rows and len(rows) <= 1
 
     @contextmanager
-    def record_round(self) -> Iterator[None]:
+    def _record_round(self) -> Iterator[None]:
         """Times a block that waits for the end of a round, and then records the round's codec and ranks."""
         start_s = time.monotonic()
         yield
         self.wait_s += time.monotonic() - start_s
         if self.local_sgd.codec == "auto":
-            decisions = dd.policy(self._group, feedback=True).log  # the codecs that "auto" has chosen
-            if decisions:
-                self.codec_name = decisions[-1].codec
+            self.codec_name = self.local_sgd.stats()["codec"]
         self.nodes = self.local_sgd.nodes
 
     def write_to_networks(self) -> None:
@@ -129,22 +180,20 @@ class Averager:
 
     def adopt_newest_networks(self, step: int) -> None:
         """Gives all ranks of a fixed group the networks of the rank with the latest ``step``."""
-        steps = torch.zeros(len(self.nodes), dtype=torch.int64, device="cpu")
-        steps[self.rank] = step
-        dist.all_reduce(steps, group=self._group)
+        steps = gather_directly(self._cluster.group.message_group, torch.tensor([step], device="cpu"))
         if steps.min() == steps.max():
             return
         self.broadcast_networks(int(steps.argmax()))
         self.shared_state.weights.data.copy_(weights.flatten(self.models.trained_parameters()))
         self.shared_state.statistics.copy_(weights.flatten(self.get_statistics()))
-        self.local_sgd = self._make_local_sgd()  # its state belonged to the old weights
+        self.local_sgd = _ClusterSGD(self.shared_state, self._cluster, self._codec)  # for the new weights
 
     def broadcast_networks(self, source_rank: int) -> None:
         """Copies all parameters and buffers of ``source_rank`` exactly to all ranks of a fixed group."""
         for tensor in self.models.tensors():
             host_tensor = tensor.detach().cpu().contiguous()
             with bypass():  # `compress_all` must not compress this collective
-                dist.broadcast(host_tensor, source_rank, self._group)
+                dist.broadcast(host_tensor, source_rank, self._cluster.group.message_group)
             tensor.data.copy_(host_tensor)
 
     def load_states(self, shared_state: Mapping[str, Tensor], local_sgd_state: Mapping[str, object]) -> None:
@@ -154,10 +203,6 @@ class Averager:
         if self.shared_state.weights.is_cpu:  # a build without the CUDA kernels refuses residuals on a GPU
             local_sgd_state = trees.map_tensors(Tensor.cpu, local_sgd_state)
         self.local_sgd.load_state_dict(local_sgd_state)
-
-    def close(self) -> None:
-        self.local_sgd.close()
-        destroy_group(self._group)
 
 
 def _find_statistics(models: ModelSet) -> list[tuple[nn.Module, str]]:

@@ -6,18 +6,12 @@ When the round has ended, the change from the extra steps is added on top of the
 
 from __future__ import annotations
 
-import threading
-import warnings
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager, nullcontext
-
-import torch
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from dance.distributed.pcie import are_finite
-from dance.distributed.streams import use_stream
 from dance.gan.attached import weights
-from dance.gan.attached.averager import RESIDUAL_WARNING, Averager
+from dance.gan.attached.averager import Averager
 
 
 class BackgroundRound:
@@ -30,15 +24,11 @@ class BackgroundRound:
         device = averager.shared_state.weights.device
         self._start_weights = weights.flatten(averager.models.trained_parameters(), device)
         self._start_statistics = weights.flatten(averager.get_statistics(), device)
-        # `sync` warns if compression leaves a part of the change unsent, but the next round sends that.
-        # The filter is permanent, because `warnings.catch_warnings` is not thread-safe.
-        warnings.filterwarnings("ignore", RESIDUAL_WARNING, module=__name__)
-        self.future = _run_in_thread(averager.local_sgd.sync, device)
+        self.future = averager.start_round()
 
     def wait(self) -> None:
         """Blocks until the round has ended, and raises its error if it has failed."""
-        with self._averager.record_round():  # notes the wait, and the round's codec and ranks
-            self.future.result()
+        self._averager.wait_for_round(self.future)
 
     @contextmanager
     def keep_extra_progress(self) -> Iterator[None]:
@@ -53,24 +43,3 @@ class BackgroundRound:
             weights.assign(parameters, averager.shared_state.weights.data + weight_change)
         else:
             weights.reset_after_nan(averager.models, averager.rank)
-
-
-def _run_in_thread(action: Callable[[], None], device: torch.device) -> Future[None]:
-    """Starts ``action`` in a new thread, on the caller's CUDA stream of ``device``.
-
-    Unlike the thread of an executor, this one does not keep a failed script from ending.
-    """
-    future: Future[None] = Future()
-    stream_context = use_stream(torch.cuda.current_stream(device)) if device.type == "cuda" else nullcontext()
-
-    def run() -> None:
-        try:
-            with stream_context:
-                action()
-        except BaseException as error:
-            future.set_exception(error)
-        else:
-            future.set_result(None)
-
-    threading.Thread(target=run, name="dance-gan-round", daemon=True).start()
-    return future

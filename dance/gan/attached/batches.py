@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import time
 import warnings
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -101,9 +101,10 @@ class LoaderLengths:
 
         Raises TypeError, as `len` does, if a loader has none.
         """
+        self._wait_for_lengths(ranks)
         lengths = []
         for rank in ranks:
-            text = self._wait_for_length(rank)
+            text = self._length_texts.get(rank, "0")  # a lost rank may have published none
             if text == _UNSIZED:
                 raise TypeError(
                     f"attach: the epoch has no length, because the loader of rank {rank} has none"
@@ -111,30 +112,38 @@ class LoaderLengths:
             lengths.append(int(text))
         return max(lengths)
 
-    def _wait_for_length(self, rank: int) -> str:
-        """Polls the store for the length of the loader of ``rank``, as text; a lost rank counts as "0".
+    def _wait_for_lengths(self, ranks: Sequence[int]) -> None:
+        """Polls the store until the lengths of all live ``ranks`` are known."""
+        deadline_s = time.monotonic() + _WAIT_S
+        while ranks := self._read_lengths(ranks):
+            if time.monotonic() > deadline_s:
+                raise PeerError(
+                    f"attach: len(gan.batches(loader)) has waited {_WAIT_S:g} s for the loader of rank "
+                    f"{ranks[0]}; call it at that rank too"
+                )
+            time.sleep(_POLL_S)
 
-        If this rank's length has just changed, that of the peer probably changes too. So an entry from an
+    def _read_lengths(self, ranks: Sequence[int]) -> list[int]:
+        """Reads the entries of ``ranks`` in one request, and returns the live ranks that are still awaited.
+
+        If this rank's length has just changed, that of a peer probably changes too. So an entry from an
         earlier epoch is accepted only after a grace period.
         """
-        deadline_s = time.monotonic() + _WAIT_S
-        while time.monotonic() < deadline_s:
-            is_current = time.monotonic() > self._changed_s + _GRACE_S
-            with suppress(RuntimeError):
-                entry = self._store.get(f"loader/{rank}")
-                if entry:
-                    epoch, text = entry.split()
-                    self._length_texts[rank] = text
-                    is_current = is_current or int(epoch) >= self._changed_epoch
-            if rank in self._length_texts and is_current:
-                return self._length_texts[rank]
-            if self._members is not None and rank not in self._members.alive():
-                return "0"
-            time.sleep(_POLL_S)
-        raise PeerError(
-            f"attach: len(gan.batches(loader)) has waited {_WAIT_S:g} s for the loader of rank {rank}; call "
-            "it at that rank too"
-        )
+        entries = None
+        with suppress(RuntimeError):
+            entries = self._store.get_all([f"loader/{rank}" for rank in ranks])
+        awaited_ranks = set(ranks)
+        for rank, entry in zip(ranks, entries or (), strict=False):
+            if entry:
+                epoch, text = entry.split()
+                self._length_texts[rank] = text
+                if int(epoch) >= self._changed_epoch:
+                    awaited_ranks.remove(rank)
+        if time.monotonic() > self._changed_s + _GRACE_S:
+            awaited_ranks.difference_update(self._length_texts)
+        if self._members is not None:
+            awaited_ranks.intersection_update(self._members.alive())
+        return sorted(awaited_ranks)
 
 
 class _DefaultGroupStore:
@@ -148,6 +157,6 @@ class _DefaultGroupStore:
     def set(self, key: str, text: str) -> None:
         self._store.set(key, text)
 
-    def get(self, key: str) -> str | None:
-        """Returns the value of ``key``, or None if it is missing, where torch's store would block."""
-        return self._store.get(key).decode() if self._store.check([key]) else None
+    def get_all(self, keys: Sequence[str]) -> list[str]:
+        """Returns the values of ``keys``, which all ranks have set in `attach`."""
+        return [value.decode() for value in self._store.multi_get(list(keys))]

@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import os
 import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 
 from dance.distributed.members import Members
@@ -46,15 +48,28 @@ class RoleBuilder:
         self._discriminators = discriminators
         self._all_models = generators + discriminators
         self._options = options
-        self._members = members
         self._settings = describe_settings(options, self._all_models)
         self._discriminator_backup: ModelState | None = None
+        self._progress = Progress()
+        self._cluster = None if self.is_alone else Cluster(members, self._settings, options, self._progress)
+
+    @contextmanager
+    def leave_on_error(self) -> Iterator[None]:
+        """Leaves a fault-tolerant run if the block fails, so that no peer waits for this rank."""
+        try:
+            yield
+        except BaseException:
+            if self._cluster is not None and self._cluster.recovery is not None:
+                self._cluster.close(finished=False)
+            raise
 
     def load_checkpoint(self, folder: str | os.PathLike[str]) -> None:
         """Opens ``folder``, and loads this rank's networks from its newest checkpoint, if there is one."""
         files = CheckpointFiles(folder, self.rank)
         models = self._select_trained_models()
-        self.checkpoints = Checkpoints(files, models, self._all_models.optimizers, self._settings)
+        self.checkpoints = Checkpoints(
+            files, models, self._all_models.optimizers, self._settings, self._cluster
+        )
 
     def _select_trained_models(self) -> ModelSet:
         """Returns the networks that this rank trains, and therefore saves."""
@@ -69,12 +84,13 @@ class RoleBuilder:
     def agree_with_peers(self) -> Start:
         """Returns the point at which all ranks start, after they have compared their checkpoints."""
         status = self._make_status()
-        if self.is_alone:
+        if self._cluster is None:
             start = Start(status.position, is_exact=False)
         else:
             start = agree_on_start(
-                status, self._generators, self._discriminators, self._settings, self._members
+                status, self._generators, self._discriminators, self._settings, self._cluster
             )
+            self._cluster.start_step = start.position.step
         has_trained = status.d_steps > 0 or status.position.step > 0
         if self._options.is_model_parallel and has_trained:
             # A new site receives the discriminator of a peer, which `resume` may have to undo.
@@ -99,19 +115,18 @@ class RoleBuilder:
 
     def make_role(self) -> Role:
         """Returns the role of this rank, connected to its peers."""
-        if self.is_alone:
-            return Role(self._all_models, Progress())
+        if self._cluster is None:
+            return Role(self._all_models, self._progress)
         if self._options.is_model_parallel:
-            return self._make_model_parallel_role()
-        return Worker(self._generators, self._discriminators, Progress(), self._members, self._options)
+            return self._make_model_parallel_role(self._cluster)
+        return Worker(self._generators, self._discriminators, self._progress, self._cluster, self._options)
 
-    def _make_model_parallel_role(self) -> Role:
+    def _make_model_parallel_role(self, cluster: Cluster) -> Role:
         """Returns a connected `Site`, or at rank 0 a `GNode` or a `MainSite`."""
         generators = self._generators
         discriminators = self._discriminators
         options = self._options
-        progress = Progress()
-        cluster = Cluster(self._members, self._settings)
+        progress = self._progress
         device = next(generators.modules[0].parameters()).device
         links = Links(self.rank, options.codecs, progress, device)
         if self.rank != MAIN_RANK:
@@ -137,6 +152,7 @@ class RoleBuilder:
 
     def resume(self, role: Role, start: Start) -> None:
         """Moves a new role to ``start``, or to the epoch of the run in progress that it has joined."""
+        is_exact = start.is_exact and not role.has_joined  # a fault may have come after the agreement
         if not role.has_joined:
             role.progress.epoch = start.position.epoch
             role.progress.step = start.position.step
@@ -146,8 +162,8 @@ class RoleBuilder:
                 self._check_not_ahead(role, saved_step)
                 role.progress.epoch = role.run_epoch
             _warn_if_generator_is_behind(role, saved_step)
-            self.checkpoints.load_role(role, is_exact=start.is_exact)
-        if isinstance(role, Site) and not start.is_exact:  # an exact resume has loaded the discriminator
+            self.checkpoints.load_role(role, is_exact=is_exact)
+        if isinstance(role, Site) and not is_exact:  # an exact resume has loaded the discriminator
             self._restore_discriminator(role)
 
     def _check_not_ahead(self, role: Role, saved_step: int) -> None:
@@ -175,9 +191,7 @@ class RoleBuilder:
         if self._options.is_model_parallel and self.rank != MAIN_RANK:
             # It warns if the site's data would reach rank 0 as an input of the generator.
             input_watch = InputWatch(self._generators.modules[0])
-        # With members, the messages of dance itself may travel in the default group.
-        owns_default_group = self._members is None and not self.is_alone
-        return ScriptWatch(role, input_watch, owns_default_group=owns_default_group)
+        return ScriptWatch(role, input_watch, owns_default_group=not self.is_alone)
 
 
 def _warn_if_generator_is_behind(role: Role, saved_step: int) -> None:

@@ -32,8 +32,9 @@ from dance.errors import DanceError
 from dance.gan.attached.checkpoint_files import Checkpoint, CheckpointFiles
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.modes import read_hyperparameters, set_hyperparameters
+from dance.gan.attached.network import Cluster
 from dance.gan.attached.rng import get_random_state, set_random_state
-from dance.gan.attached.role import LOG, Position, Role
+from dance.gan.attached.role import LOG, MAIN_RANK, Position, Role
 
 INTERVAL_S = 300.0  # between two saves within an epoch
 
@@ -55,6 +56,7 @@ class Checkpoints:
         models: The networks that this rank trains.
         optimizers: All optimizers of the script, whose hyperparameters are saved.
         settings: The options of `attach` and the shapes of the tensors, by name.
+        cluster: The group, unless this process runs alone.
     """
 
     def __init__(
@@ -63,7 +65,9 @@ class Checkpoints:
         models: ModelSet,
         optimizers: Sequence[Optimizer],
         settings: Mapping[str, object],
+        cluster: Cluster | None,
     ) -> None:
+        self._cluster = cluster
         self._files = files
         self._models = models
         self._optimizers = optimizers
@@ -75,6 +79,7 @@ class Checkpoints:
         self._pid = os.getpid()
         self._is_saving = False
         self._is_terminated = False
+        self._has_failed = False  # in the latest attempt to save
         self._last_save_s = time.monotonic()
         self._save_now: Callable[[], None] = lambda: None
         self.position = Position()
@@ -94,10 +99,17 @@ class Checkpoints:
                     f"{checkpoint.settings.get(name)}, but this run has {value}; pass another folder"
                 )
         self._models.load_state_dict(checkpoint.role)
-        self.position = checkpoint.position
+        self._record_position(checkpoint.position)
         self._schedule_units = checkpoint.schedule_units
         if checkpoint.settings == self._settings:
             self.exact_nodes = checkpoint.exact_nodes
+
+    def _record_position(self, position: Position) -> None:
+        """Notes the newest checkpoint, and tells the other ranks if it has the generator."""
+        self.position = position
+        cluster = self._cluster
+        if cluster is not None and (cluster.node == MAIN_RANK or self._settings["layout"] == "data-parallel"):
+            cluster.record_checkpoint(position.step)
 
     def load_role(self, role: Role, *, is_exact: bool) -> None:
         """Loads the hyperparameters, and the whole state of ``role`` if all ranks can resume exactly."""
@@ -173,6 +185,12 @@ class Checkpoints:
             elif unit == "epoch":
                 _advance_scheduler(scheduler, position.epoch)
 
+    def skip_to(self, step: int) -> None:
+        """Advances the schedulers that count steps, after this rank has missed some."""
+        for name, scheduler in self._find_schedulers().items():
+            if self._schedule_units.get(name) == "step":
+                _advance_scheduler(scheduler, step)
+
     def _find_schedulers(self) -> dict[str, LRScheduler]:
         """Returns the learning rate schedulers among the registered objects, by name."""
         schedulers = {}
@@ -209,22 +227,33 @@ class Checkpoints:
     def _write(self, position: Position, make_checkpoint: Callable[[], Checkpoint]) -> None:
         """Writes the result of ``make_checkpoint`` with the script's state.
 
-        A failure, such as a full disk, is logged and does not end the run. A SIGTERM that arrives meanwhile
-        takes effect afterwards.
+        A failure, such as a full disk, does not end the run, and is logged unless the last save has failed
+        too. A SIGTERM that arrives meanwhile takes effect afterwards.
         """
+        if self._cluster is not None and self._cluster.has_missed_end:
+            return
         self._is_saving = True
         try:
             self._files.write(self._add_script_state(make_checkpoint(), position))
-            self.position = position
         except (DanceError, ValueError) as error:
-            fallback = "there is none yet"
-            if self.position.step > 0:
-                fallback = f"that of step {self.position.step} stays"
-            LOG.warning(f"dance.gan: no checkpoint of step {position.step}: {error}; {fallback}")
+            if not self._has_failed:
+                self._warn_about_failure(position, error)
+            self._has_failed = True
+        else:
+            if self._has_failed:
+                LOG.warning(f"dance.gan: checkpoints are saved again, from step {position.step}")
+            self._has_failed = False
+            self._record_position(position)
         finally:
             self._is_saving = False
             self._last_save_s = time.monotonic()
             self._exit_if_terminated()
+
+    def _warn_about_failure(self, position: Position, error: Exception) -> None:
+        fallback = "there is none yet"
+        if self.position.step > 0:
+            fallback = f"that of step {self.position.step} stays"
+        LOG.warning(f"dance.gan: no checkpoints from step {position.step} on: {error}; {fallback}")
 
     def _make_checkpoint(self, role: Role, position: Position, is_exact: bool) -> Checkpoint:
         """Returns a checkpoint without the script's state.

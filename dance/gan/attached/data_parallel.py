@@ -26,13 +26,13 @@ from typing import cast
 from torch import Tensor
 from torch.optim import Optimizer
 
-from dance.distributed.members import Members
 from dance.gan.attached import advice
 from dance.gan.attached.arguments import Options
 from dance.gan.attached.averager import Averager
 from dance.gan.attached.background_round import BackgroundRound
 from dance.gan.attached.codecs import MODEL
 from dance.gan.attached.model_set import ModelSet, ModelState
+from dance.gan.attached.network import Cluster
 from dance.gan.attached.role import LOG, MAIN_RANK, EpochAndStep, Progress, Role
 from dance.gan.attached.shared_state import Row
 from dance.gan.attached.stats import RankStats
@@ -49,9 +49,8 @@ class WorkerState(ModelState):
 class Worker(Role):
     """A rank of the data parallel layout. The loop calls `begin_epoch`, and `advance` before every batch.
 
-    ``members`` tracks the live ranks of a fault-tolerant run, which a restarted rank can join. Such a rank
-    skips its epochs up to ``run_epoch``, the epoch that the others are in, and ``is_behind_run`` until then.
-    Without ``members`` the group is fixed.
+    A rank that returns to a fault-tolerant run skips its epochs up to ``run_epoch``, the epoch that the
+    others are in, and ``is_behind_run`` until then.
     """
 
     def __init__(
@@ -59,20 +58,22 @@ class Worker(Role):
         generators: ModelSet,
         discriminators: ModelSet,
         progress: Progress,
-        members: Members | None,
+        cluster: Cluster,
         options: Options,
     ) -> None:
         super().__init__(generators + discriminators, progress)
         self._generators = generators
         self._steps_per_round = options.steps_per_round
-        self._averager = Averager(self.models, members, options)
+        self._cluster = cluster
+        self._averager = Averager(self.models, cluster, options)
         self._shared_state = self._averager.shared_state
         self._rank = self._averager.rank
 
         # The current epoch.
         self._has_begun_training = False
         self._weight = 0.0
-        self._until_step = 0  # the epoch lasts at least up to this step; 0 between epochs
+        self._until_step = 0  # the epoch lasts at least up to this step
+        self._is_epoch_open = False  # whether the run's epoch has begun, with or without this rank
         self._has_reported_done = False
         self._only_site: int | None = None  # if just one rank has data, its networks are copied exactly
 
@@ -98,21 +99,31 @@ class Worker(Role):
         )
 
         if self._averager.local_sgd.round > 0:  # it has taken over the state of a run in progress
-            self._join_running_peers()
+            self._averager.join_pending_round()
+            self._follow_run(self._shared_state.read_rows())
 
-    def _join_running_peers(self) -> None:
-        """Takes part in the round that the others wait in, and reads their epoch and step from its rows."""
+    def _follow_run(self, rows: Mapping[int, Row]) -> None:
+        """Takes networks, epoch and step from a round that has no row of this rank, because it was away."""
         self.has_joined = True
+        self.was_absent = True
         self._skew_meter.stop()
-        self._shared_state.sketches.zero_()
-        rows = self._exchange_rows(None).values()
+        self._follow_sites(rows)
         self.sectors.set_weights(self._shared_state.read_site_weights())
         self._averager.write_to_networks()
-        self.run_epoch = max(row.epoch for row in rows)
-        if all(row.is_done for row in rows):  # this round has ended their epoch
+        self._until_step = max(row.until_step for row in rows.values())
+        self.run_epoch = max(row.epoch for row in rows.values())
+        if self._ends_epoch(rows):
             self.run_epoch += 1
-        else:
-            self._until_step = max(row.until_step for row in rows)
+            self._is_epoch_open = False
+        else:  # ranks without data repeat an opening round that had no site
+            self._is_epoch_open = any(row.weight or row.is_done for row in rows.values())
+
+    def _lacks_site(self, rows: Mapping[int, Row]) -> bool:
+        """Returns whether only ranks without data have sent ``rows``, while another one is just returning."""
+        return not _list_sites(rows) and len(rows) < len(self._averager.nodes)
+
+    def _ends_epoch(self, rows: Mapping[int, Row]) -> bool:
+        return all(row.is_done for row in rows.values()) and not self._lacks_site(rows)
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         """Agrees with all ranks on the length of the epoch, given the ``length`` of this rank's loader.
@@ -125,11 +136,22 @@ class Worker(Role):
         self._weight = weight
         self._has_reported_done = False
         self._steps_since_round = -1  # `advance` is called once before the first batch
-        if self._until_step > self.progress.step:  # this rank has joined a running epoch
-            return self._until_step
+        if self._cluster.recovery is not None:
+            self._cluster.recovery.needs_site = weight == 0
+        while not self._is_epoch_open and not self.is_behind_run:
+            self._ensure_equal_networks()
+            with self._averager.outside_script():
+                rows = self._run_opening_round(length)
+            if self._rank not in rows:
+                self._follow_run(rows)
+            elif not self._lacks_site(rows):
+                self._plan_epoch(rows)
+        return None if self.is_behind_run else self._until_step
 
-        self._ensure_equal_networks()
-        rows = self._run_opening_round(length)
+    def _plan_epoch(self, rows: Mapping[int, Row]) -> None:
+        """Sets the length and the sites of the epoch from the ``rows`` of its opening round."""
+        self._is_epoch_open = True
+        self._follow_sites(rows)
         self._catch_up(rows)
         if self._rank == MAIN_RANK and self.progress.epoch == 0:
             self._warn_about_setup(rows)
@@ -142,7 +164,6 @@ class Worker(Role):
         self._averager.include_weights(self._only_site is None)
         epoch_length = max(row.until_step - row.step for row in rows.values())
         self._until_step = self.progress.step + epoch_length
-        return None if self.is_behind_run else self._until_step
 
     def _ensure_equal_networks(self) -> None:
         """Before the first epoch, deals with weights that the script has loaded or changed since `attach`."""
@@ -165,14 +186,10 @@ class Worker(Role):
             weight=self._weight,
             digest_or_wait_ms=advice.hash_random_state(),
         )
-        rows = self._exchange_rows(row)
-        # This is the fraction of the ranks that have sent a row, whether their own or another's.
-        sender_fraction = float(self._shared_state.read_sender_fraction())
-        num_senders = round(len(self._averager.nodes) * sender_fraction)
-        if len(rows) < num_senders:
-            # A rank has copied a peer's newer shared state, and so sent that peer's row in place of its own.
-            rows = self._exchange_rows(row)
-        return rows
+        self._write_row(row)
+        self._averager.average()
+        self._averager.include_weights(True)
+        return self._shared_state.read_rows()
 
     def _catch_up(self, rows: Mapping[int, Row]) -> None:
         """Moves to the latest epoch and step in ``rows``, if the ranks have resumed from different ones."""
@@ -201,7 +218,8 @@ class Worker(Role):
     def leave_epoch(self) -> bool:
         """Reports in a round that the script has left its loop, and returns whether the epoch is over."""
         self._has_reported_done = False  # makes a round due
-        return self._advance(is_done=True, allow_extra_steps=False)
+        with self._averager.outside_script():
+            return self._advance(is_done=True, allow_extra_steps=False)
 
     def advance(self, is_done: bool) -> bool:
         """Averages if that is due before the next batch, and returns whether the epoch is over.
@@ -212,7 +230,8 @@ class Worker(Role):
         allow_extra_steps = (
             self._max_extra_steps > 0 and contributes_to_average and not self._has_reported_done
         )
-        return self._advance(is_done=is_done, allow_extra_steps=allow_extra_steps)
+        with self._averager.outside_script():
+            return self._advance(is_done=is_done, allow_extra_steps=allow_extra_steps)
 
     def _advance(self, *, is_done: bool, allow_extra_steps: bool) -> bool:
         """Continues or ends the background round, and starts a new round if one is due.
@@ -253,10 +272,8 @@ class Worker(Role):
         self._prepare_round(is_done)
         self._averager.average()
         is_epoch_over = self._apply_round()
-        self._has_reported_done = is_done
+        self._has_reported_done = is_done and not self.was_absent
         self._steps_since_round = 0
-        if is_epoch_over:
-            self._until_step = 0
         return is_epoch_over
 
     def _start_background_round(self) -> None:
@@ -297,7 +314,7 @@ class Worker(Role):
             model_parallel_nbytes = self._traffic_meter.nbytes // max(1, self._steps_since_round)
         row = Row(
             epoch=self.progress.epoch,
-            step=self.progress.step,
+            step=self.progress.step if self._weight else self._last_round_step,
             until_step=self._until_step,
             is_done=is_done,
             model_parallel_nbytes=model_parallel_nbytes,
@@ -310,11 +327,17 @@ class Worker(Role):
         """Updates the networks and counters after a round, and returns whether all ranks are done."""
         previous_round_step = self._last_round_step
         rows = self._shared_state.read_rows()
+        if self._rank not in rows:
+            self._follow_run(rows)
+            return self.is_behind_run
         self._follow_sites(rows)
         num_steps = self._last_round_step - previous_round_step
-        is_epoch_over = all(row.is_done for row in rows.values())
+        is_epoch_over = self._ends_epoch(rows)
+        self._is_epoch_open = not is_epoch_over
         sites = _list_sites(rows)
         self.site_waits = {site: rows[site].digest_or_wait_ms / 1000 for site in sites}
+        if self._max_extra_steps > 0:
+            self.site_paces = {site: float(self._shared_state.paces[site]) for site in sites}
         if self._only_site is None:
             self._averager.write_to_networks()
             self._check_skew(sites)
@@ -351,19 +374,10 @@ class Worker(Role):
             nbytes_per_step = 2 * sent_nbytes / num_steps  # a rank receives as much as it sends
             advice.log_layout_traffic("data-parallel", nbytes_per_step, gossip_nbytes + generator_nbytes)
 
-    def _exchange_rows(self, row: Row | None) -> dict[int, Row]:
-        """Runs a round to which this rank adds only its ``row``, and returns all rows that were sent."""
-        self._write_row(row)
-        self._averager.average()
-        rows = self._shared_state.read_rows()
-        self._follow_sites(rows)
-        return rows
-
-    def _write_row(self, row: Row | None) -> None:
-        """Clears the tables of the last round, and enters this rank's ``row``, if any, and its pace."""
+    def _write_row(self, row: Row) -> None:
+        """Clears the tables of the last round, and enters this rank's ``row`` and its pace."""
         self._shared_state.rows.zero_()
-        if row is not None:
-            self._shared_state.write_row(self._rank, row, self.sectors.weights)
+        self._shared_state.write_row(self._rank, row, self.sectors.weights)
         if self._max_extra_steps > 0:
             self._shared_state.paces.zero_()
             self._shared_state.paces[self._rank] = self._pace
@@ -371,11 +385,10 @@ class Worker(Role):
     def _follow_sites(self, rows: Mapping[int, Row]) -> None:
         """Adopts the weights that the sites have reported in a round, and their latest step."""
         site_weights = {site: rows[site].weight for site in _list_sites(rows)}
-        if not site_weights:
-            return
-        self.sectors.set_weights(site_weights)
-        self._change_scale = self._compute_change_scale(site_weights)
-        self._last_round_step = max(rows[site].step for site in site_weights)
+        if site_weights:
+            self.sectors.set_weights(site_weights)
+            self._change_scale = self._compute_change_scale(site_weights)
+        self._last_round_step = max(rows[rank].step for rank in site_weights or rows)
         self.progress.step = self._last_round_step
 
     def _compute_change_scale(self, site_weights: Mapping[int, float]) -> float:
@@ -434,7 +447,7 @@ class Worker(Role):
     def close(self, *, failed: bool) -> None:
         if self._traffic_meter is not None:
             self._traffic_meter.close()
-        self._averager.close()
+        self._cluster.close(finished=not failed)
 
 
 def _list_sites(rows: Mapping[int, Row]) -> list[int]:

@@ -108,7 +108,7 @@ class DiscriminatorGossip:
         donor = current_sites[0] if current_sites else sites[0]
         donors = {site: donor for site in sites if site in roster.joined and site != donor}
         tensors = {str(index): tensor.data for index, tensor in enumerate(self._models.tensors())}
-        group = roster.group.process_group
+        group = roster.group.message_group
         # The donor learns from digests what the receivers lack. `transfer` returns None except at those.
         missing_tensors = lacking(group, roster.nodes, donors, tensors)
         max_nbytes = sum(tensor.nbytes + _TENSOR_OVERHEAD_NBYTES for tensor in tensors.values())

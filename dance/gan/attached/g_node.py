@@ -223,10 +223,9 @@ class GNode(Role):
         self._queues.pop(MAIN_RANK, None)
         self._is_closing = True
         if not failed:
-            with suppress(PeerError):
-                self._serve_to_end()
+            self._cluster.end_run(self._serve_to_end)
         self._links.close()
-        self._cluster.close()
+        self._cluster.close(finished=not failed)
 
     def _serve_in_epoch(self) -> bool:
         """Executes the next requests if the epoch is still running, and returns whether to go on."""
@@ -417,7 +416,7 @@ class GNode(Role):
         self._standby_error = None
         for site in roster.nodes:
             self._generator.free_graphs(site, live_calls=[])
-        self._links.connect(roster.group.process_group, roster.nodes, self._queues)
+        self._links.connect(roster.group.message_group, roster.nodes, self._queues)
 
     def stats(self) -> RankStats:
         return self._links.stats(nodes=(MAIN_RANK, *self._queues))

@@ -15,7 +15,6 @@ from __future__ import annotations
 import atexit
 import sys
 from collections.abc import Generator, Iterable, Mapping, Sequence, Sized
-from contextlib import suppress
 from copy import deepcopy
 from functools import partial
 from typing import Any, TypedDict, TypeVar, cast
@@ -136,6 +135,15 @@ class AttachedGan:
         self._must_read_epoch = False
         return self._loop.epoch
 
+    @property
+    def step(self) -> int:
+        """The number of the run's steps before this batch; compute schedules from it.
+
+        It is equal at all ranks, also after a resume or a return. An extra step repeats the last number.
+        """
+        self._must_read_epoch = False  # the script may count steps instead
+        return self._progress.step
+
     def randn(self, *size: int | Sequence[int], **options: Any) -> Tensor:
         """Draws the generator's noise from this site's sector of the standard normal distribution.
 
@@ -173,6 +181,7 @@ class AttachedGan:
 
         Raises:
             PeerError: A rank was lost, and the run cannot continue without it.
+            RunEndedError: The others have ended the run while this rank was away.
             ValueError: The sites were resumed but the G-Node was not, or the only process has no loader.
         """
         length = 0 if loader is None else _get_length(loader)
@@ -353,8 +362,7 @@ class AttachedGan:
             layout adds ``skew``, once it is measured. ``link_mbps``, ``link_is_lower_bound``,
             ``round_trip_s`` and ``packet_loss`` describe the connections to other machines, or are None.
         """
-        self._must_read_epoch = False  # the script may count steps instead
-        return {"steps": self._progress.step, **self._role.stats(), **link_stats(None)}
+        return {"steps": self.step, **self._role.stats(), **link_stats(None)}
 
     def close(self) -> None:
         """Waits for the other ranks' last requests and leaves the run. The end of the script does so, too."""
@@ -372,8 +380,10 @@ class AttachedGan:
                 "gan.has_data:`, and draw samples under `if gan.is_main:` from noise that is made "
                 "outside of the loop"
             )
-        with suppress(PeerError):
+        try:
             self._close(failed=error is not None)
+        except PeerError as failure:
+            LOG.error(f"dance.gan: rank {self.rank} could not complete its last epoch: {failure}")
 
     def _close(self, *, failed: bool) -> None:
         """Saves, removes the hooks and leaves the run, once.

@@ -26,7 +26,7 @@ _MAX_IDLE_EPOCHS = 1000
 _MAX_IDLE_S = 10.0
 COUNT_STEPS = (
     "A rank without data never runs the body of the loop over gan.batches, so a counter there does not "
-    f'advance; count with gan.stats()["steps"], or {GIVE_MAIN_DATA}'
+    f"advance; count with gan.step, or {GIVE_MAIN_DATA}"
 )
 
 

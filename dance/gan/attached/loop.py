@@ -108,6 +108,8 @@ class Loop:
             self._end_epoch()
         else:
             self.in_epoch = True
+            if length and self._role.has_joined:  # the epoch may have begun without this rank
+                self._first_step = min(self._first_step, until_step - length)
             self._watch.begin_epoch(length, until_step - self._first_step)
         return until_step
 
@@ -139,6 +141,10 @@ class Loop:
             if is_over:
                 self._end_epoch()
                 return
+            if self._role.was_absent:
+                self._catch_up()
+                if length and not is_done and progress.step >= until_step:
+                    continue
             self.save_if_due()
             if batch is _Marker.NO_BATCH:
                 batch = _read_batch(batches)
@@ -154,6 +160,12 @@ class Loop:
                     return
                 self._leave_body()
             progress.step += 1
+
+    def _catch_up(self) -> None:
+        """Moves the schedulers to the step at which this rank has returned."""
+        self._role.was_absent = False
+        if self._checkpoints is not None:
+            self._checkpoints.skip_to(self._progress.step)
 
     def _enter_body(self, batch: object) -> None:
         """Records that the script is about to train on ``batch``."""
@@ -191,7 +203,7 @@ class Loop:
         had_steps = self._progress.step != self._first_step
         self._first_step = None
         self._progress.epoch += 1
-        if had_steps:
+        if had_steps and not self._role.was_absent:  # else its step may be of a later epoch
             self._end_position = Position(self._progress.epoch, self._progress.step, has_data=self.has_data)
         if self._exit_position is None:
             self._save_epoch()

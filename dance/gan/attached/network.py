@@ -2,7 +2,7 @@
 
 A run is fault tolerant if it has `Members`, which tracks the live ranks (nodes) by heartbeats. After a change
 `Recovery` forms a new group, and passes its `Roster` (the nodes and their progress) to the ``rebuild`` method
-of a `Replica`. Here that replica is the G-Node, rank 0 with the generator, or a site, a rank with data.
+of a `Replica`. Here that replica is the G-Node (rank 0 with the generator), a site, or `LocalSGD`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TypedDict, TypeVar
 
 import torch.distributed as dist
@@ -17,12 +18,19 @@ from torch.distributed.rendezvous import rendezvous
 
 from dance.base.site_names import is_invited
 from dance.distributed.members import Group, Members, agree_on_interface
-from dance.distributed.recovery import AbortError, Recovery, Replica, Roster
-from dance.distributed.torch_internals import PrefixStore, defer_destructor, get_store
+from dance.distributed.recovery import AbortError, Replica, Roster
+from dance.distributed.torch_internals import (
+    PrefixStore,
+    batch_address_reads,
+    default_group,
+    defer_destructor,
+    get_store,
+)
 from dance.errors import PeerError
-from dance.gan.attached.role import LOG, MAIN_RANK
+from dance.gan.attached.arguments import Options
+from dance.gan.attached.recovery import GanRecovery
+from dance.gan.attached.role import MAIN_RANK, Progress
 
-_WAIT_S = 600.0  # for sites to start, and for one to return if none is left
 _HEARTBEAT_MARGIN = 2.0  # a heartbeat may take this many times as long as the last message
 _T = TypeVar("_T")
 
@@ -40,51 +48,96 @@ class MainStatus(SiteStatus):
 
 
 class Cluster:
-    """Connects a rank of the model parallel layout, and repeats work that a lost site has interrupted."""
+    """The group of a rank. It repeats work that a lost site has interrupted."""
 
-    def __init__(self, members: Members | None, settings: Mapping[str, object]) -> None:
+    def __init__(
+        self, members: Members | None, settings: Mapping[str, object], options: Options, progress: Progress
+    ) -> None:
         self.node = get_rank(members)
-        self._group: dist.ProcessGroup | None = None  # without members
-        self._recovery = None
+        self.start_step = 0
+        """The step at which the ranks have agreed to resume."""
+        self.recovery: GanRecovery | None = None
+        self._progress = progress
+        self._fixed_group: Group | None = None
         if members is not None:
-            # A G-Node without data needs a site. Any other site that is left alone has lost the G-Node.
-            min_nodes = 2 if self.node == MAIN_RANK and not settings["main_has_data"] else 1
-            self._recovery = Recovery(
-                members, "attach", settings, least=min_nodes, wait_s=_WAIT_S, report=LOG.warning
-            )
+            self.recovery = GanRecovery(members, settings, options, self._get_step)
+
+    def _get_step(self) -> int:
+        return max(self.start_step, self._progress.step)
+
+    @property
+    def group(self) -> Group:
+        """The current group."""
+        if self.recovery is not None:
+            return self.recovery.roster.group
+        assert self._fixed_group is not None
+        return self._fixed_group
+
+    @property
+    def has_missed_end(self) -> bool:
+        """Whether the others have ended the run without this rank."""
+        return self.recovery is not None and self.recovery.has_missed_end
+
+    def form_fixed_group(self) -> Group:
+        """Connects all ranks of a run without members."""
+        self._fixed_group = Group(
+            generation=0,
+            nodes=tuple(range(dist.get_world_size())),
+            process_group=default_group(),
+            second_group=new_gloo_group(),
+        )
+        return self._fixed_group
 
     def start(self, replica: Replica) -> None:
-        """Forms the first group, and gives it to ``replica``."""
-        if self._recovery is not None:
-            self._recovery.enter()  # waits for the first group
-            self._recovery.attach(replica)  # calls its ``rebuild``
-            return
-        nodes = tuple(range(dist.get_world_size()))
-        self._group = new_gloo_group()
-        group = Group(generation=0, nodes=nodes, process_group=self._group)
-        replica.rebuild(Roster(group=group, statuses={}, joined=nodes, settings={}))
+        """Gives the first group to ``replica``."""
+        if self.recovery is None:
+            replica.rebuild(Roster(group=self.group, statuses={}, joined=self.group.nodes, settings={}))
+        else:
+            self.recovery.attach(replica)
 
     def run(self, work: Callable[[], _T]) -> _T:
         """Returns the result of ``work``, which is repeated if a lost site interrupts it."""
-        if self._recovery is None:
+        if self.recovery is None:
             return work()
-        return self._recovery.run(work)
+        return self.recovery.run(work)
+
+    def end_run(self, last_work: Callable[[], None]) -> None:
+        """Does ``last_work`` for the ranks that can still be reached, and declares the run complete."""
+        recovery = self.recovery
+        if recovery is not None:
+            recovery.needs_site = False
+            recovery.check = partial(_check_contact, recovery.members)
+        with suppress(PeerError):
+            self.run(last_work)
+        if recovery is not None:
+            recovery.members.end_run()
+
+    def record_checkpoint(self, step: int) -> None:
+        """Notes that this rank has the generator of ``step`` on disk, so that a restart waits for it."""
+        if self.recovery is not None:
+            self.recovery.members.record_checkpoint(step)
 
     def allow_heartbeat_delay(self, wait_s: float) -> None:
         """Extends the timeout of heartbeats after a message took ``wait_s``, since they share its link."""
-        if self._recovery is not None:
-            self._recovery.members.allow(_HEARTBEAT_MARGIN * wait_s)
+        if self.recovery is not None:
+            self.recovery.members.allow(_HEARTBEAT_MARGIN * wait_s)
 
     def check_membership(self) -> None:
         """Raises PeerError if a node is lost or asks to join."""
-        if self._recovery is not None and self._recovery.changed():
+        if self.recovery is not None and self.recovery.changed():
             raise PeerError("attach: the nodes have changed")
 
-    def close(self) -> None:
-        if self._recovery is not None:
-            self._recovery.members.close()
-        destroy_group(self._group)
-        self._group = None
+    def close(self, *, finished: bool) -> None:
+        if self.recovery is not None:
+            self.recovery.members.close(finished=finished)
+        elif self._fixed_group is not None:
+            destroy_group(self._fixed_group.message_group)
+            self._fixed_group = None
+
+
+def _check_contact(members: Members) -> None:
+    if members.is_cut_off() or len(members.alive()) == 1:
+        raise AbortError("attach: no site is left")
 
 
 def connect_from_environment() -> Members | None:
@@ -113,6 +166,7 @@ def get_rank(members: Members | None) -> int:
     return dist.get_rank() if members is None else members.node
 
 
+@batch_address_reads()
 def init_default_group() -> None:
     """Forms the default group from torchrun's variables, on the interface that leads to the other ranks."""
     # In a run that sites enter with `dance join`, a tunnel gives gloo its address.
@@ -125,6 +179,7 @@ def init_default_group() -> None:
     dist.init_process_group("gloo", store=group_store, rank=rank, world_size=world_size)
 
 
+@batch_address_reads()
 def new_gloo_group() -> dist.ProcessGroup:
     """Returns a gloo group of all ranks, on the interface that leads to the others. Every rank calls it."""
     if not is_invited():
@@ -133,9 +188,9 @@ def new_gloo_group() -> dist.ProcessGroup:
     return group
 
 
-def destroy_group(group: dist.ProcessGroup | None) -> None:
+def destroy_group(group: dist.ProcessGroup) -> None:
     """Frees a group that `attach` has made, unless the script has destroyed all groups."""
-    if group is not None and dist.is_initialized():
+    if dist.is_initialized():
         with suppress(ValueError):
             dist.destroy_process_group(group)
         defer_destructor(group)

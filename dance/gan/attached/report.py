@@ -42,7 +42,7 @@ class Report:
         self._last_line_waits = dict(self._role.site_waits)
 
     def _find_slowest_site(self, live_ranks: tuple[int, ...]) -> int | None:
-        """Returns the site that has waited least for others since the last line, if there are several."""
+        """Returns the site with the fewest extra steps, or else the shortest recent wait, of several."""
         waits = {}
         for site, wait_s in self._role.site_waits.items():
             earlier_wait_s = self._last_line_waits.get(site, 0.0)
@@ -50,7 +50,7 @@ class Report:
                 waits[site] = wait_s - earlier_wait_s
         if len(waits) < 2:
             return None
-        return min(waits, key=lambda site: waits[site])
+        return min(waits, key=lambda site: (self._role.site_paces.get(site, 1.0), waits[site]))
 
     def log_total(self) -> None:
         """Logs the steps and the time since this report began, and the bytes that rank 0 has sent."""

@@ -80,10 +80,14 @@ class Role:
         """How much each site counts (``weights``, by rank), and its part of the noise distribution."""
         self.site_waits: dict[int, float] = {}
         """At rank 0, the seconds that each site has waited for others; the slowest one waits least."""
+        self.site_paces: dict[int, float] = {}
+        """With extra steps, the batches that each site has lately trained on per step."""
         self.run_epoch = 0
         """The epoch of the other ranks when this one last joined them; it skips the earlier ones."""
         self.has_joined = False
         """Whether this rank has taken its weights from a run in progress."""
+        self.was_absent = False
+        """Whether the others have gone on without this rank since the beginning of its last batch."""
 
     @property
     def is_behind_run(self) -> bool:

@@ -70,7 +70,12 @@ class ServedGenerator:
     def forward_on_copy(self, site: int, call: Call) -> CallResult:
         """Runs a call while the script of rank 0 may use the generator, or change its training mode."""
         generator_copy = ServedGenerator(_copy_modules(self._generator), self._optimizer)
-        return self._record_output(site, call, generator_copy.forward_alone(call))
+        script_state = get_random_state(self.device)
+        try:
+            return self._record_output(site, call, generator_copy.forward_alone(call))
+        finally:
+            if call.random_state is not None:  # the call has drawn from the site's generators
+                set_random_state(script_state, self.device)
 
     def _forward_group(self, calls: Mapping[int, Call]) -> dict[int, object]:
         """Returns the outputs of compatible calls, from one joint batch if the generator has BatchNorm.

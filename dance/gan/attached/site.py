@@ -100,6 +100,7 @@ class Site(Role):
         self._has_begun_training = False
         self._has_main_ended = False
         self._has_answer_in_batch = False
+        self._is_in_batch = False
         self._awaits_reply = False
         self._main_has_data = options.main_has_data
 
@@ -221,7 +222,10 @@ class Site(Role):
     def advance(self, is_done: bool) -> bool:
         """Prepares the next batch, and returns whether the epoch is over because all sites are done."""
         _SITES_IN_LOOP.add(self)
-        return self._run_with_retries(partial(self._prepare_batch, is_done))
+        self._is_in_batch = False
+        is_over = self._run_with_retries(partial(self._prepare_batch, is_done))
+        self._is_in_batch = not is_over
+        return is_over
 
     def leave_epoch(self) -> bool | None:
         """Reports that the script has left its loop, and returns whether the epoch is over.
@@ -252,6 +256,7 @@ class Site(Role):
     def _end_loop(self) -> None:
         """Marks further requests as made outside of the loop over batches."""
         _SITES_IN_LOOP.discard(self)
+        self._is_in_batch = False
         self._generator.end_loop()
 
     def _ask_if_over(self, is_done: bool) -> bool:
@@ -292,9 +297,13 @@ class Site(Role):
         neighbours = self._gossip.restart(roster, sites, first_gossip_step)
         if MAIN_RANK in roster.statuses:
             self.run_epoch = roster.statuses[MAIN_RANK]["epoch"]
-        if self._links.node in roster.joined and latest_step > 0:
-            self.progress.step = latest_step
+        node = self._links.node
+        if node != MAIN_RANK and node in roster.joined and latest_step > 0:
+            # The loop counts a batch that was begun before the absence, which must not put this site ahead.
+            step = latest_step - 1 if self._is_in_batch else latest_step
+            self.progress.step = max(self.progress.step, step)
             self.has_joined = True
+            self.was_absent = True
         self._nodes = roster.nodes
         self._queue = []
         self._awaits_reply = False
@@ -302,7 +311,7 @@ class Site(Role):
 
     def _connect(self, roster: Roster, neighbours: Sequence[int]) -> None:
         """Opens the links to the G-Node and to the ``neighbours`` on the ring."""
-        self._links.connect(roster.group.process_group, roster.nodes, {MAIN_RANK, *neighbours})
+        self._links.connect(roster.group.message_group, roster.nodes, {MAIN_RANK, *neighbours})
 
     def restore_discriminator(self, state: ModelState) -> None:
         """Takes back a trained discriminator, in place of the one that a peer has sent at the start."""
@@ -342,4 +351,4 @@ class Site(Role):
             with suppress(PeerError):
                 self._exchange(Close())
         self._links.close()
-        self._cluster.close()
+        self._cluster.close(finished=not failed and not is_awaited)

@@ -15,12 +15,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
+import torch.distributed as dist
+
 from dance.distributed.members import interrupt, without_store_logging
 from dance.distributed.torch_internals import count_collectives, default_group, get_store
 from dance.gan.attached.role import GIVE_MAIN_DATA, LOG
 
 LIMIT_S = 15.0
 _POLL_S = 0.5
+_STOP_S = 5.0  # the thread may wait for a store that is cut off
 _LEFT_KEY = "dance/gan/left"  # the operations of the default group at a rank that has left its loop
 
 
@@ -28,8 +31,12 @@ _LEFT_KEY = "dance/gan/left"  # the operations of the default group at a rank th
 class _Body:
     """One execution of the loop's body."""
 
-    first_count: int  # of the operations of the default group
+    group: dist.ProcessGroup | None  # the default one, which a regrouping replaces
+    first_count: int  # of its operations
     collective_since_s: float | None = None
+
+    def has_used_group(self) -> bool:
+        return self.group is dist.group.WORLD and _count_operations() != self.first_count
 
 
 class CollectiveWatch:
@@ -44,11 +51,11 @@ class CollectiveWatch:
 
     def enter_body(self) -> None:
         """Starts to watch one execution of the body."""
-        self._body = _Body(_count_operations())
+        self._body = _Body(dist.group.WORLD, _count_operations())
 
     def leave_body(self) -> None:
         """Stops watching until the next batch."""
-        if self._body is not None and _count_operations() != self._body.first_count:
+        if self._body is not None and self._body.has_used_group():
             self._lacks_main = False  # the operations complete without rank 0, as send and recv do
         self._body = None
 
@@ -63,13 +70,13 @@ class CollectiveWatch:
 
     def stop(self) -> None:
         self._stop_event.set()
-        self._thread.join()
+        self._thread.join(_STOP_S)
 
     def _poll(self) -> None:
         """Looks for a deadlock whenever a body still runs `LIMIT_S` after it has begun a collective."""
         while not self._stop_event.wait(_POLL_S):
             body = self._body
-            if body is None or _count_operations() == body.first_count:
+            if body is None or not body.has_used_group():
                 continue
             if body.collective_since_s is None:
                 body.collective_since_s = time.monotonic()

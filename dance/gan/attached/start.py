@@ -2,33 +2,27 @@
 
 Ranks may have resumed from different checkpoints, those of dance or the script's own, and some from none. A
 site is a rank with data. In the model parallel layout only rank 0 trains the generator, and the sites train
-discriminators; in the data parallel layout all train both. `Members` tracks the live ranks (nodes) of a
-fault-tolerant run, and regroups: it forms a new process group of them. Its flag ``joins`` says that this rank
-has been restarted, or has come late; a group's ``joined`` lists all ranks with that flag.
+discriminators; in the data parallel layout all train both.
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import NamedTuple
 
 import torch
-import torch.distributed as dist
 
-from dance.base.site_names import get_withdrawn_ranks
-from dance.distributed.members import Group, Members
+from dance.distributed.members import Group
 from dance.distributed.recovery import transfer
 from dance.distributed.settings_check import GroupGather, check_same, gather_settings
 from dance.errors import PeerError
 from dance.gan.attached.model_set import ModelSet, ModelState
-from dance.gan.attached.network import destroy_group, new_gloo_group
+from dance.gan.attached.network import Cluster
+from dance.gan.attached.recovery import is_overtaken
 from dance.gan.attached.role import LOG, MAIN_RANK, Position
 
-_START_S = 600.0  # for the other ranks to start
-_RESTART_S = 120.0  # after a restart of all; then the run continues without the missing ones
 # These bound the size of the networks and optimizers that a rank accepts from a peer.
 _MAX_STATE_FACTOR = 8  # the bytes of a tensor with its optimizer state, relative to the tensor alone
 _TENSOR_OVERHEAD_NBYTES = 4096
@@ -78,81 +72,40 @@ def agree_on_start(
     generators: ModelSet,
     discriminators: ModelSet,
     settings: Mapping[str, object],
-    members: Members | None,
+    cluster: Cluster,
 ) -> Start:
-    """Returns where the run starts, and gives trained networks to the ranks that need them.
+    """Forms the first group, gives trained networks to the ranks that need them, and returns the start.
 
     A rank that joins a run in progress has nobody to agree with, and gets the position of its own ``status``.
     ValueError is raised if the ranks differ in ``settings``.
     """
-    start = Start(status.position, is_exact=False)
-    group_context = _open_fixed_group() if members is None else _open_member_group(members)
-    with group_context as group:
-        if group is not None:
-            if members is None:  # no rank can continue without the others
-                check_same("attach", settings, group.process_group)
-            statuses = _gather_statuses(group, status, settings)
-            start = _choose_start(statuses)
-            if not start.is_exact:
-                _share_networks(group, statuses, generators, discriminators, settings)
-                rank = group.nodes[group.process_group.rank()]
-                _warn_about_loaded_weights(rank, statuses)
+    if cluster.recovery is None:
+        group = cluster.form_fixed_group()
+        check_same("attach", settings, group.message_group)  # no rank can continue without the others
+        return _compare_checkpoints(group, status, generators, discriminators, settings)
+    while True:
+        roster = cluster.recovery.enter()
+        with suppress(PeerError, RuntimeError):  # a rank was lost
+            if not roster.statuses:
+                return _compare_checkpoints(roster.group, status, generators, discriminators, settings)
+            if not is_overtaken(roster, status.position.step):
+                return Start(status.position, is_exact=False)
+
+
+def _compare_checkpoints(
+    group: Group,
+    status: Status,
+    generators: ModelSet,
+    discriminators: ModelSet,
+    settings: Mapping[str, object],
+) -> Start:
+    """Agrees on the start in a ``group`` of new processes."""
+    statuses = _gather_statuses(group, status, settings)
+    start = _choose_start(statuses)
+    if not start.is_exact:
+        _share_networks(group, statuses, generators, discriminators, settings)
+        _warn_about_loaded_weights(group.nodes[group.message_group.rank()], statuses)
     return start
-
-
-@contextmanager
-def _open_fixed_group() -> Iterator[Group | None]:
-    """Yields a temporary gloo group of all ranks, and destroys it once all have finished the block."""
-    process_group = new_gloo_group()
-    try:
-        yield Group(generation=0, nodes=tuple(range(dist.get_world_size())), process_group=process_group)
-        dist.barrier(process_group)
-    finally:
-        destroy_group(process_group)
-
-
-@contextmanager
-def _open_member_group(members: Members) -> Iterator[Group | None]:
-    """Yields a group of the live ranks if all of them are starting, and None if some are already training.
-
-    The loss of a peer ends the block without an error. After a ValueError this rank leaves the run.
-    """
-    group = _regroup(members)
-    if members.joins and group.joined != group.nodes:  # a run is in progress
-        yield None
-        return
-    members.joins = False
-    try:
-        with suppress(PeerError, RuntimeError):  # the next regrouping deals with a lost rank
-            yield group
-    except ValueError:
-        _wait_for_peers(group)
-        members.close()
-        raise
-    _wait_for_peers(group)
-
-
-def _wait_for_peers(group: Group) -> None:
-    """Waits until all ranks have finished with ``group``."""
-    with suppress(RuntimeError):  # the first rank to regroup ends this group
-        group.process_group.barrier().wait()
-
-
-def _regroup(members: Members) -> Group:
-    """Forms a group of the live ranks. A restarted rank first waits a while for all the others.
-
-    The store outlives a run, so without this wait the first rank to restart would begin alone.
-    """
-    if members.joins:
-        world_size = int(os.environ.get("WORLD_SIZE", "1"))
-        # A rank whose invitation to the run was withdrawn will not come.
-        ranks = set(range(world_size)) - get_withdrawn_ranks()
-        LOG.warning(
-            f"dance.gan: rank {members.node} joins the run, or waits up to {_RESTART_S:g} s for all ranks"
-        )
-        with suppress(PeerError):
-            return members.regroup(min_nodes=len(ranks), timeout_s=_RESTART_S)
-    return members.regroup(timeout_s=_START_S)
 
 
 def _gather_statuses(group: Group, status: Status, settings: Mapping[str, object]) -> dict[int, Status]:
@@ -161,7 +114,7 @@ def _gather_statuses(group: Group, status: Status, settings: Mapping[str, object
     It raises ValueError at the ranks whose settings differ.
     """
     message = {"status": asdict(status), "settings": dict(settings)}
-    messages = gather_settings(message, GroupGather(group.process_group, torch.device("cpu")))
+    messages = gather_settings(message, GroupGather(group.message_group, torch.device("cpu")))
     if messages is None:  # all ranks have sent the same
         return dict.fromkeys(group.nodes, status)
     first_settings = messages[0]["settings"]
@@ -198,21 +151,24 @@ def _share_networks(
     discriminators: ModelSet,
     settings: Mapping[str, object],
 ) -> None:
-    """Sends trained networks to the first rank that uses them, from which the layouts copy them later.
+    """Sends trained networks to the ranks that need them.
 
-    In the model parallel layout, a rank whose network has been trained at all keeps it.
+    In the data parallel layout those are all that are behind, since any of them may be the only survivor. In
+    the model parallel layout it is the first rank that uses a network, unless it has trained its own.
     """
     generator_ages = {rank: status.generator_age for rank, status in statuses.items()}
     if settings["layout"] == "data-parallel":
-        _send_most_trained(group, generator_ages, generators + discriminators, "networks")
+        newest_age = max(generator_ages.values())
+        receivers = [rank for rank, age in generator_ages.items() if age < newest_age]
+        _send_most_trained(group, generator_ages, receivers, generators + discriminators, "networks")
         return
     if generator_ages.get(MAIN_RANK) == _UNTRAINED:
         _check_generator_exists(statuses)
-        _send_most_trained(group, generator_ages, generators, "generator")
+        _send_most_trained(group, generator_ages, [MAIN_RANK], generators, "generator")
     sites = [rank for rank in statuses if rank != MAIN_RANK or settings["main_has_data"]]
     discriminator_ages = {site: statuses[site].discriminator_age for site in sites}
     if sites and discriminator_ages[sites[0]] == _UNTRAINED:
-        _send_most_trained(group, discriminator_ages, discriminators, "discriminator")
+        _send_most_trained(group, discriminator_ages, sites[:1], discriminators, "discriminator")
 
 
 def _warn_about_loaded_weights(rank: int, statuses: Mapping[int, Status]) -> None:
@@ -240,27 +196,28 @@ def _check_generator_exists(statuses: Mapping[int, Status]) -> None:
         )
 
 
-def _send_most_trained(group: Group, ages: Mapping[int, _Age], models: ModelSet, name: str) -> None:
-    """Copies ``models``, with the optimizers, from the most trained rank in ``ages`` to the first one.
+def _send_most_trained(
+    group: Group, ages: Mapping[int, _Age], receivers: list[int], models: ModelSet, name: str
+) -> None:
+    """Copies ``models``, with the optimizers, from the most trained rank in ``ages`` to ``receivers``.
 
     All ranks of ``group`` call it. ``name`` describes the networks in the log.
     """
-    receiver = next(iter(ages))
     donor = max(ages, key=lambda rank: ages[rank])
-    if donor == receiver:
-        return
+    donors = {rank: donor for rank in receivers if rank != donor}
     max_nbytes = _STATE_OVERHEAD_NBYTES
     for tensor in models.tensors():
         max_nbytes += _MAX_STATE_FACTOR * tensor.nbytes + _TENSOR_OVERHEAD_NBYTES
     state: ModelState | None = transfer(
-        group.process_group, group.nodes, {receiver: donor}, models.state_dict, max_nbytes
+        group.message_group, group.nodes, donors, models.state_dict, max_nbytes
     )
-    if state is None:  # this rank is not the receiver
+    if state is None:  # this rank is no receiver
         return
     for optimizer_state, optimizer in zip(state["optimizers"], models.optimizers, strict=True):
         # The hyperparameters belong to the local schedulers.
         optimizer_state["param_groups"] = optimizer.state_dict()["param_groups"]
     models.load_state_dict(state)
+    receiver = group.nodes[group.message_group.rank()]
     LOG.warning(
         f"dance.gan: rank {receiver} takes the {name} of rank {donor}, which resumed from a later step"
     )

@@ -21,7 +21,7 @@ from dance.base.launch import is_orphaned
 from dance.data import ImageData
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.settings_check import Gather
-from dance.errors import DanceError, PeerError
+from dance.errors import DanceError, PeerError, RunEndedError
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
 from dance.gan.nodes.network import HUB
@@ -30,7 +30,7 @@ from dance.gan.output.following import OnEvaluation
 from dance.gan.output.progress import say
 from dance.gan.runner.agreement import agree_on_settings, check_data, check_networks
 from dance.gan.runner.privacy import check_before_reading
-from dance.gan.runner.rendezvous import MissedEndError, Rendezvous, RestartError
+from dance.gan.runner.rendezvous import Rendezvous, RestartError
 from dance.gan.runner.resuming import Start, find_common_checkpoint, reword_errors_for_resume, strip_remedy
 from dance.gan.runner.starting import fit_config_to_data, train_nodes
 from dance.gan.runner.stopping import Stop
@@ -78,8 +78,8 @@ class Rank:
             try:
                 rendezvous = Rendezvous(config, has_trained=has_trained)
                 return self._join_and_train(rendezvous)
-            except MissedEndError as error:
-                say(str(error))
+            except RunEndedError:  # The run is complete, and a launcher must not start this node again.
+                say(f"the run has ended without node {os.environ['RANK']}")
                 return Result(folder=config.folder, rounds=config.rounds, interrupted=False)
             except RestartError as error:
                 failed_starts += 1

@@ -11,7 +11,7 @@ node 0 records them, in order. The store has these notes:
     trained      not empty if the run has trained, so that its folder's checkpoints are its own
     said/ID/N    the rows of all-gather number N
     failed/ID    set if a node has exited with an error before the first round
-    ended/ID     set when the run is complete
+    pinned/ID    the newest checkpoint of node 0, while it cannot save
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from dance.gan.runner.agreement import collect_shared_settings
 
 HUB = 0
 _LONG_WAIT_S = 10.0  # after which a node says that it waits for the others
-_LINGER_S = 10.0  # for which node 0 keeps its store, so that the others can read how the run has ended
+_LINGER_S = 15.0  # for which node 0 keeps its store, so that the others can read how the run has ended
 _MIN_HUB_TIMEOUT_S = 60.0
 _POLL_S = 0.1
 _RECONNECT_S = 0.5
@@ -49,13 +49,6 @@ _MAX_TRIES = 3  # consecutive failures without a lost node
 
 class RestartError(AbortError):
     """All nodes must go back to their last checkpoint: node 0 is lost, or no model is left to copy."""
-
-
-class MissedEndError(DanceError):
-    """The run has ended while this node was away."""
-
-
-_ended_runs: set[int] = set()  # runs that this process has taken part in to their end
 
 
 class Rendezvous:
@@ -95,12 +88,13 @@ class Rendezvous:
             least=min_nodes,
             wait_s=config.timeout,
             tries=_MAX_TRIES,
-            check=self.check_end,
+            leader=HUB,
             report=self.say,
         )
         self.run_id = self._read_run_id()
         self.has_trained = has_trained
         self.has_progressed = False
+        self._has_finished = False
         if has_trained:  # Node 0 may have come back with an empty store.
             self._write_note("trained", "yes")
         self.is_late = self.run_id > 0
@@ -148,7 +142,7 @@ class Rendezvous:
         # Either all nodes resume, or none does.
         flag = torch.tensor([self.has_trained], dtype=torch.int64, device="cpu")
         try:
-            gather = GroupGather(roster.group.process_group, flag.device)
+            gather = GroupGather(roster.group.message_group, flag.device)
             self.has_trained = bool(gather(flag).any())
         except RuntimeError as error:
             raise RestartError(str(self.members.explain(error))) from error
@@ -215,25 +209,28 @@ class Rendezvous:
             self.has_progressed = True
             self._write_note("trained", "yes")
 
+    def pin_checkpoint(self, round_index: int | None) -> None:
+        """Asks all nodes to keep a round, because node 0 could not save a later one; None withdraws that."""
+        if self.node == HUB:
+            self._write_note(f"pinned/{self.run_id}", "" if round_index is None else str(round_index))
+
+    def read_pinned_round(self) -> int | None:
+        """Returns the round of `pin_checkpoint`, if there is one."""
+        text = None if self.members.is_cut_off() else self._read_note(f"pinned/{self.run_id}")
+        return int(text) if text else None
+
     def end(self) -> None:
         """Tells nodes that come back later that there is nothing left to do."""
-        _ended_runs.add(self.run_id)
+        self._has_finished = True
         if self.node == HUB:
             self._write_note("trained", "")  # the processes may go on to train another GAN
-            self._write_note(f"ended/{self.run_id}", "yes")
-
-    def check_end(self) -> None:
-        """Raises MissedEndError if node 0 has ended the run without this node."""
-        if self.run_id in _ended_runs or self.members.is_cut_off():  # A cut-off node cannot read the store.
-            return
-        if self._read_note(f"ended/{self.run_id}"):
-            raise MissedEndError(f"the run has ended without node {self.node}")
+            self.members.end_run()
 
     def make_exchange(self) -> ProcessGroupExchange:
         """Returns a new exchange between the current members."""
         group = self.recovery.roster.group
-        exchange = ProcessGroupExchange(group.process_group, timeout_s=self.timeout_s)
-        exchange.continue_in(group.process_group, group.nodes, self.num_nodes)
+        exchange = ProcessGroupExchange(group.message_group, timeout_s=self.timeout_s)
+        exchange.continue_in(group.message_group, group.nodes, self.num_nodes)
         return exchange
 
     def all_gather(self, values: Tensor) -> Tensor:
@@ -257,7 +254,7 @@ class Rendezvous:
         last_rank = len(group.nodes) - 1
         ranks = [rank_by_node.get(node, last_rank) for node in range(self.num_nodes)]
         try:
-            gather = GroupGather(group.process_group, values.device)
+            gather = GroupGather(group.message_group, values.device)
             rows = gather(values)[ranks]
         except RuntimeError as error:
             raise PeerError("another node ended before the first round; its own terminal says why") from error
@@ -278,7 +275,7 @@ class Rendezvous:
             while len(self.members.alive()) > 1 and time.monotonic() < deadline_s:
                 time.sleep(_POLL_S)
         with suppress(RuntimeError):
-            self.members.close()
+            self.members.close(finished=self._has_finished)
 
     def _read_run_id(self) -> int:
         """Returns the id of the run in the store, or 0 if none has begun."""

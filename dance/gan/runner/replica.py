@@ -20,13 +20,13 @@ from typing import Protocol, TypedDict
 from dance.base.launch import is_orphaned
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.recovery import AbortError, Roster
-from dance.errors import NonFiniteError, PeerError
+from dance.errors import NonFiniteError, PeerError, RunEndedError
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.nodes.network import HUB
 from dance.gan.output.progress import say
 from dance.gan.runner.ending import describe_nonfinite
 from dance.gan.runner.regrouping import RoundSnapshots, State, copy_state
-from dance.gan.runner.rendezvous import MissedEndError, Rendezvous, RestartError
+from dance.gan.runner.rendezvous import Rendezvous, RestartError
 from dance.gan.runner.resuming import strip_remedy
 from dance.gan.runner.stopping import Stop
 
@@ -72,6 +72,7 @@ class GanReplica:
         self._is_in_round = False  # within a round whose initial state is in the snapshots
         self._has_model = not rendezvous.is_late
         self._num_replacements = 0
+        self._has_announced_wait = False
         self._round_start_s = 0.0
         self._last_loss_s = 0.0  # when a node was last lost
         self._has_delivered = False  # whether node 0 has all it needs from this node to finish
@@ -90,7 +91,7 @@ class GanReplica:
                     if not self._try_to_discard_model(strip_remedy(error)):
                         raise
                 recovery.recover()
-        except MissedEndError:  # The hub has ended the run while this node was regrouping.
+        except RunEndedError:  # The hub has ended the run while this node was regrouping.
             if not self._has_delivered:
                 raise
             self.rendezvous.end()
@@ -135,6 +136,7 @@ class GanReplica:
 
     def end_round(self) -> None:
         """Adapts this node's heartbeat timeout to the duration of a round with communication."""
+        self.rendezvous.recovery.record_round()
         if self._is_in_round:
             duration_s = time.monotonic() - self._round_start_s
             self.rendezvous.allow_silence(_SILENT_ROUNDS * duration_s)
@@ -179,7 +181,6 @@ class GanReplica:
         """Brings all nodes to the same communication round; joining nodes receive a model."""
         restart_reason = self.rendezvous.find_restart_reason(roster)
         if restart_reason is not None:
-            self.rendezvous.check_end()
             raise RestartError(restart_reason)
         self._switch_group(roster)
         start_rounds = _choose_start_rounds(roster)
@@ -190,13 +191,14 @@ class GanReplica:
         self._snapshots = RoundSnapshots()
         self._is_in_round = False
         self._has_model = True
+        self._has_announced_wait = False
         self.rendezvous.is_late = False
 
     def _switch_group(self, roster: Roster) -> None:
         """Moves messages and requests to stop to the new process group."""
         exchange = self._exchange
         previously_lost_nodes = exchange.lost
-        exchange.continue_in(roster.group.process_group, roster.nodes, self.rendezvous.num_nodes)
+        exchange.continue_in(roster.group.message_group, roster.nodes, self.rendezvous.num_nodes)
         if exchange.lost - previously_lost_nodes:
             self._last_loss_s = time.monotonic()
         self.loop.stop.nodes = roster.nodes
@@ -243,7 +245,7 @@ class GanReplica:
     def _check_recoverable(self) -> None:
         """Raises an error if regrouping cannot help.
 
-        That is so if the run is stopping, its launcher is gone, a peer has diverged, or the hub has left.
+        That is so if the run is stopping, its launcher is gone, or a peer has diverged.
         """
         stop = self.loop.stop
         members = self.rendezvous.members
@@ -253,10 +255,11 @@ class GanReplica:
             or (not members.is_cut_off() and stop.read_failure() is not None)
         ):
             raise AbortError("another node has ended")
-        self.rendezvous.check_end()
-        reason = members.lost().get(HUB)
-        if reason is not None:
-            raise RestartError(f"node {HUB} is lost: {reason}")
+        if members.is_cut_off() and not self._has_announced_wait:
+            self._has_announced_wait = True
+            self.rendezvous.say(
+                f"node {HUB} does not answer; waiting up to {self._config.timeout:g} s for it"
+            )
 
     def _try_to_discard_model(self, reason: str) -> bool:
         """Lets this node join the next group without a model. Returns False if that would not help."""

@@ -265,7 +265,8 @@ def _choose_round(
     """Chooses among rounds, which come newest first with the nodes that have saved them.
 
     A round is usable if it has at least one of `d_nodes`, and all other nodes. Unless nodes have their own
-    models, the newest round in which no node with a checkpoint is missing is preferred to newer ones.
+    models, the round before the newest is preferred if only that is complete: the nodes were then stopped
+    while they saved, and repeat those rounds bit for bit.
     """
     usable_rounds = []
     all_holders: set[int] = set()
@@ -277,7 +278,7 @@ def _choose_round(
     if not usable_rounds:
         return None
     if not own_models:
-        for round_index in usable_rounds:
+        for round_index in usable_rounds[:2]:
             if holders_by_round[round_index] == all_holders:
                 return round_index
     return usable_rounds[0]

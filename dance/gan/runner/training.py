@@ -115,6 +115,8 @@ class Training(LocalNodes):
         self._sync_round = 0
         self._owes_evaluation = False  # whether one fell due before that round, and was missed
         self._has_generator_changed = False  # since this launch
+        self._has_failed_to_save = False  # in the latest attempt
+        self._pinned_round: int | None = None
         self._summary: dict[str, Any] = {}
         if start is not None:
             self.restore(start)
@@ -262,7 +264,11 @@ class Training(LocalNodes):
         except (NonFiniteError, PeerError):
             raise
         except DanceError as error:  # A full disk may have room again later.
-            say(f"no checkpoint of round {self.rounds_done}: {error}; training continues")
+            if not self._has_failed_to_save:
+                say(f"no checkpoint of round {self.rounds_done}: {error}; training continues")
+            self._has_failed_to_save = True
+            if self._rendezvous is not None:
+                self._rendezvous.pin_checkpoint(self.saved_round)
         if self.rounds_done == self._sync_round:
             should_evaluate = self._owes_evaluation
         else:
@@ -303,8 +309,16 @@ class Training(LocalNodes):
             self._save_uninterrupted()
 
     def _save_uninterrupted(self) -> None:
+        """Saves, and keeps the newest round that node 0 has, since no resume can do without that node."""
+        rendezvous = self._rendezvous
+        if rendezvous is not None and not self.stop.is_requested:
+            self._pinned_round = rendezvous.read_pinned_round()
+        self.common_round = self._pinned_round or self.common_round
         with self.stop.saving():
             self.save()
+        if rendezvous is not None and self._has_failed_to_save:
+            rendezvous.pin_checkpoint(None)
+        self._has_failed_to_save = False
 
     def _evaluate(self, *, final: bool = False) -> None:
         """Gathers the nodes' rows, and evaluates at node 0. The run's bytes and seconds leave this out."""
