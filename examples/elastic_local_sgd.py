@@ -36,9 +36,11 @@ labels = torch.tensor(digits.target)
 order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
 test = order[-300:]
 train = order[:-300][members.node :: 4]  # data that no other node has
-optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+optimizer = torch.optim.AdamW(model.parameters())
 live_nodes = None
-while local.round < options.rounds:
+total_steps = options.rounds * options.every
+while local.steps < total_steps:  # the step of the run, also at a node that has returned
+    optimizer.param_groups[0]["lr"] = 2e-3 * (1 - local.steps / total_steps)
     batch = train[torch.randint(len(train), (32,))]
     optimizer.zero_grad()
     loss = nn.functional.cross_entropy(model(images[batch]), labels[batch])

@@ -67,6 +67,11 @@ class ChocoGossip(HasRankState):
         >>> gossip.step()  # after each optimizer.step()
     """
 
+    _has_stepped = False
+    _saved_round: int | None = (
+        None  # with members: that of a loaded snapshot, until the run continues from it
+    )
+
     def __init__(
         self,
         parameters: Parameters,
@@ -189,7 +194,7 @@ class ChocoGossip(HasRankState):
     @property
     def round(self) -> int:
         """The number of rounds of gossip so far."""
-        return self._node.round
+        return max(self._node.round, self._saved_round or 0)
 
     @property
     def members(self) -> Members | None:
@@ -209,6 +214,8 @@ class ChocoGossip(HasRankState):
             ValueError: A parameter was unfrozen after the constructor.
         """
         self._model.check_frozen()
+        self._has_stepped = True
+        self._finish_loading()
         replica = self._replica
         if replica is not None and replica.should_skip_round():
             return
@@ -226,21 +233,31 @@ class ChocoGossip(HasRankState):
     def _adopt_replica_state(self, replica: GossipReplica) -> None:
         """Adopts the node and the group of ``replica``, which change when nodes are lost or join."""
         self._node = replica.node
-        self._group = replica.exchange.group
+        self._group = replica.recovery.roster.group.process_group
         self.exchange = replica.exchange
         self._write_parameters()
 
     def rejoin(self, state: Mapping[str, Any]) -> None:
         """With ``members``: resumes from this node's `state_dict`, after its parameters were loaded.
 
-        If the other nodes are ahead, it copies a neighbour's model instead. They need not call it.
+        If the other nodes are ahead, it keeps their model instead; those that are behind take this one.
+        They need not call it.
         """
         if self._replica is None:
             raise ValueError("gossip: rejoin needs members; call load_state_dict at all ranks instead")
+        self._saved_round = int(unwrap_snapshot(state)["round"])
+        self._finish_loading()
+
+    def _finish_loading(self) -> None:
+        """Continues from the loaded parameters, unless theta, the model of the run, is newer."""
+        saved_round = self._saved_round
+        self._saved_round = None
+        if saved_round is None or self._replica is None:
+            return
         with self._model.inference_mode():
-            is_usable = self._read_parameters(self._node.options)
-            saved_round = int(unwrap_snapshot(state)["round"]) if is_usable else 0
-            self._replica.rejoin(saved_round)
+            if saved_round >= self._node.round and self._read_parameters(self._node.options):
+                self._replica.load(saved_round)
+                self._replica.recovery.recover()
             self._adopt_replica_state(self._replica)
 
     def state_dict(self) -> dict[str, Any]:
@@ -260,7 +277,14 @@ class ChocoGossip(HasRankState):
         return self._group
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Loads this rank's part of a snapshot. Raises ValueError for another graph or model."""
+        """Loads this rank's part of a snapshot. Raises ValueError for another graph or model.
+
+        With ``members`` and before the first step, it makes that step `rejoin`.
+        """
+        if self.members is not None and not self._has_stepped:
+            snapshot = state["ranks"][0] if "ranks" in state else state
+            self._saved_round = int(unwrap_snapshot(snapshot)["round"])
+            return
         if "ranks" in state:  # a `full_state_dict`
             rank, world_size = rank_and_world(self._group)
             if len(state["ranks"]) != world_size:

@@ -134,10 +134,12 @@ class Repair:
                 self._incoming_resends.extend([resend] * num_packets)
 
     def _find_newcomers(self, roster: Roster) -> list[int]:
-        """Returns the nodes that have joined, or that lack a checkpoint while another has loaded one."""
-        if not any(status["loaded"] for status in roster.statuses.values()):
-            return list(roster.joined)
-        return [node for node in roster.nodes if node in roster.joined or self.counters[node].round == 0]
+        """Returns the nodes that have joined, or that are behind a checkpoint which another has loaded."""
+        loaded_rounds = [status["round"] for status in roster.statuses.values() if status["loaded"]]
+        newest_round = max(loaded_rounds, default=0)
+        return [
+            node for node in roster.nodes if node in roster.joined or self.counters[node].round < newest_round
+        ]
 
     def _choose_donors(self, newcomers: Sequence[int]) -> dict[int, int]:
         """Returns the donor of each newcomer: a neighbour that has the model, or else the first node that

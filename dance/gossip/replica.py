@@ -118,7 +118,7 @@ class GossipReplica:
     def _enter_group(self) -> ProcessGroupExchange:
         """Waits for a group that includes this node, and returns an exchange of messages over it."""
         roster = self.recovery.enter()
-        return ProcessGroupExchange(roster.group.process_group, members=self.members)
+        return ProcessGroupExchange(roster.group.message_group, members=self.members)
 
     def begin(self, node: GossipNode) -> None:
         """Starts counting packets for a new ``node``, whose public copies are equal at all nodes."""
@@ -134,17 +134,13 @@ class GossipReplica:
         self.node = GossipNode(theta, graph, position, options, ids=self.nodes)
         self.recovery.attach(self)
 
-    def rejoin(self, round_index: int) -> None:
-        """Resumes from a theta saved after ``round_index`` rounds, unless the others are ahead."""
-        if round_index < self.node.round:
-            self.members.joins = True  # it asks for a neighbour's model
-        else:
-            self.node.round = round_index
+    def load(self, round_index: int) -> None:
+        """Notes that theta will be one that was saved after ``round_index`` rounds; regroup afterwards."""
+        self.node.round = round_index
         # Without counts all copies are sent again.
         self._sent_counts = {}
         self._received_counts = {}
         self._has_loaded_checkpoint = True
-        self.recovery.recover()
 
     def accept_parameters(self, parameters: Iterable[torch.Tensor], *, at_start: bool = False) -> bool:
         """Returns whether ``parameters`` may replace theta, which holds the weights after the last round.
@@ -158,7 +154,7 @@ class GossipReplica:
         self._num_resets += 1
         node = self.members.node
         if at_start or self._num_resets >= _MAX_RESETS:
-            self.members.close()
+            self.members.close(finished=False)
             occasion = "at the start" if at_start else f"in {_MAX_RESETS} consecutive steps"
             raise NonFiniteError(
                 f"gossip: node {node} had NaN or infinity in its weights {occasion}; the others continue "
@@ -247,7 +243,7 @@ class GossipReplica:
     def rebuild(self, roster: Roster) -> None:
         """Continues in a new group with the theta and the copies of this node, or those of a neighbour."""
         traffic = self.exchange.counts
-        self.exchange = ProcessGroupExchange(roster.group.process_group, members=self.members)
+        self.exchange = ProcessGroupExchange(roster.group.message_group, members=self.members)
         self.exchange.counts = traffic
         repair = Repair(self.node, self._topology.restricted(roster.nodes), roster)
         inbox = self._deliver(repair.make_messages(self._recent_packets), repair.list_expected())

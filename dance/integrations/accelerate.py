@@ -106,8 +106,7 @@ def _follow_end_of_training(
         """Averages the models and prints the summary, before Accelerate destroys the process group."""
         _sync_at_end(run, "end_training()")
         run.end()
-        if run.members is not None:
-            run.members.close()
+        run.leave()
         original()
 
     atexit.register(_end_at_exit, weakref.ref(run))  # many programs never call end_training
@@ -279,6 +278,7 @@ class _Checkpointing:
         self._run.averaging.sync_if_all("save_state")
         with self._saving:
             folder = original(*args, **kwargs)
+        self._run.record_checkpoint()
         project = self._accelerator.project_configuration
         if project.automatic_checkpoint_naming:
             checkpoints.remove_old(Path(folder), project.total_limit)

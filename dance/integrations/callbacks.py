@@ -216,8 +216,6 @@ class MembersCallback(DanceCallback):
 
     def __init__(self, trainer: Trainer, run: Run, members: Members) -> None:
         super().__init__(trainer, run)
-        self._members = members
-        self._round = 0
         self._has_ended = False
         args = trainer.args
         node = members.node
@@ -240,18 +238,12 @@ class MembersCallback(DanceCallback):
         if self._has_ended:
             raise ValueError("attach: this node has left its members; make new ones, and a new trainer")
         super().on_train_begin(args, state, control)
-        self._round = self._run.states[0].round if state.global_step else 0
-        self._follow_rounds(state)
+        self._follow_run(state)
 
-    def _follow_rounds(self, state: TrainerState) -> None:
-        """In a new round, sets the trainer and its scheduler to the step at which that round began."""
+    def _follow_run(self, state: TrainerState) -> None:
+        """Sets the trainer and its scheduler to the step of the run."""
         trainer = self._trainer
-        local = self._run.states[0]
-        # A tuned run (every="auto") has rounds of varying length, so the round does not tell the step.
-        if self._round == local.round or self._run.is_tuned:
-            return
-        self._round = local.round
-        missed_steps = local.round * local.every - state.global_step
+        missed_steps = self._run.states[0].steps - state.global_step
         state.global_step += missed_steps
         trainer._globalstep_last_logged += missed_steps  # the logged loss is a mean over the steps taken here
         needs_metric = hasattr(trainer.lr_scheduler, "patience")  # as ReduceLROnPlateau does
@@ -263,14 +255,21 @@ class MembersCallback(DanceCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
     ) -> None:
         """Ends the step, and stops with a last average when the run as a whole has reached its end."""
-        self._end_step()
-        if state.global_step >= state.max_steps:  # the run may be at an earlier step than the trainer
-            control.should_training_stop = False
-        self._follow_rounds(state)
+        # A node that has joined at the end of a round first completes that round, which counts no step.
+        while self._run.states[0].steps < min(state.global_step, state.max_steps) and not self._run.done:
+            self._end_step()
+        self._follow_run(state)
         if state.global_step >= state.max_steps or self._run.done:
             _stop_training(args, control)
             self._switch_optimizer_to_eval()
             self._run.sync()
+
+    def on_save(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
+    ) -> None:
+        """Tells the other nodes of the checkpoint, if a run can resume from it."""
+        if not args.save_only_model:
+            self._run.record_checkpoint()
 
     def sync(self, call: str) -> None:
         """Does nothing: a node saves and evaluates its own model, without waiting for the others."""
@@ -279,7 +278,8 @@ class MembersCallback(DanceCallback):
         """Prints the summary, and leaves the other nodes."""
         self._has_ended = True
         self._run.end()
-        self._members.close()
+        state = self._trainer.state
+        self._run.leave(finished=state.global_step >= state.max_steps or self._run.done)
 
 
 def _stop_training(args: TrainingArguments, control: TrainerControl) -> None:

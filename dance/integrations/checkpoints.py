@@ -28,6 +28,7 @@ from dance.distributed.model_tensors import get_local_values
 from dance.integrations import sharded
 from dance.integrations.patching import warn
 from dance.integrations.run import Run
+from dance.local_sgd.ignored import find_ignored
 
 _MAX_COUNTER_NUMEL = 1 << 16  # larger integer buffers are quantized weights, which do not change
 
@@ -181,12 +182,12 @@ def _list_tensors(
 ) -> dict[str, torch.Tensor]:
     """Returns the tensors of model ``index`` that may differ between ranks, by their keys in the file.
 
-    These are its small integer buffers, such as counters, which are never averaged. ``with_weights`` adds the
-    trained parameters and the floating-point buffers.
+    These are its small integer buffers, such as counters, and what DDP is told to ignore; neither is
+    averaged. ``with_weights`` adds the trained parameters and the floating-point buffers.
     """
     model = run.models[index]
     saved_names = model.state_dict().keys()
-    tensors = {}
+    tensors = find_ignored(model)
     for name, buffer in model.named_buffers():
         # The wrapper of activation checkpointing omits its prefix from the keys of `state_dict`.
         is_persistent = name in saved_names or name.replace("_checkpoint_wrapped_module.", "") in saved_names

@@ -279,8 +279,26 @@ class Run(Attachment):
         """Loads a snapshot into each of the `states`."""
         nbytes_before = self.bytes_sent
         for state, snapshot in zip(self.states, snapshots, strict=True):
-            state.load_state_dict(snapshot)
+            if self.members is None:
+                state.load_state_dict(snapshot)
+            else:
+                self.members.record_checkpoint(snapshot.get("steps", 0))
+                state.rejoin(snapshot)
         self._resumed_nbytes += self.bytes_sent - nbytes_before
+
+    def record_checkpoint(self) -> None:
+        """With ``members``, makes a restart wait for the checkpoint that this node has just completed."""
+        if self.members is not None and self.states:
+            self.members.record_checkpoint(self.states[0].steps)
+
+    def leave(self, *, finished: bool | None = None) -> None:
+        """With ``members``, leaves the other nodes; ``finished`` is that of `LocalSGD.close`."""
+        if self.members is None:
+            return
+        if self.states:
+            self.states[0].close(finished=finished)
+        else:
+            self.members.close(finished=finished)
 
     def note_resume(self, scaler: GradScaler | None) -> None:
         """Notes that a checkpoint was loaded."""

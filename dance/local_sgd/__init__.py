@@ -10,7 +10,8 @@ streamed      `StreamedMean`: its all-reduce
 placement     `Placement`: the process groups
 auto          `TunedRounds`: extends the loop for ``every="auto"``, with the measurements of a `Tuner`
 extra_steps   `ExtraStepRounds`: extends the loop for ``extra_steps``
-replica       `LocalReplica`: wraps the loop for ``members``
+script_calls  `DeadlockGuard`: finds a collective of the script that extra steps have left without a partner
+replica       `LocalReplica`: wraps the loop for ``members``, with `receipts` and `hand_count`
 learning_rate `RateScale`: hooks on the inner optimizers, for ``scale_lr``
 swaps         `SwapWatcher`: notices weights that the program has put in, such as a moving average
 realign       makes the ranks agree again after layers were added, replaced or loaded

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from typing import NamedTuple
 
@@ -25,13 +26,14 @@ import torch.distributed as dist
 import dance.distributed as dd
 from dance.codecs import Codec
 from dance.distributed.group import get_group_and_state
-from dance.distributed.settings_check import gather_nbytes
+from dance.distributed.settings_check import gather_nbytes, has_gloo, has_nccl
 from dance.distributed.staging import working_device
 from dance.distributed.streams import keep_pace, upload
 from dance.local_sgd.checks import Checks
 from dance.local_sgd.message import Message
 from dance.local_sgd.rounds import Progress, Rounds
 from dance.local_sgd.schedule import Schedule
+from dance.local_sgd.script_calls import DeadlockGuard, get_guard, get_message_group
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.sites import find_model_groups
 from dance.local_sgd.vectors import Spans
@@ -77,6 +79,40 @@ class ExtraStepRounds(Rounds):
         self._has_gathered = False  # whether `sync` has exchanged the rows of the next message
         self._num_syncs = 0
         self._has_warned = False
+        self._row_group: dist.ProcessGroup | None = None  # None until `connect`
+        self._guard: DeadlockGuard | None = None
+
+    def connect(self) -> None:
+        """Moves the messages out of the script's group, where their order would differ between ranks.
+
+        Over NCCL they stay, since two communicators that are used in different orders can deadlock too.
+        """
+        placement = self.shared.placement
+        group, _ = get_group_and_state(placement.whole_group())
+        self._row_group = group
+        if placement.user_group is not None and self.shared.options.has_members:
+            self._guard = get_guard(placement.user_group, group)
+        elif has_gloo(group) and not (self.shared.model.device.type == "cuda" and has_nccl(group)):
+            self._row_group = get_message_group(group)
+            self._guard = get_guard(group, self._row_group)
+            if placement.sites is None:  # sites have groups of their own
+                placement.group = self._row_group
+
+    def _outside_script(self) -> AbstractContextManager[None]:
+        """Returns the context of a step or a sync."""
+        if self._row_group is None:  # in a copy
+            self.connect()
+        return nullcontext() if self._guard is None else self._guard.outside_script()
+
+    def wait_for_senders(self) -> None:
+        """Waits for the rows of the pending message. Raises ValueError if a rank cannot send its own."""
+        message = self.pending
+        if self._guard is None or message is None or not message.works:
+            return
+        row_work = message.works[0]
+        if not row_work.is_completed():
+            with message.waits.measure(self.shared.model.device):
+                self._guard.wait_until(row_work.is_completed)
 
     def is_late(self) -> bool:
         """Returns whether the latest step was an extra one."""
@@ -90,9 +126,10 @@ class ExtraStepRounds(Rounds):
         # Wait for the GPU's previous step: to a host far ahead of its GPU every message would seem late.
         keep_pace(self.shared.model.device)
         self._check_no_other_calls()
-        if not self._should_train_on():
-            self._extra_streak = 0
-            return super().step()
+        with self._outside_script():
+            if not self._should_train_on():
+                self._extra_streak = 0
+                return super().step()
         self._note_step()  # records which parameters may have changed
         self._extra_streak += 1
         self.schedule.extra_steps_taken += 1
@@ -166,7 +203,7 @@ class ExtraStepRounds(Rounds):
     def _gather_rows(self, *, wants_sync: bool) -> dd.Work:
         """Starts to gather the `_Row` of every rank."""
         placement = self.shared.placement
-        group, state = get_group_and_state(placement.whole_group())
+        group, state = get_group_and_state(self._row_group)
         row = _Row(self._pace, wants_sync, self.schedule.steps_in_round, self.schedule.steps)
         numbers = upload(torch.tensor(row, dtype=torch.float64, device="cpu"), state.device)
         self._rows = numbers.new_empty(state.world, len(row))
@@ -190,6 +227,13 @@ class ExtraStepRounds(Rounds):
 
     def sync(self) -> None:
         """Takes part in the messages of ranks that still train, and ends the round once all have stopped."""
+        with self._outside_script():
+            self._follow_until_all_stop()
+            super().sync()
+        self._num_syncs += 1
+
+    def _follow_until_all_stop(self) -> None:
+        """Sends the messages that other ranks send, until all have called `sync`; takes the latest step."""
         self._extra_streak = 0
         first_step = self.schedule.steps
         rows = self._ask_for_sync()
@@ -200,14 +244,14 @@ class ExtraStepRounds(Rounds):
             rows = self._ask_for_sync()
         self.schedule.steps_in_round = int(max(row.steps_in_round for row in rows))
         self.schedule.steps = int(max(row.steps for row in rows))
-        super().sync()
-        self._num_syncs += 1
 
     def _ask_for_sync(self) -> list[_Row]:
         """Tells the others that this rank wants to sync; returns their rows for the next message."""
         self.receive()
         with self.costs.waits.measure(self.shared.model.device):
             work = self._gather_rows(wants_sync=True)
+            if self._guard is not None:
+                self._guard.wait_until(work.is_completed)
             work.wait()
         self.shared.placement.bytes_sent += work.stats().bytes_sent
         self._has_gathered = True
@@ -227,9 +271,8 @@ class ExtraStepRounds(Rounds):
         return self._num_syncs
 
     def progress(self) -> Progress:
-        """Adds the numbers of steps and of syncs, which a node that joins must take over."""
+        """Adds the number of syncs, which a node that joins must take over."""
         progress = super().progress()
-        progress["steps"] = self.schedule.steps
         progress["syncs"] = self._num_syncs
         return progress
 
@@ -241,11 +284,11 @@ class ExtraStepRounds(Rounds):
     def catch_up(self, progress: Progress) -> None:
         """Continues from the `progress` of another node in this run."""
         super().catch_up(progress)
-        self.schedule.steps = progress["steps"]
         self._num_syncs = progress["syncs"]
 
     def on_regroup(self, world: int) -> None:
         """Measures the paces anew, after nodes have left or joined."""
+        self.connect()
         self._reset_paces()
 
     def _reset_paces(self) -> None:

@@ -32,7 +32,8 @@ from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.hierarchy import GroupLike, parse_sites
 from dance.distributed.members import Members
-from dance.distributed.model_tensors import ModelTensors, Parameters
+from dance.distributed.model_tensors import Parameters
+from dance.distributed.recovery import Recovery
 from dance.distributed.settings_check import describe_codec
 from dance.errors import PeerError
 from dance.local_sgd import arguments, pickles, replica, snapshot
@@ -93,6 +94,7 @@ class LocalSGD(HasRankState):
     After each `sync` the parameters are bit-identical at all ranks. Parameters and persistent floating-point
     buffers are sent only if they change; buffers are sent uncompressed. Layers may be frozen, unfrozen,
     replaced, wrapped and loaded at any time. To copy or pickle this object, do so together with the module.
+    Parameters and buffers that DDP is told to ignore stay as they are at each rank.
 
     Args:
         parameters: A module, ``module.named_parameters()`` or a mapping of names to tensors, with equal names
@@ -126,10 +128,11 @@ class LocalSGD(HasRankState):
             A site is the ranks over which the model is sharded or wrapped in DDP, or else a row of ``group``
             or a machine of torchrun. All its ranks make a `LocalSGD`, also if ``group`` has one of each site.
         members: Replaces ``group`` for independently started nodes. Training continues when a node is lost; a
-            restarted one copies the others' model and `round`, so end the loop by `round`. A node with
+            restarted one copies the others' model and `steps`, so end the loop by `steps`. A node with
             non-finite weights is reset to the shared model (docs/elastic.md).
         min_nodes: With ``members``, the number of nodes below which the others wait for more.
         wait_s: With ``members``, the seconds that nodes wait for a new group; then `step` raises PeerError.
+            They wait as long for the message of a node that is alive, and then regroup.
         lockstep: Raise ValueError if the ranks have taken different numbers of steps when they send.
         steps: With ``every="auto"``, the inner steps of the whole run.
         deadline: With ``every="auto"``, the end of the run: seconds from now, a timedelta, a datetime, or a
@@ -139,7 +142,6 @@ class LocalSGD(HasRankState):
         clock: Returns seconds since 1970.
 
     Attributes:
-        round: Number of completed rounds.
         bytes_sent: Bytes that this rank has sent: startup, packets and gloo's framing. With sites, only those
             sent to other sites.
         raw_bytes: Bytes that its messages would have taken uncompressed.
@@ -150,7 +152,6 @@ class LocalSGD(HasRankState):
         ValueError: For an invalid argument; at all ranks if they differ in settings, names or shapes.
     """
 
-    round = _ForwardedAttribute[int]("schedule")
     every = _ForwardedAttribute[int]("schedule")
     delay = _ForwardedAttribute[int]("schedule")
     bytes_sent = _ForwardedAttribute[int]("shared.placement")
@@ -198,7 +199,7 @@ class LocalSGD(HasRankState):
             arguments.check_low_rank(low_rank, every, arguments.as_codec(codec))
         arguments.check_nodes(group, members, min_nodes)
 
-        model = TrackedModel(parameters, ModelTensors.from_parameters("local_sgd", parameters))
+        model = TrackedModel.from_parameters(parameters)
         options = Options(
             codec=arguments.as_codec(codec),
             make_outer=outer_optimizer or averaging,
@@ -247,8 +248,8 @@ class LocalSGD(HasRankState):
                     model, settings, group, hierarchical=hierarchical
                 )
             else:
-                recovery = replica.enter(members, model, settings, min_nodes=min_nodes, wait_s=wait_s)
-                placement = Placement(model=model, group=recovery.roster.group.process_group)
+                recovery = self._enter(members, model, settings, min_nodes=min_nodes, wait_s=wait_s)
+                placement = Placement(model=model, group=recovery.roster.group.message_group)
                 check_shards(model, placement.group)
             model.record_full_agreement()  # frozen parameters and buffers are sent only if they change later
 
@@ -271,11 +272,25 @@ class LocalSGD(HasRankState):
             self._rounds.apply_choice()  # sets the tuner's first interval, delay and codec
 
         self._replica: replica.LocalReplica | None = None
-        if recovery is not None:
-            self._replica = replica.LocalReplica(self._rounds, recovery)
+        if recovery is None:
+            self._rounds.connect()
+        else:
+            self._replica = replica.LocalReplica(self._rounds, recovery, wait_s=wait_s)
             recovery.attach(self._replica)
         if scale_lr:
             self._scale = self._make_rate_scale(optimizers, site_shares_model=site_shares_model)
+
+    def _enter(
+        self,
+        members: Members,
+        model: TrackedModel,
+        settings: Mapping[str, object],
+        *,
+        min_nodes: int,
+        wait_s: float,
+    ) -> Recovery:
+        """Waits for the first group of nodes; a subclass may have one already."""
+        return replica.enter(members, model, settings, min_nodes=min_nodes, wait_s=wait_s)
 
     def _make_rate_scale(
         self, optimizers: Sequence[torch.optim.Optimizer], *, site_shares_model: bool
@@ -305,6 +320,7 @@ class LocalSGD(HasRankState):
         Raises:
             NonFiniteError: At all ranks, if any rank's weights were not finite; nothing has changed.
             ValueError: At all ranks, if they were resumed from different rounds or hold different layers.
+                With ``extra_steps``, also if a rank waits in a collective that this one cannot reach.
         """
         if self._scale is not None and not self._scale.optimizers:
             raise ValueError(
@@ -321,7 +337,8 @@ class LocalSGD(HasRankState):
 
         Call it before you evaluate, export or save one model for all ranks, and at the end of training. It
         changes parameters and buffers in place, and warns once if the unsent residuals are large. Weights
-        that the program has swapped in since the latest step are averaged uncompressed.
+        that the program has swapped in since the latest step are averaged uncompressed. With ``members`` it
+        returns only when all nodes that are present have the result.
 
         Raises:
             NonFiniteError: At all ranks, if any rank's weights are not finite; nothing has changed.
@@ -345,6 +362,29 @@ class LocalSGD(HasRankState):
         return message is None or message.arrives_within(timeout_s)
 
     @property
+    def steps(self) -> int:
+        """The inner steps of the run, without extra ones. Let it drive schedules and end the loop.
+
+        With ``members`` it jumps to the step of the others when a node returns.
+        """
+        return self._read_schedule().steps
+
+    @property
+    def round(self) -> int:
+        """The number of completed rounds."""
+        return self._read_schedule().round
+
+    @round.setter
+    def round(self, value: int) -> None:
+        self._rounds.schedule.round = value
+
+    def _read_schedule(self) -> Schedule:
+        """Returns the counters of the run, and notes that the loop follows them."""
+        if self._replica is not None:
+            self._replica.hand_count.steps_since_read = 0
+        return self._rounds.schedule
+
+    @property
     def in_sync(self) -> bool:
         """Whether all ranks hold the same model, as after `sync`; the same at all ranks."""
         shared = self._rounds.shared
@@ -357,6 +397,8 @@ class LocalSGD(HasRankState):
 
         Do not count such a step, and skip schedulers, checkpoints and collectives after it.
         """
+        if self._replica is not None:
+            self._replica.hand_count.reads_is_late = True
         return self._rounds.is_late()
 
     @property
@@ -379,7 +421,7 @@ class LocalSGD(HasRankState):
             machines ``link_is_lower_bound``, ``round_trip_s`` and ``packet_loss`` are the kernel's figures.
         """
         rounds = self._rounds
-        stats = collect_stats(rounds.schedule, rounds.shared, rounds.costs)
+        stats = collect_stats(self._read_schedule(), rounds.shared, rounds.costs)
         stats["lr_scale"] = 1.0
         if self._scale is not None and self._scale.optimizers:
             stats["lr_scale"] = max(self._scale.factor(optimizer) for optimizer in self._scale.optimizers)
@@ -414,17 +456,22 @@ class LocalSGD(HasRankState):
             return tuple(range(dist.get_world_size(self._state_group())))
         return self._replica.recovery.roster.nodes
 
-    def close(self) -> None:
-        """Ends ``scale_lr``. With ``members``, also leaves the run; the other nodes continue."""
+    def close(self, *, finished: bool | None = None) -> None:
+        """Ends ``scale_lr``. With ``members``, also leaves the run; the other nodes continue.
+
+        Args:
+            finished: Whether this node has trained to the end, as for `Members.close`. If a round has just
+                ended, it then stays until the others have that round too.
+        """
         self._scale = None
-        if self.members is not None:
-            self.members.close()
+        if self._replica is not None:
+            self._replica.close(finished=finished)
 
     def rejoin(self, state: Mapping[str, Any]) -> None:
         """Loads this node's snapshot; with ``members`` all nodes then resume from the newest model."""
         self.load_state_dict(state)
         if self._replica is not None:
-            self._replica.meet()
+            self._replica.finish_loading()
 
     def state_dict(self, *, timeout_s: float | None = None) -> dict[str, Any]:
         """Returns a snapshot of this rank: counters, start of the round, outer optimizer and residuals.
@@ -444,6 +491,7 @@ class LocalSGD(HasRankState):
         is_broken_off = emergencies.is_unfinished and self._replica is None
         if is_missing or is_broken_off:
             return snapshot.save(self._rounds, with_message=False)
+        self._rounds.wait_for_senders()
         if self._replica is not None:
             self._replica.wait()
         try:
@@ -457,7 +505,7 @@ class LocalSGD(HasRankState):
 
         Limits given to the constructor override those of the snapshot. The first step warns if the module
         does not hold this rank's weights, and the first message raises ValueError if ranks have loaded
-        different rounds.
+        different rounds. With ``members``, the first step gives all nodes the newest model of any.
 
         Raises:
             ValueError: With nothing changed, for other parameters, for residuals of another rank or world

@@ -73,6 +73,7 @@ class Message:
         buffers: Copies of the buffers that were sent; ``buffer_means`` receives their means.
         frozen_names: Frozen parameters that changed, identically at all ranks unless the message is refused.
         is_new: Whether this process has sent it; otherwise it comes from a snapshot.
+        ends_round: Whether this process has sent it as the last message of a round.
         nonfinite_error: The error text, if weights were not finite; there are then no means.
         is_refused: Whether the ranks' notes, which describe what they send, differed; no means then either.
         rows: Measurements of all ranks after step ``rows_step``, for automatic choices.
@@ -91,6 +92,7 @@ class Message:
     buffer_means: Vector | None = None
     frozen_names: Sequence[str] = ()
     is_new: bool = False
+    ends_round: bool = False
     nonfinite_error: str = ""
     is_refused: bool = False
     bytes_sent: int = 0

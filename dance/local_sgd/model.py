@@ -30,6 +30,7 @@ from dance.distributed.model_tensors import (
     get_real_values,
     is_frozen,
 )
+from dance.local_sgd.ignored import find_ignored
 from dance.local_sgd.loads import LoadWatcher
 from dance.local_sgd.probes import ProbeWatcher, read_probes, read_stamp
 from dance.local_sgd.vectors import (
@@ -101,6 +102,21 @@ class TrackedModel:
         self._watcher: LoadWatcher | None = None
         self.track(tensors.trained, tensors.frozen)
 
+    @classmethod
+    def from_parameters(cls, source: Parameters) -> TrackedModel:
+        """Tracks all tensors of ``source``, except those that DDP is told to ignore."""
+        tensors = ModelTensors.from_parameters("local_sgd", source)
+        ignored = find_ignored(
+            source if isinstance(source, torch.nn.Module) else tensors.trained | tensors.frozen
+        )
+        tensors = tensors.without(ignored)
+        if not tensors.trained:
+            raise ValueError(
+                f"local_sgd: DDP is told to ignore all trained parameters, such as {next(iter(ignored))!r}; "
+                "remove those that the ranks share from _ddp_params_and_buffers_to_ignore"
+            )
+        return cls(source, tensors)
+
     def __getstate__(self) -> dict[str, object]:
         """Leaves out the watchers, which a copy makes anew when it needs them."""
         return {**vars(self), "_watcher": None, "_probe_watcher": None}
@@ -130,6 +146,12 @@ class TrackedModel:
         self.track(trained, frozen)
         self._marks = {name: marks[name] for name in frozen if name in marks}
 
+    def ignored(self) -> Tensors:
+        """Returns the tensors that DDP is told to ignore, unless they are tracked already."""
+        tracked_ids = {id(param) for param in (self.trained | self.frozen).values()}
+        tensors = find_ignored(self._source)
+        return {name: tensor for name, tensor in tensors.items() if id(tensor) not in tracked_ids}
+
     def numel(self, name: str) -> int:
         """Returns the unsharded size of a trained parameter, as the ranks last agreed on it."""
         reals_per_element = 2 if self.trained[name].is_complex() else 1
@@ -152,7 +174,8 @@ class TrackedModel:
         """Returns the parameters, and all buffers as they are now."""
         source = self._source
         buffers = drop_tied(source.named_buffers()) if isinstance(source, torch.nn.Module) else {}
-        return ModelTensors(caller="local_sgd", trained=self.trained, frozen=self.frozen, buffers=buffers)
+        tensors = ModelTensors(caller="local_sgd", trained=self.trained, frozen=self.frozen, buffers=buffers)
+        return tensors.without(self.ignored())
 
     def averaged_buffers(self) -> Tensors:
         """Returns the buffers that are averaged if they change: the persistent floating-point ones."""
@@ -163,6 +186,9 @@ class TrackedModel:
                     continue
                 if buffer.is_floating_point() or buffer.is_complex():
                     buffers.append((f"{prefix}.{name}".lstrip("."), buffer))
+        if buffers:
+            ignored = self.ignored()
+            buffers = [(name, buffer) for name, buffer in buffers if name not in ignored]
         buffers += self._statistics.items()
         return {strip_wrappers(name): get_real_values(buffer) for name, buffer in drop_tied(buffers).items()}
 
@@ -199,6 +225,12 @@ class TrackedModel:
         self.record_agreement(frozen, self.averaged_buffers())
         self.watch()
 
+    def restore_buffers(self) -> None:
+        """Gives the averaged buffers the values on which the ranks last agreed."""
+        for name, buffer in self.averaged_buffers().items():
+            if name in self._buffers and self._buffers[name].shape == buffer.shape:
+                buffer.copy_(self._buffers[name])
+
     def survey(self, *, buffers: bool, may_lag: bool = False) -> Survey:
         """Inspects the model's parameters and, if ``buffers`` is set, its buffers.
 
@@ -232,8 +264,11 @@ class TrackedModel:
         if are_all_tracked and len(params) == len(tracked_params):
             return {name: params[name] for name in sorted(params)}
         tracked_names = {strip_wrappers(name): name for name in tracked_params}
+        ignored = self.ignored()
         named_params = []
         for name, param in params.items():
+            if name in ignored:
+                continue
             if name not in tracked_params:
                 name = tracked_names.get(strip_wrappers(name), name)
             named_params.append((name, param))

@@ -82,8 +82,9 @@ def flatten(rounds: Rounds) -> dict[str, Any]:
     """Returns the state of all parts. Raises TypeError unless they use the default process group."""
     shared = rounds.shared
     placement = shared.placement
-    # The caller's group is ``user_group`` if the ranks are divided into sites, and otherwise ``group``.
-    check_default_group(placement.user_group or placement.group, "local_sgd")
+    check_default_group(placement.user_group, "local_sgd")
+    if placement.sites is not None:
+        check_default_group(placement.group, "local_sgd")
     state: dict[str, object] = {
         "_message": save_message(rounds.pending),  # comes first: a message changes the start as it arrives
         "_model": shared.model,

@@ -32,7 +32,7 @@ class Placement:
         group: The ranks that average this rank's tensors.
         sites: The sites, if there are any.
         sharded: Whether each rank of a site holds a shard of the model.
-        user_group: With sites, the caller's group.
+        user_group: The caller's group, in which the script may run collectives of its own.
         all_on_gpus: Whether all ranks have said at the beginning that they encode on GPUs.
         raw_bytes: The bytes that the messages would have taken uncompressed.
         copied_nbytes: The part of ``bytes_sent`` that copied tensors from rank 0 at the beginning.
@@ -56,7 +56,6 @@ class Placement:
         if levels is None or not 1 < len(levels.sites) < levels.world:
             return
         self.sites = sites_in_group
-        self.user_group = self.group
         if self.sharded:
             self.group = levels.lanes[levels.index]  # the ranks that hold the same shard
         else:
@@ -72,7 +71,7 @@ class Placement:
 
     def snapshot_group(self) -> dist.ProcessGroup | None:
         """Returns the group whose ranks each have a part of the state."""
-        return self.group if self.sites is None else self.user_group
+        return self.user_group
 
     def num_senders(self) -> int:
         """Returns the number of sites, or else of ranks."""

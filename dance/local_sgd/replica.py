@@ -31,22 +31,23 @@ from dance.distributed.group import get_group_and_state
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import digest
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
-from dance.distributed.torch_internals import set_timeout
+from dance.distributed.settings_check import wait_for_ranks
+from dance.distributed.torch_internals import get_timeout, is_registered, set_timeout
 from dance.errors import NonFiniteError, PeerError
 from dance.local_sgd import snapshot
+from dance.local_sgd.hand_count import HandCount
 from dance.local_sgd.message import Message
 from dance.local_sgd.model import Tensors, TrackedModel
+from dance.local_sgd.receipts import Receipts
 from dance.local_sgd.rounds import Progress, Rounds
+from dance.local_sgd.script_calls import DeadlockError
 from dance.local_sgd.vectors import copy_tensors
 
 _LOG = logging.getLogger("dance.elastic")
-_FIRST_TIMEOUT_S = 60.0  # timeout of the first message; doubled after each failure with no node lost
 _FIRST_SILENCE_S = 30.0  # how long a node may be silent until the duration of a message is known
 _POLICY_NBYTES = 1 << 26  # bound on the state of a policy
 _MAX_RESETS = 3  # consecutive resets of non-finite weights after which a node leaves
 _MIN_TIMEOUT_S = 10.0
-_TIMEOUT_MESSAGES = 3.0  # the timeout adds the duration of this many messages to its minimum
-_TIMEOUT_DECAY = 0.9  # one fast message shortens the timeout to no less than this share
 _SILENCE_MESSAGES = 2.0  # a node may be silent for the duration of this many messages
 _STATE_NBYTES_PER_ELEMENT = 24  # in float32: the start, and up to five vectors of an outer optimizer
 _STATE_NBYTES_PER_TENSOR = 4096  # for its name and its shape
@@ -88,40 +89,91 @@ def enter(
 class LocalReplica:
     """Runs ``rounds`` with the nodes that are currently present; ``recovery`` is the result of `enter`."""
 
-    def __init__(self, rounds: Rounds, recovery: Recovery) -> None:
+    def __init__(self, rounds: Rounds, recovery: Recovery, *, wait_s: float) -> None:
         self.recovery = recovery
+        self.hand_count = HandCount()
         self._rounds = rounds
         self._schedule = rounds.schedule
         self._shared = rounds.shared
         self._model = rounds.shared.model
         self._placement = rounds.shared.placement
         self._world = len(recovery.roster.nodes)
-        self._timeout_s = _FIRST_TIMEOUT_S
-        self._applied_timeout: object = None  # the group and timeout that were last applied
+        self._wait_s = wait_s
+        self._receipts: Receipts | None = None  # of the latest round, until they are awaited
         self._missed_message: Message | None = None  # a delayed message that failed at this node
         self._has_loaded = False  # whether a snapshot was loaded since the last regrouping
+        self._has_outdated_weights = False  # whether the script has loaded an older model than the run's
+        self._has_trained = False
         self._num_resets = 0
         self._num_applied_at_reset = 0
         self._num_errors = 0  # errors since a message was last applied
+        rounds.after_round = self._record_round
 
     def step(self) -> bool:
         """Counts an inner step; returns whether a round has ended."""
-        round_before = self._schedule.round
-        has_regrouped = self._meet_if_due()
-        # If the step count decides what is sent, regrouping has already set it equally at all nodes.
-        is_counted = self._rounds.needs_equal_steps() and (has_regrouped or self._round_is_due())
-        if not is_counted:
+        schedule = self._schedule
+        round_before = schedule.round
+        steps_before = schedule.steps
+        position = self._get_position()
+        self._begin_call()
+        if self.hand_count.missed_steps > schedule.extra_steps:  # so many would lead far from the others
+            self._restore_weights()
+        # Regrouping may move this node ahead. A further step could then be one beyond the end of the run.
+        while self._get_position() == position and not self.hand_count.missed_steps:
             self._run_or_recover(self._rounds.step)
-        while self._round_is_due():
-            self._run_or_recover(self._rounds.average)
-        return self._schedule.round != round_before
+        self._finish_round()
+        if schedule.extra_steps and not self._rounds.is_late():
+            self._follow_hand_count(schedule.steps - steps_before)
+        return schedule.round != round_before
+
+    def _get_position(self) -> tuple[int, int, int, bool]:
+        """Returns a value that every step changes."""
+        schedule = self._schedule
+        return schedule.round, schedule.steps, schedule.extra_steps_taken, self._rounds.is_done()
+
+    def _follow_hand_count(self, run_steps: int) -> None:
+        """Records a step in which the run has advanced by ``run_steps``, and warns of a long pause."""
+        self.hand_count.record_step(run_steps, self._schedule.every)
+        if run_steps and self.hand_count.missed_steps > self._schedule.every:
+            _LOG.warning(
+                "node %d makes up %d steps while the others wait, because its loop counts them by hand; "
+                "loop on local.steps to skip them",
+                self.recovery.members.node,
+                self.hand_count.missed_steps,
+            )
 
     def sync(self) -> None:
-        """Ends the round, unless regrouping shows that the others have ended it."""
+        """Ends the round, unless regrouping shows that the others have, and waits until all have."""
+        self.finish_loading()
+        self._finish_round()  # this node may have joined at the very end of a round
         syncs_before = self._rounds.sync_count()
-        self._meet_if_due()
+        self._begin_call()
         while self._rounds.sync_count() == syncs_before:
             self._run_or_recover(self._rounds.sync)
+        self._run_or_recover(self._await_receipts)
+
+    def close(self, *, finished: bool | None) -> None:
+        """Leaves the run. After a round that has just ended, it first serves nodes that have missed it."""
+        is_orderly = not self._rounds.emergencies.is_emergency() if finished is None else finished
+        if is_orderly and self._rounds.is_idle() and is_registered(self.recovery.roster.group.message_group):
+            try:
+                self._run_or_recover(self._await_receipts)
+            except PeerError as error:
+                _LOG.warning("other nodes may lack the last round: %s", error)
+        self.recovery.members.close(finished=finished)
+
+    def _record_round(self) -> None:
+        """Tells the others that this node has applied the last message of a round."""
+        self.recovery.record_round()
+        self._receipts = Receipts(self.recovery.roster.group.message_group, self._schedule.steps)
+        self._placement.bytes_sent += self._receipts.bytes_sent
+
+    def _await_receipts(self) -> None:
+        """Waits until all nodes have applied the round that has just ended, and takes the latest step."""
+        receipts = self._receipts
+        self._receipts = None
+        if receipts is not None:
+            self._schedule.steps = receipts.wait()
 
     def size(self) -> int:
         """Returns the number of nodes that are present."""
@@ -135,37 +187,67 @@ class LocalReplica:
     def load(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot, whatever this node's rank was; the next step compares it with the others'."""
         self.wait()
-        self._has_loaded = True
-        if "ranks" not in state:  # a single snapshot, not a result of full_state_dict
-            rank, world = rank_and_world(self._placement.group)
-            state = {**unwrap_snapshot(state), "rank": rank, "world": world}
-        snapshot.load(self._rounds, state)
-        self._shared.has_unapplied = False
+        state = self._relabel(state)
+        is_new_process = not self._has_trained and not self._has_loaded
+        self._has_outdated_weights = is_new_process and snapshot.load_if_outdated(self._rounds, state)
+        if not self._has_outdated_weights:
+            snapshot.load(self._rounds, state)
+            self._has_loaded = True
+            self._shared.has_unapplied = False
 
-    def meet(self) -> None:
+    def _relabel(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Returns a snapshot as one of this node's present rank."""
+        if "ranks" in state:  # a result of full_state_dict
+            return state
+        rank, world = rank_and_world(self._placement.group)
+        return {**unwrap_snapshot(state), "rank": rank, "world": world}
+
+    def finish_loading(self) -> None:
+        """Gives this node the newest model after `load`. It regroups only if that needs the others."""
+        if self._has_outdated_weights:
+            self._has_outdated_weights = False
+            survey = self._model.survey(buffers=False)
+            self._restore_weights()
+            if survey.changed_digests:  # of frozen parameters, which only a peer can restore
+                self.recovery.members.joins = True
+                self._meet()
+        if self._has_loaded:
+            self._meet()
+
+    def _restore_weights(self) -> None:
+        """Puts the shared weights and buffers into the model."""
+        with self._model.inference_mode():
+            copy_tensors(self._model.weights(), self._shared.tensors)
+            self._model.restore_buffers()
+        self._model.loaded = {}
+
+    def _meet(self) -> None:
         """Applies the pending message, then regroups to compare the start with the other nodes'."""
         if self._run_or_recover(self._rounds.receive):
-            self._recover(None)
+            self.recovery.recover()
 
-    def _meet_if_due(self) -> bool:
-        """Regroups, and returns True, if a snapshot was loaded or the nodes have changed."""
-        is_due = self._has_loaded or self.recovery.changed()
-        if is_due:
-            self.meet()
-        return is_due
+    def _begin_call(self) -> None:
+        """Regroups if a snapshot was loaded or the nodes have changed, and completes an interrupted round."""
+        self._has_trained = True
+        self.finish_loading()
+        if self.recovery.changed():
+            self._meet()
+        self._finish_round()
 
-    def _round_is_due(self) -> bool:
-        """Returns whether all steps of a round without a delay are taken, but not yet averaged."""
-        return not self._schedule.delay and self._schedule.is_over()
+    def _finish_round(self) -> None:
+        """Averages if all steps of a round without a delay are taken."""
+        while not self._schedule.delay and self._schedule.is_over():
+            self._run_or_recover(self._rounds.average)
 
     def _run_or_recover(self, work: Callable[[], object]) -> bool:
         """Calls ``work`` and recovers if it fails. Returns False if recovery has regrouped the nodes."""
         pending = self._rounds.pending
         num_applied_before = self._shared.num_applied
         start_s = time.monotonic()
-        self._apply_timeout()
         try:
             work()
+        except DeadlockError:
+            raise
         except NonFiniteError as error:  # at all nodes, with nothing changed
             self._count_error(error, max_errors=2 * _MAX_RESETS)
             self._reset_weights()
@@ -189,36 +271,17 @@ class LocalReplica:
             if self._shared.num_applied > num_applied_before:
                 self._num_errors = 0
                 background_s = 0.0 if pending is None else pending.seconds
-                self._adapt_timeouts(max(time.monotonic() - start_s, background_s))
+                message_s = max(time.monotonic() - start_s, background_s)
+                self.recovery.members.allow(_SILENCE_MESSAGES * message_s)
             return True
-        self._recover(failure)
+        self.recovery.recover(failure)
         return False
-
-    def _adapt_timeouts(self, message_s: float) -> None:
-        """Fits the timeouts of messages and heartbeats to a message that took ``message_s``."""
-        timeout_s = _MIN_TIMEOUT_S + _TIMEOUT_MESSAGES * message_s
-        self._timeout_s = max(timeout_s, _TIMEOUT_DECAY * self._timeout_s)
-        self.recovery.members.allow(_SILENCE_MESSAGES * message_s)
 
     def _count_error(self, error: Exception, *, max_errors: int) -> None:
         """Raises ``error`` after more than ``max_errors`` without a successful message between them."""
         self._num_errors += 1
         if self._num_errors > max_errors:
             raise error
-
-    def _recover(self, error: Exception | None) -> None:
-        """Regroups the nodes, which calls `rebuild`; ``error`` is the failure that has led to it, if any."""
-        self.recovery.recover(error)
-        if self.recovery.failures:
-            self._timeout_s *= 2.0  # the link may be slow
-
-    def _apply_timeout(self) -> None:
-        """Sets the timeout of a message: gloo aborts a half-received one only when it times out."""
-        if self._applied_timeout != (self._placement.group, self._timeout_s):
-            group, state = get_group_and_state(self._placement.group)
-            state.wire.timeout_s = self._timeout_s
-            set_timeout(group, timedelta(seconds=self._timeout_s))
-            self._applied_timeout = self._placement.group, self._timeout_s
 
     def _reset_weights(self) -> None:
         """Resets this node's weights to the start if they are not finite; leaves the run if that recurs."""
@@ -234,7 +297,7 @@ class LocalReplica:
         self._num_resets += 1
         self._num_applied_at_reset = self._shared.num_applied
         if self._num_resets >= _MAX_RESETS:
-            members.close()
+            members.close(finished=False)
             raise NonFiniteError(
                 f"local_sgd: the weights of node {members.node} were not finite {_MAX_RESETS} times in a "
                 "row; the others continue without it. Its optimizer's state may be corrupt: restart it"
@@ -250,8 +313,10 @@ class LocalReplica:
 
     def rebuild(self, roster: Roster) -> None:
         """Sends the newest start to the nodes that lack it, and resumes all nodes from the same step."""
-        group = roster.group.process_group
+        group = roster.group.message_group
         self._placement.group = group
+        self._placement.user_group = roster.group.process_group
+        self._receipts = None
         source = _find_newest_node(roster)
         up_to_date_nodes = _find_nodes_like(source, roster)
         donors = {node: source for node in roster.nodes if node not in up_to_date_nodes}
@@ -261,13 +326,17 @@ class LocalReplica:
             self._catch_up(roster, up_to_date_nodes)
         self._rescale_residuals(len(roster.nodes))
         self._share_policy(roster, source)
-        if donors:  # no timeout may start while a model is still being transferred
-            group.barrier().wait()
+        if donors:  # no node may leave, and no timeout may start, while a model is being transferred
+            wait_for_ranks(group)
+        # Heartbeats find lost nodes. This bounds the wait for a deadlocked one, and grows for a slow link.
+        timeout_s = max(self._wait_s, _MIN_TIMEOUT_S) * 2**self.recovery.failures
+        if timeout_s < get_timeout(group).total_seconds():
+            set_timeout(group, timedelta(seconds=timeout_s))
 
     def _share_start(self, roster: Roster, source: int, donors: Mapping[int, int]) -> None:
         """Copies the state of ``source`` to the nodes that have a donor; the others revert a lost message."""
         shared = self._shared
-        group = roster.group.process_group
+        group = roster.group.message_group
         tensors = self._model.tensors()
         # At a donor, this puts None in place of the tensors that its receivers have already.
         untrained_tensors = lacking(group, roster.nodes, donors, tensors.frozen | tensors.buffers)
@@ -289,12 +358,14 @@ class LocalReplica:
         shared.resume_point = None  # the next message need not compare a loaded start among the nodes
 
     def _catch_up(self, roster: Roster, up_to_date_nodes: set[int]) -> None:
-        """Takes the counters of the most advanced node, unless this one may keep its own."""
-        if not self._rounds.needs_equal_steps() and self.recovery.members.node in up_to_date_nodes:
-            return
+        """Takes the counters of the most advanced node. Without a delay a node keeps its place in a round."""
         statuses = [_read_status(roster, node) for node in sorted(up_to_date_nodes)]
         latest_status = max(statuses, key=itemgetter("round", "since"))  # the round, and the steps within it
-        self._rounds.catch_up(latest_status)
+        if self._rounds.needs_equal_steps() or self.recovery.members.node not in up_to_date_nodes:
+            self._rounds.catch_up(latest_status)
+        else:
+            steps_before_round = latest_status["steps"] - latest_status["since"]
+            self._schedule.steps = steps_before_round + self._schedule.steps_in_round
 
     def _is_one_message_behind(self, source: int, roster: Roster) -> bool:
         """Returns whether ``source`` has applied the message that this node has sent last."""
@@ -308,7 +379,7 @@ class LocalReplica:
         if not hasattr(policy, "state_dict"):
             return
         donors = {node: source for node in roster.nodes if node != source}
-        state = transfer(roster.group.process_group, roster.nodes, donors, policy.state_dict, _POLICY_NBYTES)
+        state = transfer(roster.group.message_group, roster.nodes, donors, policy.state_dict, _POLICY_NBYTES)
         try:  # the source, too, drops the measurements that the former group did not agree on
             policy.load_state_dict(policy.state_dict() if state is None else state)
         except (KeyError, TypeError, ValueError) as error:
@@ -334,14 +405,12 @@ class LocalReplica:
         # These counters describe this node, so the donor's must not replace them.
         bytes_sent = placement.bytes_sent
         raw_bytes = placement.raw_bytes
-        steps = self._schedule.steps
         try:
-            self.load(state["local"])
+            snapshot.load(self._rounds, self._relabel(state["local"]))
         except (KeyError, TypeError, ValueError) as error:
             raise PeerError(f"a peer has sent no state of this run: {error}") from error
         placement.bytes_sent = bytes_sent
         placement.raw_bytes = raw_bytes
-        self._schedule.steps = steps
         # The weights are set below, so the first step need not compare them with the snapshot.
         self._rounds.checks.resume_check = None
         self._rounds.checks.has_stepped = True

@@ -15,6 +15,7 @@ to the shared weights (``shared.start``).
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TypedDict
 
@@ -50,6 +51,7 @@ class Rounds:
 
     Attributes:
         pending: The delayed message that is not applied yet.
+        after_round: Is called when the last message of a round was applied.
     """
 
     def __init__(self, schedule: Schedule, shared: SharedModel, checks: Checks) -> None:
@@ -59,8 +61,15 @@ class Rounds:
         self.swaps = SwapWatcher(shared.model)
         self.emergencies = EmergencyDetector()
         self.pending: Message | None = None
+        self.after_round: Callable[[], None] | None = None
         self._has_warned_of_buffers = False
         self.costs = Costs(first_step=schedule.steps)
+
+    def connect(self) -> None:
+        """Lets a subclass make the groups that it needs; all ranks call it."""
+
+    def wait_for_senders(self) -> None:
+        """Lets a subclass watch over the wait until all ranks have begun the pending message."""
 
     def step(self) -> bool:
         """Counts an inner step, and sends and applies what is due; returns whether the round has ended."""
@@ -163,6 +172,7 @@ class Rounds:
         message = self.pending
         if message is None:
             return
+        self.wait_for_senders()
         self.pending = None
         shared = self.shared
         with shared.model.inference_mode():
@@ -185,6 +195,8 @@ class Rounds:
             )
         if not message.is_refused and message.samples:  # an empty message has no samples
             self._remember_message(message)
+        if message.ends_round and not message.is_refused and self.after_round is not None:
+            self.after_round()
 
     def _remember_message(self, message: Message) -> None:
         """Adds ``message`` to those of the latest round, from which the statistics are computed."""
@@ -241,7 +253,8 @@ class Rounds:
 
     def progress(self) -> Progress:
         """Returns how far the run has come, as JSON."""
-        return {"round": self.schedule.round, "since": self.schedule.steps_in_round}
+        schedule = self.schedule
+        return {"round": schedule.round, "since": schedule.steps_in_round, "steps": schedule.steps}
 
     def resume(self, progress: Progress) -> None:
         """Continues from the `progress` in a snapshot."""
@@ -253,6 +266,7 @@ class Rounds:
         schedule = self.schedule
         schedule.round = progress["round"]
         schedule.steps_in_round = progress["since"]
+        schedule.steps = progress["steps"]
         if schedule.delay and schedule.is_over():
             schedule.end_round()
 

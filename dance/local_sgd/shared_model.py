@@ -204,7 +204,12 @@ class SharedModel:
         self._prepare_update(update, spans, is_delayed=delay > 0)
 
         message = Message(
-            spans, update, steps_left=delay, frozen_names=list(survey.changed_digests), is_new=True
+            spans,
+            update,
+            steps_left=delay,
+            frozen_names=list(survey.changed_digests),
+            is_new=True,
+            ends_round=buffers,
         )
         if count_elements(spans):  # the statistics estimate from these how far the ranks drift apart
             message.samples = (

@@ -48,7 +48,7 @@ def find_placement(
     Returns the placement of this rank, and whether the models form sites.
     """
     torch_group = process_group(group)
-    placement = Placement(model=model, group=torch_group)
+    placement = Placement(model=model, group=torch_group, user_group=torch_group)
     resolved_group, _ = get_group_and_state(torch_group)
     ranks = dist.get_process_group_ranks(resolved_group)
     gather = GroupGather(torch_group, model.device)

@@ -156,6 +156,23 @@ def load(rounds: Rounds, state_dict: Mapping[str, Any]) -> None:
     _prepare_resume_check(rounds, state.get("weights"))
 
 
+def load_if_outdated(rounds: Rounds, state_dict: Mapping[str, Any]) -> bool:
+    """Loads only the residuals, and returns True, if the snapshot holds no message that the start lacks."""
+    shared = rounds.shared
+    rank, world = rank_and_world(shared.placement.snapshot_group())
+    state = _select_rank(state_dict, rank, world)
+    num_messages = state.get("landed", state["round"]) + bool(state.get("message"))
+    if shared.num_applied == 0 or num_messages > shared.num_applied:
+        return False
+    state, _ = _match_parameters(state, shared.model)
+    _check_options(state, shared)
+    if shared.options.feedback is not None and state["feedback"] is not None:
+        shared.options.feedback.load_state_dict(_move_to_coding_device(state["feedback"]))
+    shared.placement.bytes_sent = int(state["bytes_sent"])
+    shared.placement.raw_bytes = int(state["raw_bytes"])
+    return True
+
+
 def _prepare_resume_check(rounds: Rounds, summary: _WeightsSummary | None) -> None:
     """Makes the next step compare the model with ``summary``; the program may load the model until then."""
     model = rounds.shared.model
@@ -275,7 +292,7 @@ def _match_parameters(state: _Snapshot, model: TrackedModel) -> tuple[_Snapshot,
     Raises:
         ValueError: If the snapshot is one of other parameters.
     """
-    params = model.trained | model.frozen
+    params = model.trained | model.frozen | model.ignored()  # a run of version 0.5 has averaged those too
     names_by_plain_name = {strip_wrappers(name): name for name in params}
     current_names = {}
     mismatches = []

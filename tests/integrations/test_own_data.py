@@ -66,9 +66,9 @@ def read_in_a_loop(rank: int, line: Row) -> None:
         batches = itertools.islice(accelerator.prepare(DataLoader(data, 2)), 4)
         return sorted(torch.cat([batch["labels"] for batch in batches]).tolist())
 
-    own = rows(8, 100 * rank)
+    rank_rows = rows(8, 100 * rank)
     for kind in (list, Augmented, Stream, SizedStream, ShuffledStream, EndlessStream):
-        assert read(kind(own)) == list_ids(own), kind
+        assert read(kind(rank_rows)) == list_ids(rank_rows), kind
     fingerprints._MAX_STREAM_SCAN_S = fingerprints._WARMUP_S = 100.0
     reordered = rows(8, 500)[:: 1 - 2 * rank]
     for kind in (list, Augmented, Stream):
@@ -84,16 +84,18 @@ def test_a_loop_divides_only_data_with_the_same_examples(line: Row) -> None:
 
 
 def train_on_equal_lengths(rank: int) -> None:
-    own = rows(8, 100 * rank)
+    rank_rows = rows(8, 100 * rank)
     models = []
     for kind in (list, SizedStream):
-        trainer = trainer_of(kind(own), GRADIENTS, kind(own), num_train_epochs=1, eval_strategy="epoch")
+        trainer = trainer_of(
+            kind(rank_rows), GRADIENTS, kind(rank_rows), num_train_epochs=1, eval_strategy="epoch"
+        )
         trainer.train()
         models.append(trainer.model)
     trainer, module = lit(max_epochs=1)
-    trainer.fit(module, DataLoader(own, 2), DataLoader(own, 2))
+    trainer.fit(module, DataLoader(rank_rows, 2), DataLoader(rank_rows, 2))
     for model in (*models, module.net):
-        assert sorted(model.seen[True]) == model.seen[False] == list_ids(own)
+        assert sorted(model.seen[True]) == model.seen[False] == list_ids(rank_rows)
 
 
 def test_trainers_use_all_of_different_data_of_equal_length() -> None:
@@ -102,20 +104,20 @@ def test_trainers_use_all_of_different_data_of_equal_length() -> None:
 
 def evaluate_streams(rank: int) -> None:
     shards = [rows(3), rows(9, 100)]
-    own = shards[min(rank, 1)]
+    rank_rows = shards[min(rank, 1)]
     all_ids = list_ids(itertools.chain(*shards))
     trainer = trainer_of(rows(6), max_steps=1)
     trainer.train()
-    assert sorted(trainer.predict(Stream(own)).label_ids) == all_ids
-    assert set(trainer.model.seen[False]) <= set(list_ids(own))
+    assert sorted(trainer.predict(Stream(rank_rows)).label_ids) == all_ids
+    assert set(trainer.model.seen[False]) <= set(list_ids(rank_rows))
 
     accelerator, model, _ = prepared(GRADIENTS)
-    loader = accelerator.prepare(DataLoader(Stream(own), 2))
+    loader = accelerator.prepare(DataLoader(Stream(rank_rows), 2))
     model.eval()
     ids = []
     for batch in loader:
         labels = batch.pop("labels")
-        assert set(labels.tolist()) <= set(list_ids(own))
+        assert set(labels.tolist()) <= set(list_ids(rank_rows))
         gathered = accelerator.gather_for_metrics(labels).tolist()
         assert accelerator.gather_for_metrics(labels.tolist()) == gathered
         ids += gathered

@@ -33,20 +33,20 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 def gathering(rank: int, how: str) -> list[Any]:
     from transformers import Trainer
 
-    found, own = [], torch.tensor([rank + 1.0])
+    found, rank_value = [], torch.tensor([rank + 1.0])
 
     class Gathering(Trainer):
         def compute_loss(self, *args, **options):
             if how == "all_reduce":
-                dist.all_reduce(total := own.clone())
+                dist.all_reduce(total := rank_value.clone())
                 found.append(total.item())
             else:
-                found.append(getattr(self.accelerator, how)(own).sum().item())
+                found.append(getattr(self.accelerator, how)(rank_value).sum().item())
             return super().compute_loss(*args, **options)
 
     if how == "lightning":
         trainer, module = lit(
-            step=lambda m: found.append(m.trainer.strategy.reduce(own.clone(), None, "sum").item()),
+            step=lambda m: found.append(m.trainer.strategy.reduce(rank_value.clone(), None, "sum").item()),
             max_steps=4,
         )
         trainer.fit(module, DataLoader(rows(16), 2))

@@ -365,8 +365,8 @@ def work(rank: int, world: int) -> dict[Any, Any]:
         os.environ.update(LOCAL_RANK=str(rank % 2), LOCAL_WORLD_SIZE="2", GROUP_RANK=str(rank // 2))
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
     found = {}
-    with tempfile.TemporaryDirectory() as own:
-        shared = [own]
+    with tempfile.TemporaryDirectory() as rank_folder:
+        shared = [rank_folder]
         dist.broadcast_object_list(shared)
         for number, (trainer, way, extras) in enumerate(CASES):
             if world != ranks_of(extras):
@@ -430,10 +430,10 @@ def test_nothing_crosses_the_link_between_rounds(case) -> None:
 def test_bytes_are_those_that_the_kernel_counts(case) -> None:
     for (whole, _), _ in ran(case):
         # The trainer itself sends a few kilobytes when it starts, evaluates and saves; DDP some in each step.
-        own = 40_000 if case[1] == "gradients" else 20_000
+        trainer_nbytes = 40_000 if case[1] == "gradients" else 20_000
         assert 0.95 * whole["counted"] <= whole["total"]
         if "sites" not in case[2]:  # whose traffic within a site is not counted
-            assert whole["total"] <= 1.05 * whole["counted"] + own
+            assert whole["total"] <= 1.05 * whole["counted"] + trainer_nbytes
 
 
 @pytest.mark.parametrize("trainer", TRAINERS)

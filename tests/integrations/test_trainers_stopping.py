@@ -102,12 +102,12 @@ def requeued(rank: int) -> Any:
     from lightning.pytorch.plugins.environments import SLURMEnvironment
 
     agreement.POLL_S = 0.02
-    (own := Path(f"bin{rank}")).mkdir()
-    (own / "scontrol").write_text('#!/bin/sh\necho "$@" >>requests')
-    (own / "scontrol").chmod(0o755)
+    (bin_folder := Path(f"bin{rank}")).mkdir()
+    (bin_folder / "scontrol").write_text('#!/bin/sh\necho "$@" >>requests')
+    (bin_folder / "scontrol").chmod(0o755)
     job = {"JOB_ID": 7, "JOB_NAME": "job", "NTASKS": 2, "NTASKS_PER_NODE": 2, "NODEID": 0}
     os.environ.update({f"SLURM_{k}": str(v) for k, v in (job | {"PROCID": rank, "LOCALID": rank}).items()})
-    os.environ["PATH"] = f"{own.resolve()}:{os.environ['PATH']}"
+    os.environ["PATH"] = f"{bin_folder.resolve()}:{os.environ['PATH']}"
     steps = []
 
     def step(module: Any) -> None:

@@ -134,17 +134,32 @@ def refuses_what_would_hang() -> None:
     with pytest.raises(ValueError, match="ranks differ in extra_steps"):
         make(extra_steps=dist.get_rank())
     model, local = make()
+    _, second_local = make()
     if dist.get_rank() == SLOW:
         get_store().wait(["refused 0", "refused 1"])
     take_step(model, local)
     if dist.get_rank() != SLOW:
         take_step(model, local)
-    work = dd.all_reduce(torch.ones(8), min_bytes=0, async_op=True)
+    second_local.step()
     if dist.get_rank() != SLOW:
         with pytest.raises(ValueError, match="used in an extra step"):
             local.step()
         get_store().set(f"refused {dist.get_rank()}", "")
-    work.wait()
+    local.sync()
+
+
+def collectives_of_the_script_keep_their_order() -> None:
+    """The slow rank calls them before its first message, and the others after it, in an extra step."""
+    model, local = make()
+    if dist.get_rank() != SLOW:
+        take_step(model, local)
+        take_step(model, local)
+        assert local.is_late
+    total = torch.ones(8)
+    dist.all_reduce(total)
+    dd.all_reduce(total, codec="bf16", min_bytes=0)
+    assert total.tolist() == [WORLD * WORLD] * 8
+    take_step(model, local)
     local.sync()
 
 
@@ -156,6 +171,7 @@ CASES: dict[str, Callable[[], None]] = {
     "unequal loops": loops_that_count_extra_steps_still_end_with_one_model,
     "resume": resumes_with_a_message_in_flight,
     "changes": survives_a_new_layer_and_nan,
+    "collectives": collectives_of_the_script_keep_their_order,
     "refusals": refuses_what_would_hang,
 }
 
