@@ -43,7 +43,13 @@ class Run:
         context = multiprocessing.get_context("forkserver")
         assert isinstance(context, ForkServerContext)
         context.set_forkserver_preload(
-            ["torch._dynamo", "dance.elastic", "dance.gossip", "dance.gan.runner.engine"]
+            [
+                "torch._dynamo",
+                "dance.elastic",
+                "dance.gossip",
+                "dance.gan.runner.engine",
+                "benchmarks.faults.scripts",
+            ]
         )
         self._context, self._train, self._bed, self._options = context, train, bed, options
         self.nodes = tuple(range(num_nodes))
@@ -51,9 +57,14 @@ class Run:
         self.rounds: dict[int, list[Round]] = {node: [] for node in self.nodes}
         self.errors: dict[int, str] = {}
         self._pipes: dict[int, Connection] = {}
-        self.store = self._begin(_serve, num_nodes, bed.address(num_nodes), bed.port)
+        self.start_store()
         for node in self.nodes:
             self.start(node)
+
+    def start_store(self) -> None:
+        """Starts an empty store, for the first time or again."""
+        host = len(self.nodes)
+        self.store = self._begin(_serve, host, self._bed.address(host), self._bed.port)
 
     def start(self, node: int, **options: Any) -> None:
         """Starts a node, for the first time or again. ``options`` differ from those of the others."""

@@ -24,14 +24,15 @@ from dance.distributed.torch_internals import (
     PrefixStore,
     Store,
     can_overlap_handshakes,
-    connect_overlapped,
+    connect_lazy_backend,
+    make_lazy_backend,
 )
 
 _KEY = "addresses"
 _MIN_POLL_S = 0.005
 _MAX_POLL_S = 0.1
 _HANDSHAKES_FACTOR = 3.0  # extends the time to connect, once all ranks have come
-_MAX_SERIAL_RANKS = 4  # their handshakes take no longer than agreeing to overlap them
+_MAX_SERIAL_RANKS = 4  # so few handshakes gain nothing from overlapping
 _MAX_VALUE_NBYTES = 1 << 20
 
 
@@ -51,9 +52,7 @@ def connect_backends(
     Threads that still wait in gloo then end by themselves; they use neither ``store`` nor torch's state.
     ``timeout`` is that of operations; gloo's sends and receives ignore a later change of it.
     """
-    mirror = _Mirror()
-    # The tunnel of a star answers handshakes on this machine.
-    mirror.set(f"overlaps/{rank}", str(can_overlap_handshakes() and not NETWORK.is_star))
+    mirror = _Mirror(count)
     futures = [_start_backend(mirror, str(index), rank, world, timeout) for index in range(count)]
     start_s = time.monotonic()
     try:
@@ -82,32 +81,38 @@ def _start_backend(
 
     def connect() -> None:
         try:
-            create = connect_overlapped if _agree_on_overlap(mirror, world) else dist.ProcessGroupGloo
-            gloo = create(PrefixStore(prefix, mirror), rank, world, timeout)
+            future.set_result(_connect_backend(mirror, prefix, rank, world, timeout))
         except Exception as error:
             future.set_exception(error)
-        else:
-            future.set_result(GlooBackend(gloo=gloo, store=mirror, prefix=prefix))
 
     context = contextvars.copy_context()  # for the hook of `dance join`
     threading.Thread(target=context.run, args=[connect], name="dance-connect", daemon=True).start()
     return future
 
 
-def _agree_on_overlap(mirror: Store, world: int) -> bool:
-    if world <= _MAX_SERIAL_RANKS:
-        return False
-    return all(mirror.get(f"overlaps/{peer}") == b"True" for peer in range(world))
+def _connect_backend(mirror: Store, prefix: str, rank: int, world: int, timeout: timedelta) -> GlooBackend:
+    # The tunnel of a star answers handshakes on this machine.
+    is_lazy = world > _MAX_SERIAL_RANKS and can_overlap_handshakes() and not NETWORK.is_star
+    mirror.set(f"{prefix}/is_lazy/{rank}", str(is_lazy))
+    if is_lazy:
+        lazy_prefix = f"{prefix}/lazy"
+        gloo = make_lazy_backend(PrefixStore(lazy_prefix, mirror), rank, world, timeout)
+        if all(mirror.get(f"{prefix}/is_lazy/{peer}") == b"True" for peer in range(world)):
+            connect_lazy_backend(gloo)
+            return GlooBackend(gloo=gloo, store=mirror, prefix=lazy_prefix)
+    gloo = dist.ProcessGroupGloo(PrefixStore(prefix, mirror), rank, world, timeout)
+    return GlooBackend(gloo=gloo, store=mirror, prefix=prefix)
 
 
 class _Mirror(Store):
     """A store in this process, which `synchronize` merges with those of the other ranks."""
 
-    def __init__(self) -> None:
+    def __init__(self, num_threads: int) -> None:
         super().__init__()
+        self._num_threads = num_threads
+        self._readers: dict[threading.Thread, Sequence[str]] = {}  # with the keys that they last asked for
         self._changed = threading.Condition()
         self._values: dict[str, bytes] = {}
-        self._awaited_keys: list[str] = []
         self._unsent_lines = ""
         self._read_nbytes = 0
         self._is_closed = False
@@ -117,9 +122,11 @@ class _Mirror(Store):
         with self._changed:
             lines = self._unsent_lines
             self._unsent_lines = ""
+            # An earlier read would hold back the addresses of the other threads.
+            should_read = len(self._readers) >= self._num_threads and self.is_awaited()
         if lines:
             store.append(_KEY, lines)
-        if not self.is_awaited():
+        if not should_read:
             return
         log = read_appended(store, _KEY)
         with self._changed:
@@ -129,7 +136,8 @@ class _Mirror(Store):
 
     def is_awaited(self) -> bool:
         """Returns whether a thread waits for the value of another rank."""
-        return not self.check(self._awaited_keys)
+        with self._changed:
+            return not all(map(self.check, self._readers.values()))
 
     def close(self) -> None:
         """Makes all waits for missing keys fail."""
@@ -146,7 +154,7 @@ class _Mirror(Store):
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
         with self._changed:
-            self._awaited_keys += keys
+            self._readers[threading.current_thread()] = keys
             self._changed.wait_for(lambda: self._is_closed or self.check(keys))
         if not self.check(keys):
             raise RuntimeError("a peer has not published its address")

@@ -12,6 +12,7 @@ A group `is_registered` until it is destroyed.
 from __future__ import annotations
 
 import weakref
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -42,15 +43,22 @@ def watch_connections(group: dist.ProcessGroup | None) -> None:
     group = group or dist.group.WORLD
     if not isinstance(group, dist.ProcessGroup) or group in _SEEN:
         return
-    if group.size() > 1 and not NETWORK.is_star and is_registered(group) and remote_connections():
+    has_peers = group.size() > 1 and not NETWORK.is_star and is_registered(group)
+    if has_peers and (connections := remote_connections()):
         with_nccl = "nccl" in dist.get_backend_config(group)
         search = partial(_add_connections, listeners=gloo_listeners(group), with_nccl=with_nccl)
         monitor = Monitor(search)  # it repeats the search every few seconds
-        search(monitor)
+        search(monitor, connections)
         monitor.start()
         weakref.finalize(group, monitor.close)
         _WATCHED[group] = _Watched(monitor, frozenset(dist.get_process_group_ranks(group)))
     _SEEN.add(group)
+
+
+def unwatch_connections(group: dist.ProcessGroup) -> None:
+    """Ends the measurements of a group that has ended; it may be long until that is collected."""
+    if group in _WATCHED:
+        _WATCHED[group].monitor.close()
 
 
 def estimate_path(group: dist.ProcessGroup | None) -> PathEstimate | None:
@@ -101,9 +109,11 @@ def link_stats(group: dist.ProcessGroup | None) -> dict[str, float | None]:
     }
 
 
-def _add_connections(monitor: Monitor, *, listeners: set[Address], with_nccl: bool) -> None:
+def _add_connections(
+    monitor: Monitor, connections: Sequence[Connection] = (), *, listeners: set[Address], with_nccl: bool
+) -> None:
     """Gives ``monitor`` the connections at gloo's ``listeners``, and those that may be NCCL's."""
-    connections = remote_connections()
+    connections = connections or remote_connections()
     monitor.add(conn for conn in connections if conn.local in listeners or conn.peer in listeners)
     if with_nccl:
         monitor.add(filter(_may_be_distant_rank, connections), read_only=True)

@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from dance.distributed import torch_internals
 from dance.distributed.backends import connect_backends
-from dance.distributed.connections import watch_connections
+from dance.distributed.connections import unwatch_connections, watch_connections
 from dance.distributed.torch_internals import GlooBackend, PrefixStore, Store
 from dance.distributed.tracebacks import mark_tracebacks
 
@@ -104,6 +104,8 @@ def interrupt(group: Any) -> None:
     operations whose message is partly sent or received continue, until their own timeout
     (`dance.distributed.threads`).
     """
+    if _ENDED_AT_S.get(group, math.inf) < math.inf:
+        return
     for peer in range(group.size()):
         if peer == group.rank():
             continue
@@ -119,6 +121,7 @@ def interrupt(group: Any) -> None:
 def destroy(group: dist.ProcessGroup) -> None:
     """Ends ``group`` and frees its connections; with the default group all others of the process end, too."""
     interrupt(group)
+    unwatch_connections(group)
     if torch_internals.is_registered(group):  # else the user has destroyed it
         dist.destroy_process_group(group)
     torch_internals.defer_destructor(group)

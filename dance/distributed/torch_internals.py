@@ -190,23 +190,27 @@ def create_with_backend(backend: GlooBackend, create: Callable[[], dist.ProcessG
 
 
 def can_overlap_handshakes() -> bool:
-    """Returns whether `connect_overlapped` works: with a torch that it was tested with, on one interface."""
+    """Returns whether `make_lazy_backend` works: with a torch that it was tested with, on one interface."""
     interface = os.environ.get("GLOO_SOCKET_IFNAME", "")
     return torch.__version__ >= "2.13" and bool(interface) and "," not in interface
 
 
-def connect_overlapped(store: Store, rank: int, world: int, timeout: timedelta) -> dist.ProcessGroupGloo:
-    """Like the constructor of a gloo backend, but it calls all peers at once. All ranks must use it."""
+def make_lazy_backend(store: Store, rank: int, world: int, timeout: timedelta) -> dist.ProcessGroupGloo:
+    """Returns a gloo backend that has only published its address. It suits only peers of the same kind."""
     gloo: Any = dist.ProcessGroupGloo
     options = gloo._Options()
     options._timeout = timeout
     options._devices = [gloo.create_device(interface=os.environ["GLOO_SOCKET_IFNAME"], lazy_init=True)]
-    backend = gloo(store, rank, world, options)
-    greetings = torch.zeros(world, dtype=torch.uint8, device="cpu")
+    return cast(dist.ProcessGroupGloo, gloo(store, rank, world, options))
+
+
+def connect_lazy_backend(gloo: dist.ProcessGroupGloo) -> None:
+    """Connects to all peers at once."""
+    backend: Any = gloo
+    greetings = torch.zeros(backend.size(), dtype=torch.uint8, device="cpu")
     # A lazy backend calls a peer at its first use. This uses all of them, and waits for none.
     backend.recv_anysource([greetings], _NEVER_SENT_TAG)
     backend.alltoall_base(torch.empty_like(greetings), greetings, [], []).wait()
-    return cast(dist.ProcessGroupGloo, backend)
 
 
 @contextmanager

@@ -99,7 +99,7 @@ def _count_reads_of_last_rank(rank: int, folder: Path) -> int:
             return getattr(store, name)
 
     if rank == 0:
-        while store.get("addresses").count(b"\n") < 3 * 4:  # of each peer, a flag and three addresses
+        while store.get("addresses").count(b"\n") < 3 * 6:  # of each peer, three flags and addresses
             time.sleep(0.05)
     counting_store: Any = CountingStore()
     connected = backends.connect_backends(counting_store, 3, rank, 4, connect_s=HANGS_S, timeout=_FOREVER)

@@ -1,0 +1,186 @@
+"""`Injector`: takes a run through a sequence of faults, from its first step to its last."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from signal import SIGCONT, SIGSTOP
+from typing import Literal, get_args
+
+from benchmarks.faults.observed import ObservedRun
+from benchmarks.faults.scripts import EPOCH_STEPS, Method, Script
+from benchmarks.testbed.namespaces import Testbed
+
+FaultKind = Literal[
+    "kill",
+    "double kill",
+    "kill while joining",
+    "late return",
+    "pause",
+    "cut",
+    "lost store",
+    "restart of all",
+    "restart, oldest first",
+    "restart with the store",
+]
+Moment = Literal["first step", "between", "last step"]
+
+_LAST_KINDS: tuple[FaultKind, ...] = ("late return", "double kill", "pause", "cut", "restart of all")
+_FINAL_EPOCHS = 3  # so that all nodes learn of the end before it
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fault:
+    kind: FaultKind
+    moment: Moment
+    victim: int
+    seed: int  # of its delays, and of the order of restarts
+
+
+def draw_faults(seed: int, method: Method, num_nodes: int, count: int) -> list[Fault]:
+    """Returns the ``count`` faults of a run, at least two."""
+    rng = random.Random(seed)
+    faults = []
+    for index in range(count):
+        moment: Moment = "first step" if index == 0 else "last step" if index == count - 1 else "between"
+        kind = rng.choice(_LAST_KINDS if moment == "last step" else get_args(FaultKind))
+        # Model parallel sites cannot go on without the generator, which node 0 has.
+        needs_survivors = kind not in ("kill", "pause", "cut")
+        victim = rng.randrange(int(method == "model-parallel" and needs_survivors), num_nodes)
+        faults.append(Fault(kind=kind, moment=moment, victim=victim, seed=rng.getrandbits(32)))
+    return faults
+
+
+class Injector:
+    """Injects faults, and waits until all nodes train again or have ended. Raises RunError if they do not."""
+
+    def __init__(self, run: ObservedRun, script: Script, bed: Testbed) -> None:
+        self.restarts_s: list[float] = []
+        self._run = run
+        self._script = script
+        self._bed = bed
+        self._rng = random.Random()
+        self._leader = 0 if script.method == "model-parallel" else None
+        self._away_nodes: set[int] = set()  # those that the others have finished without
+
+    def inject(self, fault: Fault) -> None:
+        """For a fault at the first step, the run must have started with the victim's halt file."""
+        run = self._run
+        self._rng.seed(fault.seed)
+        start_s = time.monotonic()
+        self._await_moment(fault)
+        with (self._script.folder / "faults.log").open("a") as log:
+            print(f"{time.monotonic():.2f} {fault}", file=log)
+        self._apply(fault)
+        if fault.moment != "last step":
+            run.await_epoch(run.nodes)
+            return
+        run.await_reports(set(run.nodes) - self._away_nodes, "finished")
+        run.await_reports(self._away_nodes, "told", "finished", after_s=start_s)
+        run.kill(fault.victim)
+        late_s = time.monotonic()
+        run.start(fault.victim)
+        run.await_reports([fault.victim], "told", after_s=late_s)
+
+    def _await_moment(self, fault: Fault) -> None:
+        run = self._run
+        if fault.moment == "between":
+            self._sleep_up_to(EPOCH_STEPS * self._script.step_s)
+            return
+        epoch = 0
+        if fault.moment == "last step":
+            epoch = max(report.epoch for report in run.list_reports("saved")) + _FINAL_EPOCHS - 1
+            self._script.get_end_file(epoch + 1).touch()
+            self._script.get_halt_file(fault.victim, epoch, EPOCH_STEPS - 1).touch()
+        run.await_reports([fault.victim], "halted", counts=lambda report: report.epoch == epoch)
+        run.sleep(0.2)  # it freezes after its report
+
+    def _apply(self, fault: Fault) -> None:
+        run = self._run
+        victim = fault.victim
+        others = [node for node in run.nodes if node != victim]
+        self._rng.shuffle(others)
+        match fault.kind:
+            case "kill" if victim == self._leader:
+                killed_s = time.monotonic()
+                run.kill(victim)
+                run.await_reports(others, "failed", after_s=killed_s)
+                self._restart([*others, victim])
+            case "kill" | "kill while joining":
+                for _ in range(1 if fault.kind == "kill" else 2):
+                    run.kill(victim)
+                    self._sleep_up_to(1.0)
+                    run.start(victim)
+                    self._sleep_up_to(1.5)
+            case "late return":
+                self._kill_for_long(fault, [victim])
+            case "double kill":
+                self._kill_for_long(fault, [victim, next(node for node in others if node != self._leader)])
+            case "pause":
+                run.signal(SIGSTOP, victim)
+                self._await_outage(fault)
+                run.signal(SIGCONT, victim)
+            case "cut":
+                self._bed.plug(victim, False)
+                run.signal(SIGCONT, victim)
+                self._await_outage(fault)
+                self._bed.plug(victim, True)
+            case "lost store":
+                self._kill_store()
+                run.signal(SIGCONT, victim)
+                self._sleep_up_to(2.0 * self._script.timeout_s)
+                run.start_store()
+            case "restart of all":
+                self._restart(self._rng.sample(run.nodes, len(run.nodes)))
+            case "restart, oldest first" | "restart with the store":
+                run.kill(victim)
+                run.await_epoch(others)
+                run.kill(*others)
+                if fault.kind == "restart with the store":
+                    self._kill_store()
+                    run.start_store()
+                self._restart([victim, *others])
+
+    def _kill_for_long(self, fault: Fault, victims: Sequence[int]) -> None:
+        for victim in victims:
+            self._run.kill(victim)
+            self._sleep_up_to(0.6)  # the next dies while the others regroup
+        self._await_survivors(fault, victims)
+        for victim in victims:
+            self._run.start(victim)
+
+    def _await_outage(self, fault: Fault) -> None:
+        """Waits for about the heartbeat timeout, or until the others have gone on."""
+        if fault.victim == self._leader:
+            self._sleep_up_to(3.0 * self._script.timeout_s)
+        elif fault.moment != "last step" and self._rng.random() < 0.3:
+            self._run.sleep(self._rng.uniform(0.7, 1.5) * self._script.timeout_s)
+        else:
+            self._await_survivors(fault, [fault.victim])
+
+    def _await_survivors(self, fault: Fault, victims: Sequence[int]) -> None:
+        survivors = set(self._run.nodes) - set(victims)
+        if fault.moment == "last step":
+            self._run.await_reports(survivors, "finished")
+            self._away_nodes = set(victims)
+        else:
+            self._run.await_epoch(survivors)
+
+    def _restart(self, order: Sequence[int]) -> None:
+        """Kills all nodes, and starts them one by one. The first has time to begin alone."""
+        self._run.kill(*order)
+        self.restarts_s.append(time.monotonic())
+        self._run.start(order[0])
+        self._sleep_up_to(2.5 * self._script.timeout_s)
+        for node in order[1:]:
+            self._sleep_up_to(0.5)
+            self._run.start(node)
+
+    def _kill_store(self) -> None:
+        self._run.store.kill()
+        self._run.store.join()
+
+    def _sleep_up_to(self, seconds: float) -> None:
+        self._run.sleep(self._rng.uniform(0.0, seconds))
