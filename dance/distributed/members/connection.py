@@ -18,6 +18,10 @@ _OPEN = "open"  # a key that is missing in a restarted store
 _T = TypeVar("_T")
 
 
+class StoreEndedError(RuntimeError):
+    """The store's machine answers, but the store has ended. Silence or a missing route does not show that."""
+
+
 class Meeting:
     """The part of ``store`` that belongs to its members, and any number of connections to it.
 
@@ -27,6 +31,7 @@ class Meeting:
 
     def __init__(self, store: Store, timeout_s: float) -> None:
         self._timeout_s = timeout_s
+        self._has_connected = False
         self.is_gone = False
         """Whether the store was restarted, and has lost its keys."""
         # Whether `reopen` can find the other members after a restart of the store.
@@ -47,9 +52,10 @@ class Meeting:
         with without_store_logging():
             store = PrefixStore(self._prefix, self._open_client(again))
             keep_alive()  # turns on TCP keepalive, since firewalls drop idle connections
-            if again and not store.check([_OPEN]):
+            if (again or not self._has_connected) and not store.check([_OPEN]):
                 self.is_gone = True
-                raise RuntimeError("it was started again")
+                raise StoreEndedError("it was started again")
+        self._has_connected = True  # from now on a restart of the store breaks a connection
         return store
 
     def reopen(self) -> Meeting:
@@ -60,8 +66,8 @@ class Meeting:
         root = self.root
         if not isinstance(root, TCPStore):
             return root
-        if again and not listens(root.host, root.port, self._timeout_s):
-            raise RuntimeError("it cannot be reached")
+        if again:
+            _probe(root.host, root.port, self._timeout_s)
         timeout = timedelta(seconds=self._timeout_s)
         return TCPStore(root.host, root.port, is_master=False, wait_for_workers=False, timeout=timeout)
 
@@ -116,6 +122,17 @@ class Notes:
 
 def listens(host: str, port: int, timeout_s: float) -> bool:
     """Returns whether a connection to that port is accepted."""
-    with suppress(OSError), socket.create_connection((host, port), timeout_s):
+    with suppress(RuntimeError):
+        _probe(host, port, timeout_s)
         return True
     return False
+
+
+def _probe(host: str, port: int, timeout_s: float) -> None:
+    """Raises RuntimeError unless a connection to that port is accepted."""
+    try:
+        with socket.create_connection((host, port), timeout_s):
+            return
+    except OSError as error:
+        error_type = StoreEndedError if isinstance(error, ConnectionRefusedError) else RuntimeError
+        raise error_type("it cannot be reached") from error

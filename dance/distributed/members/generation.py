@@ -25,6 +25,7 @@ class Generation:
         expected: Only in the placeholder at a restarted store, which has no ``starts``: the nodes of the
             generation that it stands for.
         is_certain: False for a placeholder after which the lost store may have decided another generation.
+        has_moved: Whether the run has lost a store, and with it the records of its nodes.
     """
 
     number: int = 0
@@ -36,6 +37,7 @@ class Generation:
     start_number: int = 0
     expected: tuple[int, ...] = ()
     is_certain: bool = True
+    has_moved: bool = False
 
     @property
     def nodes(self) -> tuple[int, ...]:
@@ -62,6 +64,7 @@ def parse(text: bytes) -> Generation:
         start_number=int(values["start_number"]),
         expected=tuple(map(int, values["expected"])),
         is_certain=bool(values["is_certain"]),
+        has_moved=bool(values["has_moved"]),
     )
 
 

@@ -27,7 +27,7 @@ from functools import partial
 import dance
 from dance.distributed.members import generation
 from dance.distributed.members.arrivals import Arrivals, find_local_address
-from dance.distributed.members.connection import Meeting
+from dance.distributed.members.connection import Meeting, StoreEndedError
 from dance.distributed.members.generation import Generation
 from dance.distributed.members.records import History, Ready, parse_history, parse_ready
 from dance.distributed.settings_check import make_version_error
@@ -46,6 +46,7 @@ _LONG_CUT_OFF = 12.0  # replaces _CUT_OFF while packets still arrive from other 
 _DOUBT_S = 0.4
 _HURRIED_S = 0.02
 _PROOF_OF_LIFE = 2
+_REGISTRATION_TRIES = 3  # to find all new processes at once, before asking for each
 
 
 @dataclass
@@ -111,11 +112,13 @@ class Heartbeats:
         self._count = 0
         self._closed = False
         self._wake = threading.Event()
+        self._has_left = threading.Event()
         self._read_s = time.monotonic()
-        self._silent_s = 0.0  # time since the store last answered
+        self._silent_s = 0.0  # for how long the store has owed an answer
+        self._is_answered = True  # the latest heartbeat
+        self._contact_s = time.monotonic()  # see `is_in_contact`
         self._hurried_s = 0.0  # until when heartbeats are frequent
         self.start_s = time.monotonic()
-        self.saw_store_end = False  # whether the store failed so soon after a read that nothing was missed
         self.patience_s = 0.0  # how long others let this process be silent
         self.slow_s = 0.0  # see `Process`
         self._arrivals = Arrivals(meeting.root)  # tells when other machines last sent anything here
@@ -127,6 +130,7 @@ class Heartbeats:
         self.generation = Generation()
         self.requested_generation = 0  # the latest generation that a member has requested
         self.reason = ""  # of that request
+        self.number = 0  # until it has registered
         store = meeting.connect()
         # Create the shared keys unless they exist, because reading a missing key would block.
         generation.initialize(store)
@@ -197,6 +201,13 @@ class Heartbeats:
             return None  # on a slow link its answers wait behind messages
         return f"{self._meeting} has not answered for {silent_s:.1f} s"
 
+    def is_in_contact(self) -> bool:
+        """Returns whether this process has kept reading the store, or finding it ended, without a long gap.
+
+        The others then cannot have gone on without it unseen.
+        """
+        return time.monotonic() - self._contact_s < self._timeout_s
+
     def hurry(self) -> None:
         """Sends and reads heartbeats now instead of after the interval."""
         self._wake.set()
@@ -204,7 +215,7 @@ class Heartbeats:
     def close(self) -> None:
         self._closed = True
         self._wake.set()
-        self._heartbeat_thread.join(self._timeout_s)  # bounded: it may wait for a store whose host is gone
+        self._has_left.wait(self._timeout_s)  # bounded, since the store's host may be gone
 
     def _start_thread(self, run: Callable[[], None]) -> threading.Thread:
         thread = threading.Thread(target=run, name="dance-members", daemon=True)
@@ -222,36 +233,49 @@ class Heartbeats:
             self._wake.clear()
             if self._closed:
                 break
+            start_s = time.monotonic()
+            self._is_answered = False
             try:
                 with without_store_logging():
                     # With `again`, a closed port fails at once, and so does a store that was restarted.
                     store = store or self._meeting.connect(again=True)
+                    if self._closed:
+                        break
                     self._send_heartbeat(store)
                     if threading.current_thread() is not self._heartbeat_thread:
                         return
-                    history = self.history
-                    if history != self._stored_history:
-                        store.set(f"history/{self.number}", history.to_text())
                     request_sent_s = time.monotonic()
                     self._read(store)
-                self._stored_history = history  # the answer shows that it has arrived
-                answer_s = time.monotonic() - request_sent_s
-            except RuntimeError:
+            except RuntimeError as error:
+                if isinstance(error, StoreEndedError) and self.is_in_contact():
+                    self._contact_s = start_s
                 if threading.current_thread() is not self._heartbeat_thread:
                     return
                 if store is not None:  # it may only have been reset
                     self.hurry()
-                if time.monotonic() - self._read_s < self._timeout_s / 2.0 and store is None:
-                    self.saw_store_end = True  # a new connection was refused
                 store = None
                 continue
+            answer_s = time.monotonic() - request_sent_s
+            self._is_answered = True
+            self._contact_s = start_s
             self._on_change()
-        with suppress(RuntimeError), without_store_logging():
-            store = store or self._meeting.connect(again=True)
-            store.set(f"history/{self.number}", self.history.to_text())
-            store.set(f"sign/{self.number}", "left")
+        self._leave(store)
+
+    @without_store_logging()
+    def _leave(self, store: Store | None) -> None:
+        """Writes the final history and heartbeat, on a new connection if ``store`` was reset."""
+        for connection in (store, None):
+            with suppress(RuntimeError):
+                connection = connection or self._meeting.connect(again=True)
+                connection.set(f"history/{self.number}", self.history.to_text())
+                connection.set(f"sign/{self.number}", "left")
+                connection.check(["starts"])  # writes have no answer that would show their arrival
+                break
+        self._has_left.set()
 
     def _send_heartbeat(self, store: Store) -> None:
+        if self.history != self._stored_history:
+            store.set(f"history/{self.number}", self.history.to_text())
         self._count += 1
         words = [str(self._count), f"{self.patience_s:.1f}", f"{self.slow_s:.1f}"]
         words += [f"{number}:{silent_s:.1f}" for number, silent_s in self._data_silences_s.items()]
@@ -265,10 +289,10 @@ class Heartbeats:
         """
         min_retry_s = self._timeout_s / _CONNECTS_PER_TIMEOUT
         reconnect_after_s = min_retry_s
-        while not self._closed:
-            time.sleep(self._interval_s)
+        while not self._has_left.wait(self._interval_s) and not self._closed:
             # Counted, not measured: time in which this process was suspended must not count.
-            self._silent_s += self._interval_s
+            if not self._is_answered:
+                self._silent_s += self._interval_s
             if self._silent_s > _SPARE_AFTER * self._interval_s:
                 self._send_on_spare()
             if self._silent_s <= self._interval_s:
@@ -294,24 +318,27 @@ class Heartbeats:
         Silence counts only while this process reads: after it was suspended or disconnected for a while, it
         must not conclude that all others were silent.
         """
-        while True:
+        for is_repeat in (False, True):  # no more often, or it would repeat for each node of a start
             processes = dict(self.processes)
             request_sent_s = time.monotonic()
             keys = ["starts", generation.KEY, "called"]
             for number in processes:
                 keys += [f"sign/{number}", f"ready/{number}"]
+            if self.number:  # a write on an abandoned connection may have arrived after a newer one
+                keys.append(f"history/{self.number}")
             # A single request, because each round trip takes long on a slow link.
             values = dict(zip(keys, store.multi_get(keys), strict=True))
-            if not self._add_started(store, int(values["starts"])):
+            if is_repeat or not self._add_started(store, int(values["starts"])):
                 break
         self.generation = generation.parse(values[generation.KEY])
+        if self.number:
+            self._stored_history = parse_history(values[f"history/{self.number}"])
         called, _, self.reason = values["called"].decode().partition(" ")
         self.requested_generation = int(called)
         now_s = time.monotonic()
         elapsed_s = min(now_s - self._read_s, 2.0 * self._interval_s)
         self._read_s = now_s
         self._silent_s = 0.0
-        self.saw_store_end = False
         new_heartbeats = []
         for number, process in processes.items():
             heartbeat = values[f"sign/{number}"]
@@ -331,7 +358,9 @@ class Heartbeats:
     def _add_started(self, store: Store, starts: int) -> bool:
         """Adds processes that have started since; returns whether there are any."""
         keys = {number: f"node/{number}" for number in range(1, starts + 1) if number not in self._registered}
-        if keys and not store.check(list(keys.values())):  # one is about to write it, or was killed before
+        # A process writes its key a round trip after it has drawn its number, unless it is killed before.
+        num_tries = min(len(keys), _REGISTRATION_TRIES)
+        if not any(store.check(list(keys.values())) for _ in range(num_tries)):
             keys = {number: key for number, key in keys.items() if store.check([key])}
         if not keys:
             return False

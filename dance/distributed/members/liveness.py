@@ -78,7 +78,8 @@ class Liveness:
         process = self.heartbeats.processes.get(number)
         if process is None:
             return number in self.heartbeats.replaced
-        return process.has_ended or process.has_left
+        # After a reset on a distant link, a live process needs longer to answer than `has_ended` allows.
+        return process.has_left or (process.has_ended and process.silent_s >= self.timeout_s / 2.0)
 
     def may_block(self, number: int) -> bool:
         """Returns whether others could wait forever for the lost process ``number``.

@@ -69,8 +69,9 @@ class _Attempt:
     """One call of `Members.regroup`, executed by a background thread."""
 
     proposer: Proposer
-    start_s: float = field(default_factory=time.monotonic)
+    start_s: float
     error: Exception | None = None
+    has_polled: bool = False
     is_abandoned: bool = False
     num_failures: int = 0  # of connecting
 
@@ -178,10 +179,7 @@ class Members:
 
     def record_checkpoint(self, step: int) -> None:
         """Notes that this node has the model of ``step`` on disk. A restart needs a node with the newest."""
-        # One that is found at a resume must not outrank those that were saved before the restart.
-        start_number = self._generation.start_number if self._has_running_model else 0
-        history = self._heartbeats.history
-        self._publish(replace(history, checkpoint=max(history.checkpoint, (start_number, step))))
+        self._publish(replace(self._heartbeats.history, checkpoint=step))
 
     def end_run(self) -> None:
         """Declares the run complete: the current group stays usable, but `regroup` raises RunEndedError."""
@@ -240,7 +238,7 @@ class Members:
             late_s=late_s,
             leader=leader,
         )
-        attempt = _Attempt(proposer=proposer)
+        attempt = _Attempt(proposer=proposer, start_s=time.monotonic())
         thread = threading.Thread(target=self._agree, args=(attempt,), name="dance-members", daemon=True)
         thread.start()
         deadline_s = time.monotonic() + timeout_s  # the store may never answer
@@ -345,7 +343,7 @@ class Members:
 
     def _record_training(self) -> None:
         history = self._heartbeats.history
-        if self._has_running_model and self._generation.number > history.trained_in:
+        if self._has_running_model and self._generation.number not in (0, history.trained_in):
             self._publish(replace(history, trained_in=self._generation.number))
 
     def _publish(self, history: History) -> None:
@@ -435,23 +433,32 @@ class Members:
 
     def _poll(self, store: Store, attempt: _Attempt) -> bool:
         """Connects, or asks for the next generation, or proposes it. Returns False if it can only wait."""
-        number = self._heartbeats.number
+        known = self._heartbeats.generation
+        if not attempt.has_polled and known.number == self._last_tried and self._is_member_of(known):
+            self._request_generation(store, known)  # so that the first ballot has it
+        attempt.has_polled = True
         ballot = read_ballot(store, self._heartbeats.processes)
-        latest = ballot.latest
-        with self._connection_lock:
-            if attempt.is_abandoned:
-                return True
-            if latest.starts.get(self.node) == number and latest.number > self._last_tried:
-                self._last_tried = latest.number
-                self._connect_group(store, latest, attempt)
-                return True
-        request = self._request_generation(store, latest)
-        if ballot.requests.get(number) != request:
+        if self._enter_generation(store, ballot.latest, attempt):
+            return True
+        request = self._request_generation(store, ballot.latest)
+        if ballot.requests.get(self._heartbeats.number) != request:
             return True
         proposal = attempt.proposer.propose(ballot, self._liveness, request)
         if proposal is not None:
-            generation.decide(store, ballot.text, proposal)
+            winner = generation.parse(generation.decide(store, ballot.text, proposal))
+            self._enter_generation(store, winner, attempt)
         return proposal is not None
+
+    def _enter_generation(self, store: Store, latest: Generation, attempt: _Attempt) -> bool:
+        """Connects if ``latest`` is new and has this process. Returns False if a later one is needed."""
+        with self._connection_lock:
+            if attempt.is_abandoned:
+                return True
+            if latest.starts.get(self.node) != self._heartbeats.number or latest.number <= self._last_tried:
+                return False
+            self._last_tried = latest.number
+            self._connect_group(store, latest, attempt)
+            return True
 
     def _renew(self) -> None:
         """Moves to the restarted store, and records there the last generation that this node knows."""
@@ -464,8 +471,10 @@ class Members:
         if last.number > 0:
             is_member = self._is_member_of(last)
             self._joins = self._joins or not is_member
-            is_certain = last.is_certain and is_member and old_heartbeats.saw_store_end
-            placeholder = replace(last, starts={}, left_out={}, expected=last.nodes, is_certain=is_certain)
+            is_certain = last.is_certain and is_member and old_heartbeats.is_in_contact()
+            placeholder = replace(
+                last, starts={}, left_out={}, expected=last.nodes, is_certain=is_certain, has_moved=True
+            )
             generation.restore(store, placeholder)
         heartbeats = Heartbeats(
             meeting, self.node, self._timeout_s, self._check_group, old_heartbeats.history
@@ -586,6 +595,7 @@ def _warn_about_connection(node: int, latest: Generation, error: RuntimeError) -
 def _pause_polling(first_poll_s: float, last_poll_s: float) -> None:
     """Sleeps longer if the store answers slowly or the wait is long, to spare slow links and busy hubs."""
     now_s = time.monotonic()
-    answer_s = min(now_s - last_poll_s, _RETRY_S)
-    backoff_s = min((now_s - first_poll_s) / 10.0, _MAX_POLL_S)
+    waited_s = now_s - first_poll_s
+    answer_s = min(now_s - last_poll_s, _RETRY_S) if waited_s > _MAX_POLL_S else 0.0
+    backoff_s = min(waited_s / 10.0, _MAX_POLL_S)
     time.sleep(max(_POLL_S, answer_s, backoff_s))

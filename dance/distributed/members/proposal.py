@@ -103,9 +103,9 @@ class Proposer:
         latest = ballot.latest
         starts = _find_ready_processes(ballot, liveness)
         quorum = self._make_quorum(ballot, starts)
-        awaited_nodes = self._find_awaited_nodes(latest, liveness) - starts.keys() - ballot.expulsions.keys()
+        awaited_nodes = self._find_awaited_nodes(quorum, liveness) - starts.keys() - ballot.expulsions.keys()
         is_late = time.monotonic() - self._start_s >= self._late_s
-        may_leave_out = is_late and bool(latest.starts) and not request.joins
+        may_leave_out = is_late and bool(latest.nodes) and not request.joins
         if latest.number == 0 and request.joins:
             self.obstacle = "there is no run to join yet"
         elif awaited_nodes and not may_leave_out and not quorum.was_ended:
@@ -114,6 +114,9 @@ class Proposer:
             self.obstacle = obstacle
         elif len(starts) < self._min_nodes:
             self.obstacle = f"only nodes {sorted(starts)} are left, and at least {self._min_nodes} must be"
+        elif quorum.members and liveness.node not in quorum.members:
+            # Only they can tell a silent leader from one that has ended.
+            self.obstacle = f"nodes {sorted(quorum.members)} have not admitted this one"
         else:
             self.obstacle = "the nodes have not connected"
             return Generation(
@@ -124,6 +127,7 @@ class Proposer:
                 holders=tuple(sorted(quorum.holders)),
                 added=tuple(sorted(quorum.known_nodes.union(starts) - self._initial_nodes)),
                 start_number=latest.start_number if quorum.continues else latest.number + 1,
+                has_moved=latest.has_moved,
             )
         return None
 
@@ -142,8 +146,9 @@ class Proposer:
             known_nodes=known_nodes.union(starts),
         )
 
-    def _find_awaited_nodes(self, latest: Generation, liveness: Liveness) -> set[int]:
+    def _find_awaited_nodes(self, quorum: Quorum, liveness: Liveness) -> set[int]:
         """Returns the nodes that are, or may be, alive and on their way."""
+        latest = quorum.latest
         now_s = time.monotonic()
         nodes = {node for node, number in latest.starts.items() if not liveness.explain_loss(number)}
         if now_s - self._start_s < _WAITING_S:
@@ -153,9 +158,10 @@ class Proposer:
         if not latest.starts:
             live_nodes = {process.node for process in liveness.find_live_processes().values()}
             nodes.update(live_nodes.intersection(latest.expected or self._initial_nodes))
-        is_member = latest.starts.get(liveness.node) == liveness.heartbeats.number
-        if is_member and self._leader in latest.starts and not liveness.is_gone(latest.starts[self._leader]):
-            nodes.add(self._leader)
+        if liveness.node in quorum.members and self._leader is not None and self._leader in latest.nodes:
+            number = latest.starts.get(self._leader, 0)  # a restarted store does not know its process
+            if not liveness.is_gone(number):
+                nodes.add(self._leader)
         return nodes
 
     def _consult(self, quorum: Quorum, ballot: Ballot, liveness: Liveness, request: Ready) -> str:

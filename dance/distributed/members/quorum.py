@@ -77,12 +77,11 @@ class Quorum:
 
     @cached_property
     def holders(self) -> frozenset[int]:
-        """The nodes that have the newest model, in memory or on disk."""
-        if self.latest.number == 0 or self.has_ended:
-            return frozenset(self.requests)
+        """Those of the ready nodes that have the newest model, in memory or on disk."""
         if self.continues:
             return self.running_nodes
-        return self._trained_nodes.union(self.latest.holders)
+        holders = self._last_holders.intersection(self.requests)
+        return holders if holders and not self.has_ended else frozenset(self.requests)
 
     def find_obstacle(self, *, has_waited: bool) -> str:
         """Returns why the nodes must wait, or "". ``has_waited``: the time for a restart is up."""
@@ -94,7 +93,8 @@ class Quorum:
             return ""
         if self.latest.number == 0:
             return self._check_first_start(has_waited)
-        is_under_way = self.latest.is_start and bool(self.members) and not self._trained_nodes
+        have_met = any(not self.requests[node].is_new for node in self.members)
+        is_under_way = self.latest.is_start and have_met and not self._trained_nodes
         if not has_waited and not is_under_way:
             return f"the run restarts, and nodes {sorted(self.absent_nodes)} have not come"
         return self._check_newest_work()
@@ -109,33 +109,40 @@ class Quorum:
         """A new store cannot tell a first start from a restart, so only failed nodes are skipped."""
         if unseen_nodes := self.absent_nodes.difference(self.histories):
             return _ask_for(unseen_nodes, "have not come")
-        if has_waited or self._has_majority_of(self.known_nodes):
-            return ""
-        return f"nodes {sorted(self.absent_nodes)} were lost at the start"
+        return "" if has_waited else f"nodes {sorted(self.absent_nodes)} were lost at the start"
 
     def _check_newest_work(self) -> str:
         last_nodes = self.known_nodes.intersection(self.latest.nodes)
-        if last_nodes and not self.latest.is_certain and not self._has_majority_of(last_nodes):
+        has_majority = 2 * len(last_nodes - self.absent_nodes) > len(last_nodes)
+        if last_nodes and not self.latest.is_certain and not has_majority:
             return _ask_for(last_nodes & self.absent_nodes, "may have gone on before the store was lost")
         if self.running_nodes:
             return ""
-        holders = self.holders & self.known_nodes
-        if holders and holders <= self.absent_nodes:
-            return _ask_for(holders, "were the last to train")
+        if self._last_holders and self._last_holders <= self.absent_nodes:
+            return _ask_for(self._last_holders, "were the last to train")
+        return self._check_checkpoints()
+
+    def _check_checkpoints(self) -> str:
         checkpoints = {node: self.histories.get(node, History()).checkpoint for node in self.known_nodes}
         newest = max(checkpoints.values())
+        has_trained_here = any(history.trained_in for history in self.histories.values())
+        is_older_than_store = self.latest.has_moved or (newest > 0 and not has_trained_here)
+        unrecorded_nodes = frozenset(node for node in self.absent_nodes if not checkpoints[node])
+        if is_older_than_store and unrecorded_nodes:
+            return _ask_for(unrecorded_nodes, "may have a newer checkpoint than this store knows of")
         newest_nodes = frozenset(node for node, checkpoint in checkpoints.items() if checkpoint == newest)
         if newest_nodes <= self.absent_nodes:
             return _ask_for(newest_nodes, "have the newest checkpoint")
         return ""
 
-    def _has_majority_of(self, nodes: frozenset[int]) -> bool:
-        return 2 * len(nodes - self.absent_nodes) > len(nodes)
+    @cached_property
+    def _last_holders(self) -> frozenset[int]:
+        return self._trained_nodes.union(self.latest.holders) & self.known_nodes
 
     @cached_property
     def _trained_nodes(self) -> frozenset[int]:
-        number = self.latest.number
-        return frozenset(node for node, history in self.histories.items() if history.trained_in >= number > 0)
+        nodes = self.histories.keys() & self.latest.nodes
+        return frozenset(node for node in nodes if self.histories[node].trained_in == self.latest.number)
 
 
 def _ask_for(nodes: frozenset[int], reason: str) -> str:

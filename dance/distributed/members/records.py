@@ -48,21 +48,19 @@ class History:
         trained_in: The last generation in which it had the running model; 0 for none, as below.
         finished_in: The generation that it has left with its work done.
         ended_in: The generation in which it has declared the run complete.
-        checkpoint: Its newest checkpoint, as the run's ``start_number`` at that time and the step.
+        checkpoint: The step of its newest checkpoint.
     """
 
     trained_in: int = 0
     finished_in: int = 0
     ended_in: int = 0
-    checkpoint: tuple[int, int] = (0, 0)
+    checkpoint: int = 0
 
     def to_text(self) -> str:
-        return json.dumps([self.trained_in, self.finished_in, self.ended_in, *self.checkpoint])
+        return json.dumps([self.trained_in, self.finished_in, self.ended_in, self.checkpoint])
 
 
 @lru_cache(maxsize=64)
 def parse_history(text: bytes) -> History:
-    trained_in, finished_in, ended_in, start_number, step = map(int, json.loads(text))
-    return History(
-        trained_in=trained_in, finished_in=finished_in, ended_in=ended_in, checkpoint=(start_number, step)
-    )
+    trained_in, finished_in, ended_in, checkpoint = map(int, json.loads(text))
+    return History(trained_in=trained_in, finished_in=finished_in, ended_in=ended_in, checkpoint=checkpoint)
