@@ -112,8 +112,8 @@ def _run_tasks(
 class Waiters:
     """Daemon threads that wait for the peers of ``group``, one for each.
 
-    When a peer is lost, gloo ends an operation with a half-transferred message only at its timeout. So if a
-    group can be interrupted while its process keeps running, only these threads wait in gloo.
+    If a group can be interrupted while its process keeps running, only these threads wait in gloo. So a
+    regroup does not depend on the `Watchdog`, which needs functions that a build of torch may hide.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:

@@ -1,5 +1,7 @@
 """Messages for operations that timed out or lost their peer, and the limit for draining rejected payloads."""
 
+from collections.abc import Sequence
+
 from dance.errors import PeerError
 
 _DRAIN_SLACK = 1 << 16  # bytes; see `should_drain`
@@ -13,6 +15,13 @@ def describe_failure(operation: str, error: BaseException) -> str:
     """Returns the message for an operation that ``error`` ended; gloo then closes all connections."""
     reason = (str(error) or type(error).__name__).splitlines()[0]
     return f"{operation} did not get through ({reason}); the process group is now unusable"
+
+
+def describe_lost_peers(noun: str, peers: Sequence[int]) -> str:
+    """Returns a clause that lists ``peers`` if there are several: the one awaited may not be the cause."""
+    if len(peers) < 2:
+        return ""
+    return "; ended or failed: " + ", ".join(f"{noun} {peer}" for peer in peers)
 
 
 def guess_causes(error: BaseException) -> str:

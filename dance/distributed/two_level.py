@@ -1,4 +1,4 @@
-"""`TwoLevel` wraps a transport: torch's own collectives within each site, and that transport along the lanes.
+"""`TwoLevel` wraps a transport: uncompressed collectives within a site, and that transport along the lanes.
 
 A site is a set of ranks with fast links, and lane j joins the j-th ranks of all sites (`Hierarchy`).
 A reduction adds up the tensors of a site. Each lane reduces one share of that sum between the sites, and its
@@ -20,7 +20,8 @@ them, left after a snapshot was loaded or tensors were grouped differently, goes
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import zip_longest
@@ -29,10 +30,14 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.buffers import EXACT, EncodeBuffer
+from dance.distributed.gloo.within_site import broadcast_parts, sum_in_place
 from dance.distributed.hierarchy import Hierarchy
+from dance.distributed.lifetime import interrupt
 from dance.distributed.request import Request
+from dance.distributed.settings_check import has_gloo
 from dance.distributed.temporaries import concatenate, convert, new_temporary
 from dance.distributed.timeouts import LostPeerError, describe_failure
+from dance.distributed.torch_internals import is_registered
 from dance.distributed.transport import PlainCall, Transport
 from dance.distributed.work import Work, capture_exception
 from dance.errors import NonFiniteError, PeerError
@@ -109,6 +114,11 @@ class TwoLevelCall:
     def _reads_packets(self) -> bool:
         """Whether the host sees the packets, and so knows at once if one is not finite."""
         return self.inner.encodes and not self.inner.is_enqueued
+
+    @property
+    def _is_on_host(self) -> bool:
+        """Whether gloo moves the vectors within the site."""
+        return self.vectors[0].is_cpu and not self.inner.is_enqueued
 
     def run(self, out: torch.Tensor) -> None:
         """Executes the call. Errors on any lane are raised at all ranks of the site."""
@@ -269,10 +279,17 @@ class TwoLevelCall:
         total = convert(vector, torch.float32 if is_half else vector.dtype, copy=not in_place)
         if buffer is not None:
             self._hand_over_residuals(buffer, total, spans)
-        self._run_within_site([(dist.all_reduce, total)])
+        self._add_within_site(total)
         if self.buffers and self.request.mean and vector.dtype == torch.float16:
             return total  # the mean of float16 values is finite where their sum is not
         return convert(total, vector.dtype)
+
+    def _add_within_site(self, vector: torch.Tensor) -> None:
+        if self._is_on_host and vector.is_cpu and vector.is_floating_point():
+            with self._report_lost_peer():
+                sum_in_place(self.levels.site_group, vector.view(-1))
+        else:
+            self._run_within_site([(dist.all_reduce, vector)])
 
     def _hand_over_residuals(self, buffer: EncodeBuffer, total: torch.Tensor, spans: SpansByLane) -> None:
         """Passes this rank's residuals in lanes that it does not serve to the ranks that serve them."""
@@ -284,7 +301,7 @@ class TwoLevelCall:
         if buffer.residual is not None and buffer.residual.momentum:
             # In the total they would count as new input, and gain momentum again.
             for state in (buffer.residual.values, buffer.residual.velocity):
-                self._run_within_site([(dist.all_reduce, state)])
+                self._add_within_site(state)
                 for start, stop in foreign_spans:
                     state[start:stop] = 0.0
             return
@@ -336,15 +353,14 @@ class TwoLevelCall:
 
     def finish_within_site(self, vectors: Tensors, spans: Sequence[Sequence[Span]]) -> None:
         """Broadcasts the span of each lane of each vector within the site, and raises the lanes' errors."""
-        broadcasts: list[PlainCall] = []
+        parts = []
         for vector, lane_spans in zip(vectors, spans, strict=True):
             for lane, (start, stop) in enumerate(lane_spans):
                 if stop > start:
-                    broadcast = partial(dist.broadcast, group_src=lane % self.levels.size)
-                    broadcasts.append((broadcast, vector[start:stop].view(torch.uint8)))
+                    parts.append((lane % self.levels.size, vector[start:stop].view(torch.uint8)))
 
         status = [self.levels.rank if self._errors else _NO_RANK, self._nonfinite]
-        failed_rank, nonfinite = self._max_over_site(status, broadcasts)
+        failed_rank, nonfinite = self._broadcast_with_status(parts, status)
         self._nonfinite = bool(nonfinite)
         if self._errors:
             raise _EndedTogetherError(self._errors.pop(0))
@@ -353,22 +369,42 @@ class TwoLevelCall:
             message = f"{name}: rank {failed_rank} of this site failed between sites; see its error"
             raise _EndedTogetherError(PeerError(message))
 
+    def _broadcast_with_status(
+        self, parts: Sequence[tuple[int, torch.Tensor]], status: list[int]
+    ) -> list[int]:
+        """Broadcasts ``parts``, each a source and its bytes; returns the site's maxima of ``status``."""
+        if not self._is_on_host:
+            calls = [(partial(dist.broadcast, group_src=source), data) for source, data in parts]
+            return self._max_over_site(status, calls)
+        with self._report_lost_peer():
+            broadcast_parts(self.levels.site_group, parts)
+        return self._max_over_site(status, [])
+
     def _max_over_site(self, values: list[int], calls: Sequence[PlainCall]) -> list[int]:
         """Runs ``calls`` within the site, and with them finds the maxima of ``values`` over its ranks.
 
         Over NCCL, where reading the maxima would block, it returns just ``values``.
         """
         maxima = torch.tensor(values, dtype=torch.int64, device="cpu")
-        if self.vectors[0].is_cpu and not self.inner.is_enqueued:
+        if self._is_on_host:
             calls = [*calls, (partial(dist.all_reduce, op=dist.ReduceOp.MAX), maxima)]
         self._run_within_site(calls)
         return maxima.tolist()
 
     def _run_within_site(self, calls: Sequence[PlainCall]) -> None:
         """Executes collectives of torch within the site."""
-        try:
+        with self._report_lost_peer():
             self.inner.run_plain(self.levels.site_group, calls)
+
+    @contextmanager
+    def _report_lost_peer(self) -> Iterator[None]:
+        """Turns torch's error within the site into a PeerError, and fails the ranks that wait for this."""
+        try:
+            yield
         except RuntimeError as error:
+            for group in (self.levels.site_group, *self.levels.lanes.values()):
+                if is_registered(group) and has_gloo(group):
+                    interrupt(group)
             raise LostPeerError(
                 describe_failure(f"{self.request.collective} within the site", error)
             ) from error

@@ -23,6 +23,7 @@ import torch.distributed as dist
 from dance.distributed import lifetime
 from dance.distributed.connections import watch_connections
 from dance.distributed.exchange.traffic import Meters
+from dance.distributed.gloo.watchdog import Watchdog, get_watchdog
 from dance.distributed.timeouts import describe_failure
 from dance.distributed.torch_internals import get_timeout
 from dance.errors import PeerError
@@ -44,9 +45,11 @@ class _Receive:
 
     buffer: torch.Tensor
     work: dist.Work
+    source_rank: int
+    watchdog: Watchdog
 
     def wait(self) -> torch.Tensor:
-        self.work.wait(_FOREVER)
+        self.watchdog.wait(self.work, self.source_rank, _FOREVER)
         return self.buffer
 
 
@@ -68,6 +71,7 @@ class Channels:
     ) -> None:
         watch_connections(group)  # tunes and measures the group's TCP sockets
         self._group = group
+        self._watchdog = get_watchdog(group)
         self._links = links
         self._node = nodes[group.rank()]
         self._ranks = {peer: nodes.index(peer) for peer in peers}
@@ -135,15 +139,16 @@ class Channels:
         if self._closed:
             return
         self._closed = True
-        lifetime.interrupt(self._group)
+        self._watchdog.disconnect()
         for queue in self._sending.values():
             queue.put(None)
-        deadline_s = time.monotonic() + 5 * lifetime.POLL_S  # gloo never ends a message that has half arrived
+        deadline_s = time.monotonic() + 5 * lifetime.POLL_S
         for thread in self._threads:
             thread.join(max(0.0, deadline_s - time.monotonic()))
 
     def _post_send(self, peer: int, tensor: torch.Tensor, tag: int) -> None:
         try:
+            self._watchdog.watch(self._ranks[peer])
             self._sending[peer].put(self._group.send([tensor], self._ranks[peer], tag))
         except RuntimeError as error:
             raise PeerError(describe_failure(f"a message to node {peer}", error)) from error
@@ -152,7 +157,7 @@ class Channels:
         """Keeps the memory of each send until it is complete; `receive` reports a lost peer."""
         while (work := self._sending[peer].get()) is not None:
             with suppress(RuntimeError):
-                work.wait(_FOREVER)
+                self._watchdog.wait(work, self._ranks[peer], _FOREVER)
 
     def _read_messages(self, peer: int) -> None:
         """Fills the inbox of ``peer`` until `close`. An error is its last entry."""
@@ -191,7 +196,9 @@ class Channels:
 
     def _post_receive(self, peer: int, numel: int, dtype: torch.dtype, tag: int) -> _Receive:
         buffer = torch.empty(numel, dtype=dtype, device="cpu")
-        return _Receive(buffer, self._group.recv([buffer], self._ranks[peer], tag))
+        rank = self._ranks[peer]
+        self._watchdog.watch(rank)
+        return _Receive(buffer, self._group.recv([buffer], rank, tag), rank, self._watchdog)
 
     def _put_in_inbox(self, peer: int, arrival: _Arrival | Exception) -> None:
         while not self._closed:

@@ -33,10 +33,12 @@ from dance.distributed import lifetime
 from dance.distributed.connections import watch_connections
 from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes, make_received
 from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
+from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.members import Members
 from dance.distributed.pcie import Downloads
+from dance.distributed.settings_check import has_gloo
 from dance.distributed.threads import Waiters
-from dance.distributed.timeouts import describe_failure
+from dance.distributed.timeouts import describe_failure, describe_lost_peers
 from dance.distributed.torch_internals import default_group, get_group_name, get_store, get_timeout
 from dance.errors import FrameError, PeerError
 
@@ -110,7 +112,7 @@ class ProcessGroupExchange:
         """Called once, in the next phase, while its messages are in flight."""
         self._start_s = time.monotonic()
         world_size = dist.get_world_size(group)
-        if "cpu:" not in dist.get_backend_config(group):
+        if not has_gloo(group):
             group = _gloo_twin(group)
         self._use_group(group, range(world_size), world_size)
         self._timeout_s = get_timeout(self.group).total_seconds() if timeout_s is None else timeout_s
@@ -135,6 +137,8 @@ class ProcessGroupExchange:
         self.nodes = (nodes[dist.get_rank(group)],)
         self.lost = frozenset(range(num_nodes)) - {*nodes}
         self._ranks = {node: dist.get_global_rank(self.group, rank) for rank, node in enumerate(nodes)}
+        self._group_nodes = list(nodes)  # by group rank
+        self._watchdog = get_watchdog(self.group)
         self._sequence = _SEQUENCES.setdefault(self.group, {})
         # New buffers, because a thread may still wait for the rest of a message in the old ones.
         self._buffers: dict[tuple[int, str, int], tuple[torch.Tensor, torch.Tensor]] = {}
@@ -209,7 +213,7 @@ class ProcessGroupExchange:
         for source, buffer in zip(sources, flags, strict=True):
             works[source] = self._post(dist.irecv, buffer, source, self._next_tag(source, target))
         for source, work in works.items():
-            self._wait(work, f"{CONTROL} from node {source} to node {target}")
+            self._wait(work, source, f"{CONTROL} from node {source} to node {target}")
             self._check_usable()
             self.counts.received(target, CONTROL, 1, 1)
         return bool(flags.any())
@@ -218,7 +222,7 @@ class ProcessGroupExchange:
         buffer = torch.tensor([flag], dtype=torch.uint8, device="cpu")
         work = self._post(dist.isend, buffer, target, self._next_tag(source, target))
         self.counts.sent(source, CONTROL, 1, 1)
-        self._wait(work, f"{CONTROL} from node {source} to node {target}")
+        self._wait(work, target, f"{CONTROL} from node {source} to node {target}")
         self._check_usable()
 
     def _post_receives(self, expected: Sequence[Expected]) -> list[_Incoming]:
@@ -277,15 +281,16 @@ class ProcessGroupExchange:
                 receive.error = error
         for send in sends:
             message = send.message
+            subject = f"{message.kind} from node {message.source} to node {message.target}"
             for work in send.works:
                 if self._group is not group:
                     return
-                self._wait(work, f"{message.kind} from node {message.source} to node {message.target}")
+                self._wait(work, message.target, subject)
 
     def _receive_message(self, receive: _Incoming) -> Packet | None:
         """Waits for the header, checks it, and fetches the payload. Returns None if the exchange broke."""
         expect = receive.expect
-        if not self._wait(receive.work, f"header of {expect}"):
+        if not self._wait(receive.work, expect.source, f"header of {expect}"):
             return None
         receive.num_bytes = receive.raw_bytes = HEADER_NBYTES
         header = parse_header(receive.header)  # if it raises, the payload is never received
@@ -302,7 +307,7 @@ class ProcessGroupExchange:
         if header.payload_nbytes:
             start_s = time.monotonic()
             work = self._post(dist.irecv, payload, expect.source, receive.tag + 1)
-            if not self._wait(work, f"payload of {expect}"):
+            if not self._wait(work, expect.source, f"payload of {expect}"):
                 return None
             receive.payload_s = time.monotonic() - start_s
             self._links.observe(expect.source, expect.target, header.payload_nbytes, receive.payload_s)
@@ -329,6 +334,7 @@ class ProcessGroupExchange:
         self, operation: Callable[..., dist.Work | None], buffer: torch.Tensor, peer: int, tag: int
     ) -> dist.Work:
         try:
+            self._watchdog.watch(self._group_nodes.index(peer))
             work = operation(buffer, self._ranks[peer], group=self._group, tag=tag)
         except RuntimeError as error:
             self._mark_broken(f"node {peer}", error)
@@ -336,12 +342,13 @@ class ProcessGroupExchange:
         assert work is not None  # this process is a member of the group
         return work
 
-    def _wait(self, work: dist.Work, subject: str) -> bool:
+    def _wait(self, work: dist.Work, peer: int, subject: str) -> bool:
         """Waits for ``work``. On a timeout or lost peer, marks the exchange as broken; returns False."""
         group = self._group
+        # At least 1 ms, because gloo reads a timeout of 0 as no timeout.
+        timeout = timedelta(seconds=max(0.001, self._deadline_s - time.monotonic()))
         try:
-            # At least 1 ms, because gloo reads a timeout of 0 as no timeout.
-            work.wait(timedelta(seconds=max(0.001, self._deadline_s - time.monotonic())))
+            self._watchdog.wait(work, self._group_nodes.index(peer), timeout)
         except RuntimeError as error:
             if self._group is group:
                 self._mark_broken(subject, error)
@@ -349,8 +356,15 @@ class ProcessGroupExchange:
         return self._group is group  # else this thread was left behind
 
     def _mark_broken(self, subject: str, error: Exception) -> None:
+        """Also fails the other nodes, which may wait for this one and not for the lost one."""
         if self._broken is None:
             self._broken = describe_failure(f"exchange: {subject}", error)
+            watchdog = self._watchdog  # the exchange may move to another group meanwhile
+            nodes = self._group_nodes
+            lost_nodes = [nodes[rank] for rank in watchdog.list_lost_peers()]
+            if watchdog is self._watchdog:
+                self._broken += describe_lost_peers("node", lost_nodes)
+            watchdog.disconnect()
 
     def _begin_phase(self) -> None:
         self._check_usable()

@@ -15,8 +15,9 @@ import torch.distributed as dist
 from dance.distributed.gloo.distance import agree_on_distance
 from dance.distributed.gloo.identity import CHANNELS
 from dance.distributed.gloo.messages import Arena, Inbox, Message, OpeningBuffer, Outgoing
+from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.threads import Waiters, Worker
-from dance.distributed.timeouts import LostPeerError, describe_failure, guess_causes
+from dance.distributed.timeouts import LostPeerError, describe_failure, describe_lost_peers, guess_causes
 from dance.distributed.torch_internals import get_timeout
 from dance.errors import PeerError
 
@@ -48,6 +49,7 @@ class Wire:
         # Each of these receives the first header or message that a peer sends in a call.
         self.openings: defaultdict[int, OpeningBuffer] = defaultdict(OpeningBuffer)  # by peer
         self.waiters = Waiters(group)  # a thread for each peer, which waits in gloo in the caller's place
+        self._watchdog = get_watchdog(group)
         self._kept: dict[int, list[object]] = {}  # by call: buffers that gloo may still read or write
         self._is_distant = is_distant
         self._channels: dict[int, tuple[Wire, Worker]] = {}
@@ -87,17 +89,18 @@ class Wire:
         group = self._live_group()
         start = group.send if direction == "send" else group.recv
         try:
+            self._watchdog.watch(peer)
             return start([buffer], peer, tag)
         except RuntimeError as error:
-            raise self.fail(f"rank {peer}", error) from error
+            raise self._disconnect(f"rank {peer}", error) from error
 
     def wait(self, work: dist.Work, deadline_s: float, collective: str, operation: str, peer: int) -> None:
         """Waits for ``work``; PeerError after a timeout or a lost peer, which make the group unusable."""
         try:
             # At least 1 ms, because gloo reads a timeout of 0 as no timeout.
-            work.wait(timedelta(0, max(0.001, deadline_s - time.monotonic())))
+            self._watchdog.wait(work, peer, timedelta(0, max(0.001, deadline_s - time.monotonic())))
         except RuntimeError as error:
-            raise self.fail(f"{collective}: {operation} rank {peer}", error) from error
+            raise self._disconnect(f"{collective}: {operation} rank {peer}", error) from error
 
     def wait_for_message(self, work: dist.Work, collective: str, operation: str, peer: int) -> None:
         """Waits with the group's whole timeout: as in gloo, that bounds each message and not the call."""
@@ -111,9 +114,18 @@ class Wire:
         """Marks the group as unusable because of ``error``; returns the error to raise."""
         if self.broken is None:
             message = describe_failure(operation, error)
+            message += describe_lost_peers("rank", self._watchdog.list_lost_peers())
             causes = guess_causes(error)
-            self.broken = f"{message}; {causes}" if causes else message
+            if causes:
+                message += f"; {causes}"
+            self.broken = self.broken or message  # another thread may have failed meanwhile
         return LostPeerError(self.broken)
+
+    def _disconnect(self, operation: str, error: RuntimeError) -> PeerError:
+        """Like `fail`, and also fails the other ranks, which may wait for this one and not the lost one."""
+        failure = self.fail(operation, error)
+        self._watchdog.disconnect()
+        return failure
 
     def keep_forever(self, number: int, resources: Sequence[object]) -> None:
         """Keeps the works and buffers of the failed call ``number`` forever, because gloo may still use them.

@@ -7,12 +7,14 @@ The fastest message counts, so a busy machine does not make a link seem slow.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from datetime import timedelta
 
 import torch
 import torch.distributed as dist
 
 from dance.distributed.direct import torch_all_gather
+from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.settings_check import GroupGather
 from dance.distributed.streams import Stopwatch, record_event
 from dance.distributed.torch_internals import get_timeout
@@ -40,6 +42,7 @@ class Probe:
         self._group = group
         self._peer = peer
         self._tag = tag
+        self._watchdog = get_watchdog(group)
         self._timeout = get_timeout(group)
         self._message = torch.ones(_PROBE_NBYTES, dtype=torch.uint8, device="cpu")
 
@@ -68,8 +71,8 @@ class Probe:
         """Sends ``nbytes``, and returns the seconds until the peer has acknowledged them."""
         answer = torch.empty_like(self._message[:1])
         start_s = time.monotonic()
-        self._group.send([self._message[:nbytes]], self._peer, self._tag).wait(timeout)
-        self._group.recv([answer], self._peer, self._tag + 1).wait(timeout)
+        self._transfer(self._group.send, self._message[:nbytes], self._tag, timeout)
+        self._transfer(self._group.recv, answer, self._tag + 1, timeout)
         return time.monotonic() - start_s
 
     def start_answering(self) -> Task:
@@ -82,8 +85,14 @@ class Probe:
     def _answer(self) -> None:
         """Answers each message with one byte; a message that begins with 0 is the last."""
         while self._message[0]:
-            self._group.recv([self._message], self._peer, self._tag).wait(self._timeout)
-            self._group.send([self._message[:1]], self._peer, self._tag + 1).wait(self._timeout)
+            self._transfer(self._group.recv, self._message, self._tag, self._timeout)
+            self._transfer(self._group.send, self._message[:1], self._tag + 1, self._timeout)
+
+    def _transfer(
+        self, post: Callable[..., dist.Work], data: torch.Tensor, tag: int, timeout: timedelta
+    ) -> None:
+        self._watchdog.watch(self._peer)
+        self._watchdog.wait(post([data], self._peer, tag), self._peer, timeout)
 
 
 def measure_ring(group: dist.ProcessGroup) -> float:
@@ -91,9 +100,13 @@ def measure_ring(group: dist.ProcessGroup) -> float:
     previous_rank = (group.rank() - 1) % group.size()
     next_rank = (group.rank() + 1) % group.size()
     answer_task = Probe(group, previous_rank, tags.RING_PROBE).start_answering()
-    rate_mbps = Probe(group, next_rank, tags.RING_PROBE).measure()
-    answer_task.wait()
-    rates = gather_by_messages(group, torch.tensor([rate_mbps], dtype=torch.float64, device="cpu"))
+    try:
+        rate_mbps = Probe(group, next_rank, tags.RING_PROBE).measure()
+        answer_task.wait()
+        rates = gather_by_messages(group, torch.tensor([rate_mbps], dtype=torch.float64, device="cpu"))
+    except RuntimeError:
+        get_watchdog(group).disconnect()  # the others would wait for this rank's rate
+        raise
     return float(rates.min())
 
 

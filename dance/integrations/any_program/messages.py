@@ -34,6 +34,7 @@ from dance.codecs import DTYPES, HEADER_NBYTES, Codec
 from dance.codecs.coding import decode, encode
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet, wrap_payload
+from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.lifetime import interrupt
 from dance.distributed.request import format_dtype
 from dance.distributed.temporaries import new_temporary
@@ -56,6 +57,8 @@ _CONTINUES = 2
 _STREAM_SHIFT = 2
 _STREAM_NUMBERS = itertools.count()
 
+_Wait = Callable[[dist.Work, int | None], None]  # waits for a handle of gloo, given its peer if that is known
+
 
 @dataclass
 class Message:
@@ -73,7 +76,7 @@ class Message:
     post: Callable[[torch.Tensor], torch.ScriptObject]
 
 
-def send(message: Message, codec: Codec, route: Route, rules: Rules) -> Pending | torch.ScriptObject | Reason:
+def send(message: Message, codec: Codec, route: Route, rules: Rules) -> Pending | Reason:
     """Starts to send packets, or returns why the tensor should go as it is."""
     assert message.peer is not None
     # Lossless coding pays only on a slow link; `always` asks for it on any link.
@@ -92,12 +95,26 @@ def send(message: Message, codec: Codec, route: Route, rules: Rules) -> Pending 
         flags = _ANSWER_PROBE
     if len(pieces) == 1:
         message.counter.add("pairs", values.nbytes, packet.nbytes)
-        return message.post(packet.serialize(flags))
+        only_send = _post_first(message, packet.serialize(flags))
+        return _MessageWork(message, partial(_finish_send, message, only_send))
     stream = next(_STREAM_NUMBERS) % tags.NUM_STREAMS
     flags |= _CONTINUES | (stream << _STREAM_SHIFT)
-    first_send = dist.Work.unbox(message.post(packet.serialize(flags)))
+    first_send = _post_first(message, packet.serialize(flags))
     send_rest = partial(_send_stream, message, codec, pieces[1:], stream, first_send, packet.nbytes)
     return _MessageWork(message, send_rest)
+
+
+def _post_first(message: Message, data: torch.Tensor) -> dist.Work:
+    """Starts the message of torch, with ``data`` in place of the program's tensor."""
+    if message.peer is not None:
+        get_watchdog(message.group).watch(message.peer)
+    return dist.Work.unbox(message.post(data))
+
+
+def _finish_send(message: Message, work: dist.Work, wait: _Wait) -> int:
+    """Waits for a single packet, and returns this rank as the sender."""
+    wait(work, message.peer)
+    return message.group.rank()
 
 
 def _send_stream(
@@ -107,7 +124,7 @@ def _send_stream(
     stream: int,
     work: dist.Work,
     bytes_sent: int,
-    wait: Callable[[dist.Work], None],
+    wait: _Wait,
 ) -> int:
     """Sends the remaining ``pieces`` of a stream, and returns this rank as the sender.
 
@@ -122,9 +139,9 @@ def _send_stream(
         data = _encode(piece, codec).serialize(flags)
         next_work = message.group.send([data], message.peer, tags.FIRST_STREAM + stream)
         bytes_sent += data.nbytes
-        wait(work)
+        wait(work, message.peer)
         work = next_work
-    wait(work)
+    wait(work, message.peer)
     message.counter.add("pairs", message.tensor.nbytes, bytes_sent)
     return message.group.rank()
 
@@ -157,16 +174,14 @@ class _EncodedPiece:
 
 def receive(message: Message, codec: Codec) -> Pending:
     """Starts to receive a tensor or its packets."""
-    first_receive = dist.Work.unbox(message.post(message.tensor))
+    first_receive = _post_first(message, message.tensor)
     return _MessageWork(message, partial(_receive_packets, message, codec, first_receive))
 
 
-def _receive_packets(
-    message: Message, codec: Codec, work: dist.Work, wait: Callable[[dist.Work], None]
-) -> int:
+def _receive_packets(message: Message, codec: Codec, work: dist.Work, wait: _Wait) -> int:
     """Waits for the first message, and decodes it and its stream if it is a packet; returns the sender."""
     group = message.group
-    wait(work)
+    wait(work, message.peer)
     peer = work._source_rank()
     free_memory = message.tensor.view(-1).view(torch.uint8)
     try:
@@ -182,11 +197,12 @@ def _receive_packets(
     while packet.round & _CONTINUES:
         data = new_temporary(_LONG_NBYTES, torch.uint8, free_memory.device)
         stream = packet.round >> _STREAM_SHIFT
+        get_watchdog(group).watch(peer)
         work = group.recv([data], peer, tags.FIRST_STREAM + stream)
         try:
             free_memory = _decode_into(free_memory, packet)
         finally:
-            wait(work)  # also before an abort, which would not end a half-sent message
+            wait(work, peer)  # also before an abort
         packet = _deserialize(data)
     _decode_into(free_memory, packet)
     message.counter.add("pairs", raw_bytes=0, bytes_sent=0)
@@ -213,15 +229,16 @@ def _decode_into(memory: torch.Tensor, packet: Packet) -> torch.Tensor:
 
 
 class _MessageWork(Pending):
-    """The handle of a receive or of a long send.
+    """The handle of a send or a receive.
 
     ``transfer`` does the rest of the message, given a function that waits for a handle of gloo, and returns
     the sender's rank. It runs once: for a long tensor in a thread, and otherwise in the first `wait`.
     """
 
-    def __init__(self, message: Message, transfer: Callable[[Callable[[dist.Work], None]], int]) -> None:
+    def __init__(self, message: Message, transfer: Callable[[_Wait], int]) -> None:
         super().__init__([message.tensor])
         self._group = weakref.ref(message.group)
+        self._watchdog = get_watchdog(message.group)
         self._group_timeout = get_timeout(message.group)
         self._transfers = [transfer]  # emptied when it runs, because it holds the group
         self._lock = threading.Lock()
@@ -245,8 +262,11 @@ class _MessageWork(Pending):
     def _run_transfer(self, timeout: timedelta) -> None:
         """Runs the transfer in this thread, with ``timeout`` for each packet; 0 is the group's timeout."""
 
-        def wait(work: dist.Work) -> None:
-            work.wait(timeout)
+        def wait(work: dist.Work, peer: int | None) -> None:
+            if peer is None:
+                work.wait(timeout)
+            else:
+                self._watchdog.wait(work, peer, timeout)
             self._progress_s = time.monotonic()
 
         transfer = self._transfers.pop()
