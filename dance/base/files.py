@@ -76,7 +76,7 @@ def explain_write_errors(path: Path) -> Iterator[None]:
     except OSError as error:
         remedy = _REMEDIES.get(error.errno or 0, "check the disk")
         raise DanceError(
-            f"cannot write {path}: {error.strerror or error}; {remedy} or choose another --out"
+            f"cannot write {path}: {error.strerror or error}; {remedy} or choose another path"
         ) from error
 
 

@@ -25,7 +25,13 @@ from dance.base.store import gather_checkpoint_parts, hash_bytes
 from dance.distributed.group import get_group_and_state
 from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.elastic.files import STORE, Manifest, StateFile, fetch_states, read_manifests, write_states
-from dance.elastic.shards import extract_shards, has_pieces, reshard_states, restore_container_types
+from dance.elastic.gaps import choose_manifest, compute_priority, is_complete, lacks_shards, warn_of_gaps
+from dance.elastic.shards import (
+    extract_shards,
+    has_pieces,
+    reshard_states,
+    restore_container_types,
+)
 from dance.errors import DanceError
 
 _RANDOM = "random"  # the name of the part with torch's global random state
@@ -37,7 +43,6 @@ class _SaveNotice(TypedDict):
     """What the ranks tell each other before they write."""
 
     step: int
-    last: int | None  # the step that the rank saved last without an error
     files: dict[str, str]  # the digest of each part's state
     at: str  # the id of the rank's folder
     run: str  # the id of the run; rank 0's counts
@@ -88,12 +93,12 @@ class Checkpoints:
         self._has_claimed_folder = False
         self._managed_steps: set[int] = set()  # those that this run continues or has saved, and may delete
         self._complete_steps: list[int] = []  # those that all ranks have saved
-        self._last_saved_step: int | None = None  # by this rank, without an error
+        self._partial_steps: list[int] = []  # later ones, which only some ranks could save
 
     def save(self, step: int) -> None:
         """Saves all parts. All ranks call it, between two steps.
 
-        A rank that cannot write, for example to a full disk, warns and continues; the last checkpoint stays.
+        A rank that cannot write, for example to a full disk, warns and continues; its last checkpoint stays.
 
         Args:
             step: The number of steps done.
@@ -108,32 +113,59 @@ class Checkpoints:
         digests = {name: hash_bytes(data) for name, data in contents.items()}
         notices = self._announce_save(step, digests)
         self._run_id = notices[0]["run"]
-        self._update_complete_steps(notices)
         if not self._has_claimed_folder:
             self._claim_folder()
         self._remove_outdated_steps(step)
 
         is_sharded = any(has_pieces(state) for state in states.values())
+        distinct_names = [name for name in digests if len({notice["files"][name] for notice in notices}) > 1]
         manifest = Manifest(
-            run=self._run_id, step=step, rank=rank, world=world, files=digests, sharded=is_sharded
+            run=self._run_id,
+            step=step,
+            rank=rank,
+            world=world,
+            files=digests,
+            sharded=is_sharded,
+            pending=world > 1,
+            distinct=distinct_names,
         )
         unique_contents = {name: contents[name] for name in _select_parts_to_write(notices, rank)}
+        failure = None
         try:
             write_states(self._folder, manifest, unique_contents)
-            self._last_saved_step = step
         except DanceError as error:
-            consequence = "none is kept"
-            if self._complete_steps:
-                consequence = f"the checkpoint after step {self._complete_steps[-1]} stays"
-            warnings.warn(f"Checkpoints: training continues, but {error}; {consequence}", stacklevel=2)
+            failure = str(error)
+        failures = [outcome["failure"] for outcome in self._all_gather({"failure": failure})]
+        if failure is None:
+            self._confirm_save(manifest)
+        self._record_outcome(step, notices, failures)
+        self._warn_of_failures(failures)
+
+    def _confirm_save(self, manifest: Manifest) -> None:
+        """Marks this rank's state as work that a restart must not discard."""
+        if manifest["pending"]:
+            manifest["pending"] = False
+            with suppress(DanceError):  # the first manifest stays valid
+                write_states(self._folder, manifest, {})
+        if self._elastic_part is not None:
+            self._elastic_part.members.record_checkpoint(manifest["step"])
+
+    def _warn_of_failures(self, failures: Sequence[str | None]) -> None:
+        """Warns at each rank that could not write, and at rank 0, whose log is the one that is read."""
+        rank, world = self._get_rank_and_world()
+        consequence = "no complete checkpoint is kept"
+        if self._complete_steps:
+            consequence = f"the checkpoint after step {self._complete_steps[-1]} stays"
+        for failed_rank, failure in enumerate(failures):
+            if failure and rank in (0, failed_rank):
+                problem = f"rank {failed_rank} {failure}" if world > 1 else failure
+                warnings.warn(f"Checkpoints: training continues, but {problem}; {consequence}", stacklevel=3)
 
     def _announce_save(self, step: int, digests: dict[str, str]) -> list[_SaveNotice]:
         """Returns the notices of all ranks. Raises ValueError unless they save the same step and parts."""
         run_id = self._run_id if self._run_id else _make_run_id()
         folder_id = _identify_folder(self._folder)
-        notices = self._all_gather(
-            _SaveNotice(step=step, last=self._last_saved_step, files=digests, at=folder_id, run=run_id)
-        )
+        notices = self._all_gather(_SaveNotice(step=step, files=digests, at=folder_id, run=run_id))
         if any(notice["step"] != step or notice["files"].keys() != digests.keys() for notice in notices):
             steps = "; ".join(f"rank {rank}: step {notice['step']}" for rank, notice in enumerate(notices))
             raise ValueError(
@@ -141,19 +173,27 @@ class Checkpoints:
             )
         return notices
 
-    def _update_complete_steps(self, notices: Sequence[_SaveNotice]) -> None:
-        """Counts the previous checkpoint as complete if all ranks now report that they have written it."""
-        step = self._last_saved_step
-        if step is not None and all(notice["last"] == step for notice in notices):
-            if step in self._complete_steps:
-                self._complete_steps.remove(step)
-            self._complete_steps.append(step)
-        self._complete_steps = self._complete_steps[-self._keep :]
+    def _record_outcome(
+        self, step: int, notices: Sequence[_SaveNotice], failures: Sequence[str | None]
+    ) -> None:
+        """Counts ``step`` as complete, or as partial if some folder has the whole state of a rank."""
+        folder_ids = [notice["at"] for notice in notices]
+        first_ranks = map(folder_ids.index, folder_ids)  # the other ranks of a folder rely on their files
+        if not any(failures):
+            self._complete_steps = self._append_step(self._complete_steps, step)
+            self._partial_steps = []
+        elif any(failures[rank] is None for rank in first_ranks):
+            self._partial_steps = self._append_step(self._partial_steps, step)
+
+    def _append_step(self, steps: Sequence[int], new_step: int) -> list[int]:
+        """Returns the last ``keep`` of ``steps`` and ``new_step``."""
+        other_steps = [step for step in steps if step != new_step]
+        return [*other_steps, new_step][-self._keep :]
 
     def _remove_outdated_steps(self, new_step: int) -> None:
-        """Deletes this run's checkpoints, except the last complete ones and that of ``new_step``."""
+        """Deletes this run's checkpoints, except the last complete and partial ones, and ``new_step``."""
         self._managed_steps.add(new_step)
-        outdated_steps = self._managed_steps - {*self._complete_steps, new_step}
+        outdated_steps = self._managed_steps - {*self._complete_steps, *self._partial_steps, new_step}
         for step in outdated_steps:
             STORE.remove(STORE.folder_path(self._folder, step))
         self._managed_steps -= outdated_steps
@@ -185,6 +225,7 @@ class Checkpoints:
         """Loads the newest intact checkpoint. All ranks call it.
 
         A damaged checkpoint is skipped with a warning. A part that it lacks keeps its state, with a warning.
+        A rank whose own state is missing, as after a full disk, takes that of another, with a warning.
 
         Returns:
             The number of steps done; 0 without a checkpoint.
@@ -202,11 +243,11 @@ class Checkpoints:
 
         loaded_manifests = None
         for manifests in checkpoints:
-            if self._try_to_load(root, manifests):
+            if self._try_to_load(root, manifests, is_last=manifests is checkpoints[-1]):
                 loaded_manifests = manifests
                 break
         self._run_id = proposals[0]["run"]
-        self._last_saved_step = None
+        self._partial_steps = []
         self._complete_steps = []
         if loaded_manifests is None:
             return 0
@@ -230,35 +271,29 @@ class Checkpoints:
         return self._path, manifests
 
     def _gather_checkpoints(self, local_manifests: list[Manifest]) -> list[list[Manifest]]:
-        """Returns the manifests of each checkpoint that any rank sees, in the order in which to try them.
-
-        Complete checkpoints come first, newest first. Of the others, those with more ranks come first.
-        """
-        complete_checkpoints = []
-        partial_checkpoints = []
-        for manifests_by_rank in gather_checkpoint_parts(
-            local_manifests, self._all_gather
-        ).values():  # newest first
-            manifests = list(manifests_by_rank.values())
-            if _is_complete(manifests):
-                complete_checkpoints.append(manifests)
-            else:
-                partial_checkpoints.append(manifests)
-        return complete_checkpoints + sorted(partial_checkpoints, key=len, reverse=True)
+        """Returns the manifests of each checkpoint that any rank sees, in the order to try them."""
+        parts = gather_checkpoint_parts(local_manifests, self._all_gather)
+        checkpoints = [list(manifests_by_rank.values()) for manifests_by_rank in parts.values()]
+        return sorted(checkpoints, key=compute_priority, reverse=True)
 
     def _adopt_checkpoints(self, checkpoints: list[list[Manifest]], last_step: int) -> None:
         """Makes the checkpoints up to ``last_step``, and folders without any manifest, those of this run."""
-        complete_steps = {manifests[0]["step"] for manifests in checkpoints if _is_complete(manifests)}
+        complete_steps = {manifests[0]["step"] for manifests in checkpoints if is_complete(manifests)}
         earlier_steps = sorted(step for step in complete_steps if step <= last_step)
         self._complete_steps = earlier_steps[-self._keep :]
+        if last_step not in complete_steps:
+            self._partial_steps = [last_step]
         for step, folder in STORE.list_folders(self._folder).items():
             if step <= last_step or not STORE.list_ranks(folder):
                 self._managed_steps.add(step)
 
-    def _try_to_load(self, root: Path, manifests: Sequence[Manifest]) -> bool:
-        """Loads the checkpoint of ``manifests``. Returns False if a file is missing at all ranks."""
-        rank, _ = self._get_rank_and_world()
-        manifest = manifests[rank % len(manifests)]  # ranks take the states of former ranks in turn
+    def _try_to_load(self, root: Path, manifests: Sequence[Manifest], *, is_last: bool) -> bool:
+        """Loads the checkpoint of ``manifests``. Returns False if a file is missing at all ranks.
+
+        So it does for missing shards, but in the last checkpoint those raise ValueError.
+        """
+        rank, world = self._get_rank_and_world()
+        manifest = choose_manifest(manifests, rank, world)
         missing_names = self._find_missing_parts(manifest)
         names = [name for name in self._parts if name not in missing_names]
         files: set[StateFile] = set()
@@ -272,8 +307,16 @@ class Checkpoints:
             if rank == 0:
                 warnings.warn(f"Checkpoints: step {step} is damaged; trying another", stacklevel=3)
             return False
+        if not is_last and lacks_shards(manifests, names, contents):
+            if rank == 0:
+                warnings.warn(
+                    f"Checkpoints: step {step} lacks the shards of a rank; trying another", stacklevel=3
+                )
+            return False
         if rank == 0:
-            _warn_of_gaps(manifests, missing_names)
+            warn_of_gaps(manifests, missing_names)
+        if self._elastic_part is not None:
+            self._elastic_part.members.record_checkpoint(step)
         # The elastic part comes last: it may replace the model with that of another node.
         names.sort(key=lambda name: self._parts[name] is self._elastic_part)
         for name in names:
@@ -283,7 +326,7 @@ class Checkpoints:
     def _needs_all_states(self, name: str, manifest: Manifest, manifests: Sequence[Manifest]) -> bool:
         """Returns whether a part may need resharding, and so the states of all former ranks."""
         _, world = self._get_rank_and_world()
-        if _is_complete(manifests) and len(manifests) == world:
+        if is_complete(manifests) and len(manifests) == world:
             return False
         return isinstance(self._parts[name], HasRankState) or manifest.get("sharded", False)
 
@@ -304,9 +347,10 @@ class Checkpoints:
         needs_all_states = self._needs_all_states(name, manifest, manifests)
         if isinstance(part, (_GlobalGenerators, torch.Generator)):
             # A new rank must not repeat another's random numbers, unless all ranks share one state.
-            rank, _ = self._get_rank_and_world()
+            rank, world = self._get_rank_and_world()
             digests = {source["files"][name] for source in manifests}
-            if rank < manifest["world"] or len(digests) == 1:
+            is_heir = manifest["rank"] == rank if manifest["world"] == world else rank < len(manifests)
+            if is_heir or (len(digests) == 1 and name not in manifest.get("distinct", ())):
                 part.set_state(state)
         elif part is self._elastic_part:
             part.rejoin(state)
@@ -407,28 +451,6 @@ def _move_folders(folders: Sequence[Path], destination: Path) -> None:
         for folder in folders:
             with suppress(FileNotFoundError):  # another rank has moved it
                 folder.rename(destination / folder.name)
-
-
-def _is_complete(manifests: Sequence[Manifest]) -> bool:
-    """Returns whether a checkpoint has the manifests of all ranks that the run had."""
-    return len(manifests) == manifests[0]["world"]
-
-
-def _warn_of_gaps(manifests: Sequence[Manifest], missing_names: Sequence[str]) -> None:
-    """Warns the caller of `resume` of the ranks and the parts that a checkpoint lacks."""
-    step = manifests[0]["step"]
-    saved_ranks = {manifest["rank"] for manifest in manifests}
-    lost_ranks = [str(rank) for rank in range(manifests[0]["world"]) if rank not in saved_ranks]
-    if lost_ranks:
-        warnings.warn(
-            f"Checkpoints: the state of rank {', '.join(lost_ranks)} after step {step} is on no machine "
-            "here; resuming without its residuals. A shared folder would keep them",
-            stacklevel=4,
-        )
-    if missing_names:
-        warnings.warn(
-            f"Checkpoints: step {step} has no {', '.join(missing_names)}, which is not restored", stacklevel=4
-        )
 
 
 def _extract_state(part: Any) -> object:

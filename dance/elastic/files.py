@@ -31,6 +31,8 @@ class Manifest(TypedDict):
     world: int
     files: dict[str, str]  # the SHA-256 of each part's state
     sharded: bool  # whether any state has shards of DTensors
+    distinct: list[str]  # the parts whose states differ between ranks
+    pending: bool  # whether other ranks may still be writing, so that `save` has not returned
 
 
 class StateFile(NamedTuple):

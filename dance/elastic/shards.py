@@ -80,11 +80,24 @@ def _make_sequence_like(template: Sequence[Any], items: list[Any]) -> Any:
 
 def has_pieces(state: object) -> bool:
     """Returns whether a `Piece` is anywhere in ``state``."""
+    return bool(_list_pieces(state))
+
+
+def has_all_shards(states: Sequence[object]) -> bool:
+    """Returns whether the states of some ranks together hold every element of their sharded tensors."""
+    for pieces in zip(*map(_list_pieces, states), strict=False):
+        unique_pieces = {(piece.start, piece.local.numel()) for piece in pieces}  # replicas repeat them
+        if sum(numel for _, numel in unique_pieces) < math.prod(pieces[0].shape):
+            return False
+    return True
+
+
+def _list_pieces(state: object) -> list[Piece]:
     if isinstance(state, Mapping):
-        return any(has_pieces(value) for value in state.values())
+        state = list(state.values())
     if isinstance(state, (list, tuple)):
-        return any(has_pieces(item) for item in state)
-    return isinstance(state, Piece)
+        return [piece for item in state for piece in _list_pieces(item)]
+    return [state] if isinstance(state, Piece) else []
 
 
 def reshard_states(states: Sequence[Any], target: torch.nn.Module | torch.optim.Optimizer) -> Any:

@@ -182,9 +182,9 @@ def test_full_disk(small_disk: Path) -> None:
 
 def test_a_folder_that_cannot_be(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("mine")
-    with pytest.raises(DanceError, match="choose another --out"):
+    with pytest.raises(DanceError, match="choose another path"):
         RunWriter(tmp_path / "file", {})
-    with pytest.raises(DanceError, match="choose another --out"):
+    with pytest.raises(DanceError, match="choose another path"):
         RunWriter(tmp_path / "file" / "run", {})
     with pytest.raises(DanceError, match="/proc"):
         RunWriter(Path("/proc/run"), {})
