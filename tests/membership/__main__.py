@@ -1,4 +1,4 @@
-"""Searches seeded schedules of faults for one that breaks an invariant of a run, and exits with 1 if any does."""
+"""Searches seeded schedules of faults for broken invariants of a run; exits with 1 if it finds one."""
 
 from __future__ import annotations
 

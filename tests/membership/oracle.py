@@ -57,6 +57,7 @@ class _Finish:
     node: int
     party: Party
     news: int
+    num_losses: int  # of the store, before
 
 
 class Oracle:
@@ -108,7 +109,7 @@ class Oracle:
         self.log(f"node {process.node}: finishes")
         if history[:-1] != self.history[:-1] and not self._has_rolled_back:
             self.fail(Invariant.ONE_GROUP, f"it ends with {history}, and the run with {self.history}")
-        self._finishes.append(_Finish(process.node, party, next(self._bits)))
+        self._finishes.append(_Finish(process.node, party, next(self._bits), self._server.num_losses))
         process.news |= self._finishes[-1].news
         self.record_exit(process)
 
@@ -169,7 +170,9 @@ class Oracle:
         nodes = {process.node for process in processes}
         detail = f"nodes {sorted(nodes)} are stuck"
         if end_news := self._find_end_news():
-            if self._server.news & end_news:
+            # Only the nodes that have finished count as witnesses here, and they come to no later store.
+            is_same_store = self._finishes[-1].num_losses == self._server.num_losses
+            if is_same_store and self._server.news & end_news:
                 self.fail(Invariant.TOLD, detail)
             else:
                 self._exempt(Invariant.TOLD, detail)

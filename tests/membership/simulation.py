@@ -16,7 +16,7 @@ from .mesh import Meshes
 from .network import STORE, Network
 from .oracle import Exemption, Invariant, Oracle
 from .program import Disk, InterruptError, Program
-from .schedule import MESSAGE_TIMEOUT_S, TIMEOUT_S, Fault, Kind, Schedule, draw_schedule
+from .schedule import MESSAGE_TIMEOUT_S, Fault, Kind, Schedule, draw_schedule
 from .store import Server
 from .substitutes import substitute
 

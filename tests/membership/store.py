@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import ClassVar, TypeVar
@@ -195,11 +195,10 @@ class TCPStore(Store):
 
     def _connect(self, deadline_s: float) -> None:
         while self._clock.now_s < deadline_s:
-            try:
+            with suppress(OSError):
                 self.server.accept(self.host, deadline_s - self._clock.now_s)
                 return
-            except OSError:
-                self._clock.sleep(_RETRY_S)
+            self._clock.sleep(_RETRY_S)
         raise RuntimeError("the client socket has timed out")
 
     def _travel(self, seconds: float) -> None:

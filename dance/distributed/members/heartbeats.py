@@ -7,6 +7,7 @@ Each process has a number N, drawn from the counter "starts". The other keys in 
                 arrives there; or "left"
     ready/N     the generation that it waits for (`Ready`)
     history/N   what its node has done for the run (`History`)
+    final/N     empty, or its history when it left; no delayed write can replace that
     last/N      its final heartbeat, written by a peer that has seen it end
     called      "GENERATION REASON": the latest generation that a member has requested
     expelled    the nodes that the next generation must leave out, as JSON
@@ -142,6 +143,7 @@ class Heartbeats:
         self._stored_history = self.history
         self.number = store.add("starts", 1)
         store.set(f"history/{self.number}", self.history.to_text())
+        store.set(f"final/{self.number}", "")
         store.set(f"ready/{self.number}", Ready().to_text())
         store.set(f"sign/{self.number}", "0 0 0")
         store.set(f"node/{self.number}", f"{node} {find_local_address(meeting.root)}")
@@ -178,7 +180,8 @@ class Heartbeats:
     def _inherit_history(self, store: Store, node: int) -> History:
         for number, process in self.processes.items():
             if process.node == node and process.ready is not None:
-                return parse_history(store.get(f"history/{number}"))
+                final_text, text = store.multi_get([f"final/{number}", f"history/{number}"])
+                return parse_history(final_text or text)
         return History()
 
     def record_closed(self, number: int) -> None:
@@ -267,7 +270,7 @@ class Heartbeats:
         for connection in (store, None):
             with suppress(RuntimeError):
                 connection = connection or self._meeting.connect(again=True)
-                connection.set(f"history/{self.number}", self.history.to_text())
+                connection.set(f"final/{self.number}", self.history.to_text())
                 connection.set(f"sign/{self.number}", "left")
                 connection.check(["starts"])  # writes have no answer that would show their arrival
                 break
@@ -341,13 +344,13 @@ class Heartbeats:
         self._silent_s = 0.0
         new_heartbeats = []
         for number, process in processes.items():
+            process.ready = parse_ready(values[f"ready/{number}"])
             heartbeat = values[f"sign/{number}"]
             if heartbeat == process.heartbeat:
                 process.silent_s += elapsed_s
             else:
                 new_heartbeats.append(heartbeat)
                 process.record_heartbeat(heartbeat, request_sent_s)
-            process.ready = parse_ready(values[f"ready/{number}"])
         self._credit_data(processes, new_heartbeats)
         for number, process in processes.items():
             # With "last/N", the node's next process need not wait for a timeout in `_wait_until_free`.

@@ -48,14 +48,16 @@ class Ballot:
     requests: Mapping[int, Ready | None]
     histories: Mapping[int, History]
     expulsions: Mapping[int, str]
+    is_complete: bool  # False if it lacks the history of a node whose process has only just registered
 
 
 def read_ballot(store: Store, processes: Mapping[int, Process]) -> Ballot:
     """Reads all that a proposal depends on, in one round trip."""
+    is_complete = all(process.heartbeat for process in processes.values())
     nodes = {number: process.node for number, process in processes.items() if process.ready is not None}
     keys = [generation.KEY]
     for number in nodes:
-        keys += [f"ready/{number}", f"history/{number}"]
+        keys += [f"ready/{number}", f"history/{number}", f"final/{number}"]
     keys.append("expelled")  # last, because members write it before they are ready
     texts = dict(zip(keys, store.multi_get(keys), strict=True))
     latest = generation.parse(texts[generation.KEY])
@@ -65,8 +67,12 @@ def read_ballot(store: Store, processes: Mapping[int, Process]) -> Ballot:
         text=texts[generation.KEY],
         latest=latest,
         requests={number: parse_ready(texts[f"ready/{number}"]) for number in nodes},
-        histories={node: parse_history(texts[f"history/{number}"]) for number, node in nodes.items()},
+        histories={
+            node: parse_history(texts[f"final/{number}"] or texts[f"history/{number}"])
+            for number, node in nodes.items()
+        },
         expulsions={int(node): str(reason) for node, reason in reasons.items()},
+        is_complete=is_complete,
     )
 
 
@@ -100,6 +106,8 @@ class Proposer:
 
         Raises RunEndedError if this node has missed the end of the run.
         """
+        if not ballot.is_complete:
+            return None
         latest = ballot.latest
         starts = _find_ready_processes(ballot, liveness)
         quorum = self._make_quorum(ballot, starts)
