@@ -29,7 +29,7 @@ def uses_low_rank(state: CompressionState) -> bool:
 def announce_bucket(state: CompressionState, buffer: torch.Tensor, *, is_first: bool) -> None:
     """Tells the reducer that the backward pass has filled a bucket; the first one begins its step."""
     if is_first:
-        state.low_rank.begin_step(state.codec, _make_peers(state), buffer.device)
+        state.low_rank.begin_step(state.codec, state.module.budget, _make_peers(state), buffer.device)
     state.low_rank.rate.add_bucket(buffer.numel())
 
 

@@ -185,7 +185,7 @@ class Compression(HasRankState):
         if len(self._reduced_keys) == 1:
             if self._is_in_step:
                 self.low_rank.finish_step()
-            self.low_rank.begin_step(self.codec, peers, shard.device)
+            self.low_rank.begin_step(self.codec, self._budget, peers, shard.device)
         self._is_in_step = len(self._reduced_keys) < len(self.messages)
         if self.low_rank.encoding.is_plain or shard.nbytes < self.min_bytes:
             self.reduce(message, partial(dd.all_reduce, shard, group=group), shard).wait()

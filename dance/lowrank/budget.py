@@ -9,12 +9,16 @@ from functools import cached_property
 
 import torch
 
+from dance.lowrank.settings import MIN_AUTOMATIC_BITS, choose_encoding
 from dance.lowrank.tiles import Tile, divide_into_tiles
 
 _MAX_WEIGHED_NUMEL = 1 << 22  # larger tensors all get the same density
 _REPORT_VALUES = 48  # as many bytes as a tile's report costs the busiest rank
 _PADDING_VALUES = 256  # for the last blocks of the packets
 _BISECTIONS = 10
+# In `benchmarks.trainer_quality`, 10 directions per tile lose much of DDP's gain, and 30 or more do not.
+_MIN_SAFE_RANK = 30
+_MAX_FLOOR_BITS = 1.0  # enough even for LoRA adapters
 
 
 class Budget:
@@ -34,6 +38,24 @@ class Budget:
         if mean_density not in self._levels:
             self._levels[mean_density] = self._find_level(mean_density)
         return self._levels[mean_density] * _weigh(shape)
+
+    @cached_property
+    def floor_bits(self) -> float:
+        """The lowest automatic rate. Narrow matrices need a higher one to get enough directions."""
+        numel = 0
+        numel_per_direction = 0.0
+        for shape, count in self._shapes.items():
+            for tile in self._tiles[shape]:
+                numel += count * tile.rows * tile.columns
+                if tile.rows > 1:  # a vector has no directions
+                    numel_per_direction += count * (tile.rows + tile.columns) / 2
+        bits = MIN_AUTOMATIC_BITS
+        while (
+            bits < _MAX_FLOOR_BITS
+            and choose_encoding(bits).density * numel < _MIN_SAFE_RANK * numel_per_direction
+        ):
+            bits *= 2
+        return bits
 
     def _find_level(self, mean_density: float) -> float:
         """Returns the highest level within the budget. Ranks are whole numbers, so it is searched for."""

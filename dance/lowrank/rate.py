@@ -40,7 +40,9 @@ class Rate:
     def follows_link(self) -> bool:
         return self._timer is not None
 
-    def begin_step(self, fixed_bits: float | None, peers: Peers, device: torch.device) -> None:
+    def begin_step(
+        self, fixed_bits: float | None, floor_bits: float, peers: Peers, device: torch.device
+    ) -> None:
         """Sets `bits`. Like `add_bucket`, it is called in the stream of the backward pass."""
         last_timer = self._timer
         last_vote = self._vote
@@ -49,15 +51,16 @@ class Rate:
         if fixed_bits is not None:
             self.bits = fixed_bits
             return
+        self._choice.floor_bits = floor_bits
         if last_timer is not None and last_timer.calls:
             self._choice.observe(last_timer.read(self.bits))
         if last_vote is not None:
             self._change(last_vote.read())
-        elif self.bits not in RATES:
-            self._change(RATES[0])
+        if self.bits not in RATES or self.bits < floor_bits:
+            self.bits = floor_bits
 
         self._num_steps += 1
-        interval = _STEPS_PER_VOTE_AT_FLOOR if self.bits == RATES[0] else _STEPS_PER_VOTE
+        interval = _STEPS_PER_VOTE_AT_FLOOR if self.bits == floor_bits else _STEPS_PER_VOTE
         if last_timer is not None and self._num_steps % interval == 0:
             has_wire_times = any(call.wire_s is not None for call in last_timer.calls)
             self._vote = _Vote(self._choice.propose(self.bits), has_wire_times, peers, device)

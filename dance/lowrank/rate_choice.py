@@ -56,13 +56,14 @@ class StepCost:
 
 
 class RateChoice:
-    """Prefers the highest rate whose steps are about as short as those of the lowest.
+    """Prefers the highest rate whose steps are about as short as those at ``floor_bits``.
 
     It falls quickly and rises slowly, and more slowly after each fall. If messages are too short to be timed,
     it probes the link with a higher rate.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, floor_bits: float = MIN_AUTOMATIC_BITS) -> None:
+        self.floor_bits = floor_bits
         self._meter = LinkMeter()
         self._arithmetic_s: dict[float, deque[float]] = {}  # of recent steps, by rate
         self._durations_s: deque[float] = deque(maxlen=_RECENT_STEPS)
@@ -109,10 +110,10 @@ class RateChoice:
             return min(measured_s)
         numel = sum(numel for numel, _ in cost.buckets)
         variable_share = numel / (numel + _BUCKET_COST_NUMEL * len(cost.buckets))
-        factor = _RELATIVE_ARITHMETIC[bits]
+        factor = _RELATIVE_ARITHMETIC[bits] / _RELATIVE_ARITHMETIC[self.floor_bits]
         if factor > 1.0:
             factor = 1.0 + variable_share * (factor - 1.0)
-        assumed_s = factor * min(self._arithmetic_s.get(RATES[0], [0.0]))
+        assumed_s = factor * min(self._arithmetic_s.get(self.floor_bits, [0.0]))
         return min([assumed_s, *measured_s])  # a few slow steps must not rule out a rate for good
 
     def _find_best_rate(self, cost: StepCost) -> float:
@@ -127,6 +128,6 @@ class RateChoice:
                 margin * bits * seconds_per_bit
             )
 
-        limit_s = predict_overhead_s(RATES[0]) + _TOLERANCE * min(self._durations_s)
+        limit_s = predict_overhead_s(self.floor_bits) + _TOLERANCE * min(self._durations_s)
         best_bits = max(bits for bits in RATES if predict_overhead_s(bits) <= limit_s)
         return min(best_bits, _MAX_GROWTH * cost.bits)  # also if the rate on the way costs more

@@ -1,7 +1,9 @@
 """The choice of a rate, on a modelled link: 10 million parameters, and steps of one second."""
 
 import pytest
+import torch
 
+from dance.lowrank.budget import Budget
 from dance.lowrank.rate_choice import RateChoice, StepCost
 
 NUMEL = 10**7
@@ -9,9 +11,9 @@ OVERLAPPED = [(NUMEL // 20, 0.03 * remaining) for remaining in reversed(range(20
 ONE_BUCKET = [(NUMEL, 0.0)]
 
 
-def follow(link_mbps, buckets=OVERLAPPED, arithmetic_s=lambda bits: 0.0):
-    choice = RateChoice()
-    rates = [0.25]
+def follow(link_mbps, buckets=OVERLAPPED, arithmetic_s=lambda bits: 0.0, floor_bits=0.25):
+    choice = RateChoice(floor_bits)
+    rates = [floor_bits]
     for mbps in link_mbps:
         bits = rates[-1]
         transfer = {"num_bytes": int(bits * NUMEL / 8), "transfer_s": bits * NUMEL / (1e6 * mbps)}
@@ -82,3 +84,18 @@ def test_a_few_slow_steps_do_not_rule_out_a_rate():
         return stalls_s.pop() if bits == 1 and stalls_s else 0.0
 
     assert follow([30] * 60, arithmetic_s=arithmetic_s)[-1] == 1
+
+
+@pytest.mark.parametrize(
+    ("shapes", "bits"),
+    [
+        ([(2304, 768), (768, 768), (3072, 768), (768, 3072), (768,)], 0.25),  # GPT-2
+        ([(384, 384)] * 4 + [(1536, 384), (384, 1536), (384,)], 0.25),  # MiniLM
+        ([(256, 256)], 0.5),  # 21 directions at 0.25 bits
+        ([(96, 96)] * 4 + [(256, 96)] * 3, 1.0),  # the benchmark's Llama
+        ([(16, 4096), (4096, 16)] * 200, 1.0),  # LoRA on a large model
+    ],
+)
+def test_narrow_matrices_have_a_higher_floor(shapes, bits):
+    assert Budget(map(torch.Size, shapes)).floor_bits == bits
+    assert follow([10_000] * 20 + [0.1] * 10, floor_bits=bits)[-1] == bits
