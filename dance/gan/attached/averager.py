@@ -50,6 +50,11 @@ class _ClusterSGD(LocalSGD):
         assert self._recovery is not None
         return self._recovery
 
+    def finish_loading(self) -> None:
+        """With members, takes the newest of the states that the ranks have loaded."""
+        if self._replica is not None:
+            self._replica.finish_loading()
+
 
 class Averager:
     """Moves weights between ``models``, their shared copy and the other ranks.
@@ -203,6 +208,7 @@ class Averager:
         if self.shared_state.weights.is_cpu:  # a build without the CUDA kernels refuses residuals on a GPU
             local_sgd_state = trees.map_tensors(Tensor.cpu, local_sgd_state)
         self.local_sgd.load_state_dict(local_sgd_state)
+        self.shared_state.rows.zero_()  # or a rank that copies them would take them for the run's progress
 
 
 def _find_statistics(models: ModelSet) -> list[tuple[nn.Module, str]]:

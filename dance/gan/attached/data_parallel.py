@@ -170,8 +170,9 @@ class Worker(Role):
         averager = self._averager
         if averager.local_sgd.round == 0 and averager.compute_weight_change().any():
             raise ValueError("attach: the weights have changed before the first batch; load them earlier")
-        if averager.has_fixed_group and not self._has_begun_training:  # with members, `LocalSGD` does this
+        if averager.has_fixed_group and not self._has_begun_training:
             averager.adopt_newest_networks(self.progress.step)
+        averager.local_sgd.finish_loading()
         self._has_begun_training = True
 
     def _run_opening_round(self, loader_length: int) -> dict[int, Row]:
@@ -388,7 +389,7 @@ class Worker(Role):
         if site_weights:
             self.sectors.set_weights(site_weights)
             self._change_scale = self._compute_change_scale(site_weights)
-        self._last_round_step = max(rows[rank].step for rank in site_weights or rows)
+        self._last_round_step = max(row.step for row in rows.values())
         self.progress.step = self._last_round_step
 
     def _compute_change_scale(self, site_weights: Mapping[int, float]) -> float:
@@ -397,8 +398,10 @@ class Worker(Role):
         With extra steps each weight is divided by the site's pace, as in `LocalSGD`, so that fast sites do
         not count more.
         """
+        if self._rank not in site_weights:  # the shares of the others add up to 1
+            return 0.0
         num_ranks = len(self._averager.nodes)
-        if self._max_extra_steps == 0 or self._rank not in site_weights:
+        if self._max_extra_steps == 0:
             return num_ranks * self._weight / sum(site_weights.values())
         paces = self._shared_state.paces
         shares = {site: weight / float(paces[site]) for site, weight in site_weights.items()}

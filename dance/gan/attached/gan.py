@@ -109,6 +109,8 @@ class AttachedGan:
     @property
     def is_main(self) -> bool:
         """Whether this is rank 0, which has the generator in either layout."""
+        if self._loop.missed_end is not None:  # the script is about to save an outdated generator
+            raise self._loop.missed_end
         main_has_data = self._is_alone or self._role.is_main_a_site
         if self._loop.in_body and not main_has_data and not self._has_warned_about_main:
             self._has_warned_about_main = True

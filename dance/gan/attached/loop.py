@@ -12,11 +12,10 @@ script. Within its `announce_leaving`, peers can see that this rank will join no
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
-from contextlib import suppress
 from enum import Enum, auto
 from typing import TypeVar
 
-from dance.errors import PeerError
+from dance.errors import PeerError, RunEndedError
 from dance.gan.attached.checkpoints import Checkpoints
 from dance.gan.attached.habits import COUNT_STEPS
 from dance.gan.attached.role import LOG, Position, Role
@@ -43,6 +42,7 @@ class Loop:
         self.has_data = False  # whether the latest epoch has yielded a batch
         self.in_body = False
         self.in_epoch = False  # stays True after the script has left the loop, until all ranks are done
+        self.missed_end: RunEndedError | None = None  # met after a `break`, where it cannot be raised
         self._role = role
         self._progress = role.progress
         self._watch = watch
@@ -191,11 +191,16 @@ class Loop:
         self._break_batch = self._exit_position.batch
         self._leave_body()
         self._progress.step += 1
-        with suppress(PeerError), self._watch.announce_leaving():
-            is_over = self._role.leave_epoch()
-            self._must_report_exit = is_over is None
-            if is_over:
-                self._end_epoch()
+        try:
+            with self._watch.announce_leaving():
+                is_over = self._role.leave_epoch()
+        except PeerError as error:  # `finish` tries again
+            if isinstance(error, RunEndedError):
+                self.missed_end = error
+            return
+        self._must_report_exit = is_over is None
+        if is_over:
+            self._end_epoch()
 
     def _end_epoch(self) -> None:
         """Counts the epoch, and saves it unless the script has left it early."""
@@ -227,6 +232,8 @@ class Loop:
 
     def finish(self) -> None:
         """Follows the other sites to the end of an epoch that this one has left."""
+        if self.missed_end is not None:
+            raise self.missed_end
         if self.in_body:  # the script holds an iterator that it has not exhausted
             self._leave_body()
         while self.in_epoch:
