@@ -32,6 +32,7 @@ from dance.sites.tunnel import (
     DATA,
     FAILURES,
     PLANS,
+    RUN_ENDED,
     SSH,
     STORE,
     Connection,
@@ -123,7 +124,8 @@ class Hub(End):
             running = Plan.parse(await reader.readline())
             is_done = time.monotonic() < self._done_s.get(door.name, 0.0)
             if is_done or (self.code is not None and not running.started):
-                door.connection.abort()  # it is here for the next run, and will reconnect
+                writer.write(RUN_ENDED)  # it may be here for the next run, and will reconnect
+                writer.close()
                 return
             earlier = self.doors.get((door.name, CONTROL))
             if earlier is None or not await earlier.answers():

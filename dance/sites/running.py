@@ -11,6 +11,7 @@ import os
 import resource
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -118,12 +119,20 @@ def before_torch() -> None:
 
 
 def _start_store(hub: Hub) -> None:
-    from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but for the stubs
+    """Serves the store at which the ranks meet; a failure ends the run."""
+    try:
+        from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but for the stubs
 
-    listen_fd = hub.store_socket.detach()
-    hub.store = TCPStore(
-        "127.0.0.1", hub.store_port, is_master=True, wait_for_workers=False, master_listen_fd=listen_fd
-    )
+        listen_fd = hub.store_socket.detach()
+        hub.store = TCPStore(
+            "127.0.0.1", hub.store_port, is_master=True, wait_for_workers=False, master_listen_fd=listen_fd
+        )
+    except Exception as error:  # a broken installation of torch may raise anything
+        reason = str(error).partition("\n")[0]
+        hub.error = DanceError(
+            f"the hub cannot start its store ({reason}); check that {sys.executable} can import "
+            "torch.distributed, or start the hub in the environment of the program"
+        )
 
 
 def _wait_for_start(end: End) -> Plan:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import asyncssh
 
-from dance.errors import DanceError
+from dance.errors import DanceError, RunEndedError
 from dance.sites.dialing import CONNECT_S, describe_error, dial
 from dance.sites.invitation import HUB, Invitation, split_address
 from dance.sites.plan import Job, Plan
@@ -28,6 +28,7 @@ from dance.sites.tunnel import (
     DATA,
     FAILURES,
     PLANS,
+    RUN_ENDED,
     SSH,
     STORE,
     Connection,
@@ -129,14 +130,16 @@ class Site(End):
                     f"the server at {address} is not the hub that has invited {name}; check which "
                     "invitation the hub was started with"
                 ) from None
+            except RunEndedError as error:
+                reason = str(error)
             except FAILURES as error:
-                reason = describe_error(error)
+                reason = f"{describe_error(error)}; check that it runs, and that this address leads to it"
                 self._turn += 1
             finally:
                 self._connected.clear()
                 for connection in self._lanes.values():
                     connection.abort()
-            text = f"the hub at {address}: {reason}; check that it runs, and that this address leads to it"
+            text = f"the hub at {address}: {reason}"
             if time.monotonic() - self._heard_s > self._wait_s:
                 raise DanceError(f"gave up after {self._wait_s:g} s on {text}")
             if text not in self._reported_failures:
@@ -152,6 +155,8 @@ class Site(End):
         self._writer = writer
         writer.write((self.running or Plan()).line())
         offer = await reader.readline()
+        if offer == RUN_ENDED:
+            raise RunEndedError("its run has ended; stop this site unless the hub will start another run")
         if not offer:
             if control.is_closed():
                 raise ConnectionResetError("it has closed the connection")

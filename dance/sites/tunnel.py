@@ -51,6 +51,7 @@ SSH: dict[str, Any] = {
     "compression_algs": None,
     "agent_forwarding": False,
 }
+RUN_ENDED = b"ended\n"  # what the hub sends a late site in place of a plan
 FAILURES = (OSError, asyncssh.Error, asyncssh.ChannelListenError, asyncio.TimeoutError)
 _MIRRORED_S = 30.0  # after a group is formed: gloo counts a connection as made before it is accepted
 _PROBE_S = 3

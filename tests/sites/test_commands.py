@@ -109,6 +109,15 @@ def test_any_program_runs_with_a_site_of_two_ranks(sites: Sites) -> None:
     assert found == [[0, 0, 1, "--help"], [1, 0, 2, "--help"], [1, 1, 2, "--help"]]
 
 
+def test_a_hub_without_torch_ends_with_an_error(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    main(["invite", sites.address, "a"])
+    Path("torch.py").write_text("raise ImportError('no torch here')")
+    monkeypatch.setenv("PYTHONPATH", os.getcwd(), prepend=os.pathsep)
+    sites.start("hub", "join", "hub.invitation", PROGRAMS)
+    assert sites.codes("hub") == [1]
+    assert "cannot start its store (no torch here)" in log("hub")
+
+
 def test_a_late_site_and_a_killed_rank_are_told_why(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
     """The temporary folder is too long for a Unix socket."""
     (temporary := Path("long" * 30).absolute()).mkdir()

@@ -221,6 +221,7 @@ async def test_a_site_that_is_done_waits_for_the_next_run() -> None:
         a = await run.start("a")
         await until(lambda: a._reported_failures or a.plan.started)
         assert not a.plan.started
+        assert "its run has ended; stop" in "".join(a._reported_failures)
         await run.stop(hub)
         await run.start("hub")
         await until(lambda: a.plan.started)
