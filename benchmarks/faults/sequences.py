@@ -7,6 +7,7 @@ Runs use local SGD and both layouts of `gan.attach` in turn, with four or five p
 has a fault at its first step and one at its last. After every fault all nodes must train together again, with
 equal models and steps, and with all work that was saved. A node that comes after the end must be told so.
 A seed fixes the faults and their delays, but not the timing of the processes.
+A wait of more than a minute counts as a hang, so lower `--jobs` on a busy machine.
 """
 
 from __future__ import annotations
