@@ -162,9 +162,11 @@ class Costs:
 
     Attributes:
         recent_messages: The latest messages, a round's worth, without their vectors.
+        last_slow_round: The latest round in which this rank was found to wait much of the time.
     """
 
     first_step: int
     began_s: float = field(default_factory=time.monotonic)
     waits: WaitTimer = field(default_factory=WaitTimer)
     recent_messages: list[Message] = field(default_factory=list)
+    last_slow_round: int | None = None

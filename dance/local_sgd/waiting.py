@@ -69,7 +69,7 @@ def check_waiting(schedule: Schedule, shared: SharedModel, costs: Costs) -> bool
     elapsed_s = time.monotonic() - costs.began_s
     waited_s = costs.waits.seconds
     share = waited_s / elapsed_s
-    if share <= _WAIT_SHARE or steps < _LEAST_ROUNDS * schedule.every:
+    if share <= _WAIT_SHARE or steps <= 0:
         return False
     costs.waits.synchronize()  # completes the timing of the latest wait on a GPU
     trained_s = elapsed_s - waited_s
@@ -77,6 +77,10 @@ def check_waiting(schedule: Schedule, shared: SharedModel, costs: Costs) -> bool
     recent_round_s = recent_wait_s + trained_s * schedule.every / steps
     if recent_wait_s <= _WAIT_SHARE * recent_round_s:
         return False  # it has waited once, and no longer does
+    is_repeated = costs.last_slow_round == schedule.round - 1  # else a peer may only have evaluated
+    costs.last_slow_round = schedule.round
+    if not is_repeated or steps < _LEAST_ROUNDS * schedule.every:
+        return False
     path = estimate_path(shared.placement.whole_group())
     delays = _measure_delays(costs.recent_messages, shared.placement, path)
     step_s = max(trained_s / (steps + schedule.extra_steps_taken), 1e-6)
