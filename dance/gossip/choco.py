@@ -68,9 +68,7 @@ class ChocoGossip(HasRankState):
     """
 
     _has_stepped = False
-    _saved_round: int | None = (
-        None  # with members: that of a loaded snapshot, until the run continues from it
-    )
+    _saved_round: int | None = None  # of a loaded snapshot, until the members continue from it
 
     def __init__(
         self,
@@ -215,8 +213,10 @@ class ChocoGossip(HasRankState):
         """
         self._model.check_frozen()
         self._has_stepped = True
-        self._finish_loading()
         replica = self._replica
+        if replica is not None and replica.is_at_start and replica.compare_first_rounds():
+            self._saved_round = None  # the loaded copies match, so the resume is exact
+        self._finish_loading()
         if replica is not None and replica.should_skip_round():
             return
         with self._model.inference_mode():
@@ -279,12 +279,18 @@ class ChocoGossip(HasRankState):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads this rank's part of a snapshot. Raises ValueError for another graph or model.
 
-        With ``members`` and before the first step, it makes that step `rejoin`.
+        With ``members`` the first step acts like `rejoin`, unless all nodes have loaded the same round.
         """
-        if self.members is not None and not self._has_stepped:
-            snapshot = state["ranks"][0] if "ranks" in state else state
-            self._saved_round = int(unwrap_snapshot(snapshot)["round"])
+        replica = self._replica
+        if replica is None or not replica.has_user_members or self._has_stepped:
+            self._load_snapshot(state)
             return
+        if replica.is_at_start:
+            self._load_snapshot(state)
+        snapshot = state["ranks"][0] if "ranks" in state else state
+        self._saved_round = int(unwrap_snapshot(snapshot)["round"])
+
+    def _load_snapshot(self, state: Mapping[str, Any]) -> None:
         if "ranks" in state:  # a `full_state_dict`
             rank, world_size = rank_and_world(self._group)
             if len(state["ranks"]) != world_size:

@@ -30,6 +30,7 @@ from dance.distributed.members import Members, OutlierError, SpareStores, outlie
 from dance.distributed.model_tensors import ModelTensors
 from dance.distributed.pcie import are_finite
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
+from dance.distributed.settings_check import gather_directly
 from dance.distributed.sockets import NETWORK
 from dance.distributed.torch_internals import PrefixStore, TCPStore, default_group, get_store
 from dance.errors import NonFiniteError, PeerError
@@ -69,6 +70,8 @@ class GossipReplica:
     ) -> None:
         self.has_user_members = spares is None
         """Whether the user has given the members, so that nodes may return."""
+        self.is_at_start = False
+        """Whether all of those nodes have begun together, and have neither stepped nor regrouped since."""
         self._topology = topology
         self._model = model
         shared_settings = {name: str(value) for name, value in settings.items()}
@@ -126,6 +129,16 @@ class GossipReplica:
         self._sent_counts = dict.fromkeys(list_neighbors(node), 0)
         self._received_counts = dict.fromkeys(list_neighbors(node), 0)
         self.recovery.attach(self, begun=True)
+        self.is_at_start = self.has_user_members
+
+    def compare_first_rounds(self) -> bool:
+        """Returns whether all nodes take their first step in the same round. All of them call it."""
+        self.is_at_start = False
+        first_round = torch.tensor([self.node.round], dtype=torch.int64, device="cpu")
+        try:
+            return bool((gather_directly(self.exchange.group, first_round) == first_round).all())
+        except (PeerError, RuntimeError):  # a node is lost, or regroups
+            return False
 
     def join(self, theta: torch.Tensor, options: GossipOptions) -> None:
         """Joins a run in progress, and copies a neighbour's model into ``theta``."""
@@ -242,6 +255,7 @@ class GossipReplica:
 
     def rebuild(self, roster: Roster) -> None:
         """Continues in a new group with the theta and the copies of this node, or those of a neighbour."""
+        self.is_at_start = False
         traffic = self.exchange.counts
         self.exchange = ProcessGroupExchange(roster.group.message_group, members=self.members)
         self.exchange.counts = traffic

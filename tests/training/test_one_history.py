@@ -70,6 +70,31 @@ def test_an_older_checkpoint_of_the_script_does_not_dilute_a_newer_one(name: str
             assert run.next(0, 1) == [6.0, 6.0]
 
 
+def resume_gossip(folder: Path, port: int, node: int, say: Say, hear: Hear) -> None:
+    _, members = make_node(port, node)
+    model = nn.Linear(8, 8)
+    gossip = dance.ChocoGossip(model, dance.topology.ring(2), "sign", members=members)
+    path = folder / str(node)
+    if path.exists():
+        load(path, model, gossip)
+    while gossip.round < 6:
+        torch.manual_seed(2 * gossip.round + node)
+        model.weight.data += torch.randn(8, 8)
+        gossip.step()
+        if gossip.round == 3:
+            torch.save((model.state_dict(), gossip.state_dict()), path)
+    say(model.weight.tolist())
+    hear()
+
+
+def test_gossip_resumes_bit_exactly_if_all_members_load_the_same_round(tmp_path: Path) -> None:
+    weights = []
+    for _ in range(2):
+        with nodes(partial(resume_gossip, tmp_path), 0, 1) as run:
+            weights.append(run.next(0, 1))
+    assert weights[0] == weights[1]
+
+
 def come_back(name: str, folder: Path, port: int, node: int, say: Say, hear: Hear) -> None:
     """Node 1 saves after two steps, and returns when node 0 has a weight of 8."""
     model, members = make_node(port, node)
