@@ -30,7 +30,7 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.buffers import EXACT, EncodeBuffer
-from dance.distributed.gloo.within_site import broadcast_parts, sum_in_place
+from dance.distributed.gloo.broadcasts import broadcast_parts
 from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.lifetime import interrupt
 from dance.distributed.request import Request
@@ -47,6 +47,7 @@ Tensors = Sequence[torch.Tensor]
 SpansByLane = Sequence[Sequence[Span]]  # for each lane, the spans of one vector that it carries
 
 _NO_RANK = -1
+_LONG_NBYTES = 1 << 20  # a fast link takes a shorter message at once, so that a rank hardly dies within it
 
 
 class TwoLevel(Transport):
@@ -279,17 +280,10 @@ class TwoLevelCall:
         total = convert(vector, torch.float32 if is_half else vector.dtype, copy=not in_place)
         if buffer is not None:
             self._hand_over_residuals(buffer, total, spans)
-        self._add_within_site(total)
+        self._run_within_site([(dist.all_reduce, total)])
         if self.buffers and self.request.mean and vector.dtype == torch.float16:
             return total  # the mean of float16 values is finite where their sum is not
         return convert(total, vector.dtype)
-
-    def _add_within_site(self, vector: torch.Tensor) -> None:
-        if self._is_on_host and vector.is_cpu and vector.is_floating_point():
-            with self._report_lost_peer():
-                sum_in_place(self.levels.site_group, vector.view(-1))
-        else:
-            self._run_within_site([(dist.all_reduce, vector)])
 
     def _hand_over_residuals(self, buffer: EncodeBuffer, total: torch.Tensor, spans: SpansByLane) -> None:
         """Passes this rank's residuals in lanes that it does not serve to the ranks that serve them."""
@@ -301,7 +295,7 @@ class TwoLevelCall:
         if buffer.residual is not None and buffer.residual.momentum:
             # In the total they would count as new input, and gain momentum again.
             for state in (buffer.residual.values, buffer.residual.velocity):
-                self._add_within_site(state)
+                self._run_within_site([(dist.all_reduce, state)])
                 for start, stop in foreign_spans:
                     state[start:stop] = 0.0
             return
@@ -373,7 +367,9 @@ class TwoLevelCall:
         self, parts: Sequence[tuple[int, torch.Tensor]], status: list[int]
     ) -> list[int]:
         """Broadcasts ``parts``, each a source and its bytes; returns the site's maxima of ``status``."""
-        if not self._is_on_host:
+        # torch's broadcast is faster for short parts, and its tree for a single source.
+        are_long = len(parts) > 1 and any(data.nbytes >= _LONG_NBYTES for _, data in parts)
+        if not (are_long and self._is_on_host):
             calls = [(partial(dist.broadcast, group_src=source), data) for source, data in parts]
             return self._max_over_site(status, calls)
         with self._report_lost_peer():

@@ -21,7 +21,6 @@ import dance.distributed as dd
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
 from dance.distributed.gloo.waking import wake
 from dance.distributed.gloo.watchdog import get_watchdog
-from dance.distributed.gloo.within_site import sum_in_place
 from dance.integrations import compress_all
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -98,20 +97,6 @@ def test_all_survivors_fail(make_call: Callable[[int], Call], world: int, tmp_pa
         dump_stacks(ranks)
         for process in ranks:
             process.kill()
-
-
-def _compare_sums(rank: int) -> None:
-    torch.manual_seed(rank)
-    for numel in (0, 1, 7, 1000, 2_000_003):
-        vector = torch.randn(numel)
-        expected = vector.clone()
-        dist.all_reduce(expected)
-        sum_in_place(dist.group.WORLD, vector)
-        assert torch.equal(vector, expected)
-
-
-def test_the_watched_sum_within_a_site_has_the_bits_of_gloo() -> None:
-    run_ranks(_compare_sums, 3)
 
 
 def _wait_after_exit(rank: int) -> list[float]:

@@ -10,7 +10,7 @@ identity     the tags and header bits by which ranks recognise a call
 messages     the memory layout of messages
 wire         one rank's end of a group: sends, receives and reused memory
 watchdog     fails the waits for a lost peer, with the help of `waking`
-within_site  the uncompressed sums and broadcasts of a two-level call
+broadcasts   long uncompressed broadcasts within a site
 distance     whether a group is distant, so that its calls save round trips
 exact        the uncompressed reduction of a distant group, in place of gloo's ring
 """

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 import torch
 import torch.distributed as dist
@@ -49,23 +49,12 @@ def view_as_bytes(vector: torch.Tensor) -> torch.Tensor:
     return vector.detach().as_strided(vector.shape, (1,)).view(torch.uint8)
 
 
-def split_as_ring(values: torch.Tensor, world: int) -> list[torch.Tensor]:
+def _split_as_ring(values: torch.Tensor, world: int) -> list[torch.Tensor]:
     """Returns the shard that each rank owns in gloo's ring; the last ones may be empty."""
     segments_per_rank = max(2, math.ceil(values.nbytes / (_SEGMENT_NBYTES * world)))
     segment_numel = math.ceil(values.numel() / (segments_per_rank * world))
     shard_numel = segments_per_rank * segment_numel
     return [values[rank * shard_numel : (rank + 1) * shard_numel] for rank in range(world)]
-
-
-def combine_as_ring(
-    combine: Combine, shard: torch.Tensor, parts: Mapping[int, torch.Tensor], rank: int
-) -> None:
-    """Combines the peers' ``parts`` into the ``shard`` of ``rank``, in the ring's order; overwrites one."""
-    world = len(parts) + 1
-    total = parts[(rank - 1) % world]
-    for distance in range(2, world):
-        combine(parts[(rank - distance) % world], total, out=total)
-    combine(shard, total, out=shard)
 
 
 class ExactReduction:
@@ -87,7 +76,7 @@ class ExactReduction:
         # The values are reduced in place, but a reduce-scatter must leave its input unchanged.
         self._values = x.detach().to("cpu", copy=out.numel() < x.numel())
         self._is_sharded = wire.world > 2
-        self._shards = split_as_ring(self._values, wire.world) if self._is_sharded else [self._values] * 2
+        self._shards = _split_as_ring(self._values, wire.world) if self._is_sharded else [self._values] * 2
         self._parts = {peer: torch.empty_like(self._shards[wire.rank]) for peer in wire.peers}
         # For the phase of parts and that of results: gloo's works, each with its peer.
         self._transfers: list[list[tuple[dist.Work, int]]] = [[], []]
@@ -132,8 +121,12 @@ class ExactReduction:
     def _reduce_shard(self) -> None:
         self._wait(phase=0)
         rank = self._wire.rank
+        world = self._wire.world
         shard = self._shards[rank]
-        combine_as_ring(self._combine, shard, self._parts, rank)
+        total = self._parts[(rank - 1) % world]
+        for distance in range(2, world):
+            self._combine(self._parts[(rank - distance) % world], total, out=total)
+        self._combine(shard, total, out=shard)
         if self._is_sharded:
             for peer in self._wire.peers:
                 self._post("send", shard, peer, phase=1)
