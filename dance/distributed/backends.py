@@ -11,6 +11,7 @@ import base64
 import contextvars
 import threading
 import time
+import traceback
 import zlib
 from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
@@ -83,7 +84,10 @@ def _start_backend(
         try:
             future.set_result(_connect_backend(mirror, prefix, rank, world, timeout))
         except Exception as error:
+            frames = error.__traceback__
             future.set_exception(error)
+            # Freeing a half-connected backend can block until a peer exits, so no other thread must do it.
+            traceback.clear_frames(frames)
 
     context = contextvars.copy_context()  # for the hook of `dance join`
     threading.Thread(target=context.run, args=[connect], name="dance-connect", daemon=True).start()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import sys
+import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import redirect_stderr
@@ -174,3 +175,20 @@ def test_subgroups_end_with_the_default_group_and_tracebacks_name_the_node(tmp_p
     assert run_ranks(_replace_default_group, 2, tmp_path) == [
         f"[node {node}]: KeyError: 1\n" for node in (5, 6)
     ]
+
+
+def test_a_failed_backend_is_freed_by_its_own_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """gloo's destructor can block after a peer has died during the handshakes."""
+    freeing_threads: SimpleQueue[threading.Thread] = SimpleQueue()
+
+    class FailingBackend:
+        def __init__(self, *_: object) -> None:
+            raise RuntimeError("refused")
+
+        def __del__(self) -> None:
+            freeing_threads.put(threading.current_thread())
+
+    monkeypatch.setattr(dist, "ProcessGroupGloo", FailingBackend)
+    with pytest.raises(RuntimeError, match="refused"):
+        backends.connect_backends(dist.HashStore(), 1, 0, 2, connect_s=HANGS_S, timeout=_FOREVER)
+    assert freeing_threads.get(timeout=HANGS_S) is not threading.current_thread()
