@@ -250,6 +250,9 @@ class Checkpoints:
         self._partial_steps = []
         self._complete_steps = []
         if loaded_manifests is None:
+            part = self._elastic_part
+            if part is not None and part.members.is_restarting:  # other nodes may have a checkpoint
+                part.rejoin(part.state_dict())
             return 0
         step = loaded_manifests[0]["step"]
         # A checkpoint with parts that were not loaded holds more than the next ones will, so it must stay.

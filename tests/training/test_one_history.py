@@ -95,6 +95,32 @@ def test_gossip_resumes_bit_exactly_if_all_members_load_the_same_round(tmp_path:
     assert weights[0] == weights[1]
 
 
+def save_at_one_node(name: str, folder: Path, port: int, node: int, say: Say, hear: Hear) -> None:
+    model, members = make_node(port, node)
+    method = make_method(name, model, members)
+    checkpoints = dance.elastic.Checkpoints(folder, model=model, method=method)
+    checkpoints.resume()
+    say(model.weight.item())
+    model.weight.data += 1.0
+    method.step()
+    if node == 1:
+        checkpoints.save(method.round)
+    dist.barrier()
+    members.close(finished=False)
+    say("left")
+    hear()
+
+
+@pytest.mark.parametrize("name", ["local SGD", "gossip"])
+def test_a_node_without_a_checkpoint_has_the_model_when_resume_returns(name: str, tmp_path: Path) -> None:
+    with nodes(partial(save_at_one_node, name, tmp_path), 0, 1) as run:
+        assert run.next(0, 1) == [0.0, 0.0]
+        run.next(0, 1)
+        run.signal(SIGKILL, 0, 1)
+        run.start(0, 1)
+        assert run.next(0, 1) == [1.0, 1.0]
+
+
 def come_back(name: str, folder: Path, port: int, node: int, say: Say, hear: Hear) -> None:
     """Node 1 saves after two steps, and returns when node 0 has a weight of 8."""
     model, members = make_node(port, node)

@@ -177,6 +177,11 @@ class Members:
         self._is_resuming = is_resuming
         self._record_training()
 
+    @property
+    def is_restarting(self) -> bool:
+        """Whether the run restarts at a store that has seen it before, and has not trained since."""
+        return self._is_resuming and self._generation.number > 1
+
     def record_checkpoint(self, step: int) -> None:
         """Notes that this node has the model of ``step`` on disk. A restart needs a node with the newest."""
         self._publish(replace(self._heartbeats.history, checkpoint=step))
