@@ -129,7 +129,7 @@ class _Mirror(Store):
             # An earlier read would hold back the addresses of the other threads.
             should_read = len(self._readers) >= self._num_threads and self.is_awaited()
         if lines:
-            store.append(_KEY, lines)
+            store.append(_KEY, lines)  # type: ignore[attr-defined]
         if not should_read:
             return
         log = read_appended(store, _KEY)

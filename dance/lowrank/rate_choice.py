@@ -105,7 +105,7 @@ class RateChoice:
         self._best_rates.clear()
 
     def _predict_arithmetic_s(self, bits: float, cost: StepCost) -> float:
-        measured_s = self._arithmetic_s.get(bits, ())
+        measured_s = self._arithmetic_s.get(bits, deque())
         if len(measured_s) == _RECENT_STEPS:
             return min(measured_s)
         numel = sum(numel for numel, _ in cost.buckets)

@@ -77,4 +77,4 @@ class Watch:
 def announce_close(store: Store, node: int) -> None:
     """Tells the watches of the other nodes that ``node`` closes its connections on purpose."""
     with suppress(RuntimeError), without_store_logging():  # the store may be gone
-        store.append(_CLOSED_KEY, f"{node} ")
+        store.append(_CLOSED_KEY, f"{node} ")  # type: ignore[attr-defined]

@@ -154,7 +154,7 @@ def _move(
 
     def move_chunks(rank: int) -> None:
         try:
-            chunks = torch.frombuffer(data_by_rank[rank], dtype=torch.uint8).split(_CHUNK_NBYTES)
+            chunks = torch.split(torch.frombuffer(data_by_rank[rank], dtype=torch.uint8), _CHUNK_NBYTES)
             works = [operation([chunk], rank, _TAG) for chunk in chunks]
             for work in works:
                 if is_first:
