@@ -19,7 +19,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.faults.observed import ObservedRun
-from benchmarks.faults.scripts import Method, Script
+from benchmarks.faults.scripts import EPOCH_STEPS, Method, Script
 from benchmarks.faults.trial import Trial
 from benchmarks.findings import findings, say
 from benchmarks.markdown import table
@@ -27,7 +27,7 @@ from benchmarks.testbed.namespaces import Testbed, why_unavailable
 from benchmarks.testbed.ranks import end_on_sigterm
 
 _STEP_S = 0.1
-_CALM_ROUNDS = 6
+_CALM_ROUNDS = 5  # after a fault
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,30 +90,30 @@ def _time_starts(config: Config, layout: Method) -> Iterator[tuple[str, float]]:
 def _time_pauses(config: Config) -> Iterator[tuple[str, float]]:
     name = f"local SGD, {config.nodes} nodes"
     with _start_run(config, "local SGD", config.nodes) as run:
-        run.await_reports(run.nodes, "saved", counts=lambda report: report.epoch >= _CALM_ROUNDS)
-        ends_s = [report.time_s for report in run.list_reports("saved") if report.node == 0]
-        round_s = statistics.median(later - earlier for earlier, later in pairwise(ends_s))
+        run.await_epoch(run.nodes)
         for number in range(config.tries):
             victim = (config.seed + number) % config.nodes
             survivors = [node for node in run.nodes if node != victim]
-            run.sleep(round_s * number / config.tries)  # at different points of a round
+            run.sleep(EPOCH_STEPS * _STEP_S * number / config.tries)  # at different points of a round
             run.kill(victim)
-            yield f"{name}: pause after a kill", _time_pause(run, survivors, survivors, round_s)
+            yield f"{name}: pause after a kill", _time_pause(run, survivors, survivors)
             run.start(victim)
-            yield f"{name}: pause for a return", _time_pause(run, run.nodes, survivors, round_s)
+            yield f"{name}: pause for a return", _time_pause(run, run.nodes, survivors)
 
 
-def _time_pause(run: ObservedRun, group: Sequence[int], survivors: Sequence[int], round_s: float) -> float:
-    """Returns the most time that one of ``survivors`` loses until ``group`` has ended three rounds."""
-    reports_before = {report.node: report for report in run.list_reports("saved")}
-    for _ in range(3):
+def _time_pause(run: ObservedRun, group: Sequence[int], survivors: Sequence[int]) -> float:
+    """Returns the most time that a survivor spends beyond its median round, until ``group`` has settled."""
+    ends_s = {report.node: [report.time_s] for report in run.list_reports("saved")}
+    for _ in range(_CALM_ROUNDS):
         run.await_epoch(group)
-    reports_after = {report.node: report for report in run.list_reports("saved")}
+    for report in run.list_reports("saved"):
+        if report.time_s > ends_s[report.node][-1]:
+            ends_s[report.node].append(report.time_s)
     pauses_s = []
     for node in survivors:
-        before = reports_before[node]
-        after = reports_after[node]
-        pauses_s.append(after.time_s - before.time_s - (after.epoch - before.epoch) * round_s)
+        rounds_s = [later_s - earlier_s for earlier_s, later_s in pairwise(ends_s[node])]
+        median_s = statistics.median(rounds_s)
+        pauses_s.append(sum(max(0.0, round_s - median_s) for round_s in rounds_s))
     return max(pauses_s)
 
 
