@@ -125,6 +125,7 @@ class Oracle:
             return
         self.log(f"{party} has met")
         self._check_wait(party)
+        self._check_lone_node(party)
         if self._met is not None:
             news = next(self._bits)
             for process in party.processes:
@@ -195,6 +196,10 @@ class Oracle:
         if any(self._round_news.get(node, 0) & self._server.news for node in nodes):
             self.fail(Invariant.BOUNDED_WAIT, detail)
 
+    def _list_decisions_before(self, party: Party) -> list[Decision]:
+        decisions = list(self._server.decisions.values())
+        return decisions[: decisions.index(party.decision)]
+
     def _list_decisions_after(self, party: Party) -> list[Decision]:
         decisions = list(self._server.decisions.values())
         return decisions[decisions.index(party.decision) + 1 :]
@@ -220,8 +225,7 @@ class Oracle:
         if waited_s >= _MIN_WAIT_S or len(party.nodes) == len(self._schedule.nodes):
             return
         detail = f"{party} has met after {waited_s:.1f} s"
-        decisions = list(self._server.decisions.values())
-        previous_decisions = decisions[: decisions.index(party.decision)]
+        previous_decisions = self._list_decisions_before(party)
         # At a restarted store the nodes may have missed the last generation.
         if not self._server.num_losses:
             previous_decisions = previous_decisions[-1:]
@@ -234,6 +238,13 @@ class Oracle:
                     self.exemptions.add((Invariant.LEADER, Exemption.CLOSED))
                 else:
                     self.fail(Invariant.LEADER, detail)
+
+    def _check_lone_node(self, party: Party) -> None:
+        """A node that has never been alone needs no news to suspect that the others went on without it."""
+        memberships = [decision.nodes for decision in self._list_decisions_before(party)]
+        is_newly_alone = len(party.nodes) == 1 and party.nodes not in memberships
+        if is_newly_alone and memberships and party.nodes[0] not in memberships[-1]:
+            self.fail(Invariant.DROPPED, f"{party} follows nodes {list(memberships[-1])}")
 
     def _check_successor(self, party: Party, history: History) -> None:
         """Checks the first round of ``party``, which it began with ``history``."""

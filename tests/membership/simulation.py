@@ -110,9 +110,10 @@ class Simulation:
 
     def _await_end(self) -> None:
         """Waits until all faults are healed, and then for as long as the nodes may need."""
-        patience_s = (
-            max(0.0, self._healed_s - self._clock.now_s) + MESSAGE_TIMEOUT_S + 2.0 * self._schedule.wait_s
-        )
+        # Processes that exit at their timeouts, each at another time, may miss each other for a while.
+        num_tries = 10 if len(self._list_busy_processes()) == len(self._schedule.nodes) else 2
+        healing_s = max(0.0, self._healed_s - self._clock.now_s)
+        patience_s = healing_s + MESSAGE_TIMEOUT_S + num_tries * self._schedule.wait_s
         if not self._signal.wait_for(lambda: not self._list_busy_processes(), patience_s):
             self._oracle.check_stall(self._list_busy_processes())
 

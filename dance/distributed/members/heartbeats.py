@@ -118,6 +118,7 @@ class Heartbeats:
         self._silent_s = 0.0  # for how long the store has owed an answer
         self._is_answered = True  # the latest heartbeat
         self._contact_s = time.monotonic()  # see `is_in_contact`
+        self._store_end_s = math.inf  # when it first found the store ended
         self._hurried_s = 0.0  # until when heartbeats are frequent
         self.start_s = time.monotonic()
         self.patience_s = 0.0  # how long others let this process be silent
@@ -207,9 +208,13 @@ class Heartbeats:
     def is_in_contact(self) -> bool:
         """Returns whether this process has kept reading the store, or finding it ended, without a long gap.
 
-        The others then cannot have gone on without it unseen.
+        The others then cannot have dropped it unseen for its silence.
         """
         return time.monotonic() - self._contact_s < self._timeout_s
+
+    def may_seem_ended(self, peer: Process) -> bool:
+        """Returns whether ``peer`` had time to drop this process for a reset, before the store ended."""
+        return peer.was_reset or peer.closed_s + _DOUBT_S < self._store_end_s
 
     def hurry(self) -> None:
         """Sends and reads heartbeats now instead of after the interval."""
@@ -252,6 +257,7 @@ class Heartbeats:
             except RuntimeError as error:
                 if isinstance(error, StoreEndedError) and self.is_in_contact():
                     self._contact_s = start_s
+                    self._store_end_s = min(self._store_end_s, time.monotonic())
                 if threading.current_thread() is not self._heartbeat_thread:
                     return
                 if store is not None:  # it may only have been reset
@@ -260,6 +266,7 @@ class Heartbeats:
                 continue
             answer_s = time.monotonic() - request_sent_s
             self._is_answered = True
+            self._store_end_s = math.inf
             self._contact_s = start_s
             self._on_change()
         self._leave(store)

@@ -81,6 +81,12 @@ class Liveness:
         # After a reset on a distant link, a live process needs longer to answer than `has_ended` allows.
         return process.has_left or (process.has_ended and process.silent_s >= self.timeout_s / 2.0)
 
+    def may_be_dropped(self) -> bool:
+        """Returns whether the others may have gone on without this node before their store was lost."""
+        heartbeats = self.heartbeats
+        may_seem_ended = any(heartbeats.may_seem_ended(peer) for peer in self.list_group_processes())
+        return may_seem_ended or not heartbeats.is_in_contact()
+
     def may_block(self, number: int) -> bool:
         """Returns whether others could wait forever for the lost process ``number``.
 

@@ -476,7 +476,7 @@ class Members:
         if last.number > 0:
             is_member = self._is_member_of(last)
             self._joins = self._joins or not is_member
-            is_certain = last.is_certain and is_member and old_heartbeats.is_in_contact()
+            is_certain = last.is_certain and is_member and not self._liveness.may_be_dropped()
             placeholder = replace(
                 last, starts={}, left_out={}, expected=last.nodes, is_certain=is_certain, has_moved=True
             )
