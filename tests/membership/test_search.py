@@ -13,7 +13,7 @@ from .simulation import simulate
 
 pytestmark = pytest.mark.medium
 
-_ONCE_FAILED = (4, 24, 611, 706, 826, 1079, 1149, 1943, 3002, 9913)
+_ONCE_FAILED = (4, 24, 55, 611, 706, 826, 1079, 1149, 1943, 3002, 9913)
 
 
 def _check_seeds(seeds: Iterable[int]) -> None:

@@ -19,7 +19,7 @@ _T = TypeVar("_T")
 
 
 class StoreEndedError(RuntimeError):
-    """The store's machine answers, but the store has ended. Silence or a missing route does not show that."""
+    """The store's machine refuses connections, so no node can use the store. Silence does not show that."""
 
 
 class Meeting:
@@ -54,7 +54,7 @@ class Meeting:
             keep_alive()  # turns on TCP keepalive, since firewalls drop idle connections
             if (again or not self._has_connected) and not store.check([_OPEN]):
                 self.is_gone = True
-                raise StoreEndedError("it was started again")
+                raise RuntimeError("it was started again")
         self._has_connected = True  # from now on a restart of the store breaks a connection
         return store
 

@@ -214,7 +214,7 @@ class Heartbeats:
 
     def may_seem_ended(self, peer: Process) -> bool:
         """Returns whether ``peer`` had time to drop this process for a reset, before the store ended."""
-        return peer.was_reset or peer.closed_s + _DOUBT_S < self._store_end_s
+        return peer.was_reset or peer.closed_s + _DOUBT_S < min(self._store_end_s, time.monotonic())
 
     def hurry(self) -> None:
         """Sends and reads heartbeats now instead of after the interval."""
@@ -255,7 +255,7 @@ class Heartbeats:
                     request_sent_s = time.monotonic()
                     self._read(store)
             except RuntimeError as error:
-                if isinstance(error, StoreEndedError) and self.is_in_contact():
+                if isinstance(error, StoreEndedError) and not self._meeting.is_gone and self.is_in_contact():
                     self._contact_s = start_s
                     self._store_end_s = min(self._store_end_s, time.monotonic())
                 if threading.current_thread() is not self._heartbeat_thread:
