@@ -251,7 +251,7 @@ class Checkpoints:
         self._complete_steps = []
         if loaded_manifests is None:
             part = self._elastic_part
-            if part is not None and part.members.is_restarting:  # other nodes may have a checkpoint
+            if part is not None and part.members.expects_checkpoint():
                 part.rejoin(part.state_dict())
             return 0
         step = loaded_manifests[0]["step"]

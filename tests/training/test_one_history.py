@@ -105,20 +105,16 @@ def save_at_one_node(name: str, folder: Path, port: int, node: int, say: Say, he
     method.step()
     if node == 1:
         checkpoints.save(method.round)
-    dist.barrier()
-    members.close(finished=False)
-    say("left")
+    say("saved")
     hear()
 
 
 @pytest.mark.parametrize("name", ["local SGD", "gossip"])
 def test_a_node_without_a_checkpoint_has_the_model_when_resume_returns(name: str, tmp_path: Path) -> None:
-    with nodes(partial(save_at_one_node, name, tmp_path), 0, 1) as run:
-        assert run.next(0, 1) == [0.0, 0.0]
-        run.next(0, 1)
-        run.signal(SIGKILL, 0, 1)
-        run.start(0, 1)
-        assert run.next(0, 1) == [1.0, 1.0]
+    for weight in (0.0, 1.0):
+        with nodes(partial(save_at_one_node, name, tmp_path), 0, 1) as run:
+            assert run.next(0, 1) == [weight, weight]
+            assert run.next(0, 1) == ["saved", "saved"]
 
 
 def come_back(name: str, folder: Path, port: int, node: int, say: Say, hear: Hear) -> None:

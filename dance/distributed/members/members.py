@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import timedelta
 
@@ -37,6 +38,7 @@ from dance.errors import DanceError, PeerError
 _LOG = logging.getLogger("dance.members")
 _MAX_POLL_S = 1.0  # between calls of `unless`, and at most between polls of the store
 _POLL_S = 0.01
+_LOADING_S = 10.0  # for which a node without a checkpoint waits for those of the others
 _RETRY_S = 0.5  # between tries to reach the store
 
 
@@ -177,10 +179,26 @@ class Members:
         self._is_resuming = is_resuming
         self._record_training()
 
-    @property
-    def is_restarting(self) -> bool:
-        """Whether the run restarts at a store that has seen it before, and has not trained since."""
-        return self._is_resuming and self._generation.number > 1
+    def expects_checkpoint(self) -> bool:
+        """Tells a starting group that this node has no checkpoint; returns whether to regroup for another's.
+
+        It waits a while for the others, who say the same, or load theirs and regroup.
+        """
+        if not self._is_resuming:
+            return False
+        keys = {node: f"empty/{self._generation.number}/{node}" for node in self._generation.nodes}
+        notes = self.notes()
+        start_s = time.monotonic()
+        with suppress(RuntimeError):  # a lost store makes all nodes regroup
+            notes.set(keys[self.node], "yes")
+            while not self._is_over:
+                asked_s = time.monotonic()
+                if notes.get_all(list(keys.values())) is not None:
+                    return False
+                if asked_s - start_s > _LOADING_S:  # they are slow, or do not resume at all
+                    return self._generation.number > 1
+                _pause_polling(start_s, asked_s)
+        return True
 
     def record_checkpoint(self, step: int) -> None:
         """Notes that this node has the model of ``step`` on disk. A restart needs a node with the newest."""
