@@ -82,7 +82,9 @@ class Injector:
         run.kill(fault.victim)
         late_s = time.monotonic()
         run.start(fault.victim)
-        run.await_reports([fault.victim], "told", after_s=late_s)
+        # A node that has finished may be the first of a new run, so it warns and waits for the others.
+        has_finished = any(report.node == fault.victim for report in run.list_reports("finished"))
+        run.await_reports([fault.victim], "warned" if has_finished else "told", after_s=late_s)
 
     def _await_moment(self, fault: Fault) -> None:
         run = self._run

@@ -5,6 +5,7 @@ from __future__ import annotations
 import faulthandler
 import gc
 import hashlib
+import logging
 import os
 import signal
 import time
@@ -26,7 +27,7 @@ from dance.gan import attach
 from dance.local_sgd import LocalSGD
 
 Method = Literal["local SGD", "model-parallel", "data-parallel"]
-Kind = Literal["started", "attached", "step", "halted", "saved", "finished", "told", "failed"]
+Kind = Literal["started", "attached", "step", "halted", "saved", "finished", "told", "warned", "failed"]
 Say = Callable[[int, Sequence[int], "Report"], None]
 
 EPOCH_STEPS = 4  # an epoch of local SGD is one round
@@ -53,7 +54,7 @@ class Script:
 
 @dataclass(frozen=True, kw_only=True)
 class Report:
-    """An event at a node. "saved" ends an epoch, and "told" is a `RunEndedError`."""
+    """An event at a node. "saved" ends an epoch, "told" is a `RunEndedError`, and "warned" its log line."""
 
     kind: Kind
     node: int
@@ -98,6 +99,13 @@ def train(address: str, port: int, node: int, nodes: Sequence[int], say: Say, sc
     torch.set_num_threads(1)
     torch.manual_seed(node)
     trainer = _Trainer(script, node, say)
+
+    def report_warning(record: logging.LogRecord) -> bool:
+        if "the last one has ended" in record.getMessage():
+            trainer.report("warned")
+        return True
+
+    logging.getLogger("dance.members").addFilter(report_warning)
     try:
         store = dist.TCPStore(address, port, is_master=False, wait_for_workers=False)
         trainer.report("started")
