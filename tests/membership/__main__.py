@@ -7,7 +7,6 @@ import sys
 import time
 from collections import Counter
 
-from rich.console import Console
 from rich.progress import track
 
 from .oracle import Exemption, Invariant
@@ -22,7 +21,7 @@ def search(seeds: range) -> bool:
     exemptions: Counter[tuple[Invariant, Exemption]] = Counter()
     num_faults = 0
     start_s = time.process_time()
-    for seed in track(seeds, "schedules", console=Console(stderr=True), refresh_per_second=1):
+    for seed in track(seeds, "schedules", refresh_per_second=1):
         outcome = simulate(seed)
         exemptions.update(outcome.exemptions)
         num_faults += outcome.num_faults
