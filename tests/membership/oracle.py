@@ -184,14 +184,15 @@ class Oracle:
         # After the loss of a store, absent nodes may have trained on without anyone knowing.
         if self._trained is None or self._server.num_losses or self._schedule.leader not in (None, *nodes):
             return
-        if self._holders - self._dropped.keys():
+        # So may those of a generation that was decided, even if it has never met.
+        later_decisions = self._list_decisions_after(self._trained)
+        if self._holders.intersection(*(decision.processes for decision in later_decisions)):
             self.fail(Invariant.SURVIVOR, detail)
             return
         checkpoints = [checkpoint for checkpoint in self._checkpoints if checkpoint.news & self._server.news]
         if _find_newest_step(checkpoints, nodes) < _find_newest_step(checkpoints, self._schedule.nodes):
             return
-        # So may those of a generation that was decided, even if it has never met.
-        for decision in self._list_decisions_after(self._trained):
+        for decision in later_decisions:
             nodes.intersection_update(decision.nodes)
         if any(self._round_news.get(node, 0) & self._server.news for node in nodes):
             self.fail(Invariant.BOUNDED_WAIT, detail)
