@@ -154,6 +154,9 @@ class LocalReplica:
 
     def close(self, *, finished: bool | None) -> None:
         """Leaves the run. After a round that has just ended, it first serves nodes that have missed it."""
+        if self._has_outdated_weights:  # it has joined in the last round, and taken no step
+            self._has_outdated_weights = False
+            self._restore_weights()
         is_orderly = not self._rounds.emergencies.is_emergency() if finished is None else finished
         if is_orderly and self._rounds.is_idle() and is_registered(self.recovery.roster.group.message_group):
             try:

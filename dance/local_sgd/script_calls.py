@@ -125,6 +125,8 @@ class DeadlockGuard:
         return group is not None and torch_internals.is_registered(group)
 
     def _watch(self) -> None:
+        with suppress(RuntimeError), without_store_logging():
+            self._store.set(_KEY, "0 0")  # torchrun's store keeps the count of an earlier attempt
         while self._is_group_alive():
             if time.monotonic() > self._since_s + _PATIENCE_S:
                 with suppress(RuntimeError):  # the store is gone

@@ -207,3 +207,24 @@ def test_a_member_that_is_closed_while_it_moves_to_a_new_store_has_left() -> Non
         assert run.next(0) == ["there"]
         run.tell("go on", 1)
         assert run.next(1) == [(1,)]
+
+
+def _runs_twice(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
+    """Node 1 is added to the first run of node 0."""
+    store = dist.TCPStore("127.0.0.1", port)
+    with closing(Members(store, node, [0], joins=node == 1)) as members:
+        say(members.regroup(min_nodes=2).nodes)
+        hear()
+    say("left")
+    hear()
+    say(Members(store, node, [0]).regroup().nodes)
+
+
+@pytest.mark.slow
+def test_a_new_run_does_not_wait_for_nodes_that_were_added_to_the_last() -> None:
+    with nodes(_runs_twice, 0, 1) as run:
+        assert run.next(0, 1) == [(0, 1)] * 2
+        run.tell(None, 0, 1)
+        assert run.next(0, 1) == ["left"] * 2
+        run.tell(None, 0)
+        assert run.next(0) == [(0,)]

@@ -11,7 +11,7 @@ import logging
 import math
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dance.base.site_names import get_withdrawn_ranks
 from dance.distributed.members import generation
@@ -146,13 +146,16 @@ class Proposer:
         # A restarted store has numbered the processes anew.
         members.update(node for node in latest.expected if node in starts and not requests[node].is_new)
         known_nodes = self._initial_nodes.union(latest.added) - get_withdrawn_ranks()
-        return Quorum(
+        quorum = Quorum(
             latest=latest,
             requests=requests,
             members=frozenset(members),
             histories=ballot.histories,
             known_nodes=known_nodes.union(starts),
         )
+        if latest.added and quorum.has_ended:  # a new run needs only its initial nodes
+            return replace(quorum, known_nodes=(known_nodes & self._initial_nodes).union(starts))
+        return quorum
 
     def _find_awaited_nodes(self, quorum: Quorum, liveness: Liveness) -> set[int]:
         """Returns the nodes that are, or may be, alive and on their way."""
