@@ -145,7 +145,7 @@ def outlast_sites(rank):
 
 def count_with_stats(rank):
     gan, _, _ = attach_identity(rank)
-    while gan.stats()["steps"] < 7:
+    while gan.step < 7:
         list(gan.batches(range(rank + 1) if rank else None))
     gan.close()
     return gan.stats()["steps"]
@@ -177,7 +177,7 @@ def test_the_site_with_the_longest_loader_sets_the_learning_rate():
 @pytest.mark.processes
 def test_an_endless_loop_at_rank_0_is_refused_with_a_remedy_that_works():
     results = run_once(run_scripts, 3)
-    assert 'gan.stats()["steps"]' in results[0]["endless loop"]
+    assert "gan.step" in results[0]["endless loop"]
     assert [result["steps"] for result in results] == [9, 9, 9]
 
 

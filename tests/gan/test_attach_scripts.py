@@ -114,7 +114,7 @@ def test_each_habit_is_named_once_at_the_rank_that_has_it(layout):
     if layout == "model-parallel":
         expected |= {"about to travel to rank 0": [0, 1, 0], "gan.randn": [0, 1, 0]}
     else:
-        expected |= {"trains alone": [1, 1, 1], "networks of rank 2": [1, 0, 0], "moving average": [1, 0, 0]}
+        expected |= {"trains alone": [1, 1, 1], "networks of rank 2": [1, 1, 0], "moving average": [1, 0, 0]}
     assert {words: [text.count(words) for text in messages] for words in expected} == expected
 
 

@@ -194,7 +194,7 @@ def test_full_disk_keeps_the_old_checkpoint(small_disk: Path) -> None:
     with pytest.raises(DanceError, match="disk is full") as error:
         checkpoint.save(small_disk, 0, {"x": torch.zeros(100_000)}, {}, round=2)
     assert "node-000.safetensors" in str(error.value)
-    assert "--out" in str(error.value)
+    assert "another path" in str(error.value)
     assert checkpoint.find(small_disk) == first
     checkpoint.load(first, 0)
     assert not list(small_disk.rglob("*.tmp"))

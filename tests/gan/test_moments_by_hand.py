@@ -186,7 +186,7 @@ def test_with_declared_classes_a_file_does_not_tell_which_labels_occur(tmp_path:
     ],
 )
 def test_what_cannot_work_spends_nothing(tmp_path: Path, out: str, settings: dict[str, Any]) -> None:
-    with pytest.raises((DanceError, ValueError), match="--"):
+    with pytest.raises((DanceError, ValueError), match=r"--|another path"):
         by_hand.private(scans(tmp_path / "a.npz"), "A", tmp_path / out, RunConfig(**settings))
     assert [path.name for path in tmp_path.iterdir()] == ["a.npz"]
 

@@ -175,7 +175,7 @@ def test_full_disk(small_disk: Path) -> None:
         writer.metrics(line(round_))
     with pytest.raises(DanceError, match=r"metrics\.jsonl.*disk is full"):
         writer.metrics({"round": 100, "text": "x" * 40_000})
-    with pytest.raises(DanceError, match=r"samples\.png.*disk is full.*--out"):
+    with pytest.raises(DanceError, match=r"samples\.png.*disk is full.*another path"):
         writer.samples(torch.rand(100, 1, 28, 28))
     assert not (small_disk / "run" / "samples.png").exists()
 
