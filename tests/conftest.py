@@ -88,13 +88,26 @@ def _sampled(items: list[pytest.Item], most: int) -> Iterator[pytest.Item]:
     cases = defaultdict(list)
     for item in items:
         cases[item.nodeid.partition("[")[0]].append(item)
-    for found in cases.values():
-        yield from found[:: -(-len(found) // most)]
+    for matrix in cases.values():
+        yield from matrix[:: -(-len(matrix) // most)]
+
+
+def _mark_unsampled_cases(items: list[pytest.Item]) -> None:
+    """Leaves all but N slow cases of a test with the marker ``sampled(N)`` to `make test-all`."""
+    cases_by_limit = defaultdict(list)
+    for item in items:
+        marker = item.get_closest_marker("sampled")
+        if marker and item.get_closest_marker("slow"):
+            cases_by_limit[marker.args[0]].append(item)
+    for limit, cases in cases_by_limit.items():
+        for item in set(cases).difference(_sampled(cases, limit)):
+            item.add_marker("exhaustive")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     from dance import info
 
+    _mark_unsampled_cases(items)
     if most := config.getoption("--cases"):
         items[:] = list(_sampled(items, most))
 

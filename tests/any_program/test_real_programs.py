@@ -174,6 +174,7 @@ def all_programs(rank: int, world: int) -> dict[str, Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.sampled(2)
 def test_libraries(name: str) -> None:
     for package in ("transformers", "accelerate", *["deepspeed"] * ("ZeRO" in name)):
         if find_spec(package) is None:

@@ -86,6 +86,7 @@ LAUNCHERS = {
 @pytest.mark.slow
 @needs_sums
 @pytest.mark.parametrize("launcher", LAUNCHERS)
+@pytest.mark.sampled(1)
 def test_the_ranks_of_any_launcher_compress_and_end_with_one_line(
     script: str, port: str, launcher: str
 ) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_distributed_tests_of_the_installed_torch(tmp_path: Path) -> None:
     pytest.importorskip("expecttest")
     command = [sys.executable, Path(__file__).with_name("torch_suite.py")]

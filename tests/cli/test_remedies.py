@@ -158,6 +158,7 @@ def contents(folder: Path) -> dict[Path, bytes]:
 
 @pytest.mark.parametrize("mistake", MISTAKES, ids=lambda line: line.replace(_TINY, "").replace("  ", " "))
 @pytest.mark.slow
+@pytest.mark.sampled(4)
 def test_every_remedy_leads_to_a_command_that_works(
     mistake: str,
     prepared: Path,
@@ -257,6 +258,7 @@ def help_of(command: str) -> str:
 
 @pytest.mark.parametrize("command", ["train", "compare", "evaluate", "by-hand summary", "by-hand private"])
 @pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_commands_that_read_images_have_the_flags_that_the_readers_advise(command: str) -> None:
     readers = ("pixels.py:", "picture.py:", "reading.py:", "value_range.py:")
     advice = " ".join(text for place, text in messages() if place.startswith(readers))

@@ -78,6 +78,7 @@ def run(code: str, *arguments: str) -> str:
     ],
 )
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
+@pytest.mark.sampled(4)
 def test_a_residual_survives_running_out_of_memory(codec: str, dtype: str) -> None:
     assert int(run(CODE, codec, dtype)) > 3
 

@@ -162,6 +162,7 @@ def _at_each_rank(rank: int, world: int) -> tuple[list[Any], list[Any], tuple[in
 
 
 @pytest.mark.parametrize("world", slow_except(range(1, 10), 1, 2, 3))
+@pytest.mark.sampled(2)
 def test_every_collective_has_the_bits_of_the_oracle(world: int) -> None:
     ranks = run_ranks(_at_each_rank, world, world)
     for k, case in enumerate(_cases(world)):

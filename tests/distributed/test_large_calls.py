@@ -141,5 +141,6 @@ def measure_extra_memory(rank, world, sites):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("world", "sites"), [(2, None), (3, None), (4, [[0, 1], [2, 3]])])
+@pytest.mark.sampled(1)
 def test_a_call_on_192_mb_takes_at_most_128_mb(world, sites):
     assert max(run_ranks(measure_extra_memory, world, world, sites)) <= 128

@@ -391,6 +391,7 @@ def test_finished_folders_side_by_side(
     assert sorted(row["label"] for row in rows) == ["ac-gan", "md-gan"]
 
 
+@pytest.mark.exhaustive
 def test_a_table_has_the_rivals_and_on_request_the_scores_of_dinov2(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -493,6 +494,7 @@ def test_runs_of_one_method_and_seed_in_several_folders_are_followed_apart(tmp_p
     assert left > 0
 
 
+@pytest.mark.exhaustive
 def test_runs_of_one_method_and_seed_side_by_side_each_have_their_own_settings(tmp_path: Path) -> None:
     (method,) = parse_methods(["standalone"])
     base = RunConfig(simulate=True, batch_size=8, evaluate_images=100, evaluate_every=0)
@@ -508,6 +510,7 @@ def test_runs_of_one_method_and_seed_side_by_side_each_have_their_own_settings(t
     assert [read_run(one.folder).summary["rounds"] for one in runs] == [3, 4]
 
 
+@pytest.mark.exhaustive
 def test_ctrl_c_and_the_next_call_goes_on(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "out"
     words = ["compare", "--methods", "ac-gan", "--seeds", "0", "1", "--jobs", "2", *SMALL, "--out", str(out)]

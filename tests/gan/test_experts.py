@@ -349,6 +349,7 @@ def test_classes_are_alike_at_nodes_that_number_them_differently() -> None:
 
 
 @pytest.mark.parametrize("distil", [0, 3])
+@pytest.mark.exhaustive
 def test_a_run_goes_on_from_its_checkpoints_with_equal_bits(distil: int, tmp_path: Path) -> None:
     config = replace(
         CONFIG,

@@ -106,6 +106,7 @@ def test_half_of_the_real_images_against_the_other_half() -> None:
     assert evaluator.anchor() == pytest.approx(distance, rel=1e-3, abs=1e-6)
 
 
+@pytest.mark.exhaustive
 def test_accuracy_falls_with_wrong_labels() -> None:
     """Of three greys two are called alike, so a third of the answers is wrong."""
     labels = torch.arange(300) % 3

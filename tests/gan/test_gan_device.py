@@ -161,6 +161,7 @@ def ran() -> dict[str, list[str]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*RUNS, WHOLE, "fakes", "faults"])
+@pytest.mark.sampled(4)
 def test_a_gpu_trains_with_the_bits_of_the_cpu(name: str) -> None:
     assert ran()[name] == []
 

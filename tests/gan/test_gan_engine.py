@@ -125,6 +125,7 @@ def test_40_rounds_are_20_and_20_resumed(algorithm: Any, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.sampled(2)
 def test_20_rounds_are_8_and_12_resumed_in_every_layout(layout: str, tmp_path: Path) -> None:
     config = replace(LAYOUTS[layout], rounds=20)
     whole = run(replace(config, out=str(tmp_path / "whole")))

@@ -185,6 +185,7 @@ def run_rounds(nodes: ModelParallel, rounds: range | int) -> None:
         (0.2, 0.2, 0.02, 0.2),
     ],
 )
+@pytest.mark.exhaustive
 def test_the_recipe_is_nearly_the_fastest_there_is(
     down_mbps: float, up_mbps: float, compute_s: float, hub_mbps: float
 ) -> None:

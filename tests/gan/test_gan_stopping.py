@@ -155,6 +155,7 @@ SMALL = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_a_signal_at_one_of_three_machines_stops_all_after_the_same_round(tmp_path: Path) -> None:
     """SIGTERM reaches one D-Node, which waits for node 0, which evaluates for minutes."""
     port = _free_port()

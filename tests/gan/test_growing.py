@@ -92,6 +92,7 @@ def tensors(folder: Path) -> dict[str, Tensor]:
     }
 
 
+@pytest.mark.exhaustive
 def test_a_run_grows_saves_its_size_and_goes_on_from_there(tmp_path: Path) -> None:
     config = replace(CONFIG, grow_rounds=6, layout="model-parallel", simulate=True, d_nodes=2, rounds=8)
     config = replace(config, evaluate_images=64, checkpoint_every=2, out=str(tmp_path / "whole"))

@@ -104,6 +104,7 @@ COPIES: dict[str, Callable[[Tensor], Tensor]] = {
 
 
 @pytest.mark.parametrize("held_out", [0, 3, 120])
+@pytest.mark.exhaustive
 def test_copies_are_found_and_new_images_and_fog_are_none(held_out: int) -> None:
     train = photos(60, 0)
     judge = Judge(train, photos(held_out, 1) if held_out else None)

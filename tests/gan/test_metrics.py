@@ -180,6 +180,7 @@ def _evaluate(folder: str, results: multiprocessing.Queue[tuple[int, Evaluation]
     results.put((len(said), evaluator.evaluate(lambda n: small(seed=5).images[:n])))
 
 
+@pytest.mark.exhaustive
 def test_processes_that_ask_at_once_train_once(tmp_path: Path) -> None:
     context = multiprocessing.get_context("spawn")
     results: multiprocessing.Queue[tuple[int, Evaluation]] = context.Queue()

@@ -100,6 +100,7 @@ def start_gpu() -> None:
 
 @pytest.mark.parametrize("secure", [False, True])
 @pytest.mark.parametrize("way", ["resumed", "sites", "killed", "gpu", "offline", "one node"])
+@pytest.mark.sampled(4)
 def test_each_way_to_run_is_entered_once_or_refused(way: str, secure: bool) -> None:
     if secure:
         pytest.importorskip("cryptography")

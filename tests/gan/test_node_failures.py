@@ -109,6 +109,7 @@ def _saved_after(folder: Path, done: int) -> tuple[int, list[dict[str, Tensor]]]
                 return checkpoint.round_of(path), [checkpoint.load(path, node).tensors for node in range(3)]
 
 
+@pytest.mark.exhaustive
 def test_a_run_resumes_without_its_hub_or_all_its_d_nodes(tmp_path: Path) -> None:
     """After the return of node 0, to the same bits as in a run that nobody disturbs."""
     folder = tmp_path / "run"
@@ -137,6 +138,7 @@ def test_a_run_resumes_without_its_hub_or_all_its_d_nodes(tmp_path: Path) -> Non
         assert all(torch.equal(ours[node][name], theirs[name]) for name in theirs)
 
 
+@pytest.mark.exhaustive
 def test_a_spoilt_model_is_replaced_by_that_of_a_peer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,6 +176,7 @@ def test_a_node_that_misses_the_end_ends_too(tmp_path: Path) -> None:
     assert "the run has ended without node 2" in said
 
 
+@pytest.mark.exhaustive
 def test_torchrun_starts_a_run_again_at_its_last_checkpoint(tmp_path: Path) -> None:
     """torchrun ends all nodes when one was killed; its store still says that the run was stopped."""
     torchrun = ("-m", "torch.distributed.run", "--standalone", "--max-restarts", "1", "--nproc-per-node", "3")

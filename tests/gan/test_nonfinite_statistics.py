@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
 
 @pytest.mark.parametrize("statistic", ["inf", "-inf", "nan"])
+@pytest.mark.sampled(1)
 def test_a_run_saves_resumes_and_reports(
     statistic: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,7 @@ def at_a_site(rank: int, folder: str) -> list[str]:
 
 
 @pytest.mark.processes
+@pytest.mark.exhaustive
 def test_every_process_passes_its_own_dataset(tmp_path: Path) -> None:
     for divided, unseeded in run_ranks(at_a_site, 3, str(tmp_path / "apart")):
         assert "node 1 has other images than node 0" in divided

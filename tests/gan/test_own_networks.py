@@ -84,6 +84,7 @@ class Applied(nn.Module):
     ids=lambda config: config.algorithm,
 )
 @pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_a_resumed_run_equals_a_whole_one_whatever_the_caller_has_drawn(
     config: RunConfig, tmp_path: Path
 ) -> None:

@@ -104,6 +104,7 @@ RUNS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.usefixtures("no_pictures")
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.sampled(1)
 def test_node_0_draws_the_images_of_all_nodes_and_a_resumed_run_draws_the_same(
     name: str, photos: Path, tmp_path: Path
 ) -> None:
@@ -116,6 +117,7 @@ def test_node_0_draws_the_images_of_all_nodes_and_a_resumed_run_draws_the_same(
     assert torch.equal(load_generator(tmp_path / "resumed")(noise), load_generator(whole.folder)(noise))
 
 
+@pytest.mark.exhaustive
 def test_labelled_experts_draw_the_class_that_is_asked_for_and_are_exported(
     photos: Path, tmp_path: Path
 ) -> None:
@@ -131,6 +133,7 @@ def test_labelled_experts_draw_the_class_that_is_asked_for_and_are_exported(
 
 
 @pytest.mark.processes
+@pytest.mark.exhaustive
 def test_processes_train_what_a_simulation_does(photos: Path, tmp_path: Path) -> None:
     settings = RUNS["model parallel"]
     for name, simulate in ("real", False), ("simulated", True):
@@ -139,6 +142,7 @@ def test_processes_train_what_a_simulation_does(photos: Path, tmp_path: Path) ->
 
 
 @pytest.mark.processes
+@pytest.mark.exhaustive
 def test_torchrun_trains_what_a_simulation_does(photos: Path, tmp_path: Path) -> None:
     flags = ["train", "--data", str(photos), "--partition", "folders", "--d-nodes", "2", "--image-size", "28"]
     flags += ["--image-channels", "3", "--rounds", "2", "--evaluate-images", "16", "--out"]
@@ -155,6 +159,7 @@ def test_torchrun_trains_what_a_simulation_does(photos: Path, tmp_path: Path) ->
     [(10, 1.0, {}), (30, 0.0, {}), (30, 1.0, {"batch_size": 1}), (30, 1.0, {"conditional": True})],
     ids=["fewest images", "equal images", "batch of one", "one class"],
 )
+@pytest.mark.exhaustive
 def test_odd_runs_resume_and_draw_one_image_as_among_many(
     count: int, spread: float, settings: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -170,6 +175,7 @@ def test_odd_runs_resume_and_draw_one_image_as_among_many(
     torch.testing.assert_close(generator(noise[:1]), generator(noise)[:1], atol=1e-4, rtol=0)
 
 
+@pytest.mark.exhaustive
 def test_painters_travel_as_files(photos: Path, tmp_path: Path) -> None:
     names = ["node-1", "node-2"]
     summaries = [by_hand.summary(photos / name, name, tmp_path / f"{name}.summary") for name in names]
@@ -182,6 +188,7 @@ def test_painters_travel_as_files(photos: Path, tmp_path: Path) -> None:
     assert has_both_nodes(by_hand.join(files, tmp_path / "joined").folder)
 
 
+@pytest.mark.exhaustive
 def test_labels_travel_as_files_although_each_node_has_another_class(photos: Path, tmp_path: Path) -> None:
     names, labelled = ["node-1", "node-2"], RunConfig(conditional=True)
     summaries = [by_hand.summary(photos / name, name, tmp_path / name, labelled) for name in names]
@@ -217,6 +224,7 @@ def test_labels_travel_as_files_although_each_node_has_another_class(photos: Pat
 
 @pytest.mark.usefixtures("no_pictures")
 @pytest.mark.parametrize("conditional", [False, True])
+@pytest.mark.exhaustive
 def test_a_stopped_offline_painter_resumes_to_the_same_file(
     conditional: bool, photos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -76,6 +76,7 @@ def test_a_filled_cache_gives_the_pinned_revision_wherever_main_points(tmp_path:
 
 
 @pytest.mark.processes
+@pytest.mark.exhaustive
 def test_nodes_of_one_machine_download_once_and_then_need_no_server(tmp_path: Path) -> None:
     tiny_resnet.write(tmp_path)
     body = (tmp_path / "resnet18.a1_in1k" / "model.safetensors").read_bytes()

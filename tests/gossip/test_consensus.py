@@ -101,6 +101,7 @@ def test_fine_codecs_are_as_fast_as_none(text: str, step_size: float) -> None:
 
 
 @pytest.mark.parametrize(("text", "step_size"), SETTINGS)
+@pytest.mark.sampled(2)
 def test_the_kernels_follow_the_recursion_down_to_1e_12(text: str, step_size: float) -> None:
     x = start()
     expected = errors(x, text, step_size)
@@ -184,6 +185,7 @@ def test_nodes_preserve_the_mean_at_any_step_size_and_approach_it_like_the_recur
     ],
     ids=str,
 )
+@pytest.mark.sampled(4)
 def test_the_kernels_preserve_the_mean_and_all_holders_agree(graph: Topology, text: str, rounds: int) -> None:
     x = start(graph.num_nodes)
     run = Kernels(x, graph, codec=text)

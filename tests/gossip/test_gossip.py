@@ -137,6 +137,7 @@ def test_packets_have_seeds_rounds_and_senders_of_their_own() -> None:
     ("text", "order"), [*((text, "fresh") for text in CODECS), ("none", "overlap"), ("sign", "overlap")]
 )
 @pytest.mark.slow
+@pytest.mark.sampled(2)
 def test_heterogeneous_quadratics_reach_the_mean_and_local_steps_do_not(text: str, order: str) -> None:
     """f_i(x) = ||x - c_i||^2 / 2, rate 1 / (t / 4 + 20): gossip SGD goes to mean(c), local SGD to c_i."""
     centers = vectors(8, 600)

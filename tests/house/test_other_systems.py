@@ -60,6 +60,7 @@ dance.distributed.all_reduce(x, codec="int8")
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_one_machine_needs_nothing_of_linux_and_invitations_say_so(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(NOT_LINUX)
     environment = {**os.environ, "PYTHONPATH": str(tmp_path)}

@@ -32,6 +32,7 @@ def test_a_wheel_has_every_file_of_the_package(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_source_archive_builds_and_has_no_data_of_tests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

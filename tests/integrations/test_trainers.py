@@ -403,6 +403,7 @@ each_case = pytest.mark.parametrize("case", CASES, ids=" ".join)
 
 
 @each_case
+@pytest.mark.sampled(4)
 def test_ranks_save_evaluate_and_end_with_one_model(case) -> None:
     one, *others = (whole["seen"] for (whole, _), _ in ran(case))
     for other in others:

@@ -120,6 +120,7 @@ def trained_twice(rank: int, train: Any, how: str, line: Any) -> Any:
         getattr(each, "__name__", None) or str(each.get("codec") if isinstance(each, dict) else each)
     ),
 )
+@pytest.mark.sampled(2)
 def test_sharded_sites_end_with_the_saved_model_and_resume_exactly(train: Any, how: str, line: Any) -> None:
     ranks = at_ranks(trained_twice, train, how, line, world=4, site=2)
     end = ranks[0].found[1]

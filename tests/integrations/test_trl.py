@@ -55,6 +55,7 @@ def fine_tuned(rank: int, method: str) -> Any:
 
 
 @pytest.mark.parametrize("method", ["SFT", "DPO", "Reward"])
+@pytest.mark.sampled(1)
 def test_it_sends_nothing_between_rounds_and_resumes_exactly(method: str) -> None:
     first, second = at_ranks(fine_tuned, method)
     wire, ends, log = first.found

@@ -64,6 +64,7 @@ def learn(rank: int) -> float:
     return accuracy(weights)
 
 
+@pytest.mark.exhaustive
 def test_it_comes_within_a_point_of_data_parallel_training(one_thread: None) -> None:
     weights = network()
     for _ in train(weights, 0, 1):

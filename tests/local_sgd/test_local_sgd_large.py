@@ -229,6 +229,7 @@ def peak(rank: int, way: str, options: dict[str, Any]) -> float:
         ("ddp", "hook", [{}, {"residual_dtype": "bfloat16"}], [9, 5]),
     ],
 )
+@pytest.mark.exhaustive
 def test_peak_memory(base: str, way: str, options: list[dict[str, Any]], most: list[int]) -> None:
     without = run_ranks(peak, 2, base, {})[0]
     for each, limit in zip(options, most, strict=True):

@@ -219,6 +219,7 @@ def oracle(codec: str, world: int) -> np.ndarray:
 
 @pytest.mark.parametrize("codec", RULE)
 @pytest.mark.parametrize("world", [1, 2, 4])
+@pytest.mark.sampled(4)
 def test_the_outer_step_is_that_of_the_oracle(codec: str, world: int) -> None:
     for answers in ran(world):
         np.testing.assert_array_equal(answers["follow"][codec], oracle(codec, world))

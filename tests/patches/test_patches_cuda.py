@@ -34,6 +34,7 @@ def compare(program: Path, **environment: str) -> None:
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.native
+@pytest.mark.exhaustive
 def test_kernels_on_an_emulated_device_equal_the_cpu(tmp_path: Path) -> None:
     sources = [COMPARISON, "cuda/patches.cu", "cuda/lossless.cu", "csrc/cpu/parallel.cpp"]
     sources += map(str, build.ROOT.glob("csrc/patches/*.cpp"))

@@ -54,6 +54,7 @@ def run_cells(notebook: dict[str, Any], folder: Path) -> list[str]:
     return printed
 
 
+@pytest.mark.exhaustive
 def test_it_prints_what_is_stored(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     notebook = json.loads(NOTEBOOK.read_text())

@@ -165,6 +165,7 @@ def test_secure_sums_with_a_hub_that_has_images(sites: Sites) -> None:
         ("--algorithm gaussians", {}),
     ],
 )
+@pytest.mark.sampled(1)
 def test_sites_with_labelled_photographs(
     sites: Sites, flags: str, chosen: dict[str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -183,6 +184,7 @@ def test_sites_with_labelled_photographs(
 
 
 @pytest.mark.parametrize("flags", ["", "--layout model-parallel"], ids=["experts", "ac-gan"])
+@pytest.mark.exhaustive
 def test_a_run_goes_on_with_a_new_site_without_a_withdrawn_one_and_after_a_crash(
     sites: Sites, flags: str
 ) -> None:

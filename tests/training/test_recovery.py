@@ -194,6 +194,7 @@ def _assert_as_undisturbed(folder: Path) -> None:
 @pytest.mark.usefixtures("images")
 @pytest.mark.parametrize("algorithm", [n for n, spec in SPECS.items() if not (spec.pooled or spec.one_round)])
 @pytest.mark.slow
+@pytest.mark.sampled(1)
 def test_a_gan_ends_with_all_its_nodes(algorithm: str, tmp_path: Path) -> None:
     printed = _supervise(partial(_gan, algorithm), tmp_path, _faults(algorithm))
     summary = json.loads((tmp_path / "run-0" / "summary.json").read_text())

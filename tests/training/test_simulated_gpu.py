@@ -282,6 +282,7 @@ sys.exit(failed)
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_tests_of_cuda_arrays_pass() -> None:
     """All but the kernels, whose place the CPU's take: memory, reports, sizes that only a GPU knows."""
     simulated_gpu.require()
