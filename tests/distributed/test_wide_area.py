@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from processes import HANGS_S, forkserver, wait_for
+from processes import HANGS_S, forkserver
 from torch import nn
 
 import dance
@@ -37,6 +37,8 @@ from dance.local_sgd import LocalSGD, rounds
 pytestmark = [pytest.mark.shaped, pytest.mark.processes, pytest.mark.slow]
 
 FAR = Profile(round_trip_s=0.02)
+# At a shorter round trip, delayed acknowledgements often look like a queue.
+STALLING = Profile(round_trip_s=0.12, loss=0.03)
 LOSSY = Profile(round_trip_s=0.04, loss=0.02)
 
 
@@ -195,15 +197,19 @@ def _without_bbr(is_nccl: bool, rank: int, bed: Testbed) -> tuple[list[str], lis
         monitor.start()
     else:
         dd.stats()
-    dist.all_reduce(torch.zeros(300_000))
-    wait_for(lambda: bool(handler.buffer))
+    # Losses are random, so the ranks go on sending, as in training, until both have seen enough of them.
+    for _ in range(20):
+        has_warned = torch.full((100_000,), float(bool(handler.buffer)))
+        dist.all_reduce(has_warned, dist.ReduceOp.MIN)
+        if has_warned.all():
+            break
     return [record.getMessage() for record in handler.buffer], _algorithms("dst", bed.address(1 - rank))
 
 
 @pytest.mark.parametrize("is_nccl", [False, True])
 def test_loss_without_bbr_gets_one_warning(is_nccl: bool) -> None:
-    for (text,), algorithms in _run(_without_bbr, Profile(round_trip_s=0.04, loss=0.04), is_nccl):
-        assert re.search(r"packet loss of \d\.\d\d% at a round trip of \d\d ms.*modprobe tcp_bbr", text)
+    for (text,), algorithms in _run(_without_bbr, STALLING, is_nccl):
+        assert re.search(r"packet loss of \d\.\d\d% at a round trip of 1\d\d ms.*modprobe tcp_bbr", text)
         assert set(algorithms) == {"cubic"}
 
 
@@ -233,7 +239,7 @@ def _wait(numel: int, slow_s: float, options: dict[str, Any], rank: int, bed: Te
             r"too slow.* rate of [12]\.\d Mbit/s.*eden",
         ),
         (Profile(round_trip_s=0.1), 100, 0.01, {}, r"latency .* 1\d\d ms\), so pass every=\d+, delay="),
-        (Profile(round_trip_s=0.04, loss=0.04), 400_000, 0.01, {}, r"packet loss of .* unset DANCE_BBR"),
+        (STALLING, 400_000, 0.01, {}, r"packet loss of .* unset DANCE_BBR"),
         (FAR, 100, 0.6, {}, r"; rank 1 is slower.* extra_steps=\d+"),
         (FAR, 100, 0.6, {"group": [[0], [1, 2]]}, r"the site of rank 1 is slower"),
     ],
