@@ -12,21 +12,13 @@ from collections.abc import Collection, Sequence
 
 from dance.base.read_text import MAX_TABLE_NBYTES, read_text
 from dance.data.key_names import keep_letters
+from dance.data.split_lists import are_split_codes, are_split_names, is_split_heading
 from dance.data.table_files import LABEL_HEADINGS, Row
 from dance.data.tables import ROW_NUMBER_HEADINGS, Table, UnclearTableError
 from dance.errors import DanceError
 
-_NON_LABEL_HEADINGS = (
-    *ROW_NUMBER_HEADINGS,
-    "split",
-    "partition",
-    "fold",
-    "set",
-    "subset",
-    "usage",
-    "caption",
-    "text",
-)
+_NON_LABEL_HEADINGS = (*ROW_NUMBER_HEADINGS, "usage", "caption", "text")
+_LISTS_SPLITS = "it lists splits, not classes; if they are classes, name their column label"
 # From this many rows on, a column of mostly unique values is not taken for labels.
 _MIN_ROWS_TO_JUDGE = 20
 # Missing values of R, pandas, databases and spreadsheets. "None" is left alone: it is a common diagnosis.
@@ -46,7 +38,7 @@ def read_labels(path: str, table: Table, *, needs_heading: bool) -> dict[str, st
     """
     column = _find_column_by_heading(table)
     if column is None and not needs_heading:
-        column = _find_only_column(table)
+        column = _find_only_column(path, table)
     if column is None:
         return _read_one_hot_labels(table)
     label_by_file = {}
@@ -130,7 +122,7 @@ def is_one_to_one(combinations: Collection[tuple[str, ...]]) -> bool:
     return all(len(set(values)) == len(combinations) for values in zip(*combinations, strict=True))
 
 
-def _find_only_column(table: Table) -> int | None:
+def _find_only_column(path: str, table: Table) -> int | None:
     """Returns the one column that may hold labels, if all others are empty or known to hold none."""
     rows = table.first_rows
     columns: set[int] = set()
@@ -140,12 +132,27 @@ def _find_only_column(table: Table) -> int | None:
     for column, heading in enumerate(table.header):
         if keep_letters(heading) in _NON_LABEL_HEADINGS:
             columns.discard(column)
+    split_columns = {column for column in columns if _is_split_column(table, column)}
+    if columns and columns == split_columns:
+        raise UnclearTableError(_LISTS_SPLITS)
+    columns -= split_columns
     if len(columns) != 1:
         return None
     column = columns.pop()
+    if not split_columns and are_split_codes(path, _list_distinct_labels(rows, column)):
+        raise UnclearTableError(_LISTS_SPLITS)
     cells = [row[column] for row in rows if len(row) > column]
     is_mostly_unique = len(cells) >= _MIN_ROWS_TO_JUDGE and len(set(cells)) > len(cells) / 2
     return None if is_mostly_unique else column
+
+
+def _is_split_column(table: Table, column: int) -> bool:
+    if column < len(table.header):
+        heading = table.header[column]
+        headings = [name for index, name in enumerate(table.header) if index != table.path_column]
+        if is_split_heading(heading) or are_split_names(headings):
+            return True
+    return are_split_names(_list_distinct_labels(table.first_rows, column))
 
 
 def _read_one_hot_labels(table: Table) -> dict[str, str]:
@@ -158,6 +165,8 @@ def _read_one_hot_labels(table: Table) -> dict[str, str]:
             label_by_file[file] = table.header[hot_columns[0]].strip()
     if len(columns) < 2 or len(label_by_file) < len(table.rows_by_path):
         raise UnclearTableError("no label column found; name one label")
+    if are_split_names(set(label_by_file.values())):
+        raise UnclearTableError(_LISTS_SPLITS)
     return label_by_file
 
 

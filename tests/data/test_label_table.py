@@ -341,3 +341,33 @@ def test_tables_that_contradict_each_other_give_no_labels(tmp_path: Path) -> Non
     found = data.load(tmp_path)
     assert found.labels is None
     assert "labels.csv and labels_fixed.csv (their labels differ; keep only the right one)" in found.left_out
+
+
+@pytest.mark.parametrize(
+    ("name", "header", "cells", "classes"),
+    [
+        ("list_eval_partition.txt", "", "0 1 2", ()),
+        ("train_test_split.txt", "", "0 1", ()),
+        ("folds.csv", "", "0 1 2", ()),
+        ("a.csv", "", "train val Test", ()),
+        ("a.csv", "image,phase", "Training PublicTest", ()),
+        ("a.csv", "image,is_training_image", "0 1", ()),
+        ("a.csv", "image,kfold", "0 1", ()),
+        ("a.csv", "image,train,test", "0,1 1,0", ()),
+        ("a.csv", "image,train,bus", "0,1 1,0", ("bus", "train")),
+        ("a.csv", "", "train bus", ("bus", "train")),
+        ("a.csv", "", "train,cat test,dog", ("cat", "dog")),
+        ("train_split.txt", "", "0 1", ("0", "1")),
+        ("fold1.txt", "", "0 1", ("0", "1")),
+        ("splits.csv", "image,label", "0 1", ("0", "1")),
+    ],
+)
+def test_splits_are_no_classes(
+    tmp_path: Path, name: str, header: str, cells: str, classes: tuple[str, ...]
+) -> None:
+    pictures(tmp_path)
+    lines = [f"{file},{cell}" for file, cell in zip(NAMES, 3 * cells.split(), strict=False)]
+    (tmp_path / name).write_text("\n".join([header, *lines]).strip())
+    dataset = data.load(tmp_path)
+    assert dataset.class_names == classes
+    assert ("lists splits" in str(dataset.left_out)) == (not classes)

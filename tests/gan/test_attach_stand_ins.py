@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from unittest.mock import Mock
 
 import pytest
@@ -17,7 +18,7 @@ def generator(request):
     gradients.exists.return_value = request.param
     module = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3))
     for index, (name, tensor) in enumerate(module.state_dict(keep_vars=True).items()):
-        stand_ins.convert(tensor, gradients, index, name)
+        stand_ins.convert(tensor, gradients, index, name, ExitStack())
     return module
 
 

@@ -16,6 +16,9 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from weakref import WeakSet
+
+from torch import nn
 
 from dance.distributed.members import Members
 from dance.gan.attached.advice import estimate_averaging_nbytes
@@ -33,6 +36,9 @@ from dance.gan.attached.role import LOG, MAIN_RANK, Position, Progress, Role
 from dance.gan.attached.site import Site
 from dance.gan.attached.start import Start, Status, agree_on_start
 from dance.gan.attached.watch import ScriptWatch
+
+# The discriminators that a role of this process has trained. A later `attach` may come with new optimizers.
+_TRAINED_DISCRIMINATORS: WeakSet[nn.Module] = WeakSet()
 
 
 class RoleBuilder:
@@ -67,9 +73,7 @@ class RoleBuilder:
         """Opens ``folder``, and loads this rank's networks from its newest checkpoint, if there is one."""
         files = CheckpointFiles(folder, self.rank)
         models = self._select_trained_models()
-        self.checkpoints = Checkpoints(
-            files, models, self._all_models.optimizers, self._settings, self._cluster
-        )
+        self.checkpoints = Checkpoints(files, models, self._all_models, self._settings, self._cluster)
 
     def _select_trained_models(self) -> ModelSet:
         """Returns the networks that this rank trains, and therefore saves."""
@@ -104,11 +108,14 @@ class RoleBuilder:
         if self.checkpoints is not None:
             position = self.checkpoints.position
             exact_nodes = self.checkpoints.exact_nodes
+        d_steps = self._discriminators.count_steps()
+        if any(layer in _TRAINED_DISCRIMINATORS for layer in self._discriminators.layers()):
+            d_steps = max(d_steps, 1)
         return Status(
             position=position,
             exact_nodes=exact_nodes,
             g_steps=self._generators.count_steps(),
-            d_steps=self._discriminators.count_steps(),
+            d_steps=d_steps,
             # Autograd counts the in-place writes to a tensor in `_version`.
             g_writes=sum(parameter._version for parameter in self._generators.trained_parameters()),
         )
@@ -117,6 +124,9 @@ class RoleBuilder:
         """Returns the role of this rank, connected to its peers."""
         if self._cluster is None:
             return Role(self._all_models, self._progress)
+        # Sites cannot see or clear the gradients that earlier training has left at a rank without data.
+        for optimizer in self._generators.optimizers:
+            optimizer.zero_grad()
         if self._options.is_model_parallel:
             return self._make_model_parallel_role(self._cluster)
         return Worker(self._generators, self._discriminators, self._progress, self._cluster, self._options)
@@ -165,6 +175,8 @@ class RoleBuilder:
             self.checkpoints.load_role(role, is_exact=is_exact)
         if isinstance(role, Site) and not is_exact:  # an exact resume has loaded the discriminator
             self._restore_discriminator(role)
+        if role.takes_data:
+            _TRAINED_DISCRIMINATORS.update(self._discriminators.modules)
 
     def _check_not_ahead(self, role: Role, saved_step: int) -> None:
         """Leaves the run and raises ValueError if joining it would discard a more advanced checkpoint."""
@@ -203,8 +215,10 @@ def _warn_if_generator_is_behind(role: Role, saved_step: int) -> None:
         )
 
 
-def _warn_untrained(*_: object) -> None:
+def _warn_untrained(discriminator: nn.Module, *_: object) -> None:
     """Warns when the script calls ``state_dict`` on the unused discriminator of the G-Node."""
+    if discriminator in _TRAINED_DISCRIMINATORS:
+        return
     warnings.warn(
         "attach: the discriminator of the G-Node is never trained; save it at the sites, or save "
         "gan.state_dict() at every rank",

@@ -21,6 +21,7 @@ from dance.gan.attached.model_set import ModelState
 from dance.gan.attached.modes import Hyperparameters
 from dance.gan.attached.rng import RandomState
 from dance.gan.attached.role import LOG, Position
+from dance.gan.attached.script_settings import ScriptSettings
 from dance.gan.attached.sectors import SectorState
 
 _STORE = CheckpointStore(folder_prefix="gan-step", manifest_prefix="rank", rank_digits=4)
@@ -43,6 +44,7 @@ class Checkpoint:
         random: The states of the global random number generators.
         objects: The state dicts of the objects that the script has registered, by name.
         schedule_units: For each registered scheduler, whether it steps per "epoch" or per "step".
+        script: The settings that the script began with; None in older checkpoints.
     """
 
     position: Position
@@ -54,6 +56,7 @@ class Checkpoint:
     random: RandomState = field(default_factory=dict)
     objects: Mapping[str, object] = field(default_factory=dict)
     schedule_units: dict[str, str] = field(default_factory=dict)
+    script: ScriptSettings | None = None
 
 
 class CheckpointFiles:
@@ -91,7 +94,10 @@ class CheckpointFiles:
         It raises DanceError if the disk refuses; the earlier checkpoints then stay.
         """
         step = checkpoint.position.step
-        data = pack({**vars(checkpoint), "position": asdict(checkpoint.position)}, "attach: checkpoint")
+        fields = {**vars(checkpoint), "position": asdict(checkpoint.position)}
+        if checkpoint.script is not None:
+            fields["script"] = asdict(checkpoint.script)
+        data = pack(fields, "attach: checkpoint")
         manifest = json.dumps({"version": _VERSION, "sha256": hash_bytes(data)})
         _STORE.write(_STORE.folder_path(self.root, step), self._rank, {self._file_name: data}, manifest)
         self._kept_steps = _select_newest({*self._kept_steps, step})
@@ -116,6 +122,8 @@ class CheckpointFiles:
             raise DanceError(f"attach: {folder} has version {manifest.get('version')!r}; upgrade dance")
         fields = unpack(bytearray(data))
         position = Position(**fields.pop("position"))
+        if fields.get("script") is not None:
+            fields["script"] = ScriptSettings(**fields["script"])
         return Checkpoint(position, **fields)
 
 

@@ -19,33 +19,27 @@ import signal
 import threading
 import time
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, Protocol, runtime_checkable
 
-from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler
 
 from dance.base.packing import pack
 from dance.errors import DanceError
 from dance.gan.attached.checkpoint_files import Checkpoint, CheckpointFiles
 from dance.gan.attached.model_set import ModelSet
-from dance.gan.attached.modes import read_hyperparameters, set_hyperparameters
+from dance.gan.attached.modes import read_hyperparameters
 from dance.gan.attached.network import Cluster
+from dance.gan.attached.resumption import Resumption, Stateful
 from dance.gan.attached.rng import get_random_state, set_random_state
 from dance.gan.attached.role import LOG, MAIN_RANK, Position, Role
+from dance.gan.attached.schedules import advance_scheduler, find_schedulers
+from dance.gan.attached.script_settings import list_settings, read_script_settings, reset_rates
+
+__all__ = ["Checkpoints", "Stateful"]
 
 INTERVAL_S = 300.0  # between two saves within an epoch
-
-
-@runtime_checkable
-class Stateful(Protocol):
-    """An object that a script can register for checkpointing. Its state may have any type."""
-
-    def state_dict(self) -> Any: ...
-
-    def load_state_dict(self, state: Any, /) -> object: ...
 
 
 class Checkpoints:
@@ -54,7 +48,7 @@ class Checkpoints:
     Args:
         files: The folder.
         models: The networks that this rank trains.
-        optimizers: All optimizers of the script, whose hyperparameters are saved.
+        all_models: All networks and optimizers of the script, whose settings are saved.
         settings: The options of `attach` and the shapes of the tensors, by name.
         cluster: The group, unless this process runs alone.
     """
@@ -63,18 +57,19 @@ class Checkpoints:
         self,
         files: CheckpointFiles,
         models: ModelSet,
-        optimizers: Sequence[Optimizer],
+        all_models: ModelSet,
         settings: Mapping[str, object],
         cluster: Cluster | None,
     ) -> None:
         self._cluster = cluster
         self._files = files
         self._models = models
-        self._optimizers = optimizers
+        self._optimizers = all_models.optimizers
+        self._script = read_script_settings(all_models)
         self._settings = dict(settings)
         self._objects: dict[str, Stateful] = {}
         self._schedule_units: dict[str, str] = {}
-        self._loaded_checkpoint = files.read_newest()  # until training begins
+        self._resumption: Resumption | None = None  # until training begins
         self._has_begun_training = False
         self._pid = os.getpid()
         self._is_saving = False
@@ -86,8 +81,9 @@ class Checkpoints:
         """The position of the newest checkpoint."""
         self.exact_nodes: list[int] = []
         """The ranks with which the loaded checkpoint resumes bit for bit; empty if it does not."""
-        if self._loaded_checkpoint is not None:
-            self._load_networks(self._loaded_checkpoint)
+        checkpoint = files.read_newest()
+        if checkpoint is not None:
+            self._load_networks(checkpoint)
 
     def _load_networks(self, checkpoint: Checkpoint) -> None:
         """Loads networks, optimizers and position. Raises ValueError if the layout or a shape has changed."""
@@ -98,7 +94,8 @@ class Checkpoints:
                     f"attach: the checkpoints in {self._files.root} have {name} "
                     f"{checkpoint.settings.get(name)}, but this run has {value}; pass another folder"
                 )
-        self._models.load_state_dict(checkpoint.role)
+        self._resumption = Resumption(checkpoint, self._optimizers, self._script)
+        self._resumption.load_networks(self._models)
         self._record_position(checkpoint.position)
         self._schedule_units = checkpoint.schedule_units
         if checkpoint.settings == self._settings:
@@ -113,15 +110,15 @@ class Checkpoints:
 
     def load_role(self, role: Role, *, is_exact: bool) -> None:
         """Loads the hyperparameters, and the whole state of ``role`` if all ranks can resume exactly."""
-        if self._loaded_checkpoint is None:
+        if self._resumption is None:
             return
-        role.sectors.is_used = self._loaded_checkpoint.sectors["is_used"]  # whether it uses `gan.randn`
+        checkpoint = self._resumption.checkpoint
+        role.sectors.load_usage(checkpoint.sectors)
         if is_exact:
-            role.sectors.load_state_dict(self._loaded_checkpoint.sectors)
-            role.load_state_dict(self._loaded_checkpoint.role)
-        for optimizer, groups in zip(self._optimizers, self._loaded_checkpoint.param_groups, strict=True):
-            set_hyperparameters(optimizer, groups)
-        contents = ", ".join(["networks", "optimizers", *self._loaded_checkpoint.objects])
+            role.sectors.load_state_dict(checkpoint.sectors)
+            role.load_state_dict(checkpoint.role)
+        self._resumption.load_hyperparameters()
+        contents = ", ".join(["networks", "optimizers", *checkpoint.objects])
         LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}")
 
     def register(self, objects: Mapping[str, Stateful]) -> None:
@@ -130,18 +127,20 @@ class Checkpoints:
             raise ValueError("attach: call gan.register_for_checkpointing before the first epoch")
         for name, target in objects.items():
             # Serialize the state on trial, so that one that cannot be saved raises now, not after an epoch.
-            pack(target.state_dict(), f"attach: the state of {name}")
+            state = target.state_dict()
+            pack(state, f"attach: the state of {name}")
+            self._script.objects[name] = {"type": type(target).__name__, **list_settings(state)}
+        for scheduler in find_schedulers(objects).values():
+            if scheduler.optimizer in self._optimizers:
+                index = self._optimizers.index(scheduler.optimizer)
+                groups = reset_rates(read_hyperparameters(scheduler.optimizer))
+                self._script.scheduled_groups.setdefault(index, list_settings(groups))
         self._objects.update(objects)
-        if self._loaded_checkpoint is None:
-            return
-        for name, target in objects.items():
-            if name in self._loaded_checkpoint.objects:
-                target.load_state_dict(self._loaded_checkpoint.objects[name])
-            else:
-                warnings.warn(f"attach: the checkpoint has no {name!r}, which starts anew", stacklevel=3)
+        if self._resumption is not None:
+            self._resumption.load_objects(objects)
 
     def begin_training(self, position: Position) -> None:
-        """Restores the random state and the schedules, which the script may have reset since `attach`.
+        """Restores the random state, which the script may have reset since `attach`, and moves the schedules.
 
         ``position`` is where the run continues. Only the first call has an effect.
         """
@@ -149,11 +148,10 @@ class Checkpoints:
             return
         self._has_begun_training = True
         self._warn_about_unregistered_schedulers()
-        checkpoint = self._loaded_checkpoint
-        self._loaded_checkpoint = None
-        if checkpoint is not None:
-            set_random_state(checkpoint.random, self._models.device)
-            self._restore_schedules(checkpoint, position)
+        if self._resumption is not None:
+            set_random_state(self._resumption.checkpoint.random, self._models.device)
+            self._resumption = None
+            self._advance_schedules(position)
         elif position.step > 0 and self._objects:
             LOG.warning(
                 f"dance.gan: the run is at step {position.step}, but this rank has no checkpoint, so "
@@ -162,7 +160,7 @@ class Checkpoints:
 
     def _warn_about_unregistered_schedulers(self) -> None:
         """Warns if no scheduler is registered, although one has left its "initial_lr" in an optimizer."""
-        if self._find_schedulers():
+        if find_schedulers(self._objects):
             return
         if any("initial_lr" in optimizer.param_groups[0] for optimizer in self._optimizers):
             warnings.warn(
@@ -171,34 +169,20 @@ class Checkpoints:
                 stacklevel=5,
             )
 
-    def _restore_schedules(self, checkpoint: Checkpoint, position: Position) -> None:
-        """Restores the saved learning rates, and advances the schedulers to the ``position`` of the run."""
-        schedulers = self._find_schedulers()
-        scheduled_optimizers = [scheduler.optimizer for scheduler in schedulers.values()]
-        for optimizer, groups in zip(self._optimizers, checkpoint.param_groups, strict=True):
-            if optimizer in scheduled_optimizers:  # the scheduler's constructor has set the initial rate
-                set_hyperparameters(optimizer, groups)
-        for name, scheduler in schedulers.items():
+    def _advance_schedules(self, position: Position) -> None:
+        """Advances the schedulers to the ``position`` of the run."""
+        for name, scheduler in find_schedulers(self._objects).items():
             unit = self._schedule_units.get(name)
             if unit == "step":
-                _advance_scheduler(scheduler, position.step)
+                advance_scheduler(scheduler, position.step)
             elif unit == "epoch":
-                _advance_scheduler(scheduler, position.epoch)
+                advance_scheduler(scheduler, position.epoch)
 
     def skip_to(self, step: int) -> None:
         """Advances the schedulers that count steps, after this rank has missed some."""
-        for name, scheduler in self._find_schedulers().items():
+        for name, scheduler in find_schedulers(self._objects).items():
             if self._schedule_units.get(name) == "step":
-                _advance_scheduler(scheduler, step)
-
-    def _find_schedulers(self) -> dict[str, LRScheduler]:
-        """Returns the learning rate schedulers among the registered objects, by name."""
-        schedulers = {}
-        for name, target in self._objects.items():
-            scheduler = getattr(target, "scheduler", target)  # Accelerate wraps it
-            if isinstance(scheduler, LRScheduler):
-                schedulers[name] = scheduler
-        return schedulers
+                advance_scheduler(scheduler, step)
 
     def is_due(self) -> bool:
         """Returns whether it is time for a periodic save within an epoch."""
@@ -272,7 +256,7 @@ class Checkpoints:
 
     def _add_script_state(self, checkpoint: Checkpoint, position: Position) -> Checkpoint:
         """Returns ``checkpoint`` with the current hyperparameters, random state and registered objects."""
-        for name, scheduler in self._find_schedulers().items():
+        for name, scheduler in find_schedulers(self._objects).items():
             self._infer_schedule_unit(name, scheduler, position)
         return replace(
             checkpoint,
@@ -281,6 +265,7 @@ class Checkpoints:
             random=get_random_state(self._models.device),
             objects={name: target.state_dict() for name, target in self._objects.items()},
             schedule_units=self._schedule_units,
+            script=self._script,
         )
 
     def _infer_schedule_unit(self, name: str, scheduler: LRScheduler, position: Position) -> None:
@@ -308,7 +293,12 @@ class Checkpoints:
             signal.signal(signal.SIGTERM, self._handle_sigterm)
 
     def close(self) -> None:
-        """Removes the handler of `save_on_sigterm`, if it is still installed."""
+        """Removes the handler of `save_on_sigterm`, and explains a resumed run without an epoch."""
+        if self._resumption is not None:
+            LOG.warning(
+                f"dance.gan: this run has trained nothing; the checkpoints in {self._files.root} have "
+                f"{self.position.epoch} epochs already. Ask for more, or pass another folder to start anew"
+            )
         if _is_main_thread() and signal.getsignal(signal.SIGTERM) == self._handle_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
@@ -330,15 +320,3 @@ class Checkpoints:
 
 def _is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
-
-
-def _advance_scheduler(scheduler: LRScheduler, count: int) -> None:
-    """Steps the scheduler of a rank whose checkpoint is older than the run, until it has ``count`` steps."""
-    if isinstance(scheduler, ReduceLROnPlateau) or not hasattr(scheduler, "last_epoch"):
-        return
-    if scheduler.last_epoch == count + 1:  # it has stepped in the interrupted batch, which is repeated
-        scheduler.last_epoch = count
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # the optimizer has not stepped yet
-        for _ in range(scheduler.last_epoch, count):
-            scheduler.step()

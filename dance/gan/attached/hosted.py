@@ -9,7 +9,7 @@ executes requests. A stand-in is a tensor without values that passes operations 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import Any
@@ -19,8 +19,9 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan.attached import stand_ins
+from dance.gan.attached.forward_stub import ForwardStub
 from dance.gan.attached.modes import CallModes
-from dance.gan.attached.remote import RemoteGenerator
+from dance.gan.attached.remote import RemoteGenerator, override_attribute
 
 # By the id of a parameter. An attribute of the parameter would be pickled with it.
 _OWNERS: WeakValueDictionary[int, HostedGenerator] = WeakValueDictionary()
@@ -33,7 +34,7 @@ class HostedGenerator(RemoteGenerator):
         """Prepares the stubs and the stand-ins of the gradients, without changing ``generator`` yet."""
         self._generator = generator
         self._stubs: ExitStack | None = None  # while stubs are installed; closing it removes them
-        self._forward_stub = _ForwardStub(generator, torch.compiler.disable(self._forward))  # type: ignore[no-untyped-call]
+        self._forward_stub = ForwardStub(generator, torch.compiler.disable(self._forward))  # type: ignore[no-untyped-call]
         self._local_forward = generator.forward
         self._indices = {id(parameter): index for index, parameter in enumerate(self._parameters)}
         self._grad_stand_ins = []
@@ -72,9 +73,9 @@ class HostedGenerator(RemoteGenerator):
             return
         self._stubs = ExitStack()
         self._local_forward = self._generator.forward
-        _override_attribute(self._generator, "forward", self._forward_stub, self._stubs)
+        override_attribute(self._generator, "forward", self._forward_stub, self._stubs)
         for name, value in self._make_optimizer_stubs().items():
-            _override_attribute(self._optimizer, name, value, self._stubs)
+            override_attribute(self._optimizer, name, value, self._stubs)
         for parameter in self._parameters:
             self._stubs.callback(setattr, parameter, "__class__", type(parameter))
             parameter.__class__ = _make_hosted_class(type(parameter))
@@ -110,21 +111,6 @@ class HostedGenerator(RemoteGenerator):
             stand_ins.refuse("an assignment to the generator's gradients")
 
 
-class _ForwardStub:
-    """The stub of ``generator.forward``. A copy or a pickle of the generator gets the plain method."""
-
-    def __init__(self, generator: nn.Module, function: Callable[..., object]) -> None:
-        self._generator = generator
-        self._function = function
-
-    def __call__(self, *args: object, **kwargs: object) -> object:
-        return self._function(*args, **kwargs)
-
-    def __reduce__(self) -> tuple[object, ...]:
-        """Makes a copy look up ``forward`` on the new generator, which has no instance attributes yet."""
-        return getattr, (self._generator, "forward")
-
-
 @cache
 def _make_hosted_class(base: Any) -> Any:
     """Returns a subclass of a parameter's class whose ``grad`` stands for the mean over the sites."""
@@ -142,13 +128,3 @@ def _make_hosted_class(base: Any) -> Any:
         return duplicate
 
     return type(base.__name__, (base,), {"grad": property(get_grad, set_grad), "__deepcopy__": copy_as_base})
-
-
-def _override_attribute(owner: object, name: str, value: object, stack: ExitStack) -> None:
-    """Sets an attribute of an instance until ``stack`` closes."""
-    attributes = vars(owner)
-    if name in attributes:
-        stack.callback(attributes.__setitem__, name, attributes[name])
-    else:
-        stack.callback(attributes.pop, name, None)
-    attributes[name] = value

@@ -14,6 +14,7 @@ A run ``is_exact`` if it has one site and no compression; it must then give the 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -34,7 +35,7 @@ from dance.gan.attached.protocol import (
     RequestQueue,
 )
 from dance.gan.attached.remote_gradients import RemoteGradients, RemoteGraph
-from dance.gan.attached.rng import get_random_state, set_random_state
+from dance.gan.attached.rng import RandomState, find_advanced_generators, get_random_state, set_random_state
 from dance.gan.attached.role import USE_DATA_PARALLEL
 from dance.gan.attached.sectors import Sectors
 
@@ -106,6 +107,7 @@ class RemoteGenerator:
         self._modes = Modes(generator)
         self._parameters = list(generator.parameters())
         self._call_numbers = count()
+        self._used_rngs: set[str] | None = None  # that the generator has drawn from, once it has been called
         self._graphs: WeakValueDictionary[int, RemoteGraph] = WeakValueDictionary()
         self.device = self._parameters[0].device
         self.gradients = RemoteGradients(self._parameters, optimizer, requests)
@@ -119,17 +121,26 @@ class RemoteGenerator:
         self._take_over(generator)
 
     def _take_over(self, generator: nn.Module) -> None:
-        """Replaces the generator's tensors, its ``forward`` and the optimizer's ``step`` permanently."""
+        """Replaces the generator's tensors, its ``forward`` and the optimizer's ``step``.
+
+        They stay so until `stand_ins.release`.
+        """
+        undo = ExitStack()
         named_tensors = [*generator.named_parameters(), *generator.named_buffers()]
         for index, (name, tensor) in enumerate(named_tensors):
-            stand_ins.convert(tensor, self.gradients, index, name)
-        generator.forward = torch.compiler.disable(self._forward)  # type: ignore[no-untyped-call]
-        generator.register_state_dict_pre_hook(  # type: ignore[no-untyped-call]
+            stand_ins.convert(tensor, self.gradients, index, name, undo)
+        override_attribute(generator, "forward", torch.compiler.disable(self._forward), undo)  # type: ignore[no-untyped-call]
+        generator_hook = generator.register_state_dict_pre_hook(  # type: ignore[no-untyped-call]
             lambda *_: stand_ins.refuse("the generator's state_dict")
         )
+        undo.callback(generator_hook.remove)
         self._optimizer.state.clear()
-        self._optimizer.register_state_dict_pre_hook(lambda _: stand_ins.refuse("the state of its optimizer"))
-        vars(self._optimizer).update(self._make_optimizer_stubs())
+        optimizer_hook = self._optimizer.register_state_dict_pre_hook(
+            lambda _: stand_ins.refuse("the state of its optimizer")
+        )
+        undo.callback(optimizer_hook.remove)
+        for name, stub in self._make_optimizer_stubs().items():
+            override_attribute(self._optimizer, name, stub, undo)
 
     def _make_optimizer_stubs(self) -> dict[str, object]:
         """Returns the attributes that turn the optimizer's steps into requests."""
@@ -240,7 +251,7 @@ class RemoteGenerator:
     def _fetch(self, calls: list[tuple[CallModes, Inputs]]) -> list[_Reply]:
         """Runs ``calls`` at the G-Node, in one round trip."""
         # The random state travels there and back, so that dropout draws what it would in the plain script.
-        state = get_random_state(self.device) if self._requests.is_exact else None
+        state = self._lend_random_state() if self._requests.is_exact else None
         graphs = []
         requests = []
         for modes, inputs in calls:
@@ -253,9 +264,35 @@ class RemoteGenerator:
             graphs.append(graph)
             requests.append(Call(number, modes, state, inputs))
         results = self._requests.ask(CallResult, *requests)
-        if results[0].random_state is not None:
-            set_random_state(results[0].random_state, self.device)
+        if state is not None and results[0].random_state is not None:
+            self._take_back_random_state(state, results[0].random_state)
         return [_Reply(graph, result) for graph, result in zip(graphs, results, strict=True)]
+
+    def _lend_random_state(self) -> RandomState:
+        """Returns the states for a call.
+
+        Validation may run beside the script of rank 0, which must give up its own generators meanwhile,
+        except for torch's on the CPU. So it gets only those that the generator is known to need.
+        """
+        state = get_random_state(self.device)
+        if torch.is_grad_enabled() or self._used_rngs is None:
+            return state
+        return {name: state[name] for name in state if name == "cpu" or name in self._used_rngs}
+
+    def _take_back_random_state(self, lent_state: RandomState, new_state: RandomState) -> None:
+        names = find_advanced_generators(lent_state, new_state)
+        self._used_rngs = names.union(self._used_rngs or ())
+        set_random_state({name: new_state[name] for name in names}, self.device)
+
+
+def override_attribute(owner: object, name: str, value: object, stack: ExitStack) -> None:
+    """Sets an attribute of an instance until ``stack`` closes."""
+    attributes = vars(owner)
+    if name in attributes:
+        stack.callback(attributes.__setitem__, name, attributes[name])
+    else:
+        stack.callback(attributes.pop, name, None)
+    attributes[name] = value
 
 
 def _get_noise(inputs: Inputs) -> Tensor:

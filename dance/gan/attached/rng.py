@@ -30,11 +30,27 @@ def get_random_state(device: torch.device) -> RandomState:
 
 
 def set_random_state(state: RandomState, device: torch.device) -> None:
-    """Restores a result of `get_random_state`. The state of another type of accelerator is ignored."""
-    version, python_tensor, cached_gaussian = state["python"]
-    algorithm, numpy_tensor, *numpy_scalars = state["numpy"]
-    random.setstate((version, tuple(python_tensor.tolist()), cached_gaussian))
-    np.random.set_state((algorithm, numpy_tensor.tolist(), *numpy_scalars))  # noqa: NPY002
-    torch.set_rng_state(state["cpu"].cpu())
+    """Restores the generators that ``state`` has. The state of another type of accelerator is ignored."""
+    if "python" in state:
+        version, python_tensor, cached_gaussian = state["python"]
+        random.setstate((version, tuple(python_tensor.tolist()), cached_gaussian))
+    if "numpy" in state:
+        algorithm, numpy_tensor, *numpy_scalars = state["numpy"]
+        np.random.set_state((algorithm, numpy_tensor.tolist(), *numpy_scalars))  # noqa: NPY002
+    if "cpu" in state:
+        torch.set_rng_state(state["cpu"].cpu())
     if device.type != "cpu" and device.type in state:
         torch.get_device_module(device).set_rng_state(state[device.type].cpu(), device)
+
+
+def find_advanced_generators(before: RandomState, after: RandomState) -> set[str]:
+    """Returns the keys of ``before`` whose generators have been drawn from."""
+    return {name for name, state in before.items() if not _is_equal(state, after.get(name, state))}
+
+
+def _is_equal(first: object, second: object) -> bool:
+    if isinstance(first, torch.Tensor) and isinstance(second, torch.Tensor):
+        return torch.equal(first.cpu(), second.cpu())
+    if isinstance(first, list) and isinstance(second, list):
+        return all(map(_is_equal, first, second))
+    return first == second

@@ -10,6 +10,7 @@ Tensor, so torch passes every operation on them to `_StandIn.__torch_function__`
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, NoReturn, Protocol
 
@@ -94,6 +95,7 @@ class _StandIn(Tensor):
 
     _remote: _RemoteTensor
     _gradient: _Gradient | None = None
+    _undo: ExitStack  # of the conversion of the whole generator
 
     @classmethod
     def __torch_function__(
@@ -135,14 +137,31 @@ def refuse(usage: str) -> NoReturn:
     )
 
 
-def convert(tensor: Tensor, gradients: GradientAccess, index: int, name: str) -> None:
-    """Turns a parameter or a buffer into a stand-in, and frees its memory."""
+def convert(tensor: Tensor, gradients: GradientAccess, index: int, name: str, undo: ExitStack) -> None:
+    """Turns a parameter or a buffer into a stand-in until ``undo`` closes, and frees its memory."""
     gradient = make_gradient(tensor, gradients, index, name)
     tensor.data = _make_placeholder(tensor)
     tensor.grad = None
     remote = _RemoteTensor(gradients, index, f"the generator's {name!r}")
-    vars(tensor).update(_remote=remote, _gradient=gradient)
+    vars(tensor).update(_remote=remote, _gradient=gradient, _undo=undo)
+    undo.callback(_restore, tensor, type(tensor))
     tensor.__class__ = _Weight if isinstance(tensor, nn.Parameter) else _StandIn
+
+
+def release(tensor: Tensor) -> None:
+    """If ``tensor`` is a stand-in, undoes the conversion of its generator, which then needs new values."""
+    if isinstance(tensor, _StandIn):
+        tensor._undo.close()
+
+
+def _restore(tensor: Tensor, original_class: type[Tensor]) -> None:
+    """Gives a stand-in its class and its memory back. Parameters keep the NaN of their placeholders."""
+    tensor.__class__ = original_class
+    for name in ("_remote", "_gradient", "_undo"):
+        delattr(tensor, name)
+    tensor.data = tensor.data.clone(memory_format=torch.contiguous_format)
+    if not isinstance(tensor, nn.Parameter):
+        tensor.data.zero_()  # only finite buffers are averaged
 
 
 def make_gradient(tensor: Tensor, gradients: GradientAccess, index: int, name: str) -> Tensor:

@@ -158,7 +158,11 @@ def _share_networks(
     """
     generator_ages = {rank: status.generator_age for rank, status in statuses.items()}
     if settings["layout"] == "data-parallel":
-        newest_age = max(generator_ages.values())
+        donor = max(generator_ages, key=lambda rank: generator_ages[rank])
+        ages = {rank: status.discriminator_age for rank, status in statuses.items()}
+        if ages[donor] == _UNTRAINED < max(ages.values()):  # the donor was a G-Node without data
+            _send_most_trained(group, ages, [donor], discriminators, "discriminator")
+        newest_age = generator_ages[donor]
         receivers = [rank for rank, age in generator_ages.items() if age < newest_age]
         _send_most_trained(group, generator_ages, receivers, generators + discriminators, "networks")
         return

@@ -1,0 +1,141 @@
+"""Reads a rank's loader during an epoch, and corrects a length that is not its number of batches."""
+
+from __future__ import annotations
+
+import warnings
+from collections import deque
+from collections.abc import Iterable, Iterator
+from enum import Enum, auto
+from typing import Generic, TypeVar
+
+import torch
+
+from dance.gan.attached.rng import get_random_state, set_random_state
+
+_MAX_SURPLUS = 32  # a loader that exceeds its length by so many batches may be endless
+_T = TypeVar("_T")
+
+
+class Marker(Enum):
+    """Stands for the absence of a batch. None cannot do so, because a loader may yield it."""
+
+    NO_BATCH = auto()
+
+
+class BatchCount:
+    """The number of batches of the loaders that have one type and one `len`, as far as it is known."""
+
+    def __init__(self, stated_length: int | None) -> None:
+        self.length = stated_length
+        self.must_find_end = stated_length is None
+        """Whether only the loader's end shows that a pass is complete."""
+        self.may_be_endless = False
+
+    def record_pass(self, num_batches: int) -> None:
+        """Adopts the ``num_batches`` of a complete pass, and warns the first time that they differ."""
+        if self.length in (None, num_batches):
+            return
+        if not self.must_find_end:
+            warnings.warn(
+                f"attach: len(loader) is {self.length}, but the loader has yielded {num_batches} batches. "
+                "Epochs follow the batches, at the latest from the next one on. If a schedule uses "
+                "len(gan.batches(loader)), let __len__ count batches",
+                stacklevel=2,
+            )
+        self.must_find_end = True
+        if num_batches > 0:  # a length of 0 would keep the loader from being read again
+            self.length = num_batches
+
+    def record_no_end(self) -> None:
+        self.may_be_endless = True
+        warnings.warn(
+            f"attach: len(loader) is {self.length}, but the loader yields at least {_MAX_SURPLUS} batches "
+            "more. It may be endless, so epochs follow its length; to read it whole, correct __len__",
+            stacklevel=2,
+        )
+
+
+class BatchCounts:
+    """Keeps the counts from epoch to epoch, even if the script builds a new loader for each."""
+
+    def __init__(self) -> None:
+        self._counts: dict[tuple[type, int | None], BatchCount] = {}
+
+    def find(self, loader: object, stated_length: int | None) -> BatchCount:
+        return self._counts.setdefault((type(loader), stated_length), BatchCount(stated_length))
+
+
+class EpochReader(Generic[_T]):
+    """Reads ``loader`` again and again. In the first pass it reads ahead, to find the end in time."""
+
+    def __init__(self, loader: Iterable[_T], count: BatchCount) -> None:
+        self._batches = _repeat(loader)
+        self._count = count
+        self._planned_length = count.length
+        self._next_batches: deque[_T] = deque()
+        self._is_first_pass = True
+        self._num_read = 0  # in the first pass
+
+    def check_done(self, *, is_at_planned_end: bool) -> bool:
+        """Returns whether this rank needs no more batches. Call it before every `read`."""
+        length = self._planned_length
+        if length == 0:
+            return True
+        if self._is_first_pass and not self._next_batches:
+            self._look_ahead(is_at_planned_end)
+        if length is None or self._num_read > length:
+            return is_at_planned_end and not self._next_batches
+        has_ended_early = not self._is_first_pass and self._num_read < length
+        return is_at_planned_end or has_ended_early
+
+    def read(self) -> _T | Marker:
+        """Returns the next batch, starting a new pass if needed; `NO_BATCH` if that is empty."""
+        if self._is_first_pass and not self._next_batches:
+            self._fetch()
+        if self._next_batches:
+            return self._next_batches.popleft()
+        batch = next(self._batches)
+        if batch is Marker.NO_BATCH:
+            return next(self._batches)
+        return batch
+
+    def _look_ahead(self, is_at_planned_end: bool) -> None:
+        if self._planned_length is not None and self._num_read < self._planned_length:
+            if not is_at_planned_end:  # after a resume or a return, the epoch ends before the loader
+                self._fetch()
+        elif self._count.must_find_end:
+            self._fetch()
+        elif self._count.may_be_endless:
+            self._is_first_pass = False
+        else:
+            self._fetch_surplus()
+
+    def _fetch(self) -> None:
+        """Queues the next batch of the first pass, or ends that pass."""
+        batch = next(self._batches)
+        if batch is Marker.NO_BATCH:
+            self._is_first_pass = False
+            self._count.record_pass(self._num_read)
+        else:
+            self._num_read += 1
+            self._next_batches.append(batch)
+
+    def _fetch_surplus(self) -> None:
+        """Queues the batches beyond the loader's length, unless it seems to be endless."""
+        cpu = torch.device("cpu")
+        random_state = get_random_state(cpu)
+        for _ in range(_MAX_SURPLUS):
+            self._fetch()
+            if not self._is_first_pass:
+                return
+        self._is_first_pass = False
+        self._next_batches.clear()
+        self._count.record_no_end()
+        set_random_state(random_state, cpu)  # a resumed run makes this trial in another epoch
+
+
+def _repeat(loader: Iterable[_T]) -> Iterator[_T | Marker]:
+    """Yields the batches of ``loader`` again and again, with `NO_BATCH` after each pass."""
+    while True:
+        yield from loader
+        yield Marker.NO_BATCH
