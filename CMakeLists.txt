@@ -36,6 +36,7 @@ add_library(
   csrc/header/crc32c.cpp
   csrc/header/header.cpp
   csrc/lowrank/threads.cpp
+  csrc/messages/columns.cpp
   csrc/patches/arrays.cpp)
 target_include_directories(dance_core PUBLIC csrc .)  # the root, for "cuda/..."
 target_compile_options(dance_core PUBLIC $<$<COMPILE_LANGUAGE:CXX>:${DANCE_MATH_FLAGS} -Wall -Wextra>)
@@ -52,6 +53,7 @@ pybind11_add_module(
   csrc/bindings/bind_header.cpp
   csrc/bindings/bind_info.cpp
   csrc/bindings/bind_lowrank.cpp
+  csrc/bindings/bind_messages.cpp
   csrc/bindings/bind_outer_step.cpp
   csrc/bindings/bind_patches.cpp)
 target_compile_definitions(_core PRIVATE DANCE_VERSION="${SKBUILD_PROJECT_VERSION}")

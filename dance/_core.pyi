@@ -171,6 +171,14 @@ def header_write(
 def header_parse(buffer: Readable) -> HeaderFields: ...
 def payload_check(header: Readable, payload: int, payload_nbytes: int) -> None: ...
 def crc32c(buffer: Readable) -> int: ...
+def encode_tensors(
+    jobs: Sequence[tuple[int, tuple[int, int, int], int, bool, Spec, int]],
+) -> list[tuple[int, bytes]]:
+    """Returns (form, bytes) for each (address, folded shape, form, may have labels, codec, seed)."""
+
+def decode_tensors(jobs: Sequence[tuple[int, tuple[int, int, int], int, bytes]]) -> list[bool]:
+    """Returns whether each (address, folded shape, form, bytes) was decoded; see csrc/messages/columns.h."""
+
 def lossless_digest(jobs: Sequence[Sequence[int]]) -> list[list[int]]: ...
 def lossless_encode(
     jobs: Sequence[Sequence[int]], out: int, capacity: int, digests: bool = True

@@ -32,6 +32,7 @@ void bind_codec(pybind11::module_& module);
 void bind_header(pybind11::module_& module);
 void bind_info(pybind11::module_& module);
 void bind_lowrank(pybind11::module_& module);
+void bind_messages(pybind11::module_& module);
 void bind_patches(pybind11::module_& module);
 
 }  // namespace dance

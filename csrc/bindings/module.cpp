@@ -47,5 +47,6 @@ PYBIND11_MODULE(_core, module, py::mod_gil_not_used()) {
   dance::bind_header(module);
   dance::bind_info(module);
   dance::bind_lowrank(module);
+  dance::bind_messages(module);
   dance::bind_patches(module);
 }

@@ -92,9 +92,15 @@ def _global_ranks(nodes: Sequence[int], node: int, default_rank: int) -> dict[in
     return {swaps.get(member, member): rank for rank, member in enumerate(nodes)}
 
 
+def expect_nothing(group: Any, peer: int) -> dist.Work:
+    """Posts the receive of a message that ``peer`` never sends, which fails when that is lost."""
+    work: dist.Work = group.recv([torch.zeros(1, dtype=torch.uint8, device="cpu")], peer, _UNUSED_TAG)
+    return work
+
+
 def wait_for_nothing(group: Any, peer: int, timeout: timedelta) -> None:
     """Waits for a message that ``peer`` never sends: RuntimeError when it is lost, or at the timeout."""
-    group.recv([torch.zeros(1, dtype=torch.uint8, device="cpu")], peer, _UNUSED_TAG).wait(timeout)
+    expect_nothing(group, peer).wait(timeout)
 
 
 def interrupt(group: Any) -> None:

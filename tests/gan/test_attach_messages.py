@@ -21,12 +21,16 @@ from dance.gan.attached import tensors, trees
 from dance.gan.attached.codecs import SAFE_CODECS, Codecs
 from dance.gan.attached.links import Links, Part
 from dance.gan.attached.role import Progress
+from dance.gan.attached.tensor_batches import Arrival, Leaf, decode_in_core, encode_all
 
 
 def through(tensor, kind, codec):
-    [(header, data)] = tensors.to_bytes([tensors.Outgoing(tensor, kind, dance.codec(codec), 0)])
+    [(header, data)] = encode_all([Leaf(tensor, kind, dance.codec(codec), 0)])
     header = json.loads(json.dumps(header))
-    return tensors.from_bytes(header, memoryview(data), lambda _: None, tensor.device), len(data)
+    arrival = Arrival(header, memoryview(data), tensors.allocate(header, tensor.device))
+    if decode_in_core([arrival]) == [False]:
+        tensors.fill(arrival.tensor, header, arrival.data)
+    return arrival.tensor, len(data)
 
 
 def noise(*shape):
@@ -56,6 +60,40 @@ def test_each_column_keeps_its_own_precision(shape, axis, codec, levels):
     columns, errors = (each.transpose(0, axis).flatten(1) for each in (table, (arrived - table).abs()))
     assert (errors.amax(1) <= 1.01 * (columns.amax(1) - columns.amin(1)) / (2 * levels)).all()
     assert nbytes < table.nbytes / 3
+
+
+@pytest.mark.parametrize("kind", ["input", "sample", "feedback"])
+@pytest.mark.parametrize("codec", ["fp16", "int8", "int4", "eden:bits=2", "topk", "dgc", "lossless"])
+def test_the_core_gives_the_bytes_and_values_of_torchs_operations(kind, codec):
+    table = noise(64, 30)
+    labels = table.abs().mul(9).round()
+    images = noise(4, 3, 9, 9)
+    originals = [table, table.T, table[::2], table.bfloat16(), table.half(), table.double(), table.flatten()]
+    originals += [table.log(), table * 8e37, table * 1e-40, torch.ones(1).expand(64, 30), noise(1, 300)]
+    originals += [labels, labels * 1000, labels.long(), torch.cat([table, labels[:, :1]], 1), table[:2]]
+    originals += [images, images.permute(0, 2, 3, 1), images.to(memory_format=torch.channels_last)]
+    leaves = [Leaf(original, kind, dance.codec(codec), seed) for seed, original in enumerate(originals)]
+    encodings = encode_all(leaves)
+    assert encodings == tensors.to_bytes([tensors.Outgoing(*leaf) for leaf in leaves])
+    arrivals = [
+        Arrival(header, memoryview(data), tensors.allocate(header, table.device))
+        for header, data in encodings
+    ]
+    for (header, data, decoded), is_decoded in zip(arrivals, decode_in_core(arrivals), strict=True):
+        assert is_decoded or header["form"] == "raw" or codec == "lossless"
+        expected = tensors.allocate(header, table.device)
+        tensors.fill(expected, header, data)
+        if is_decoded:
+            torch.testing.assert_close(decoded, expected, rtol=0, atol=0, equal_nan=True)
+
+
+def test_the_core_refuses_damaged_tensors_and_decodes_the_others():
+    leaves = [Leaf(noise(rows, 30), "sample", dance.codec("int8"), 0) for rows in (16, 32)]
+    (header, data), (_, larger_data) = encode_all(leaves)
+    damaged = [data[:length] for length in range(len(data))]
+    damaged += [data + b"\0", data[:-1] + bytes([data[-1] ^ 1]), larger_data]
+    arrivals = [Arrival(header, memoryview(payload), torch.empty(16, 30)) for payload in [*damaged, data]]
+    assert decode_in_core(arrivals) == [False] * len(damaged) + [True]
 
 
 def test_feedback_of_small_columns_is_not_drowned():
@@ -101,6 +139,7 @@ FAULTY = {
     "a negative size": (tensor([-1]), "shape"),
     "missing bytes": (tensor([4]), "shape"),
     "a missing packet": (tensor([4, 4], form="ranged"), "invalid"),
+    "an unknown form": (tensor([4], form="packed"), "packed"),
     "an unknown dtype": (tensor([4], dtype="Tensor"), "Tensor"),
     "a missing tensor": ([[["tensor"]], [], None], "invalid"),
     "deep nesting": ([[nested(40)], [], None], "32 levels"),

@@ -19,6 +19,7 @@ from dance.codecs import _native
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
 from dance.gan import attach
 from dance.gan.attached import tensors
+from dance.gan.attached.tensor_batches import Leaf, encode_all
 from dance.gan.nodes.node_data import NodeData
 from dance.gan.runner.regrouping import copy_state, rebuild_algorithm
 from dance.gossip import GossipNode, GossipOptions
@@ -102,14 +103,14 @@ def check_forms(rank):
     kind = ("input", "sample", "feedback")[rank]
 
     def encode_on(device):
-        return tensors.to_bytes(
-            [tensors.Outgoing(tensor.to(device), kind, dance.codec("int8"), 0) for tensor in inputs]
-        )
+        return encode_all([Leaf(tensor.to(device), kind, dance.codec("int8"), 0) for tensor in inputs])
 
     for (_, cpu_data), (header, data) in zip(encode_on(CPU), encode_on(GPU), strict=True):
         assert data == cpu_data
-        on_cpu = tensors.from_bytes(header, memoryview(data), lambda _: None, CPU)
-        on_gpu = tensors.from_bytes(header, memoryview(data), lambda _: None, GPU)
+        on_cpu = tensors.allocate(header, CPU)
+        on_gpu = tensors.allocate(header, GPU)
+        tensors.fill(on_cpu, header, memoryview(data))
+        tensors.fill(on_gpu, header, memoryview(data))
         torch.testing.assert_close(on_gpu, on_cpu.to(GPU), rtol=0, atol=0, equal_nan=True, check_stride=True)
 
 

@@ -28,7 +28,8 @@ ROOMS = {
     "cuda": {"base", "codecs", "codec_api", "patches", "lowrank"},
     "codec_api": {"base", "codecs", "cpu", "cuda"},
     "header": {"base", "codecs", "codec_api", "patches"},
-    "bindings": {"base", "cpu", "cuda", "header", "codec_api", "patches", "lowrank"},
+    "messages": {"base", "cpu", "header", "codec_api"},
+    "bindings": {"base", "cpu", "cuda", "header", "codec_api", "patches", "lowrank", "messages"},
 }
 SOURCES = [path for top in ("csrc", "cuda") for path in sorted((ROOT / top).rglob("*")) if path.is_file()]
 

@@ -2,61 +2,38 @@
 
 `ProcessGroupExchange` needs the shapes of its packets in advance, and asks for a payload after its header has
 arrived. Here the receives of the next messages are always posted, so a request and its answer take one round
-trip. gloo accepts a message that is shorter than its receive; the rest of a longer one is asked for, and
-both ends enlarge later receives. The time between a message's length and its last byte measures the link.
+trip. The caller's thread reads them; the number of other threads does not depend on the number of peers.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 import time
-from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from datetime import timedelta
-from queue import Empty, Full, Queue, SimpleQueue
+from queue import SimpleQueue
 
-import torch
 import torch.distributed as dist
 
 from dance.distributed import lifetime
 from dance.distributed.connections import watch_connections
+from dance.distributed.exchange.endpoint import Endpoint, Transfer
+from dance.distributed.exchange.frames import MAX_NBYTES, Inbox, Outbox
+from dance.distributed.exchange.probes import Prober, Stopwatch
 from dance.distributed.exchange.traffic import Meters
-from dance.distributed.gloo.watchdog import Watchdog, get_watchdog
+from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.timeouts import describe_failure
 from dance.distributed.torch_internals import get_timeout
 from dance.errors import PeerError
 
-MAX_NBYTES = 1 << 30
-_FIRST_CAPACITY = 1 << 18
-_LENGTH_TAG = 16
-_BODY_TAG = 17
-_REST_TAG = 18
-_AHEAD = 3  # posted receives: a GAN's feedback, gossip and next call leave without waiting for each other
-_MAX_UNREAD = 4  # messages of a peer that are kept until they are read
-_MIN_MEASURED_NBYTES = 1 << 10  # the time of shorter messages says nothing about a link's rate
-_FOREVER = timedelta(days=365)  # a timeout in gloo would close all connections, so `receive` has its own
-
-
-@dataclass(frozen=True)
-class _Receive:
-    """A posted receive."""
-
-    buffer: torch.Tensor
-    work: dist.Work
-    source_rank: int
-    watchdog: Watchdog
-
-    def wait(self) -> torch.Tensor:
-        self.watchdog.wait(self.work, self.source_rank, _FOREVER)
-        return self.buffer
-
-
-@dataclass(frozen=True)
-class _Arrival:
-    body: torch.Tensor
-    transfer_s: float
+_NUM_TIMING_THREADS = 4
+_PATROL_S = 0.1
+# gloo cannot wait for the first of several receives. Between two looks at them lies a share of the time
+# waited so far, within these bounds.
+_PAUSE_SHARE = 0.125
+_MIN_PAUSE_S = 0.0005
+_MAX_PAUSE_S = 0.01
 
 
 class Channels:
@@ -74,141 +51,145 @@ class Channels:
         self._watchdog = get_watchdog(group)
         self._links = links
         self._node = nodes[group.rank()]
-        self._ranks = {peer: nodes.index(peer) for peer in peers}
-        self._timeout_s = get_timeout(group).total_seconds()
-        self._closed = False
-        self._capacities: dict[int, deque[int]] = {}  # of the receives that each peer has posted
-        self._inboxes: dict[int, Queue[_Arrival | Exception]] = {}
-        self._sending: dict[int, SimpleQueue[dist.Work | None]] = {}
-        self._threads = []
-        for peer in self._ranks:
-            self._capacities[peer] = deque([_FIRST_CAPACITY] * _AHEAD)
-            self._inboxes[peer] = Queue(_MAX_UNREAD)
-            self._sending[peer] = SimpleQueue()
-            for task in (self._read_messages, self._await_sends):
-                thread = threading.Thread(
-                    target=task, args=(peer,), name=f"dance-channel-{peer}", daemon=True
-                )
-                thread.start()
-                self._threads.append(thread)
+        timeout = get_timeout(group)
+        self._timeout_s = timeout.total_seconds()
+        self._endpoints = {peer: Endpoint(group, nodes.index(peer)) for peer in peers}
+        self._inboxes = {peer: Inbox(endpoint, 2 * timeout) for peer, endpoint in self._endpoints.items()}
+        self._outboxes = {peer: Outbox(endpoint) for peer, endpoint in self._endpoints.items()}
+        self._probers = {peer: Prober(endpoint) for peer, endpoint in self._endpoints.items()}
+        self._stopwatches = {peer: Stopwatch(endpoint) for peer, endpoint in self._endpoints.items()}
+        self._next_checks_s = dict.fromkeys(self._endpoints, 0.0)  # whether a silent peer is connected
+        self._closed = threading.Event()
+        self._sends: SimpleQueue[dict[int, list[Transfer]] | None] = SimpleQueue()
+        self._due_stopwatches: SimpleQueue[Stopwatch | None] = SimpleQueue()
+        tasks = [self._patrol, self._await_sends, *[self._time_links] * _NUM_TIMING_THREADS]
+        self._threads = [threading.Thread(target=task, name="dance-channels", daemon=True) for task in tasks]
+        for thread in self._threads:
+            thread.start()
 
     def send(self, messages: Mapping[int, bytearray]) -> None:
         """Starts to send a message to each of some peers. Raises PeerError if one of them is lost."""
         for peer, data in messages.items():
             if not 0 < len(data) <= MAX_NBYTES:
                 raise ValueError(f"a message to node {peer} has {len(data):,} bytes, the limit is 1 GiB")
-        # All lengths go first, so that each measurement includes the wait for a shared uplink.
-        for peer, data in messages.items():
-            self._post_send(peer, torch.tensor([len(data)], dtype=torch.int64, device="cpu"), _LENGTH_TAG)
-        for peer, data in messages.items():
-            body = torch.frombuffer(data, dtype=torch.uint8)
-            # Mirror the peer's `_read_messages`: this fills its oldest receive, and it posts a new one.
-            capacities = self._capacities[peer]
-            capacities.append(_grow(capacities[-1], len(data)))
-            capacity = capacities.popleft()
-            self._post_send(peer, body[:capacity], _BODY_TAG)
-            if len(data) > capacity:
-                self._post_send(peer, body[capacity:], _REST_TAG)
+        sends: dict[int, list[Transfer]] = {peer: [] for peer in messages}
+        probes = {}
+        try:
+            # All first probes lead, so that each measurement includes the wait for a shared uplink.
+            for peer, data in messages.items():
+                probe = self._probers[peer].make_probe(len(data), self._outboxes[peer].capacity)
+                if probe is not None:
+                    probes[peer] = probe
+                    sends[peer].append(self._probers[peer].send(probe))
+            for peer, data in messages.items():
+                sends[peer].extend(self._outboxes[peer].send(data))
+                if peer in probes:
+                    with suppress(RuntimeError):  # the peer may have left with its last message
+                        sends[peer].append(self._probers[peer].send(probes[peer]))
+        except RuntimeError as error:
+            raise PeerError(describe_failure(f"a message to node {peer}", error)) from error
+        finally:
+            self._sends.put(sends)
 
     def has_arrived(self, peer: int) -> bool:
         """Returns whether `receive` would return or raise without waiting."""
-        return not self._inboxes[peer].empty() or self._closed or lifetime.is_gone(self._group)
+        return bool(self.wait_for_any([peer], deadline_s=0.0))
+
+    def wait_for_any(self, peers: Sequence[int], deadline_s: float = math.inf) -> list[int]:
+        """Returns those of ``peers`` for which `receive` need not wait, as soon as there is one.
+
+        The result is empty if `time.monotonic` passes ``deadline_s`` first. Without a deadline, it raises
+        PeerError if all are silent for too long.
+        """
+        start_s = time.monotonic()
+        while peers and not self._has_ended():
+            now_s = time.monotonic()
+            ready_peers = [peer for peer in peers if self._poll(peer, now_s)]
+            if ready_peers or now_s >= deadline_s:
+                return ready_peers
+            if deadline_s == math.inf:
+                self._check_silence(peers[0], start_s)
+            if deadline_s == math.inf and len(peers) == 1:
+                self._inboxes[peers[0]].wait()
+            else:
+                pause_s = max(_PAUSE_SHARE * (now_s - start_s), _MIN_PAUSE_S)
+                time.sleep(min(pause_s, _MAX_PAUSE_S, deadline_s - now_s))
+        return list(peers)
 
     def receive(self, peer: int) -> memoryview:
         """Returns the next message of ``peer``. Raises PeerError if it is lost, or silent for too long."""
-        deadline_s = time.monotonic() + self._timeout_s
-        while not self._closed and time.monotonic() < deadline_s:
-            try:
-                arrival = self._inboxes[peer].get(timeout=lifetime.POLL_S)
-            except Empty:
-                if lifetime.is_gone(self._group):
+        inbox = self._inboxes[peer]
+        start_s = time.monotonic()
+        while not self._closed.is_set():
+            inbox.wait()
+            if inbox.is_ready:
+                return self._pop_message(peer)
+            self._poll(peer, time.monotonic())
+            if not inbox.is_ready:
+                self._check_silence(peer, start_s)
+                if self._has_ended():
                     break
-                continue
-            if isinstance(arrival, Exception):
-                self._inboxes[peer].put(arrival)  # so that later calls raise it, too
-                raise PeerError(describe_failure(f"a message from node {peer}", arrival)) from arrival
-            if len(arrival.body) >= _MIN_MEASURED_NBYTES:
-                self._links.observe(peer, self._node, len(arrival.body), arrival.transfer_s)
-            return arrival.body.numpy().data
-        if time.monotonic() >= deadline_s:
-            raise PeerError(f"no message from node {peer}: it was silent for {self._timeout_s:g} s")
         raise PeerError(f"no message from node {peer}: the process group has ended")
 
     def close(self) -> None:
         """Closes the group's connections, which ends the threads that wait for them."""
-        if self._closed:
+        if self._closed.is_set():
             return
-        self._closed = True
+        self._closed.set()
         self._watchdog.disconnect()
-        for queue in self._sending.values():
-            queue.put(None)
+        self._sends.put(None)
+        for _ in range(_NUM_TIMING_THREADS):
+            self._due_stopwatches.put(None)
         deadline_s = time.monotonic() + 5 * lifetime.POLL_S
         for thread in self._threads:
             thread.join(max(0.0, deadline_s - time.monotonic()))
+        for inbox in self._inboxes.values():
+            inbox.attend()  # another thread may still wait in `receive`
 
-    def _post_send(self, peer: int, tensor: torch.Tensor, tag: int) -> None:
-        try:
-            self._watchdog.watch(self._ranks[peer])
-            self._sending[peer].put(self._group.send([tensor], self._ranks[peer], tag))
-        except RuntimeError as error:
-            raise PeerError(describe_failure(f"a message to node {peer}", error)) from error
+    def _has_ended(self) -> bool:
+        return self._closed.is_set() or lifetime.is_gone(self._group)
 
-    def _await_sends(self, peer: int) -> None:
+    def _check_silence(self, peer: int, start_s: float) -> None:
+        if time.monotonic() >= start_s + self._timeout_s:
+            raise PeerError(f"no message from node {peer}: it was silent for {self._timeout_s:g} s")
+
+    def _poll(self, peer: int, now_s: float) -> bool:
+        """Returns whether a message of ``peer`` has arrived, or its connection has failed."""
+        inbox = self._inboxes[peer]
+        inbox.collect()
+        if not inbox.is_ready and now_s >= self._next_checks_s[peer]:
+            self._next_checks_s[peer] = now_s + _PATROL_S / 2
+            inbox.check_connection()
+        return inbox.is_ready
+
+    def _pop_message(self, peer: int) -> memoryview:
+        """Returns the first message of an inbox that is ready, and keeps the meter of its link up to date."""
+        inbox = self._inboxes[peer]
+        if inbox.error is not None and not inbox.messages:
+            raise PeerError(describe_failure(f"a message from node {peer}", inbox.error)) from inbox.error
+        stopwatch = self._stopwatches[peer]
+        while stopwatch.timings:
+            timing = stopwatch.timings.popleft()
+            self._links.observe(peer, self._node, timing.num_bytes, timing.seconds)
+        if stopwatch.count_message(len(inbox.messages[0])):
+            self._due_stopwatches.put(stopwatch)
+        self._next_checks_s[peer] = time.monotonic() + _PATROL_S
+        return memoryview(inbox.messages.popleft())
+
+    def _patrol(self) -> None:
+        """Lets a waiting caller see Ctrl-C and timeouts, and keeps messages moving while nobody waits."""
+        while not self._closed.wait(_PATROL_S):
+            for inbox in self._inboxes.values():
+                inbox.attend()
+
+    def _await_sends(self) -> None:
         """Keeps the memory of each send until it is complete; `receive` reports a lost peer."""
-        while (work := self._sending[peer].get()) is not None:
-            with suppress(RuntimeError):
-                self._watchdog.wait(work, self._ranks[peer], _FOREVER)
+        while (sends := self._sends.get()) is not None:
+            for peer, transfers in sends.items():
+                with suppress(RuntimeError):
+                    for transfer in transfers:
+                        self._endpoints[peer].finish(transfer)
 
-    def _read_messages(self, peer: int) -> None:
-        """Fills the inbox of ``peer`` until `close`. An error is its last entry."""
-        capacity = _FIRST_CAPACITY
-        try:
-            posted = deque(self._expect_message(peer, capacity) for _ in range(_AHEAD))
-            while not self._closed:
-                length_receive, body_receive = posted.popleft()
-                arrival = self._await_message(peer, length_receive, body_receive)
-                capacity = _grow(capacity, len(arrival.body))
-                # Post the next receive before this node can answer; deliver the message even if that fails.
-                try:
-                    posted.append(self._expect_message(peer, capacity))
-                finally:
-                    self._put_in_inbox(peer, arrival)
-        except (RuntimeError, PeerError) as error:
-            self._put_in_inbox(peer, error)
-
-    def _await_message(self, peer: int, length_receive: _Receive, body_receive: _Receive) -> _Arrival:
-        num_bytes = int(length_receive.wait())
-        start_s = time.monotonic()
-        if not 0 < num_bytes <= MAX_NBYTES:
-            raise PeerError(f"it announced {num_bytes:,} bytes, and the limit is 1 GiB")
-        rest_nbytes = num_bytes - len(body_receive.buffer)
-        if rest_nbytes > 0:
-            rest_receive = self._post_receive(peer, rest_nbytes, torch.uint8, _REST_TAG)
-            body = torch.cat([body_receive.wait(), rest_receive.wait()])
-        else:
-            body = body_receive.wait()[:num_bytes]
-        return _Arrival(body, time.monotonic() - start_s)
-
-    def _expect_message(self, peer: int, capacity: int) -> tuple[_Receive, _Receive]:
-        length_receive = self._post_receive(peer, 1, torch.int64, _LENGTH_TAG)
-        body_receive = self._post_receive(peer, capacity, torch.uint8, _BODY_TAG)
-        return length_receive, body_receive
-
-    def _post_receive(self, peer: int, numel: int, dtype: torch.dtype, tag: int) -> _Receive:
-        buffer = torch.empty(numel, dtype=dtype, device="cpu")
-        rank = self._ranks[peer]
-        self._watchdog.watch(rank)
-        return _Receive(buffer, self._group.recv([buffer], rank, tag), rank, self._watchdog)
-
-    def _put_in_inbox(self, peer: int, arrival: _Arrival | Exception) -> None:
-        while not self._closed:
-            with suppress(Full):
-                self._inboxes[peer].put(arrival, timeout=lifetime.POLL_S)
-                return
-
-
-def _grow(capacity: int, num_bytes: int) -> int:
-    """Returns the capacity of the next receive after a message of ``num_bytes``. Both ends compute it."""
-    if num_bytes <= capacity:
-        return capacity
-    return min(2 * num_bytes, MAX_NBYTES)
+    def _time_links(self) -> None:
+        while (stopwatch := self._due_stopwatches.get()) is not None:
+            stopwatch.measure()

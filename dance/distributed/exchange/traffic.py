@@ -6,8 +6,9 @@ names its purpose.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import astuple, dataclass, fields
+from dataclasses import astuple, dataclass
 from functools import lru_cache
 from typing import Any
 
@@ -33,15 +34,15 @@ class Count:
     received_messages: int = 0
 
     def add(self, other: Count) -> None:
-        for entry in fields(self):
-            setattr(self, entry.name, getattr(self, entry.name) + getattr(other, entry.name))
+        for name, value in vars(other).items():
+            setattr(self, name, getattr(self, name) + value)
 
 
 class Traffic:
     """Counts per (node, kind); ``bytes_sent`` and ``raw_bytes`` are totals over the nodes of this process."""
 
     def __init__(self) -> None:
-        self._counts: dict[tuple[int, str], Count] = {}
+        self._counts: dict[tuple[int, str], Count] = defaultdict(Count)
 
     def of(self, node: int | None = None, kind: str | None = None) -> Count:
         """Returns the sum over the entries of ``node`` (None: all here) and ``kind`` (None: all)."""
@@ -69,13 +70,13 @@ class Traffic:
         yield from sorted(self._counts.items(), key=lambda item: item[0])
 
     def sent(self, node: int, kind: str, num_bytes: int, raw_bytes: int) -> None:
-        count = self._counts.setdefault((node, kind), Count())
+        count = self._counts[node, kind]
         count.sent_bytes += num_bytes
         count.raw_sent_bytes += raw_bytes
         count.sent_messages += 1
 
     def received(self, node: int, kind: str, num_bytes: int, raw_bytes: int) -> None:
-        count = self._counts.setdefault((node, kind), Count())
+        count = self._counts[node, kind]
         count.received_bytes += num_bytes
         count.raw_received_bytes += raw_bytes
         count.received_messages += 1

@@ -34,6 +34,11 @@ def wake(work: dist.Work) -> bool:
     return True
 
 
+def can_wake() -> bool:
+    """Returns whether `wake` works with this build of torch."""
+    return type(dist.Work).__name__ == "pybind11_type" and len(_load_abort_methods()) == len(_MANGLED_CLASSES)
+
+
 def _read_pointer(address: int) -> int:
     return ctypes.c_size_t.from_address(address).value
 

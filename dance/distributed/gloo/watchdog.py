@@ -66,6 +66,11 @@ class Watchdog:
             peers = filter(self._is_disconnected, sorted(self._sentinels))
             return [peer for peer in peers if _CLOSED_HERE not in self._closures[peer]]
 
+    def find_closure(self, peer: int) -> str | None:
+        """Returns gloo's error if either end has closed the connection to a watched ``peer``."""
+        with self._lock:
+            return self._closures[peer] if self._is_disconnected(peer) else None
+
     def disconnect(self) -> None:
         """Closes all connections after a failure, so that no thread and no peer waits for this rank."""
         with self._lock:

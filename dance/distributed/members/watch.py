@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -11,11 +12,14 @@ from functools import partial
 import torch.distributed as dist
 
 from dance.distributed.backends import read_appended
-from dance.distributed.lifetime import interrupt, wait_for_nothing
+from dance.distributed.gloo.waking import can_wake, wake
+from dance.distributed.lifetime import expect_nothing, interrupt, wait_for_nothing
 from dance.distributed.store_logging import without_store_logging
 from dance.distributed.torch_internals import Store
 
 _CLOSED_KEY = "closed"
+_MAX_THREADS = 3
+_POLL_S = 0.1
 
 
 class Watch:
@@ -23,7 +27,8 @@ class Watch:
 
     Nothing is ever sent, and no operation has a timeout, so a connection closes only when a process ends, on
     a reset, or on `close`, which is first announced in the store. Each watch needs its own store prefix.
-    gloo reports a closed connection only to a thread that waits for that peer, so each peer has one.
+    gloo reports a closed connection only to a thread that waits for that peer. So a few peers have a thread
+    each, and many are checked in turn by one.
     """
 
     def __init__(
@@ -41,16 +46,22 @@ class Watch:
         self._group = group
         self._read_lock = threading.Lock()
         self._closed_nodes: list[bytes] = []  # as last read from the store
+        self._stop_event = threading.Event()
+        peers = {rank: peer for rank, peer in enumerate(nodes) if peer != node}
+        tasks = [partial(self._wait, rank, peer) for rank, peer in peers.items()]
+        if len(tasks) > _MAX_THREADS and can_wake():
+            tasks = [partial(self._poll, peers)]
+            atexit.register(self._stop_polling)
         self._threads = [
-            threading.Thread(target=partial(self._wait, rank, peer), name="dance-members-watch", daemon=True)
-            for rank, peer in enumerate(nodes)
-            if peer != node
+            threading.Thread(target=task, name="dance-members-watch", daemon=True) for task in tasks
         ]
         for thread in self._threads:
             thread.start()
 
     def close(self) -> None:
         self._closed = True
+        self._stop_event.set()
+        atexit.unregister(self._stop_polling)
         announce_close(self._store, self._node)
         interrupt(self._group)  # closes its connections, which ends the threads' waits
         for thread in self._threads:
@@ -63,6 +74,34 @@ class Watch:
         except RuntimeError:
             if not self._is_close_expected(node):
                 self._on_ended(node)
+
+    def _poll(self, nodes_by_rank: Mapping[int, int]) -> None:
+        """Checks all open connections at intervals, until `close`."""
+        receives: dict[int, dist.Work] = {}
+        open_ranks = set(nodes_by_rank)
+        while open_ranks and not self._stop_event.wait(_POLL_S):
+            closed_ranks = [rank for rank in open_ranks if not self._is_open(rank, receives)]
+            open_ranks.difference_update(closed_ranks)
+            for rank in closed_ranks:
+                if not self._is_close_expected(nodes_by_rank[rank]):
+                    self._on_ended(nodes_by_rank[rank])
+
+    def _is_open(self, rank: int, receives: dict[int, dist.Work]) -> bool:
+        """Checks the connection to ``rank`` without blocking; the first check adds to ``receives``."""
+        try:
+            if rank not in receives:
+                receives[rank] = expect_nothing(self._group, rank)
+            if wake(receives[rank]):
+                receives[rank].wait()
+        except RuntimeError:
+            return False
+        return True
+
+    def _stop_polling(self) -> None:
+        """Runs at exit: a thread that leaves gloo while Python shuts down aborts the process."""
+        self._stop_event.set()
+        for thread in self._threads:
+            thread.join(10 * _POLL_S)
 
     def _is_close_expected(self, node: int) -> bool:
         """Returns whether either end has called `close`. One read serves all peers that close together."""

@@ -3,16 +3,14 @@
 Codecs round relative to the largest value of a block, which would erase a table's small columns. After
 scaling, the error of each column is a fixed share of that column's own range. A CUDA tensor is scaled,
 encoded and decoded on its GPU, unless dance's kernels cannot run there: `coding_device` is then the CPU.
-
-A codec is a lossy compression format, and a packet is its output. A tensor's kind is its purpose: the
-generator's "input", its output ("sample" or "image"), or the gradient at that output ("feedback").
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Literal, TypedDict
 
 import torch
@@ -26,6 +24,7 @@ from dance.distributed.pcie import Downloads, move_packet, upload_tensor
 
 _DTYPE_NAMES = "float64 float32 float16 bfloat16 int64 int32 int16 int8 uint8 bool complex64 complex128"
 DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in _DTYPE_NAMES.split()}
+_NAMES_BY_DTYPE = {dtype: name for name, dtype in DTYPES.items()}
 MAX_DIMENSIONS = 16
 _MIN_NUMEL = 256  # smaller tensors travel exactly
 _MIN_SCALE = 1e-37  # avoids a division by zero in a constant column
@@ -35,6 +34,7 @@ _WITHIN_COLUMN = (0, 2)  # the dimensions to reduce in a tensor of shape (before
 # "raw" and "int8" are exact. A packet is "scaled" by the largest magnitude of each column, or "ranged"
 # between the column's minimum and maximum.
 Form = Literal["raw", "int8", "scaled", "ranged"]
+FORMS: tuple[Form, ...] = ("raw", "int8", "scaled", "ranged")  # by their numbers in the core
 _SCALES_PER_COLUMN = {"scaled": 1, "ranged": 2}
 
 
@@ -53,6 +53,41 @@ def refine_kind(tensor: Tensor, kind: str) -> str:
     if kind == "sample" and tensor.dim() >= _MIN_IMAGE_DIMENSIONS and min(tensor.shape[-2:]) > 1:
         return "image"
     return kind
+
+
+def make_header(tensor: Tensor) -> Header:
+    """Returns the header of ``tensor`` in the raw form. Raises ValueError for an unusual tensor."""
+    dtype = _NAMES_BY_DTYPE.get(tensor.dtype)
+    if dtype is None or tensor.layout != torch.strided or tensor.dim() > MAX_DIMENSIONS:
+        raise ValueError(f"a {tensor.layout} tensor of {tensor.dtype} and {tensor.dim()} dimensions")
+    shape = tensor.shape
+    order = list(_find_memory_order(shape, tensor.stride()))
+    return {"dtype": dtype, "shape": list(shape), "order": order, "on_cpu": tensor.is_cpu, "form": "raw"}
+
+
+@lru_cache(maxsize=256)
+def _find_memory_order(shape: torch.Size, strides: tuple[int, ...]) -> tuple[int, ...]:
+    return tuple(torch.empty_strided(shape, strides, device="meta").dim_order())
+
+
+def is_compressible(tensor: Tensor, codec: Codec | None) -> bool:
+    """Returns whether ``tensor`` may travel in another form than the raw one."""
+    if codec is None or type(codec) is Uncompressed:
+        return False
+    return tensor.numel() >= _MIN_NUMEL and not tensor.is_complex()
+
+
+def choose_scaling(kind: str) -> Form:
+    """Returns the form of a packet of ``kind``; gradients keep their zero."""
+    return "scaled" if kind == "feedback" else "ranged"
+
+
+def to_raw_bytes(tensor: Tensor) -> tuple[Header, bytes]:
+    """Returns the header and the exact bytes of a tensor on the CPU."""
+    header = make_header(tensor)
+    if tensor.dtype is torch.bfloat16:  # which NumPy lacks
+        tensor = tensor.detach().view(torch.int16)
+    return header, tensor.numpy(force=True).transpose(header["order"]).tobytes()
 
 
 @dataclass(frozen=True)
@@ -75,20 +110,13 @@ class Outgoing:
     """
 
     def __init__(self, tensor: Tensor, kind: str, codec: Codec | None, seed: int) -> None:
-        dtype = str(tensor.dtype).removeprefix("torch.")
-        if dtype not in DTYPES or tensor.layout != torch.strided or tensor.dim() > MAX_DIMENSIONS:
-            raise ValueError(f"a {tensor.layout} tensor of {tensor.dtype} and {tensor.dim()} dimensions")
-        order = list(tensor.dim_order())
-        self.header = Header(
-            dtype=dtype, shape=list(tensor.shape), order=order, on_cpu=tensor.is_cpu, form="raw"
-        )
+        self.header = make_header(tensor)
         self.checks: dict[Form, Tensor] = {}
         """Whether the values allow each compressed form, in order of preference."""
         self._tensor = tensor.detach().to(coding_device(tensor.device))
         self._codec = Uncompressed() if codec is None else codec
         self._seed = seed
-        is_compressible = tensor.numel() >= _MIN_NUMEL and not tensor.is_complex()
-        if is_compressible and not isinstance(self._codec, Uncompressed):
+        if is_compressible(tensor, codec):
             self._start_checks(kind)
 
     def _start_checks(self, kind: str) -> None:
@@ -98,8 +126,8 @@ class Outgoing:
             self.checks["int8"] = (tensor.to(torch.int8) == tensor).all()
         if not tensor.is_floating_point():
             return
-        columns = tensor.float().reshape(_fold_shape(tensor.shape))
-        form: Form = "scaled" if kind == "feedback" else "ranged"
+        columns = tensor.float().reshape(fold_shape(tensor.shape))
+        form = choose_scaling(kind)
         self._normalized_columns, self._scales = _normalize_columns(columns, form)
         self.checks[form] = self._normalized_columns.sum().isfinite()
         if kind == "input":  # labels beside noise must not be rounded
@@ -140,30 +168,39 @@ def to_bytes(tensors: Sequence[Outgoing]) -> list[tuple[Header, bytes]]:
     return encodings
 
 
-def from_bytes(
-    header: Header, data: memoryview, check_numel: Callable[[int], None], device: torch.device
-) -> Tensor:
-    """Returns a tensor of `to_bytes` on ``device``, without waiting for a GPU.
-
-    ``header`` and ``data`` are untrusted, so ``check_numel`` may refuse the size before it is allocated.
-    """
-    dtype = DTYPES[header["dtype"]]
+def count_elements(header: Header) -> int:
+    """Checks an untrusted ``header``, and returns a bound on the elements that `allocate` would need."""
     shape = header["shape"]
+    if len(shape) > MAX_DIMENSIONS:
+        raise ValueError(f"a tensor has more than {MAX_DIMENSIONS} dimensions")
+    if header["form"] not in FORMS:
+        raise ValueError(f"a tensor has the unknown form {header['form']!r}")
+    numel = 1
+    for size in shape:
+        if type(size) is not int or size < 0:
+            raise ValueError("a tensor has an invalid shape")
+        numel *= size or 1  # an empty dimension must not hide a huge one
+    return numel
+
+
+def allocate(header: Header, device: torch.device) -> Tensor:
+    """Returns an empty tensor for ``header``, where tensors for ``device`` are decoded."""
+    dtype = DTYPES[header["dtype"]]
+    return torch.empty_permuted(header["shape"], header["order"], dtype=dtype, device=coding_device(device))
+
+
+def fill(tensor: Tensor, header: Header, data: memoryview) -> None:
+    """Decodes the untrusted ``data`` into a result of `allocate`, without waiting for a GPU."""
     form = header["form"]
-    if len(shape) > MAX_DIMENSIONS or not all(type(size) is int and size >= 0 for size in shape):
-        raise ValueError(f"a tensor has more than {MAX_DIMENSIONS} dimensions, or an invalid shape")
-    check_numel(math.prod(max(1, size) for size in shape))  # an empty dimension must not hide a huge one
-    tensor = torch.empty_permuted(shape, header["order"], dtype=dtype, device=coding_device(device))
     if form == "raw":
         memory = tensor.permute(header["order"])
-        values = _read_tensor(data, dtype).view(memory.shape)
+        values = _read_tensor(data, tensor.dtype).view(memory.shape)
         memory.copy_(upload_tensor(values, tensor.device))
     elif form == "int8":
-        values = _read_tensor(data, torch.int8).view(shape)
+        values = _read_tensor(data, torch.int8).view(tensor.shape)
         tensor.copy_(upload_tensor(values, tensor.device))
     else:
         tensor.copy_(_decode_columns(data, form, tensor.shape, tensor.device))
-    return tensor.to(device)
 
 
 def _has_integer_column(columns: Tensor) -> Tensor:
@@ -186,7 +223,7 @@ def _normalize_columns(columns: Tensor, form: Form) -> tuple[Tensor, Tensor]:
 
 def _decode_columns(data: memoryview, form: Form, shape: torch.Size, device: torch.device) -> Tensor:
     """Returns the float32 tensor whose scales and packet are in ``data``."""
-    leading_size, column_count, trailing_size = _fold_shape(shape)
+    leading_size, column_count, trailing_size = fold_shape(shape)
     scales_nbytes = torch.float32.itemsize * column_count * _SCALES_PER_COLUMN[form]
     scales = _read_tensor(data[:scales_nbytes], torch.float32).view(-1, 1, column_count, 1)
     expected_format = (None, (shape.numel(),), "float32")  # any codec, but this shape and dtype
@@ -201,10 +238,12 @@ def _decode_columns(data: memoryview, form: Form, shape: torch.Size, device: tor
     # The ends of a range are exact, so that the output of a sigmoid stays a probability.
     minimum, maximum = scales
     fraction = normalized_columns.clamp_(-1, 1).add_(1).mul_(0.5)
-    return torch.lerp(minimum, maximum, fraction).view(shape)
+    values = (1 - fraction).mul_(minimum).add_(fraction * maximum)  # the bits of `lerp` depend on the device
+    return torch.clamp(values, minimum, maximum).view(shape)
 
 
-def _fold_shape(shape: torch.Size) -> tuple[int, int, int]:
+@lru_cache(maxsize=256)
+def fold_shape(shape: torch.Size) -> tuple[int, int, int]:
     """Returns ``shape`` folded into three dimensions, (before, columns, after).
 
     The columns are the features of a table, or the channels of a signal or an image. The channels are taken

@@ -16,6 +16,7 @@ from torch import Tensor
 
 MAX_DEPTH = 32
 PLAIN_TYPES = (bool, int, float, str, type(None))
+_PLAIN_TYPES = frozenset(PLAIN_TYPES)
 
 
 def split(tree: object) -> tuple[object, list[Tensor]]:
@@ -27,6 +28,8 @@ def split(tree: object) -> tuple[object, list[Tensor]]:
 
 def list_tensors(tree: object) -> list[Tensor]:
     """Returns the tensors of ``tree``, in the order of `split`."""
+    if isinstance(tree, Tensor):
+        return [tree]
     _, tensors = split(tree)
     return tensors
 
@@ -49,55 +52,64 @@ def _describe(tree: object, tensors: list[Tensor], depth: int) -> object:
     """
     if depth > MAX_DEPTH:
         raise ValueError(f"a value that is nested more than {MAX_DEPTH} levels deep")
-
-    def describe_all(children: Iterable[object]) -> list[object]:
-        return [_describe(child, tensors, depth + 1) for child in children]
-
+    if type(tree) is list:  # the commonest types come first
+        return ["list", _describe_all(tree, tensors, depth)]
+    if type(tree) is tuple:
+        return ["tuple", _describe_all(tree, tensors, depth)]
     cls = type(tree)
     if isinstance(tree, Tensor):
         tensors.append(tree)
         return ["tensor"]
     if isinstance(tree, np.generic):
         return tree.item()
-    if cls in PLAIN_TYPES:
+    if cls in _PLAIN_TYPES:
         return tree
-    field_names = _list_fields(cls)
+    field_names = None if cls is dict else _list_fields(cls)
     # The receiver must be able to find the class by its name.
     if field_names is not None and _find_class(cls.__module__, cls.__qualname__) is cls:
-        values = describe_all(getattr(tree, name) for name in field_names)
+        values = _describe_all([getattr(tree, name) for name in field_names], tensors, depth)
         return ["record", values, cls.__module__, cls.__qualname__]
     if isinstance(tree, Mapping):
-        return ["dict", describe_all(tree.values()), describe_all(tree.keys())]
+        values = _describe_all(tree.values(), tensors, depth)
+        return ["dict", values, _describe_all(tree.keys(), tensors, depth)]
     if isinstance(tree, list) and field_names is None:
-        return ["list", describe_all(tree)]
+        return ["list", _describe_all(tree, tensors, depth)]
     if isinstance(tree, tuple) and field_names is None:
-        return ["tuple", describe_all(tree)]
+        return ["tuple", _describe_all(tree, tensors, depth)]
     raise ValueError(f"a {cls.__qualname__}")
+
+
+def _describe_all(children: Iterable[object], tensors: list[Tensor], depth: int) -> list[object]:
+    return [
+        child if type(child) in _PLAIN_TYPES else _describe(child, tensors, depth + 1) for child in children
+    ]
 
 
 def _build(structure: object, tensors: Iterator[Tensor], depth: int) -> object:
     """Returns the value that ``structure`` describes, taking its tensors from ``tensors`` in order."""
     if depth > MAX_DEPTH:
         raise ValueError(f"a value is nested more than {MAX_DEPTH} levels deep")
-    if type(structure) in PLAIN_TYPES:
+    if type(structure) in _PLAIN_TYPES:
         return structure
-
-    def build_all(children: Iterable[object]) -> list[object]:
-        return [_build(child, tensors, depth + 1) for child in children]
-
     match structure:
         case ["tensor"]:
             return next(tensors)
-        case ["list", list(children)]:
-            return build_all(children)
-        case ["tuple", list(children)]:
-            return tuple(build_all(children))
-        case ["dict", list(children), list(keys)]:
-            values = build_all(children)  # their tensors come before those of the keys
-            return dict(zip(build_all(keys), values, strict=True))
-        case ["record", list(children), str(module), str(class_name)]:
-            return _build_record(_find_class(module, class_name), build_all(children))
+        case ["list", children]:
+            return _build_all(children, tensors, depth)
+        case ["tuple", children]:
+            return tuple(_build_all(children, tensors, depth))
+        case ["dict", children, keys]:
+            values = _build_all(children, tensors, depth)  # their tensors come before those of the keys
+            return dict(zip(_build_all(keys, tensors, depth), values, strict=True))
+        case ["record", children, str(module), str(class_name)]:
+            return _build_record(_find_class(module, class_name), _build_all(children, tensors, depth))
     raise ValueError("a value has an unknown structure")
+
+
+def _build_all(children: object, tensors: Iterator[Tensor], depth: int) -> list[object]:
+    if type(children) is not list:
+        raise ValueError("a value has an unknown structure")
+    return [child if type(child) in _PLAIN_TYPES else _build(child, tensors, depth + 1) for child in children]
 
 
 def _build_record(cls: Any, values: list[object]) -> object:

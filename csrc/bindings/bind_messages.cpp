@@ -1,0 +1,83 @@
+// Binds the calls that encode or decode the tensors of many messages at once; dance/_core.pyi describes their jobs.
+#include <pybind11/stl.h>
+
+#include <array>
+#include <cstring>
+#include <tuple>
+#include <vector>
+
+#include "bindings/bindings.h"
+#include "messages/columns.h"
+
+namespace py = pybind11;
+
+namespace dance {
+namespace {
+
+using messages::Form;
+using Shape = std::array<uint64_t, 3>;
+using EncodeTensorJob = std::tuple<uintptr_t, Shape, uint8_t, bool, CodecSpec, uint64_t>;
+using DecodeTensorJob = std::tuple<uintptr_t, Shape, uint8_t, std::string_view>;
+
+messages::Columns view_columns(uintptr_t address, const Shape& shape) {
+  const messages::Columns columns{reinterpret_cast<float*>(address), shape[0], shape[1], shape[2]};
+  if (address == 0 || columns.numel() == 0) throw ArgumentError("a tensor has no memory");
+  return columns;
+}
+
+py::list encode_tensors(const std::vector<EncodeTensorJob>& jobs) {
+  std::vector<messages::Encoding> encodings;
+  encodings.reserve(jobs.size());
+  {
+    py::gil_scoped_release release;
+    for (const auto& [address, shape, form, may_have_labels, codec, seed] : jobs) {
+      encodings.push_back(encode_columns(view_columns(address, shape), Form{form}, may_have_labels, codec, seed));
+    }
+  }
+  py::list results;
+  for (const auto& [form, bytes] : encodings) results.append(py::make_tuple(static_cast<int>(form), py::bytes(bytes)));
+  return results;
+}
+
+bool decode_tensor(const DecodeTensorJob& job) {
+  const auto& [address, shape, form, bytes] = job;
+  try {
+    const messages::Columns columns = view_columns(address, shape);
+    switch (Form{form}) {
+      case Form::scaled:
+      case Form::ranged:
+        decode_columns(bytes, Form{form}, columns);
+        return true;
+      case Form::raw:
+        if (bytes.size() != columns.numel() * sizeof(float)) return false;
+        std::memcpy(columns.values, bytes.data(), bytes.size());
+        return true;
+      case Form::int8:
+        if (bytes.size() != columns.numel()) return false;
+        for (std::size_t i = 0; i < bytes.size(); ++i) columns.values[i] = static_cast<int8_t>(bytes[i]);
+        return true;
+    }
+    return false;
+  } catch (const FrameError&) {
+    return false;
+  } catch (const ArgumentError&) {
+    return false;
+  }
+}
+
+std::vector<bool> decode_tensors(const std::vector<DecodeTensorJob>& jobs) {
+  py::gil_scoped_release release;
+  std::vector<bool> successes;
+  successes.reserve(jobs.size());
+  for (const DecodeTensorJob& job : jobs) successes.push_back(decode_tensor(job));
+  return successes;
+}
+
+}  // namespace
+
+void bind_messages(py::module_& module) {
+  module.def("encode_tensors", encode_tensors, py::arg("jobs"));
+  module.def("decode_tensors", decode_tensors, py::arg("jobs"));
+}
+
+}  // namespace dance

@@ -1,0 +1,103 @@
+"""Times a sample of the messages on each link, so that a few threads serve any number of links.
+
+The receiver invites the sender, which then puts a probe before and after its next long message. All three
+share one TCP stream, so the time between the probes is that of the message on the link.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+
+from dance.distributed.exchange.endpoint import Endpoint, Slot, Transfer
+
+_INVITATION_TAG = 16
+_PROBE_TAG = 19
+_PROBE_NBYTES = 4  # the length of the timed message; 0 if the sender had none to time
+_MIN_TIMED_NBYTES = 1 << 10  # the time of shorter messages says nothing about a link's rate
+_MAX_SKIPPED = 4  # messages unfit for timing, after which the sender frees the receiver's thread
+# After its first timings, a link is timed again after so many long messages or seconds.
+_FIRST_TIMINGS = 6
+_PERIOD_MESSAGES = 15
+_PERIOD_S = 2.0
+
+
+@dataclass(frozen=True)
+class Timing:
+    """The measured delivery of a message."""
+
+    num_bytes: int
+    seconds: float
+
+
+class Prober:
+    """The sender's side. Its methods raise RuntimeError if the peer is lost."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self._endpoint = endpoint
+        self._slot = Slot(1)
+        self._invitation: Transfer | None = None
+        self._num_skipped = 0
+
+    def make_probe(self, num_bytes: int, capacity: int) -> bytearray | None:
+        """Returns the probe to `send` before and after the next message, if the peer waits for one.
+
+        A message above ``capacity`` is not timed, because its rest waits for a round trip.
+        """
+        if self._invitation is None:
+            self._invitation = self._endpoint.receive(self._slot, _INVITATION_TAG)
+        if not self._slot.memory[0]:
+            return None
+        if not _MIN_TIMED_NBYTES <= num_bytes <= capacity:
+            self._num_skipped += 1
+            if self._num_skipped <= _MAX_SKIPPED:
+                return None
+            num_bytes = 0
+        self._num_skipped = 0
+        self._slot.memory[0] = 0
+        self._endpoint.finish(self._invitation)
+        self._invitation = self._endpoint.receive(self._slot, _INVITATION_TAG)
+        return bytearray(num_bytes.to_bytes(_PROBE_NBYTES, "little"))
+
+    def send(self, probe: bytearray) -> Transfer:
+        return self._endpoint.send(probe, _PROBE_TAG)
+
+
+class Stopwatch:
+    """The receiver's side."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self.timings: deque[Timing] = deque()
+        self._endpoint = endpoint
+        self._is_busy = False
+        self._num_timings = 0
+        self._num_untimed = 0
+        self._due_s = 0.0
+
+    def count_message(self, num_bytes: int) -> bool:
+        """Notes a received message, and returns whether a thread must now call `measure`."""
+        if num_bytes < _MIN_TIMED_NBYTES or self._is_busy:
+            return False
+        self._num_untimed += 1
+        is_new_link = self._num_timings < _FIRST_TIMINGS
+        self._is_busy = is_new_link or self._num_untimed >= _PERIOD_MESSAGES or time.monotonic() > self._due_s
+        return self._is_busy
+
+    def measure(self) -> None:
+        """Waits for a pair of probes, and adds their timing."""
+        slot = Slot(_PROBE_NBYTES)
+        with suppress(RuntimeError):  # the inbox reports a lost peer
+            first_probe = self._endpoint.receive(slot, _PROBE_TAG)
+            second_probe = self._endpoint.receive(slot, _PROBE_TAG)
+            self._endpoint.finish(self._endpoint.send(bytearray([1]), _INVITATION_TAG))
+            self._endpoint.finish(first_probe)
+            start_s = time.monotonic()
+            self._endpoint.finish(second_probe)
+            end_s = time.monotonic()
+            self.timings.append(Timing(int.from_bytes(slot.memory, "little"), end_s - start_s))
+            self._num_timings += 1
+            self._num_untimed = 0
+            self._due_s = end_s + _PERIOD_S
+            self._is_busy = False
