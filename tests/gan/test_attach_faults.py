@@ -84,11 +84,10 @@ def test_a_killed_site_is_dropped_and_returns_in_the_epoch_of_the_others(layout,
     assert first["trained"] == third["trained"] == [epoch for epoch in range(EPOCHS) for _ in range(STEPS)]
     assert returned["trained"][-2 * STEPS :] == [3] * STEPS + [4] * STEPS
     assert min(returned["trained"]) >= 2
-    if uses_sectors and layout == "model-parallel":  # the discriminators do not gossip
-        return
     # Its own random weights would differ by 0.3; Adam's steps of 0.01 leave the sites a few steps apart.
+    steps_apart = 10 if uses_sectors else 4
     apart = torch.tensor(returned["weights"]) - torch.tensor(first["weights"])
-    assert apart.abs().mean() < (0.04 if layout == "model-parallel" else 1e-9)
+    assert apart.abs().mean() < (0.01 * steps_apart if layout == "model-parallel" else 1e-9)
 
 
 def test_a_returning_site_that_skips_all_its_epochs_holds_nobody_up(tmp_path):

@@ -17,7 +17,7 @@ def sectors_of(rank, weights):
     return sectors
 
 
-@pytest.mark.parametrize("dimensions", [1, 2, 5])
+@pytest.mark.parametrize("dimensions", [1, 2, 3, 5, 12])
 @pytest.mark.parametrize("weights", [(1, 1), (0, 1, 2, 7), (1,) * 10], ids=str)
 def test_the_weighted_mixture_is_standard_normal(weights, dimensions):
     torch.manual_seed(0)
@@ -36,6 +36,42 @@ def test_sectors_on_a_line_lie_between_the_quantiles_of_the_weights():
         noise = sectors_of(rank, (1, 2, 7)).randn(1000, 1, dtype=torch.float64)
         quantiles = torch.distributions.Normal(0, 1).cdf(noise)
         assert low <= quantiles.min() < quantiles.max() <= high
+
+
+def test_each_site_has_a_direction_that_stays_when_others_join():
+    torch.manual_seed(0)
+    centres = torch.stack([sectors_of(rank, (1,) * 16).randn(4000, 32).mean(0) for rank in range(16)])
+    # The largest of 16 normal values is 1.766 on average, and each other one a 15th of that below zero.
+    assert torch.pdist(centres).sub(math.sqrt(2) * 1.766 * 16 / 15).abs().max() < 0.1
+    without_first = sectors_of(5, (0,) + (1,) * 12).randn(4000, 32).mean(0)
+    assert (centres @ without_first).argmax() == 5
+
+
+def test_more_sites_than_dimensions_have_disjoint_sectors():
+    torch.manual_seed(0)
+    noise = torch.cat([sectors_of(rank, (1,) * 7).randn(500, 2) for rank in range(7)])
+    neighbours = torch.cdist(noise, noise).fill_diagonal_(math.inf).argmin(1)
+    # If two sectors were one, a seventh of all samples would have a neighbour of the other site.
+    assert (neighbours // 500 != torch.arange(3500) // 500).float().mean() < 1 / 14
+
+
+@pytest.mark.filterwarnings("error")
+def test_stacked_latents_are_samples_of_their_own():
+    sectors = sectors_of(1, (1, 1, 1))
+    for batch_size in (32, 2):
+        sectors.shapes.batch_sizes.add(batch_size)
+        stacked = sectors.randn(2, batch_size, 8, generator=torch.Generator().manual_seed(0))
+        plain = sectors.randn(2 * batch_size, 8, generator=torch.Generator().manual_seed(0))
+        assert torch.equal(stacked.flatten(0, 1), plain)
+        assert sectors.shapes.count_samples((batch_size, 32, 5)) == batch_size
+
+
+@pytest.mark.parametrize("shape", [(24, 32, 8), (100, 32), (2, 16, 8)], ids=str)
+def test_a_batch_that_may_not_come_first_is_named(shape):
+    sectors = sectors_of(1, (1, 1))
+    sectors.shapes.batch_sizes.add(32)
+    with pytest.warns(UserWarning, match="first dimension"):
+        sectors.randn(shape)
 
 
 def test_a_lost_site_keeps_its_place():

@@ -26,6 +26,7 @@ from dance.gan.attached.arguments import Options, describe_settings
 from dance.gan.attached.checkpoint_files import CheckpointFiles
 from dance.gan.attached.checkpoints import Checkpoints
 from dance.gan.attached.data_parallel import Worker
+from dance.gan.attached.discriminator_mean import MeanHub
 from dance.gan.attached.g_node import GNode
 from dance.gan.attached.habits import InputWatch
 from dance.gan.attached.links import Links
@@ -145,14 +146,31 @@ class RoleBuilder:
             return site
 
         estimate_nbytes = partial(estimate_averaging_nbytes, self._all_models, options.codecs)
+        mean_hub = MeanHub(discriminators, main_has_data=options.main_has_data)
         role: GNode | MainSite
         if options.main_has_data:
-            g_node = GNode(generators, Progress(), cluster, links, estimate_nbytes)
+            g_node = GNode(
+                generators,
+                Progress(),
+                cluster,
+                links,
+                estimate_nbytes,
+                extra_steps=options.extra_steps,
+                mean_hub=mean_hub,
+            )
             role = MainSite(
                 generators, discriminators, progress, cluster, links, options=options, g_node=g_node
             )
         else:
-            g_node = GNode(generators, progress, cluster, links, estimate_nbytes)
+            g_node = GNode(
+                generators,
+                progress,
+                cluster,
+                links,
+                estimate_nbytes,
+                extra_steps=options.extra_steps,
+                mean_hub=mean_hub,
+            )
             role = g_node
             for module in discriminators.modules:
                 module.register_state_dict_pre_hook(_warn_untrained)  # type: ignore[no-untyped-call]
@@ -180,7 +198,7 @@ class RoleBuilder:
 
     def _check_not_ahead(self, role: Role, saved_step: int) -> None:
         """Leaves the run and raises ValueError if joining it would discard a more advanced checkpoint."""
-        if saved_step > role.progress.step + self._options.steps_per_round:
+        if saved_step > role.progress.step + self._options.max_lead_steps:
             role.close(failed=True)
             raise ValueError(
                 f"attach: this rank has a checkpoint of step {saved_step}, but the others "
@@ -191,9 +209,8 @@ class RoleBuilder:
         """Gives a site back the trained discriminator that it had before it connected, if that is better."""
         if self._discriminator_backup is None:
             return
-        # Sites that draw noise from their own sectors of its distribution (`gan.randn`) each need their own
-        # discriminator. Other sites share one, and that of a run in progress is newer than the backup.
-        if site.has_joined and not site.sectors.is_used:
+        # A shared discriminator of a run in progress is newer than the backup.
+        if site.has_joined and not site.sharing.is_specific:
             return
         site.restore_discriminator(self._discriminator_backup)
 

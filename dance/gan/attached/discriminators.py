@@ -3,9 +3,6 @@
 A `GossipNode` has the site's weights as a flat vector, ``theta``, and an approximate copy of each
 neighbour's. In a round it sends both neighbours a compressed packet that updates their copies, and mixes: it
 moves theta towards its own copies of them. The packets travel while the sites train on the next batch.
-
-A site that calls `AttachedGan.randn` draws noise from its own sector of the distribution. It then needs a
-discriminator for its own data, so gossip stops by default.
 """
 
 from __future__ import annotations
@@ -16,19 +13,18 @@ from typing import TypedDict
 import torch
 
 from dance.codecs.packet import Packet
-from dance.distributed.pcie import Downloads, are_finite
-from dance.distributed.recovery import Roster, lacking, take_finite, transfer
-from dance.errors import FrameError, PeerError
+from dance.distributed.pcie import are_finite
+from dance.distributed.recovery import Roster
 from dance.gan.attached import weights
 from dance.gan.attached.links import Links, Part
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.sectors import Sectors
+from dance.gan.attached.weight_packets import pack_packet, unpack_packet
 from dance.gossip import GossipNode, GossipOptions, default_step_size
 from dance.topology import ring
 
-_KIND = "discriminator"
+KIND = "discriminator"
 _STEP_SIZE = 0.5  # with one bit per weight, larger steps bring a ring together more slowly
-_TENSOR_OVERHEAD_NBYTES = 4096  # a bound on the name and header of a tensor in a transfer
 
 
 class GossipState(TypedDict):
@@ -59,15 +55,16 @@ class DiscriminatorGossip:
         self._listeners: list[int] = []  # the neighbours that expect a message in the next round
         self._senders: list[int] = []  # the neighbours whose messages are on their way
         self._has_stopped = False
+        self._is_disabled = False
         self._knows_copies = True  # if not, the copies are zero, and the next packet is uncompressed
 
-    def restart(self, roster: Roster, sites: Sequence[int], first_step: int) -> Sequence[int]:
-        """Forms a new ring of ``sites`` that gossips from ``first_step`` on, and returns the neighbours.
+    def disable(self) -> None:
+        """Leaves only the backup against NaN. All sites call it, before the first `restart`."""
+        self._has_stopped = True
+        self._is_disabled = True
 
-        ``roster`` describes the new process group. Sites that have just joined first receive a peer's
-        weights.
-        """
-        self._transfer_weights(roster, sites)
+    def restart(self, roster: Roster, sites: Sequence[int], first_step: int) -> Sequence[int]:
+        """Forms a new ring of ``sites`` that gossips from ``first_step`` on, and returns the neighbours."""
         theta = weights.flatten(self._models.trained_parameters())
         if self._node is not None and not theta.isfinite().all():
             theta = self._node.theta  # the last finite weights
@@ -90,31 +87,14 @@ class DiscriminatorGossip:
         """Starts a new gossip node from ``theta`` on the ring of ``sites``, and returns its neighbours."""
         graph = ring(len(sites))
         # All sites need one step size, and each may choose the coarsest codec.
-        step_size = min(_STEP_SIZE, default_step_size(self._links.codecs.get_coarsest(_KIND), graph))
+        step_size = min(_STEP_SIZE, default_step_size(self._links.codecs.get_coarsest(KIND), graph))
         # The node keeps a copy of each neighbour, and has no guard that lowers its step size on divergence.
         options = GossipOptions(step_size=step_size, guard=False, memory="copies")
         reference = theta if self._knows_copies else torch.zeros_like(theta)  # the first value of the copies
         position = sites.index(self._links.node)
         self._node = GossipNode(theta, graph, position, options, reference=reference, ids=sites)
-        self._listeners = list(self._node.peers)
-        return self._node.peers
-
-    def _transfer_weights(self, roster: Roster, sites: Sequence[int]) -> None:
-        """Copies the discriminator of the first site that is up to date to the sites that have joined.
-
-        If all have joined, as at the start, the first one is the donor. Tensors that are equal are not sent.
-        """
-        current_sites = [site for site in sites if site not in roster.joined]
-        donor = current_sites[0] if current_sites else sites[0]
-        donors = {site: donor for site in sites if site in roster.joined and site != donor}
-        tensors = {str(index): tensor.data for index, tensor in enumerate(self._models.tensors())}
-        group = roster.group.message_group
-        # The donor learns from digests what the receivers lack. `transfer` returns None except at those.
-        missing_tensors = lacking(group, roster.nodes, donors, tensors)
-        max_nbytes = sum(tensor.nbytes + _TENSOR_OVERHEAD_NBYTES for tensor in tensors.values())
-        donor_tensors = transfer(group, roster.nodes, donors, lambda: missing_tensors, max_nbytes)
-        if donor_tensors is not None:
-            take_finite(tensors, donor_tensors)  # copies the finite elements into `tensors`
+        self._listeners = [] if self._is_disabled else list(self._node.peers)
+        return tuple(self._listeners)
 
     def step(self, step: int) -> None:
         """Finishes the last round and starts the next one, if one is due before the batch of ``step``."""
@@ -126,21 +106,20 @@ class DiscriminatorGossip:
             self._has_stopped = True
         self.finish_round()
         self._senders = list(self._listeners)
-        if self._has_stopped:
+        if not self._has_stopped:
+            self._send_packet(self._node)
+        elif self._listeners:
             self._links.send({peer: [Part(None)] for peer in self._listeners}, is_gossip=True)
             self._listeners = []
-        else:
-            self._send_packet(self._node)
 
     def _send_packet(self, node: GossipNode) -> None:
         """Encodes this round's packet, and starts to send it to the neighbours as a tensor of bytes."""
         if self._knows_copies:
-            node.codec = self._links.choose_codec(_KIND, len(node.theta), node.peers)
+            node.codec = self._links.choose_codec(KIND, len(node.theta), node.peers)
         else:
             node.codec = "none"
         packet = next(iter(node.encode().values()))  # all neighbours get the same one
-        host_packet = Downloads([packet]).get_packet(packet)
-        data = torch.frombuffer(bytearray(host_packet.to_bytes()), dtype=torch.uint8)
+        data = pack_packet(packet)
         self._knows_copies = True
         messages = {peer: [Part(data)] for peer in node.peers}  # by default a part is sent as it is
         self._links.send(messages, saved_nbytes=node.theta.nbytes - len(data), is_gossip=True)
@@ -151,6 +130,11 @@ class DiscriminatorGossip:
         if node is None:
             return
         parameters = self._models.trained_parameters()
+        if self._has_stopped and not self._senders:
+            backup = weights.flatten(parameters)  # to return to after a NaN
+            if backup.shape == node.theta.shape and are_finite([backup]):
+                node.theta.copy_(backup)
+                return
         change = weights.compute_change(parameters, node.theta)
         packets = self._receive_packets(len(change))
         if packets and not self._has_stopped:
@@ -159,7 +143,7 @@ class DiscriminatorGossip:
             weights.reset_after_nan(self._models, self._links.node)  # warns; resets optimizers and buffers
             weights.assign(parameters, node.theta)
         elif self._has_stopped:
-            node.theta.copy_(weights.flatten(parameters))  # a backup to return to after a NaN
+            node.theta.copy_(weights.flatten(parameters))
         else:
             node.theta.add_(change, alpha=self.change_scale)
             weights.assign(parameters, node.theta)
@@ -183,18 +167,9 @@ class DiscriminatorGossip:
 
     def _receive_packet(self, peer: int, numel: int) -> Packet | None:
         """Returns the validated packet of ``peer``, of ``numel`` weights, or None if the peer has stopped."""
-        try:
-            (data,) = self._links.receive(peer, is_gossip=True)
-            if data is None:
-                return None
-            if not isinstance(data, torch.Tensor):
-                raise TypeError(f"expected a tensor of bytes, got {type(data).__name__}")
-            expected_format = (None, (numel,), "float32")  # any codec, but this shape and dtype
-            packet = Packet.from_bytes(data.numpy(), expected_format)
-            packet.check_finite()
-        except (FrameError, ValueError, AttributeError, TypeError) as error:
-            raise PeerError(f"node {peer} sent an invalid packet of its discriminator: {error}") from error
-        return packet
+        message = self._links.receive(peer, is_gossip=True)
+        data = message[0] if len(message) == 1 else message
+        return None if data is None else unpack_packet(data, numel, peer)
 
     def state_dict(self) -> GossipState | None:
         """Returns the state between two rounds, or None if this site does not gossip."""

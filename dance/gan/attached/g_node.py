@@ -1,16 +1,12 @@
 """The G-Node: rank 0 of the model parallel layout, which runs the generator for the sites.
 
-A site is a rank with data, and its weight is its share in the generator's gradient. It sends requests, such
-as a `Call` of the generator or a `Step` of its optimizer. Each comes in an `Envelope`, whose position orders
-it by epoch, step and type. The G-Node has a queue per site. It waits until no queue is empty, and then
-executes the requests of the earliest position together, so the result does not depend on timing.
+The G-Node has a queue of requests per site. It waits until no queue is empty, and then executes the requests
+of the earliest position together, so the result does not depend on timing. With ``extra_steps`` a `Schedule`
+chooses them instead, and may go on without slow sites.
 
 Without data, rank 0 serves a whole epoch inside `GNode.begin_epoch`. If it is a site too, it has a queue of
 its own, and serves inside `GNode.serve_main`. At all other times the standby thread answers validation calls.
 When a rank is lost or joins, `Cluster` forms a new process group, calls `GNode.rebuild`, and retries.
-
-A message is a list of `Part`s, each a nested value with tensors. A request between two epochs has the step
-`OUTSIDE_LOOP`. "Main" stands for rank 0.
 """
 
 from __future__ import annotations
@@ -20,7 +16,7 @@ import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TypeVar
 
 from torch import Tensor
@@ -33,6 +29,8 @@ from dance.gan.attached.advice import (
     log_catch_up,
     warn_about_equal_seeds,
 )
+from dance.gan.attached.discriminator_mean import MeanHub
+from dance.gan.attached.failures import Failures
 from dance.gan.attached.links import Links, Part
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.network import Cluster, MainStatus, check_main_is_present
@@ -49,12 +47,15 @@ from dance.gan.attached.protocol import (
     Gradients,
     Header,
     Norms,
+    Receipt,
     Request,
     Step,
     decode_requests,
     encode_answer,
+    encode_receipt,
 )
 from dance.gan.attached.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, EpochAndStep, Progress, Role
+from dance.gan.attached.schedule import Pause, Schedule
 from dance.gan.attached.served import ServedGenerator
 from dance.gan.attached.standby import Standby
 from dance.gan.attached.stats import RankStats
@@ -66,14 +67,6 @@ _PATIENCE_FACTOR = 3
 _RECENT_WAITS = 32
 _STALL_S = 60.0  # a longer wait for a site is logged
 _R = TypeVar("_R", bound=Request)
-
-
-@dataclass(frozen=True)
-class _Wait:
-    """A wait for a message of ``site`` that is in progress."""
-
-    site: int
-    start_s: float
 
 
 class GNode(Role):
@@ -92,12 +85,20 @@ class GNode(Role):
         cluster: Cluster,
         links: Links,
         estimate_averaging_nbytes: Callable[[int], float],
+        *,
+        extra_steps: int,
+        mean_hub: MeanHub,
     ) -> None:
         super().__init__(generator, progress)
         self._cluster = cluster
         self._links = links
         self._traffic_comparison = TrafficComparison(estimate_averaging_nbytes)
-        self._generator = ServedGenerator(generator.modules[0], generator.optimizers[0])
+        self._failures = Failures()
+        self._mean_hub = mean_hub
+        self._schedule = Schedule(extra_steps)
+        self._generator = ServedGenerator(
+            generator.modules[0], generator.optimizers[0], self._failures, extra_steps
+        )
         self._queues: dict[int, deque[Envelope]] = {}
         self._replies: dict[int, list[Part]] = {}  # the answers so far to each site's last message
         self._site_weights: dict[int, float] = {}  # of all sites so far, lost ones too
@@ -106,7 +107,7 @@ class GNode(Role):
         self._ended_epochs = 0  # that the sites have been told are over
         self._main_step = OUTSIDE_LOOP  # the last batch in which rank 0 has stepped
         self._main_waits_s: deque[float] = deque([0.0], maxlen=_RECENT_WAITS)
-        self._current_wait: _Wait | None = None
+        self._wait_start_s: float | None = None  # of a wait for sites that is in progress
         self._has_explained_stall = False
         self._standby_error: PeerError | None = None  # that the standby thread has met
         self._is_closing = False
@@ -147,8 +148,7 @@ class GNode(Role):
         while queue:
             head = queue[0]
             if self._may_be_preview(head) and not self._await_all_sites():
-                answers = self._execute(head, {MAIN_RANK: head.request})
-                self._reply(answers)
+                self._serve([MAIN_RANK])
                 start_s = time.monotonic()  # a wait in vain must not lengthen the next one
             else:
                 self._serve_earliest()
@@ -162,7 +162,7 @@ class GNode(Role):
 
         Such a call has no gradients, or comes after the generator's step in its batch.
         """
-        if not isinstance(envelope.request, Call):
+        if not isinstance(envelope.request, Call) or self._schedule.extra_steps:
             return False
         return not envelope.request.modes.is_grad_enabled or envelope.step == self._main_step
 
@@ -172,12 +172,16 @@ class GNode(Role):
         A site that stays silent may be waiting for rank 0 in a barrier of the script.
         """
         deadline_s = time.monotonic() + _PATIENCE_S + _PATIENCE_FACTOR * max(self._main_waits_s)
-        silent_sites = [site for site, queue in self._queues.items() if not queue]
-        return all(self._links.poll(site, deadline_s) for site in silent_sites)
+        return all(self._links.poll(site, deadline_s) for site in self._list_silent_sites())
+
+    def _list_silent_sites(self) -> list[int]:
+        """Returns the other ranks that have no request in their queue."""
+        return [site for site, queue in self._queues.items() if not queue and site != MAIN_RANK]
 
     def _serve_independent_calls(self) -> None:
         """Answers the calls that have arrived and need no other site. The standby thread runs this."""
         try:
+            self._receive(self._links.wait_for_any(self._list_silent_sites(), 0.0))
             for site in self._queues:
                 if site != MAIN_RANK:
                     self._serve_independent_call(site)
@@ -188,8 +192,6 @@ class GNode(Role):
     def _serve_independent_call(self, site: int) -> None:
         """Answers the next request of ``site`` if it has arrived, and is a call outside of training."""
         queue = self._queues[site]
-        if not queue and self._links.poll(site):
-            self._receive(site)
         if not queue:
             return
         head = queue[0]
@@ -200,17 +202,18 @@ class GNode(Role):
 
     def _explain_stall(self) -> None:
         """Logs once that a site has long been silent within an epoch. The standby thread runs this."""
-        wait = self._current_wait
-        if wait is None or self._has_explained_stall or self._until_step is None:
+        start_s = self._wait_start_s
+        if start_s is None or self._has_explained_stall or self._until_step is None:
             return
-        if time.monotonic() < wait.start_s + _STALL_S:
+        if time.monotonic() < start_s + _STALL_S:
             return
+        site = self._links.awaited_peer or min(self._list_silent_sites(), default=None)
         self._has_explained_stall = True
         remedy = f"move that after the loop over gan.batches, or {GIVE_MAIN_DATA}"
         if MAIN_RANK in self._queues:
             remedy = "let all ranks take the same steps, and draw samples in eval mode under torch.no_grad()"
         LOG.warning(
-            f"dance.gan: rank 0 has waited {_STALL_S:g} s for site {wait.site}. If that site is in a "
+            f"dance.gan: rank 0 has waited {_STALL_S:g} s for site {site}. If that site is in a "
             f"collective of the script, {remedy}"
         )
 
@@ -244,27 +247,52 @@ class GNode(Role):
 
     def _dismiss(self, sites: Iterable[int]) -> None:
         """Answers the `Close` of ``sites``."""
-        self._links.send({site: [Part(None)] for site in sites})
+        self._links.send({site: [Part(None), encode_receipt(None)] for site in sites})
 
     def _serve_earliest(self) -> bool:
         """Executes the earliest requests; returns False if the scripts of all sites have ended."""
+        if self._schedule.extra_steps and self._until_step is not None and self._serve_scheduled():
+            return True
         self._fill_queues()
         ended_sites = [site for site, queue in self._queues.items() if isinstance(queue[0].request, Close)]
         heads = {site: queue[0] for site, queue in self._queues.items() if site not in ended_sites}
         if not heads:
             return False
         earliest = min(heads.values(), key=lambda envelope: envelope.position)
-        if ended_sites and isinstance(earliest.request, Begin):
+        requests = self._select_joint_requests(heads, earliest)
+        if ended_sites and any(not request.has_failed for request in _narrow(requests, Begin).values()):
             self._dismiss(ended_sites)
             raise PeerError(f"attach: the script of site {ended_sites[0]} has ended; all need as many epochs")
         if earliest.step != OUTSIDE_LOOP:
             self.progress.step = earliest.step
-        requests = self._select_joint_requests(heads, earliest)
-        start_s = time.monotonic()
-        answers = self._execute(earliest, requests)
-        self._reply(answers)
-        self.busy_s += time.monotonic() - start_s
+        self._serve(list(requests))
         return True
+
+    def _serve_scheduled(self) -> bool:
+        """Executes the requests that the schedule chooses; returns False if it asks for the common order."""
+        deadline_s = 0.0
+        while self._queues:
+            self._fill_queues(deadline_s)
+            heads = {site: queue[0] for site, queue in self._queues.items() if queue}
+            turn = self._schedule.choose(
+                heads, self._list_silent_sites(), self.progress.step, time.monotonic()
+            )
+            if turn is None:
+                break
+            if isinstance(turn, Pause):
+                deadline_s = turn.deadline_s
+            else:
+                self.progress.step = turn.step
+                self._serve(turn.sites, is_aside=turn.is_aside)
+                return True
+        return False
+
+    def _serve(self, sites: Sequence[int], *, is_aside: bool = False) -> None:
+        """Executes and answers the next requests of ``sites``, which are of one type."""
+        start_s = time.monotonic()
+        requests = {site: self._queues[site][0].request for site in sites}
+        self._reply(self._execute(requests, is_aside))
+        self.busy_s += time.monotonic() - start_s
 
     def _select_joint_requests(self, heads: Mapping[int, Envelope], earliest: Envelope) -> dict[int, Request]:
         """Returns the requests at the ``heads`` of the queues that run together with ``earliest``."""
@@ -274,12 +302,19 @@ class GNode(Role):
             return {site: head.request for site, head in heads.items() if isinstance(head.request, Begin)}
         return {site: head.request for site, head in heads.items() if head.position == earliest.position}
 
-    def _execute(self, earliest: Envelope, requests: Mapping[int, Request]) -> Mapping[int, Answer]:
-        """Executes ``requests``, which all have the position of ``earliest``; returns the answers by site."""
+    def _execute(self, requests: Mapping[int, Request], is_aside: bool) -> Mapping[int, Answer]:
+        """Returns the answers by site. Requests that run aside, those of a late site, take no step."""
         answer: Answer = None
-        match earliest.request:
+        match next(iter(requests.values())):
+            case Gradients() if is_aside:
+                self._generator.add_feedback(_narrow(requests, Gradients))
+                answer = True
+            case Change() | Step() if is_aside:
+                pass
             case Call():
-                return self._generator.forward(_narrow(requests, Call))
+                if not self._queues[min(requests)][0].is_evaluation:  # which other sites may not await
+                    self._mean_hub.average(self.progress.step, self._site_weights)
+                return self._generator.forward(_narrow(requests, Call), self._schedule.paces.slowdowns)
             case Norms():
                 return self._generator.compute_norms(_narrow(requests, Norms))
             case Gradients():
@@ -287,7 +322,9 @@ class GNode(Role):
             case Change():
                 self._generator.change_gradients(_narrow(requests, Change))
             case Step():
-                self._generator.step(_narrow(requests, Step), self._loader_lengths)
+                # The schedulers of a site that has skipped steps are behind, however long its loader is.
+                loader_lengths = {} if self._schedule.extra_steps else self._loader_lengths
+                self._generator.step(_narrow(requests, Step), loader_lengths)
             case Begin():
                 answer = self._plan_epoch(_narrow(requests, Begin))
             case Done():
@@ -296,7 +333,7 @@ class GNode(Role):
 
     def _backward(self, requests: Mapping[int, Gradients]) -> bool:
         """Backpropagates the sites' gradients, and returns whether their GradScalers may take the step."""
-        is_finite = self._generator.backward(requests, self._site_weights)
+        is_finite = self._generator.backward(requests, self._site_weights, self._schedule.late_sites)
         if MAIN_RANK in requests:  # as under DDP, all ranks skip the step if one GradScaler has overflowed
             # A site that has overflowed sends no outputs.
             return is_finite and all(request.outputs for request in requests.values())
@@ -311,35 +348,62 @@ class GNode(Role):
         for site, answer in answers.items():
             envelope = self._queues[site].popleft()
             self._replies[site].append(encode_answer(envelope, answer))
-            if site != MAIN_RANK and not self._queues[site] and not isinstance(envelope.request, Step):
+            if self._queues[site] or (site != MAIN_RANK and isinstance(envelope.request, Step)):
+                continue
+            self._replies[site].append(encode_receipt(self._make_receipt(site)))
+            if site != MAIN_RANK:
                 messages[site] = self._replies.pop(site)
-        self._links.send(messages)
+        if messages:
+            self._links.send(messages)
+        if self._schedule.extra_steps:
+            for site in answers:
+                self._schedule.paces.record_answer(site, time.monotonic())
 
-    def _fill_queues(self) -> None:
-        """Waits until every site has a request. Raises PeerError if a rank is lost or asks to join."""
+    def _make_receipt(self, site: int) -> Receipt | None:
+        failure = self._failures.pop(site)
+        means = self._mean_hub.take_means(site)
+        if failure is None and not means and not self._schedule.extra_steps:
+            return None
+        others_train = True
+        if failure is not None:
+            sound_sites = self._queues.keys() - self._failures.failed_sites
+            others_train = any(self._site_weights.get(peer, 1.0) for peer in sound_sites)
+        next_step = self._schedule.find_next_step(site, self._until_step)
+        return Receipt(self._schedule.get_step(site), next_step, failure, others_train, means)
+
+    def _fill_queues(self, deadline_s: float | None = None) -> None:
+        """Waits until every site has a request, or with ``deadline_s`` at most so long for one message.
+
+        Raises PeerError if a rank is lost or asks to join.
+        """
         if self._standby_error is not None:
             raise self._standby_error
         earlier_wait_s = self._links.wait_s
-        for site, queue in self._queues.items():
-            if not queue:
-                self._current_wait = _Wait(site, time.monotonic())
-                try:
-                    self._receive(site)
-                finally:
-                    self._current_wait = None
+        sites = self._list_silent_sites()
+        self._wait_start_s = time.monotonic()
+        try:
+            if deadline_s is None:
+                self._links.wait_for_all(sites)
+            else:
+                sites = self._links.wait_for_any(sites, deadline_s)
+        finally:
+            self._wait_start_s = None
+        self._receive(sites)
         # On a slow link heartbeats queue behind messages, which must not make this rank count as lost.
         self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
         if not self._is_closing:
             self._cluster.check_membership()
 
-    def _receive(self, site: int) -> None:
-        """Waits for a message of ``site``, and queues its requests."""
-        header, envelopes = decode_requests(site, self._links.receive(site), self._generator.size)
-        self._enqueue(site, header, envelopes)
+    def _receive(self, sites: Iterable[int]) -> None:
+        """Queues the requests of the next message of each of ``sites``."""
         peers = self._queues.keys() - {MAIN_RANK}
-        step = envelopes[-1].step
-        if site == min(peers) and step != OUTSIDE_LOOP:  # one site stands for all in the log
-            self._traffic_comparison.record(step, header.traffic_nbytes, len(peers))
+        logged_site = min(peers, default=None)  # one site stands for all
+        for site in sites:
+            header, envelopes = decode_requests(site, self._links.receive(site), self._generator.size)
+            self._enqueue(site, header, envelopes)
+            step = envelopes[-1].step
+            if site == logged_site and step != OUTSIDE_LOOP:
+                self._traffic_comparison.record(step, header.traffic_nbytes, len(peers))
 
     def _enqueue(self, site: int, header: Header, envelopes: Sequence[Envelope]) -> None:
         """Queues the requests of one message, and frees the autograd graphs that ``site`` no longer needs."""
@@ -347,16 +411,22 @@ class GNode(Role):
         self._queues[site].extend(envelopes)
         self._replies[site] = []
         self.site_waits[site] = header.wait_ms / 1000
+        if header.weight_change is not None:
+            self._mean_hub.add(site, header.weight_change)
+        if self._schedule.extra_steps:
+            self._schedule.paces.record_message(site, envelopes[-1], time.monotonic())
 
     def _plan_epoch(self, requests: Mapping[int, Begin]) -> EpochPlan | None:
-        """Returns the answer to the sites that begin an epoch, or None if the script of rank 0 has ended.
+        """Returns the answer to the sites that begin an epoch, or None if the run has no further epoch.
 
         A new epoch lasts as long as the longest loader.
         """
-        if self._is_closing:
+        if self._is_closing or all(request.has_failed for request in requests.values()):
             return None
         for site, request in requests.items():
-            self._site_weights[site] = request.weight
+            self._schedule.begin_epoch(site)
+            if not request.has_failed:  # otherwise it keeps its sector, as a lost site does
+                self._site_weights[site] = request.weight
             self._loader_lengths[site] = request.loader_length
         resume_at = None
         if self._until_step is None:  # otherwise these sites join a running epoch
@@ -369,7 +439,7 @@ class GNode(Role):
         max_weight = max(self._site_weights.get(site, 0.0) for site in self._queues)
         weights = dict(self._site_weights)
         self.sectors.set_weights(weights)  # the sites divide the noise distribution in these proportions
-        return EpochPlan(self._until_step, max_weight, weights, resume_at)
+        return EpochPlan(self._until_step, max_weight, weights, resume_at, self.sectors.is_halved)
 
     def _align_progress(self, requests: Mapping[int, Begin]) -> tuple[int, int] | None:
         """Moves to the latest epoch and step of any rank and returns them, or returns None if all agree.
@@ -414,6 +484,10 @@ class GNode(Role):
         check_main_is_present(roster)
         self._queues = {site: deque() for site in roster.nodes if site != MAIN_RANK}
         self._standby_error = None
+        self._mean_hub.restart(roster.nodes)
+        self._schedule.late_sites.intersection_update(roster.nodes)
+        for site in roster.joined:
+            self._failures.pop(site)  # it may be of an earlier process
         for site in roster.nodes:
             self._generator.free_graphs(site, live_calls=[])
         self._links.connect(roster.group.message_group, roster.nodes, self._queues)

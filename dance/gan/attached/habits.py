@@ -47,7 +47,7 @@ class InputWatch:
         """Remembers the tensors of the current batch. After the first few batches it stops watching."""
         self._num_batches += 1
         if self._num_batches <= _WATCHED_BATCHES:
-            self._batch_tensors = list(_find_tensors(batch))
+            self._batch_tensors = list(find_tensors(batch))
         else:
             self._batch_tensors = []
             self._hook.remove()
@@ -58,8 +58,8 @@ class InputWatch:
         This is the generator's forward pre-hook.
         """
         if len(args) == 1 and not kwargs and not self.has_seen_noise:
-            self.has_seen_noise = any(map(_looks_like_noise, _find_tensors(args)))
-        for argument in _find_tensors((args, kwargs)):
+            self.has_seen_noise = any(map(_looks_like_noise, find_tensors(args)))
+        for argument in find_tensors((args, kwargs)):
             if any(_is_taken_from(argument, data) for data in self._batch_tensors):
                 self._hook.remove()
                 warnings.warn(
@@ -104,7 +104,7 @@ def _looks_like_noise(tensor: Tensor) -> bool:
     return bool(mean.abs() < tolerance and (std - 1).abs() < tolerance)
 
 
-def _find_tensors(value: object, depth: int = 0) -> Iterator[Tensor]:
+def find_tensors(value: object, depth: int = 0) -> Iterator[Tensor]:
     """Yields the dense floating-point tensors in a batch, which may also hold objects of any other type."""
     children: list[object] = []
     if isinstance(value, Tensor):
@@ -118,7 +118,7 @@ def _find_tensors(value: object, depth: int = 0) -> Iterator[Tensor]:
         children = [getattr(value, field.name, None) for field in fields(value)]
     if depth < _MAX_DEPTH:
         for child in children:
-            yield from _find_tensors(child, depth + 1)
+            yield from find_tensors(child, depth + 1)
 
 
 def _is_taken_from(argument: Tensor, data: Tensor) -> bool:

@@ -46,6 +46,7 @@ class MainSite(Site):
         self.models = generator + discriminator
         self.site_waits = g_node.site_waits
         self._g_node = g_node
+        g_node.sectors = self.sectors  # which a stored run is loaded into
 
     def _run_with_retries(self, work: Callable[[], _T]) -> _T:
         """Runs ``work`` as any site does, while the standby thread keeps off the connections."""
@@ -79,4 +80,4 @@ class MainSite(Site):
     def close(self, *, failed: bool) -> None:
         """Restores the plain generator, and lets the G-Node serve the last requests and leave the run."""
         self._end_loop()
-        self._g_node.close(failed=failed)
+        self._g_node.close(failed=failed and not self._has_followed_to_end)

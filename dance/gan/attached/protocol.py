@@ -1,7 +1,8 @@
 """The requests of a site to the G-Node, their answers, and the form in which both travel.
 
 A site's message is a `Header`, and then two parts per request: its position, name and fields, which travel
-exactly, and the tensors that may be compressed. The G-Node's reply has one part per request. A dataclass
+exactly, and the tensors that may be compressed. The G-Node's reply has one part per request, and a `Receipt`.
+A dataclass
 travels as the list of its fields, and the receiver checks them against their annotations.
 
 A site is a rank with data, and the G-Node is rank 0, which runs the generator for all sites. Feedback is the
@@ -14,17 +15,19 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass
 from enum import IntEnum
-from functools import cache
-from types import UnionType
-from typing import NamedTuple, Protocol, TypeAlias, TypeVar, cast, get_args, get_origin, get_type_hints
+from functools import cached_property
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
 from torch import Tensor
 
 from dance.errors import PeerError
+from dance.gan.attached.discriminator_mean import WeightChange
+from dance.gan.attached.failures import Failure
 from dance.gan.attached.links import Part
 from dance.gan.attached.modes import CallModes, Hyperparameters
+from dance.gan.attached.records import decode, list_fields
 from dance.gan.attached.role import MAIN_RANK
 from dance.gan.attached.stand_ins import CHANGES
 from dance.gan.attached.tensors import DTYPES
@@ -45,6 +48,7 @@ class Begin:
     weight: float  # the site's share in the result; 0 without data
     step: int
     noise_digest: int  # a hash of its random state, which reveals equal seeds
+    has_failed: bool = False  # whether its script has ended after a `Failure`, so that it only follows
 
 
 @dataclass(frozen=True)
@@ -56,7 +60,7 @@ class Done:
 
 @dataclass(frozen=True)
 class Call:
-    """Runs the generator's forward pass. The answer is a `CallResult`."""
+    """Runs the generator's forward pass. The answer is a `CallResult`, or None after a `Failure`."""
 
     number: int  # counts the calls of one site
     modes: CallModes
@@ -153,7 +157,7 @@ class Envelope:
     step: int
     request: Request
 
-    @property
+    @cached_property
     def position(self) -> RequestPosition:
         """The key by which the G-Node orders the requests of all sites."""
         if not isinstance(self.request, Call) or self.is_evaluation:
@@ -180,6 +184,7 @@ class Header:
     live_calls: list[int]  # the numbers of the calls that it can still send feedback for
     traffic_nbytes: int  # sent and received so far
     wait_ms: int  # for the G-Node and for neighbours, so far
+    weight_change: WeightChange | None = None  # of the discriminator, if a round is due
 
 
 @dataclass(frozen=True)
@@ -191,6 +196,7 @@ class EpochPlan:
     # The sites divide the generator's noise by these weights. Lost sites stay, so that no part moves.
     weights: dict[int, float]
     resume_at: tuple[int, int] | None = None  # epoch and step, if the ranks have resumed from different ones
+    has_halved_sectors: bool = False  # as the stored run of rank 0 has
 
 
 @dataclass(frozen=True)
@@ -200,6 +206,17 @@ class CallResult:
     output: object
     differentiable_indices: list[int]  # the indices of the output's tensors that require gradients
     random_state: dict[str, object] | None
+
+
+@dataclass(frozen=True)
+class Receipt:
+    """The last part of a reply. None takes its place without a failure, a mean or ``extra_steps``."""
+
+    step: int  # of the run, which the site's batch has reached
+    next_step: int  # of its next batch, at least
+    failure: Failure | None  # the first one since the last reply
+    others_train: bool  # after a failure, whether a site with data is left that has none
+    means: list[Tensor]  # of the discriminators' changes, as the bytes of packets
 
 
 Answer: TypeAlias = EpochPlan | CallResult | list[float] | bool | None
@@ -215,9 +232,9 @@ class GeneratorSize:
 
 def encode_requests(header: Header, envelopes: Iterable[Envelope]) -> list[Part]:
     """Returns a site's message. The order of its tensors sets the seeds of their codecs."""
-    parts = [Part(_list_fields(header))]
+    parts = [Part(list_fields(header))]
     for envelope in envelopes:
-        values = _list_fields(envelope.request)
+        values = list_fields(envelope.request)
         # The last field of a `Call` or of `Gradients` has the large tensors, and becomes the payload.
         match envelope.request:
             case Call() if envelope.is_evaluation:
@@ -241,7 +258,7 @@ def decode_requests(
     with _blame_sender(site):
         if len(message) < 3 or len(message) % 2 == 0:
             raise ValueError("expected a header, and two parts per request")
-        header = _decode_as(Header, message[0])
+        header = decode(Header, message[0])
         envelopes = []
         descriptions = message[1::2]
         payloads = message[2::2]
@@ -256,17 +273,21 @@ def encode_answer(envelope: Envelope, answer: Answer) -> Part:
     """Returns the part of a reply that answers ``envelope``. Only samples for training may be compressed."""
     match answer:
         case CallResult() if not envelope.is_evaluation:
-            return Part(_list_fields(answer), "sample")
+            return Part(list_fields(answer), "sample")
         case CallResult() | EpochPlan():
-            return Part(_list_fields(answer))
+            return Part(list_fields(answer))
         case _:
             return Part(answer)
+
+
+def encode_receipt(receipt: Receipt | None) -> Part:
+    return Part(None if receipt is None else list_fields(receipt))
 
 
 def decode_answer(answer_type: type[_T], value: object) -> _T:
     """Inverts `encode_answer`. Raises PeerError if ``value`` is not of ``answer_type``."""
     with _blame_sender(MAIN_RANK):
-        return _decode_as(answer_type, value)
+        return decode(answer_type, value)
 
 
 @contextmanager
@@ -278,17 +299,6 @@ def _blame_sender(node: int) -> Iterator[None]:
         raise PeerError(f"node {node} sent an invalid message: {error!s:.200}") from error
 
 
-def _list_fields(record: Request | Header | CallModes | EpochPlan | CallResult) -> list[object]:
-    """Returns the values of the fields of ``record`` in order, with nested `CallModes` as a list too."""
-    values = []
-    for field in fields(record):
-        value = getattr(record, field.name)
-        if isinstance(value, CallModes):
-            value = _list_fields(value)
-        values.append(value)
-    return values
-
-
 def _decode_envelope(description: object, payload: object) -> Envelope:
     """Rebuilds a request from its two parts; ``payload``, if any, is its last field. Raises ValueError."""
     match description:
@@ -297,52 +307,10 @@ def _decode_envelope(description: object, payload: object) -> Envelope:
                 raise ValueError(f"a request at epoch {epoch} and step {step}")
             if payload is not None:
                 values.append(payload)
-            request = _decode(_REQUEST_TYPES[name], values)
+            request = decode(_REQUEST_TYPES[name], values)
             return Envelope(epoch, step, cast(Request, request))
         case _:
             raise ValueError("an unknown request")
-
-
-def _decode_as(value_type: type[_T], value: object) -> _T:
-    """Calls `_decode`, and tells type checkers the type of the result."""
-    return cast(_T, _decode(value_type, value))
-
-
-def _decode(annotation: object, value: object) -> object:
-    """Returns ``value`` as the type ``annotation``, or raises ValueError."""
-    if annotation is object or annotation is type(value):
-        return value
-    if annotation is Tensor and isinstance(value, Tensor):
-        return value
-    if annotation is float and type(value) is int:
-        return float(value)
-    if isinstance(annotation, type) and is_dataclass(annotation) and isinstance(value, list):
-        return annotation(*_decode_fields(_get_field_types(annotation), value))
-    container = get_origin(annotation)
-    item_types = get_args(annotation)
-    if container is UnionType:  # always of the form `X | None`
-        return None if value is None else _decode(item_types[0], value)
-    if container is tuple and isinstance(value, tuple):
-        return _decode_fields(item_types, value)
-    if container is list and isinstance(value, list):
-        return [_decode(item_types[0], item) for item in value]
-    if container is dict and isinstance(value, dict):
-        key_type, item_type = item_types
-        return {_decode(key_type, key): _decode(item_type, item) for key, item in value.items()}
-    raise ValueError(f"expected {annotation}, got {type(value).__name__}")
-
-
-def _decode_fields(annotations: Sequence[object], values: Sequence[object]) -> tuple[object, ...]:
-    """Decodes the fields of a tuple or a dataclass, each as its own annotation."""
-    if len(values) != len(annotations):
-        raise ValueError(f"expected {len(annotations)} fields, got {len(values)}")
-    return tuple(map(_decode, annotations, values))
-
-
-@cache
-def _get_field_types(record_type: object) -> tuple[object, ...]:
-    """Returns the annotations of the fields of a dataclass, in order."""
-    return tuple(get_type_hints(record_type).values())
 
 
 def _check_request(request: Request, size: GeneratorSize) -> None:

@@ -2,8 +2,7 @@
 
 The G-Node is rank 0, which runs the generator. The script's calls and steps of the generator become requests,
 each in an `Envelope` with its epoch and step. They wait in a queue until one of them needs an answer. Between
-batches the sites gossip: they exchange discriminators with their neighbours on a ring. A site that uses
-`AttachedGan.randn` has its own sector of the noise, and by default keeps its own discriminator instead.
+batches the sites share their discriminators.
 
 When a rank is lost or joins, `Cluster` forms a new process group, calls `Site.rebuild`, and repeats the
 interrupted work. A site that has joined skips its epochs up to ``run_epoch``, the epoch of the others.
@@ -28,7 +27,9 @@ from dance.errors import PeerError
 from dance.gan.attached import trees
 from dance.gan.attached.advice import hash_random_state
 from dance.gan.attached.arguments import Options
-from dance.gan.attached.discriminators import DiscriminatorGossip, GossipState
+from dance.gan.attached.discriminator_mean import MeanState
+from dance.gan.attached.discriminators import GossipState
+from dance.gan.attached.failures import Failure
 from dance.gan.attached.links import Links
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.modes import Hyperparameters, drop_params, set_hyperparameters
@@ -36,12 +37,14 @@ from dance.gan.attached.network import Cluster, SiteStatus, check_main_is_presen
 from dance.gan.attached.protocol import (
     OUTSIDE_LOOP,
     Begin,
+    Call,
     Close,
     Done,
     Envelope,
     EpochPlan,
     Gradients,
     Header,
+    Receipt,
     Request,
     Step,
     decode_answer,
@@ -49,6 +52,8 @@ from dance.gan.attached.protocol import (
 )
 from dance.gan.attached.remote import RemoteGenerator
 from dance.gan.attached.role import LOG, MAIN_RANK, USE_DATA_PARALLEL, Progress, Role
+from dance.gan.attached.sharing import Sharing
+from dance.gan.attached.stalls import refuse_collectives
 from dance.gan.attached.stats import RankStats
 
 # The sites of this process whose loop is running. A script may call `attach` several times, but rank 0 serves
@@ -68,6 +73,7 @@ class SiteState(ModelState):
     """The saved state of a `Site`."""
 
     gossip: GossipState | None
+    mean: MeanState | None  # missing before version 0.6
     generator: _GeneratorState
 
 
@@ -94,7 +100,7 @@ class Site(Role):
         self._generator = self._generator_class(
             generator.modules[0], self._g_optimizer, self, self.sectors, options.noise_only
         )
-        self._gossip = DiscriminatorGossip(discriminator, links, options.every, self.sectors)
+        self.sharing = Sharing(discriminator, links, options, self.sectors)
         self._queue: list[Envelope] = []
         self._nodes: tuple[int, ...] = ()
         self._has_begun_training = False
@@ -103,11 +109,20 @@ class Site(Role):
         self._is_in_batch = False
         self._awaits_reply = False
         self._main_has_data = options.main_has_data
+        self._failure: Failure | None = None  # that the script has yet to get
+        self._is_following = False
+        self._run_step = OUTSIDE_LOOP  # that the current batch has reached, if this site has skipped steps
+        self._next_step = 0
+        self.skips_steps = options.extra_steps > 0
 
     @property
     def is_exact(self) -> bool:
         """Whether results must equal those of the plain script: one site, and no compression."""
         return len(self._nodes) == 2 and not self._main_has_data and self._links.codecs.is_exact
+
+    @property
+    def _has_followed_to_end(self) -> bool:
+        return self._is_following and not self.must_follow
 
     def enqueue(self, request: Request) -> None:
         """Queues ``request`` with the current epoch and step, for the next message."""
@@ -119,6 +134,20 @@ class Site(Role):
         self.enqueue(request)
         if self._main_has_data:  # the script of rank 0 waits in its own step
             self._run_with_retries(self._exchange)
+        self.raise_failure()
+
+    def raise_failure(self) -> None:
+        failure = self._failure
+        if failure is not None:
+            self._failure = None
+            raise failure.to_exception()
+
+    def start_following(self, *, failed: bool) -> None:
+        self._is_following = True
+        self._failure = None
+        if failed:
+            LOG.warning(f"dance.gan: rank {self._links.node} has failed, and stays until the other sites end")
+            refuse_collectives(self._cluster.group)
 
     def _run_with_retries(self, work: Callable[[], _T]) -> _T:
         """Returns the result of ``work``, which is repeated in a new group if the ranks change meanwhile."""
@@ -132,6 +161,9 @@ class Site(Role):
                 f"generator; list both in one call, and {USE_DATA_PARALLEL}"
             )
         answers = self._run_with_retries(partial(self._exchange, *requests))
+        self.raise_failure()
+        if isinstance(requests[0], Call):
+            self.must_follow = False
         return [decode_answer(answer_type, answer) for answer in answers]
 
     def _exchange(self, *requests: Request) -> list[object]:
@@ -147,12 +179,26 @@ class Site(Role):
         envelopes = self._queue
         self._queue = []
         answers = self._deliver(header, envelopes)
+        if header.weight_change is not None:
+            self.sharing.confirm_change()
+        receipt = answers.pop() if answers else None
+        if receipt is not None:
+            self._read_receipt(decode_answer(Receipt, receipt))
         if len(answers) < len(requests):
             raise PeerError(f"node {MAIN_RANK} sent an invalid message: it lacks an answer")
         if requests and not envelopes[-1].is_evaluation:
             self._has_answer_in_batch = True
         num_queued_answers = len(answers) - len(requests)
         return answers[num_queued_answers:]
+
+    def _read_receipt(self, receipt: Receipt) -> None:
+        self.sharing.receive_means(receipt.means)
+        self._run_step = receipt.step
+        self._next_step = receipt.next_step
+        if receipt.failure is not None:
+            self._failure = receipt.failure
+            is_needed = self._links.node == MAIN_RANK or self._cluster.recovery is None
+            self.must_follow = is_needed and receipt.others_train
 
     def _deliver(self, header: Header, envelopes: Sequence[Envelope]) -> list[object]:
         """Sends one message to the G-Node, and returns its reply.
@@ -185,7 +231,11 @@ class Site(Role):
                     live_calls.update(call_number for call_number, _ in outputs)
         traffic = self._links.traffic.of()  # the total over all kinds of messages
         wait_ms = round(1000 * self._links.wait_s)
-        return Header(sorted(live_calls), traffic.sent_bytes + traffic.received_bytes, wait_ms)
+        last_envelope = self._queue[-1]
+        weight_change = None
+        if isinstance(last_envelope.request, Call) and not last_envelope.is_evaluation:
+            weight_change = self.sharing.take_change()
+        return Header(sorted(live_calls), traffic.sent_bytes + traffic.received_bytes, wait_ms, weight_change)
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         """Reports the ``length`` of the loader and this site's share, ``weight``, and follows the G-Node's
@@ -198,21 +248,29 @@ class Site(Role):
             return None
         if plan.resume_at is not None:  # the ranks have resumed from different checkpoints
             self.run_epoch, self.progress.step = plan.resume_at
-            self._gossip.forget_copies()  # its copies of the neighbours' weights are out of date
+            self.sharing.forget_peers()
             if self.is_behind_run:
                 return None
         # Gossip scales what this site learns by its weight, relative to the largest one.
-        self._gossip.change_scale = weight / plan.max_weight if plan.max_weight else 1.0
+        self.sharing.gossip.change_scale = weight / plan.max_weight if plan.max_weight else 1.0
         self.sectors.set_weights(plan.weights)
+        self.sectors.is_halved = plan.has_halved_sectors
         self._has_begun_training = True
         _SITES_IN_LOOP.add(self)
         return plan.until_step
 
     def _ask_for_plan(self, length: int, weight: float) -> EpochPlan | None:
         """Returns the G-Node's plan for the epoch, or None if the epoch is past or rank 0 has ended."""
-        if self.is_behind_run or self._has_main_ended:
+        if self._has_main_ended:
+            self.must_follow = False
             return None
-        [answer] = self._exchange(Begin(length, float(weight), self.progress.step, hash_random_state()))
+        if self.is_behind_run:
+            return None
+        request = Begin(length, float(weight), self.progress.step, hash_random_state(), self._is_following)
+        [answer] = self._exchange(request)
+        if answer is None and self._is_following:
+            self.must_follow = False
+            return None
         if answer is None:
             LOG.warning("dance.gan: the script of rank 0 has ended, so gan.batches yields nothing more")
             self._has_main_ended = True
@@ -227,11 +285,15 @@ class Site(Role):
         self._is_in_batch = not is_over
         return is_over
 
+    def count_step(self) -> None:
+        self.progress.step = max(self.progress.step + 1, self._next_step)
+
     def leave_epoch(self) -> bool | None:
         """Reports that the script has left its loop, and returns whether the epoch is over.
 
         If rank 0 is a site too, it returns None instead, and the report is left to the next `advance`.
         """
+        self.progress.step = max(self.progress.step, self._run_step + 1)
         # An exception may have ended the loop at this site alone. The others, rank 0 among them, may then be
         # in a collective, where they cannot answer.
         if self.is_main_a_site:
@@ -245,10 +307,10 @@ class Site(Role):
         """Gossips before the next batch, or ends the epoch; returns whether it has ended."""
         if self._ask_if_over(is_done):
             self.run_epoch = max(self.run_epoch, self.progress.epoch + 1)
-            self._gossip.finish_round()
+            self.sharing.end_epoch()
             self._end_loop()
         else:
-            self._gossip.step(self.progress.step)
+            self.sharing.step(self.progress.step)
             self._generator.start_batch()  # drops the unused samples that it has fetched in advance
         self._has_answer_in_batch = False
         return self not in _SITES_IN_LOOP  # `_end_loop` removes it
@@ -268,6 +330,7 @@ class Site(Role):
         if self._has_answer_in_batch and not is_done:
             return False
         [answer] = self._exchange(Done(is_done))
+        self.progress.step = max(self.progress.step, self._run_step)
         return decode_answer(bool, answer)
 
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
@@ -294,7 +357,7 @@ class Site(Role):
         latest_step = max((status["round"] for status in roster.statuses.values()), default=0)
         first_gossip_step = latest_step + 1 if roster.statuses else 0
         sites = roster.nodes if self._main_has_data else roster.nodes[1:]
-        neighbours = self._gossip.restart(roster, sites, first_gossip_step)
+        neighbours = self.sharing.restart(roster, sites, first_gossip_step)
         if MAIN_RANK in roster.statuses:
             self.run_epoch = roster.statuses[MAIN_RANK]["epoch"]
         node = self._links.node
@@ -316,7 +379,7 @@ class Site(Role):
     def restore_discriminator(self, state: ModelState) -> None:
         """Takes back a trained discriminator, in place of the one that a peer has sent at the start."""
         self._discriminator.load_state_dict(state)
-        self._gossip.load_state_dict(None)  # gossip continues from the weights just loaded
+        self.sharing.load_states(None, None)
 
     def state_dict(self) -> SiteState:
         """Returns the state of the local networks and of gossip, and the generator's hyperparameters."""
@@ -324,17 +387,21 @@ class Site(Role):
         generator_state = _GeneratorState(
             groups=trees.map_tensors(torch.clone, groups), steps=self._generator.gradients.steps
         )
-        return {**super().state_dict(), "gossip": self._gossip.state_dict(), "generator": generator_state}
+        return {
+            **super().state_dict(),
+            "gossip": self.sharing.gossip.state_dict(),
+            "mean": None if self.sharing.mean is None else self.sharing.mean.state_dict(),
+            "generator": generator_state,
+        }
 
     def load_state_dict(self, state: ModelState) -> None:
         """Loads a `SiteState`. A site that has joined a run keeps what is newer from its peers."""
         site_state = cast(SiteState, state)
-        # With sectors a returning site's discriminator suits its data, and that of a peer does not.
-        self.models.load_state_dict(site_state, load_weights=self.sectors.is_used or not self.has_joined)
+        self.models.load_state_dict(site_state, load_weights=self.sharing.is_specific or not self.has_joined)
         set_hyperparameters(self._g_optimizer, site_state["generator"]["groups"])
         self._generator.gradients.steps = site_state["generator"]["steps"]
         if not self.has_joined:
-            self._gossip.load_state_dict(site_state["gossip"])
+            self.sharing.load_states(site_state["gossip"], site_state.get("mean"))
 
     def stats(self) -> RankStats:
         return self._links.stats(self._nodes)
@@ -345,6 +412,7 @@ class Site(Role):
         After a clean end it first sends its queue, and waits until rank 0 has ended too.
         """
         _SITES_IN_LOOP.discard(self)
+        failed = failed and not self._has_followed_to_end
         # The neighbours of a site that has joined wait for its gossip, until it trains or hangs up.
         is_awaited = self.has_joined and not self._has_begun_training
         if not failed and not self._awaits_reply and not is_awaited:

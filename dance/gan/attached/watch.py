@@ -51,10 +51,15 @@ class ScriptWatch:
         if loader_length and loader_length < epoch_length and self._role.progress.step == 0:
             self._lengths = loader_length, epoch_length
         if self._collective_watch is None and self._owns_default_group:
-            self._collective_watch = CollectiveWatch(main_has_data=self._role.is_main_a_site)
+            self._collective_watch = CollectiveWatch(
+                main_has_data=self._role.is_main_a_site, skips_steps=self._role.skips_steps
+            )
 
     def enter_body(self, batch: object) -> None:
         """Informs the checks that the script is about to train on ``batch``."""
+        tensor = next(habits.find_tensors(batch), None)
+        if tensor is not None:
+            self._role.sectors.shapes.batch_sizes.update(tensor.shape[:1])
         if self._input_watch is not None:
             self._input_watch.set_batch(batch)
         if self._collective_watch is not None:

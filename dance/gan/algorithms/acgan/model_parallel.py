@@ -84,7 +84,9 @@ class ModelParallel(Algorithm):
             generator.batch_size = fake_batch_size
             if config.acgan.sectors:
                 weights = dict.fromkeys(network.all_d_ids, 1.0)  # a lost node keeps its sector
-                generator.noise_sources = {node: Sectors(node, weights).randn for node in weights}
+                generator.noise_sources = {
+                    node: Sectors(node, weights, is_halved=True).randn for node in weights
+                }
         for discriminator in self.discriminators.values():
             discriminator.fakes_per_g_node = fake_batch_size
 

@@ -1,0 +1,209 @@
+"""Averages the sites' discriminators through the G-Node, so that one round mixes any number of them.
+
+All sites keep the same vector of shared weights. With a codec C, a round is:
+
+    site:    change = C(weights - shared);  weights -= change
+    G-Node:  mean = C(the weighted mean of the changes)
+    site:    shared += mean;  weights += mean
+
+What the first codec leaves out stays in the site's weights, and is sent later. A change travels with a call
+of the generator, and the mean with the reply, so no site waits for another. Late changes join the next mean.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypedDict
+
+import torch
+from torch import Tensor
+
+from dance.codecs import Codec, Eden, Uncompressed
+from dance.codecs.coding import decode, encode
+from dance.codecs.packet import Packet, derive_seed
+from dance.errors import PeerError
+from dance.gan.attached import weights
+from dance.gan.attached.model_set import ModelSet
+from dance.gan.attached.role import MAIN_RANK
+from dance.gan.attached.weight_packets import PaddedLayout, pack_packet, unpack_packet
+
+_COARSEST_MEAN = Eden(bits=3)  # no residual makes up for its error
+_MAX_ROUNDS_APART = 10  # weights that have drifted for longer are too far apart for a coarse codec
+_MAX_HELD_CHANGES = 8  # per site
+
+
+@dataclass(frozen=True)
+class WeightChange:
+    """A site's contribution to the round that was due at ``step``."""
+
+    step: int
+    steps_per_batch: float  # above 1 at a slow site, whose change counts that many times
+    data: Tensor  # the bytes of a packet
+
+
+class MeanState(TypedDict):
+    """The saved state of `MeanSite`."""
+
+    shared: Tensor
+    step: int | None
+    batches: int
+
+
+class MeanSite:
+    """The part of one site, which sends its change in ``codec`` after ``every`` steps."""
+
+    def __init__(self, models: ModelSet, site: int, codec: Codec, every: int) -> None:
+        self.shared = weights.flatten(models.trained_parameters())
+        self._models = models
+        self._site = site
+        self._codec = codec
+        self._every = every
+        self._layout = PaddedLayout(models.trained_parameters())
+        self._last_step: int | None = None  # of the last change; None before the first batch
+        self._batches = 0  # since then
+        self._unsent_change: WeightChange | None = None
+        self._last_packet: Packet | None = None
+        self._delivered_packet: Packet | None = None
+        self._means: list[Packet] = []
+
+    def start_batch(self, step: int, *, is_sharing: bool) -> None:
+        """Encodes this site's change, if it ``is_sharing`` and a round is due at ``step``."""
+        if self._last_step is None:
+            self._last_step = step
+        due_step = step - step % self._every
+        is_far = self._batches > _MAX_ROUNDS_APART * self._every
+        if is_sharing and due_step > self._last_step:
+            change = weights.compute_change(self._models.trained_parameters(), self.shared)
+            seed = derive_seed(0, step=step, sender=self._site, key="discriminator", phase="change")
+            codec = Uncompressed() if is_far else self._codec
+            self._last_packet = encode(self._layout.pad(change), codec, seed=seed, nonfinite="zero")
+            steps_per_batch = 1.0 if is_far else (step - self._last_step) / self._batches
+            self._unsent_change = WeightChange(due_step, steps_per_batch, pack_packet(self._last_packet))
+            self._last_step = step
+            self._batches = 0
+        self._batches += 1
+
+    def take_change(self) -> WeightChange | None:
+        """Returns the change for the next call of the generator, if there is one."""
+        change = self._unsent_change
+        self._unsent_change = None
+        return change
+
+    def receive(self, means: Iterable[Tensor]) -> None:
+        """Keeps the ``means`` of a reply until the script has finished its batch."""
+        self._means += [unpack_packet(data, self._layout.numel, MAIN_RANK) for data in means]
+
+    def confirm_change(self) -> None:
+        """Notes that the G-Node has the last change."""
+        self._delivered_packet = self._last_packet
+
+    def finish_round(self) -> None:
+        """Replaces the delivered change in the weights by the means that have arrived."""
+        if not self._means and self._delivered_packet is None:
+            return
+        parameters = self._models.trained_parameters()
+        change = weights.compute_change(parameters, self.shared)
+        if self._delivered_packet is not None:
+            change -= self._layout.decode(self._delivered_packet, change.device)
+        for packet in self._means:
+            self.shared += self._layout.decode(packet, change.device)
+        weights.assign(parameters, self.shared + change)
+        self._delivered_packet = None
+        self._means = []
+
+    def end_epoch(self) -> None:
+        """Finishes the round. A change that no call has taken along stays in the weights."""
+        self.finish_round()
+        self._unsent_change = None
+
+    def drop_round(self) -> None:
+        """Forgets the round that a change of the group has interrupted, and the steps of an absence."""
+        self.end_epoch()
+        self._last_step = None
+
+    def start_from_weights(self) -> None:
+        """Takes the weights, which must be equal at all sites, as the shared ones."""
+        self.shared = weights.flatten(self._models.trained_parameters())
+
+    def forget_shared(self) -> None:
+        """Makes the next round an exact mean of the whole weights. All sites call it together."""
+        self.shared.zero_()
+        self._batches = _MAX_ROUNDS_APART * self._every
+
+    def state_dict(self) -> MeanState:
+        return {"shared": self.shared.clone(), "step": self._last_step, "batches": self._batches}
+
+    def load_state_dict(self, state: MeanState | None) -> None:
+        """Resumes from ``state``. Without one, the weights may be far from the shared ones."""
+        if state is None:
+            self._batches = _MAX_ROUNDS_APART * self._every
+            return
+        self.shared.copy_(state["shared"])
+        self._last_step = state["step"]
+        self._batches = state["batches"]
+
+
+@dataclass(frozen=True)
+class _HeldChange:
+    site: int
+    step: int
+    packet: Packet
+
+
+class MeanHub:
+    """The G-Node's part. It has nothing to save: the last replies of an epoch deliver all means."""
+
+    def __init__(self, discriminators: ModelSet, *, main_has_data: bool) -> None:
+        self._main_has_data = main_has_data
+        self._numel = PaddedLayout(discriminators.trained_parameters()).numel
+        self._changes: list[_HeldChange] = []
+        self._outboxes: dict[int, list[Tensor]] = {}
+        self._steps_per_batch: dict[int, float] = {}
+        self._last_step = -1
+
+    def restart(self, nodes: Iterable[int]) -> None:
+        self._outboxes = {node: [] for node in nodes if node != MAIN_RANK or self._main_has_data}
+        self._changes = []
+
+    def add(self, site: int, change: WeightChange) -> None:
+        """Holds ``change`` until its round. Raises PeerError if it is invalid."""
+        num_held = sum(held.site == site for held in self._changes)
+        if num_held >= _MAX_HELD_CHANGES or not math.isfinite(change.steps_per_batch):
+            raise PeerError(f"node {site} sent an invalid message: an unexpected change of its discriminator")
+        packet = unpack_packet(change.data, self._numel, site)
+        self._changes.append(_HeldChange(site, change.step, packet))
+        self._steps_per_batch[site] = max(1.0, change.steps_per_batch)
+
+    def average(self, step: int, site_weights: Mapping[int, float]) -> None:
+        """Puts a mean into all outboxes, if a new round is due at ``step``."""
+        changes = [change for change in self._changes if change.step <= step]
+        if not changes or max(change.step for change in changes) == self._last_step:
+            return
+        self._last_step = max(change.step for change in changes)
+        self._changes = [change for change in self._changes if change.step > step]
+        # The shares must add up to 1, because a stretched mean makes the training unstable.
+        votes = {
+            site: site_weights.get(site, 0) * self._steps_per_batch.get(site, 1) for site in self._outboxes
+        }
+        total_votes = sum(votes.values())
+        mean = torch.zeros(self._numel, dtype=torch.float32, device="cpu")
+        for change in sorted(changes, key=lambda change: change.site):
+            if votes[change.site]:
+                decode(change.packet, out=mean, add=True, weight=votes[change.site] / total_votes)
+        seed = derive_seed(0, step=step, sender=MAIN_RANK, key="discriminator", phase="mean")
+        data = pack_packet(encode(mean, self._choose_codec(changes), seed=seed, nonfinite="zero"))
+        for outbox in self._outboxes.values():
+            outbox.append(data)
+
+    def _choose_codec(self, changes: Sequence[_HeldChange]) -> Codec:
+        """Returns the finest codec of the changes, unless that is too coarse."""
+        codecs = [_COARSEST_MEAN, *(change.packet.codec for change in changes)]
+        return max(codecs, key=lambda codec: codec.packet_nbytes(self._numel))
+
+    def take_means(self, site: int) -> list[Tensor]:
+        """Returns the means for the next reply to ``site``."""
+        means = self._outboxes[site]
+        self._outboxes[site] = []
+        return means

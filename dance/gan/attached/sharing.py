@@ -1,0 +1,124 @@
+"""Decides how a model parallel site shares its discriminator, and gives it to sites that join.
+
+    the script uses                  the discriminators
+    plain noise, or ``every``        gossip on a ring; with ``extra_steps`` they are averaged instead
+    `AttachedGan.randn`              are averaged through the G-Node
+    the same, and BatchNorm in them  stay apart
+
+BatchNorm normalizes by the batch of one site, so weights that suit it there mislead it at the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torch import Tensor
+
+from dance.distributed.recovery import Roster, lacking, take_finite, transfer
+from dance.gan.attached.arguments import Options
+from dance.gan.attached.discriminator_mean import MeanSite, MeanState, WeightChange
+from dance.gan.attached.discriminators import KIND, DiscriminatorGossip, GossipState
+from dance.gan.attached.links import Links
+from dance.gan.attached.model_set import ModelSet
+from dance.gan.attached.sectors import Sectors
+
+_MEAN_EVERY = 10  # steps
+_TENSOR_OVERHEAD_NBYTES = 4096  # a bound on the name and header of a tensor in a transfer
+
+
+class Sharing:
+    """The gossip and the mean of one site. Its script's first batch shows which of them is needed."""
+
+    def __init__(self, models: ModelSet, links: Links, options: Options, sectors: Sectors) -> None:
+        self._models = models
+        self._options = options
+        self._sectors = sectors
+        self._has_batch_norm = models.has_batch_norm()
+        self._has_peers = False
+        self.gossip = DiscriminatorGossip(
+            models, links, None if options.extra_steps else options.every, sectors
+        )
+        self.mean: MeanSite | None = None
+        if options.extra_steps:  # a ring would wait for its slowest site
+            self.gossip.disable()
+        if options.extra_steps or (options.every is None and not self._has_batch_norm):
+            codec = links.codecs.get_coarsest(KIND)
+            self.mean = MeanSite(models, links.node, codec, options.every or _MEAN_EVERY)
+
+    @property
+    def is_averaged(self) -> bool:
+        if self._sectors.is_used and self._options.every is None:
+            return not self._has_batch_norm and not self._sectors.is_halved
+        return self._options.extra_steps > 0
+
+    @property
+    def is_specific(self) -> bool:
+        """Whether the discriminator suits just this site's data, so that a peer's cannot replace it."""
+        return self._sectors.is_used and not self.is_averaged
+
+    def restart(self, roster: Roster, sites: Sequence[int], first_step: int) -> Sequence[int]:
+        """Continues with the ``sites`` of a new group at ``first_step``; returns the neighbours on the ring.
+
+        New sites copy the first site that is up to date, or at the start of a run the first one.
+        """
+        self._has_peers = len(sites) > 1
+        current_sites = [site for site in sites if site not in roster.joined]
+        new_sites = [site for site in sites if site in roster.joined]
+        donor = current_sites[0] if current_sites else sites[0]
+        tensors = self._models.tensors()
+        if self.mean is not None:
+            self.mean.drop_round()
+            if current_sites:  # the last mean may not have reached all of them
+                _copy_tensors([self.mean.shared], roster, donor, current_sites)
+                tensors.append(self.mean.shared)
+        _copy_tensors(tensors, roster, donor, new_sites)
+        if self.mean is not None and not current_sites:
+            self.mean.start_from_weights()
+        return self.gossip.restart(roster, sites, first_step)
+
+    def forget_peers(self) -> None:
+        """Assumes nothing more about the other sites' weights. All sites call it between two epochs."""
+        self.gossip.forget_copies()
+        if self.mean is not None:
+            self.mean.forget_shared()
+
+    def step(self, step: int) -> None:
+        """Finishes the last round and starts the next one, if one is due before the batch of ``step``."""
+        self.gossip.step(step)  # which also replaces weights that are not finite
+        if self.mean is not None:
+            self.mean.finish_round()
+            self.mean.start_batch(step, is_sharing=self._has_peers and self.is_averaged)
+
+    def take_change(self) -> WeightChange | None:
+        return None if self.mean is None else self.mean.take_change()
+
+    def confirm_change(self) -> None:
+        if self.mean is not None:
+            self.mean.confirm_change()
+
+    def receive_means(self, means: Sequence[Tensor]) -> None:
+        if self.mean is not None:
+            self.mean.receive(means)
+
+    def end_epoch(self) -> None:
+        self.gossip.finish_round()
+        if self.mean is not None:
+            self.mean.end_epoch()
+
+    def load_states(self, gossip: GossipState | None, mean: MeanState | None) -> None:
+        """Resumes from these states, or without them from the weights that were just loaded."""
+        self.gossip.load_state_dict(gossip)
+        if self.mean is not None:
+            self.mean.load_state_dict(mean)
+
+
+def _copy_tensors(tensors: Sequence[Tensor], roster: Roster, donor: int, receivers: Sequence[int]) -> None:
+    """Copies the finite values of the ``tensors`` of ``donor``. Digests spare those that are equal."""
+    donors = {site: donor for site in receivers if site != donor}
+    named_tensors = {str(index): tensor.data for index, tensor in enumerate(tensors)}
+    group = roster.group.message_group
+    missing_tensors = lacking(group, roster.nodes, donors, named_tensors)
+    max_nbytes = sum(tensor.nbytes + _TENSOR_OVERHEAD_NBYTES for tensor in tensors)
+    donor_tensors = transfer(group, roster.nodes, donors, lambda: missing_tensors, max_nbytes)
+    if donor_tensors is not None:
+        take_finite(named_tensors, donor_tensors)
