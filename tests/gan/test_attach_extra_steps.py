@@ -101,7 +101,7 @@ def test_a_site_is_killed_during_extra_steps_and_returns():
     assert returned[0][2] > 0
 
 
-@pytest.mark.parametrize("options", [{"layout": "model-parallel"}, {"extra_steps": -1}])
+@pytest.mark.parametrize("options", [{"extra_steps": True}, {"extra_steps": -1}])
 def test_invalid_settings_are_refused(options):
     with pytest.raises(ValueError, match="extra_steps"):
         make(**options)

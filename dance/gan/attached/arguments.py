@@ -46,6 +46,11 @@ class Options:
             return self.every
         return 1 if self.is_model_parallel else AVERAGE_EVERY
 
+    @property
+    def max_lead_steps(self) -> int:
+        """The steps by which a rank of the same run may be ahead of the others."""
+        return self.steps_per_round + (self.extra_steps if self.is_model_parallel else 0)
+
 
 def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
     """Returns the values that must be equal at all ranks, under the names that error messages show.
@@ -160,12 +165,10 @@ def check_arguments(layout: str, every: int | None, weight: float | str) -> None
         raise ValueError(f'attach: expected a weight above 0 or "data", got {weight!r}')
 
 
-def check_extra_steps(extra_steps: int, layout: str) -> None:
-    """Raises ValueError unless ``extra_steps`` is a count that ``layout`` supports."""
+def check_extra_steps(extra_steps: int) -> None:
+    """Raises ValueError unless ``extra_steps`` is a count."""
     if isinstance(extra_steps, bool) or not isinstance(extra_steps, int) or extra_steps < 0:
         raise ValueError(f"attach: expected extra_steps to be a number of batches, got {extra_steps!r}")
-    if extra_steps and layout != "data-parallel":
-        raise ValueError(f"attach: a site cannot take extra_steps without the generator; {USE_DATA_PARALLEL}")
 
 
 def check_one_generator(generators: ModelSet, discriminators: ModelSet) -> None:

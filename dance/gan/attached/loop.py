@@ -11,23 +11,19 @@ script. Within its `announce_leaving`, peers can see that this rank will join no
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator
-from enum import Enum, auto
-from typing import TypeVar
+from collections.abc import Generator, Iterable
+from contextlib import suppress
+from typing import TypeVar, cast
 
 from dance.errors import PeerError, RunEndedError
 from dance.gan.attached.checkpoints import Checkpoints
+from dance.gan.attached.continued_loader import ContinuedLoader
 from dance.gan.attached.habits import COUNT_STEPS
+from dance.gan.attached.loaders import BatchCounts, EpochReader, Marker
 from dance.gan.attached.role import LOG, Position, Role
 from dance.gan.attached.watch import ScriptWatch
 
 _T = TypeVar("_T")
-
-
-class _Marker(Enum):
-    """Stands for the absence of a batch. None cannot do so, because a loader may yield it."""
-
-    NO_BATCH = auto()
 
 
 class Loop:
@@ -43,11 +39,13 @@ class Loop:
         self.in_body = False
         self.in_epoch = False  # stays True after the script has left the loop, until all ranks are done
         self.missed_end: RunEndedError | None = None  # met after a `break`, where it cannot be raised
+        self.batch_counts = BatchCounts()
         self._role = role
         self._progress = role.progress
         self._watch = watch
         self._checkpoints = checkpoints
         self._resumed_batches = resumed_batches
+        self._continued_loader = ContinuedLoader[object]()
         self._first_step: int | None = None  # of the running epoch
         self._exit_position: Position | None = None  # if the script has left its last loop early
         self._must_report_exit = False  # whether the peers have yet to learn that it has left
@@ -75,12 +73,22 @@ class Loop:
                 # The first call restores the random state and the schedulers of a loaded checkpoint.
                 self._checkpoints.begin_training(self._get_position())
             self._save_epoch()  # again, since the script has stepped its schedulers and drawn samples
-            until_step = self._begin_epoch(length, weight)
+            count = self.batch_counts.find(loader, length)
+            until_step = self._begin_epoch(count.length, weight)
             if until_step is not None:
-                yield from self._run_epoch(loader, length, until_step)
+                loader = self._continue_loader(loader, count.length)
+                yield from self._run_epoch(EpochReader(loader, count), count.length, until_step)
+            self._role.raise_failure()
         except (Exception, KeyboardInterrupt):
             self.save_networks()
             raise
+
+    def _continue_loader(self, loader: Iterable[_T], length: int | None) -> Iterable[_T]:
+        """Returns ``loader``, from where the last epoch has left it if this rank may skip steps."""
+        if not self._role.skips_steps or not length:
+            return loader
+        self._continued_loader.set_loader(loader, length)
+        return cast(Iterable[_T], self._continued_loader)
 
     def _begin_epoch(self, length: int | None, weight: float) -> int | None:
         """Begins an epoch with the other ranks.
@@ -123,32 +131,30 @@ class Loop:
             )
 
     def _run_epoch(
-        self, loader: Iterable[_T], length: int | None, until_step: int
+        self, reader: EpochReader[_T], length: int | None, until_step: int
     ) -> Generator[_T, None, None]:
         """Yields batches until every rank has reached ``until_step`` and has read its whole loader."""
         progress = self._progress
         epoch = progress.epoch
-        batches = _repeat(loader)
-        # A loader without a length is read one batch ahead, until its first pass ends.
-        must_find_end = length is None
+        expected_step = progress.step
         while True:
-            batch: _T | _Marker = _Marker.NO_BATCH
-            if must_find_end:
-                batch = next(batches)
-                must_find_end = batch is not _Marker.NO_BATCH
-            is_done = length == 0 or (not must_find_end and progress.step >= until_step)
+            is_done = reader.check_done(is_at_planned_end=progress.step >= until_step)
             is_over = self._role.advance(is_done)
+            has_skipped = self._role.skips_steps and progress.step > expected_step
+            if has_skipped:
+                self._advance_schedulers()
             if is_over:
                 self._end_epoch()
                 return
             if self._role.was_absent:
                 self._catch_up()
-                if length and not is_done and progress.step >= until_step:
-                    continue
+                has_skipped = True
+            if has_skipped and length and not is_done and progress.step >= until_step:
+                expected_step = progress.step
+                continue
             self.save_if_due()
-            if batch is _Marker.NO_BATCH:
-                batch = _read_batch(batches)
-            if batch is not _Marker.NO_BATCH:
+            batch = reader.read()
+            if batch is not Marker.NO_BATCH:
                 self._enter_body(batch)
                 try:
                     yield batch
@@ -159,11 +165,15 @@ class Loop:
                 if progress.epoch != epoch:  # a newer loop has ended the epoch of this iterator
                     return
                 self._leave_body()
-            progress.step += 1
+            expected_step = progress.step + 1
+            self._role.count_step()
 
     def _catch_up(self) -> None:
         """Moves the schedulers to the step at which this rank has returned."""
         self._role.was_absent = False
+        self._advance_schedulers()
+
+    def _advance_schedulers(self) -> None:
         if self._checkpoints is not None:
             self._checkpoints.skip_to(self._progress.step)
 
@@ -216,6 +226,9 @@ class Loop:
     def close(self, *, failed: bool) -> None:
         """Saves for the last time. Unless the script has ``failed``, it first completes a running epoch."""
         try:
+            if self._role.must_follow:
+                self._follow(failed=failed)
+                return
             if failed:
                 self.save_networks()
                 return
@@ -229,6 +242,14 @@ class Loop:
         finally:
             if self._checkpoints is not None:
                 self._checkpoints.close()
+
+    def _follow(self, *, failed: bool) -> None:
+        """Passes through the remaining epochs without data, so that the other sites can complete them."""
+        self.save_networks()
+        self._role.start_following(failed=failed)
+        with suppress(PeerError), self._watch.announce_leaving():  # the script's own error is the one to show
+            while self._role.must_follow:
+                list(self.run((), length=0, weight=0.0))
 
     def finish(self) -> None:
         """Follows the other sites to the end of an epoch that this one has left."""
@@ -282,18 +303,3 @@ class Loop:
         """Saves if the interval between two checkpoints has passed."""
         if self._checkpoints is not None and self._checkpoints.is_due():
             self.save_networks()
-
-
-def _repeat(loader: Iterable[_T]) -> Iterator[_T | _Marker]:
-    """Yields the batches of ``loader`` again and again, with `NO_BATCH` after each pass."""
-    while True:
-        yield from loader
-        yield _Marker.NO_BATCH
-
-
-def _read_batch(batches: Iterator[_T | _Marker]) -> _T | _Marker:
-    """Returns the next batch of `_repeat`, starting a new pass if needed; `NO_BATCH` if that is empty."""
-    batch = next(batches)
-    if batch is _Marker.NO_BATCH:
-        return next(batches)
-    return batch

@@ -7,6 +7,7 @@ plain values can travel: numbers, strings, booleans and None.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -98,7 +99,8 @@ class Modes:
         """Gives the generator a site's training mode, attributes, autocast and grad mode, within a block."""
         with ExitStack() as stack:
             for module, training in zip(self._modules, modes.training, strict=True):
-                _override_attribute(module, "training", training, stack)
+                if module.training is not training:
+                    _override_attribute(module, "training", training, stack)
             for index, name, value in modes.attributes:
                 if _is_setting(name):
                     _override_attribute(self._modules[index], name, value, stack)
@@ -115,6 +117,33 @@ def read_hyperparameters(optimizer: Optimizer) -> Hyperparameters:
         hyperparameters = {name: value for name, value in group.items() if _is_hyperparameter(value)}
         groups.append(hyperparameters)
     return groups
+
+
+def check_hyperparameters(optimizer: Optimizer, new_groups: Hyperparameters) -> None:
+    """Raises ValueError if a step with a site's ``new_groups`` would fail, or spoil the weights."""
+    if len(new_groups) != len(optimizer.param_groups):
+        raise ValueError(
+            f"attach: the generator's optimizer has {len(new_groups)} groups at this site, and "
+            f"{len(optimizer.param_groups)} at rank 0; add groups at all ranks, before attach"
+        )
+    for group, new_group in zip(optimizer.param_groups, new_groups, strict=True):
+        for name, value in new_group.items():
+            if not _can_replace(group.get(name), value):
+                raise ValueError(
+                    f"attach: the generator's optimizer has {name}={value!r} at this site; expected a value "
+                    f"such as {group[name]!r}"
+                )
+
+
+def _can_replace(old_value: object, new_value: object) -> bool:
+    """Returns whether numbers stay numbers, and tuples keep their length."""
+    if isinstance(old_value, tuple):
+        if not isinstance(new_value, tuple) or len(new_value) != len(old_value):
+            return False
+        return all(map(_can_replace, old_value, new_value))
+    if type(old_value) not in (int, float) or isinstance(new_value, Tensor):
+        return True
+    return isinstance(new_value, (int, float)) and (new_value == old_value or math.isfinite(new_value))
 
 
 def set_hyperparameters(optimizer: Optimizer, new_groups: Hyperparameters) -> None:

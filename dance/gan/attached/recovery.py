@@ -89,7 +89,7 @@ class _CheckedReplica:
     def _check_history(self, roster: Roster) -> None:
         step = roster.statuses[self._node]["gan_step"]
         run_step = max((roster.statuses[node]["gan_step"] for node in roster.current), default=step)
-        if is_overtaken(roster, step) or step > run_step + self._options.steps_per_round + 1:
+        if is_overtaken(roster, step) or step > run_step + self._options.max_lead_steps + 1:
             raise AbortError(
                 f"attach: the run was restarted from checkpoints while rank {self._node} was at step {step}; "
                 "start this rank again"

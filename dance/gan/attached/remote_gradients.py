@@ -86,9 +86,10 @@ class RemoteGradients:
         """Queues all that is pending, and then a step of the optimizer with its current hyperparameters."""
         self._flush()
         param_groups = read_hyperparameters(self._optimizer)
-        self._requests.enqueue_step(Step(param_groups, self.steps, sorted(self._parameters_with_grad)))
+        request = Step(param_groups, self.steps, sorted(self._parameters_with_grad))
         self.steps += 1
         self._feedback_state = _FeedbackState.UNSENT
+        self._requests.enqueue_step(request)
 
     def exists(self, index: int) -> bool:
         """Returns whether the parameter has received a gradient since it was last cleared."""

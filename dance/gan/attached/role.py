@@ -72,6 +72,10 @@ class Role:
     """Whether this role trains on a loader if the script passes one."""
     is_late = False
     """Whether the current batch is an extra step, taken while this rank waits for slower ones."""
+    skips_steps = False
+    """Whether slow ranks get fewer batches than the others."""
+    must_follow = False
+    """Whether this rank's last request has failed, and the other sites cannot go on if it leaves."""
 
     def __init__(self, models: ModelSet, progress: Progress) -> None:
         self.models = models
@@ -112,6 +116,16 @@ class Role:
         ``is_done`` says that this rank needs no more batches. The epoch is over once all ranks are done.
         """
         return is_done
+
+    def count_step(self) -> None:
+        """Moves to the step of this rank's next batch."""
+        self.progress.step += 1
+
+    def raise_failure(self) -> None:
+        """Raises the error that a request of this rank has caused elsewhere, if the script has not had it."""
+
+    def start_following(self, *, failed: bool) -> None:
+        """Notes that the script has ended. This rank passes through epochs as long as it `must_follow`."""
 
     def leave_epoch(self) -> bool | None:
         """Takes the place of `advance` when the script leaves its loop by ``break`` or an exception.

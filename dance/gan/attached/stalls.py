@@ -17,12 +17,15 @@ from dataclasses import dataclass
 
 import torch.distributed as dist
 
-from dance.distributed.members import interrupt, without_store_logging
+from dance.distributed.members import Group, interrupt, without_store_logging
 from dance.distributed.torch_internals import count_collectives, default_group, get_store
 from dance.gan.attached.role import GIVE_MAIN_DATA, LOG
 
 LIMIT_S = 15.0
 _POLL_S = 0.5
+_SKIPPED_BATCHES = (
+    "with extra_steps a slow site skips batches. Move it after the loop, or leave out extra_steps"
+)
 _STOP_S = 5.0  # the thread may wait for a store that is cut off
 _LEFT_KEY = "dance/gan/left"  # the operations of the default group at a rank that has left its loop
 
@@ -42,8 +45,10 @@ class _Body:
 class CollectiveWatch:
     """A thread at a rank with data that turns such a deadlock into an error with an explanation."""
 
-    def __init__(self, *, main_has_data: bool) -> None:
+    def __init__(self, *, main_has_data: bool, skips_steps: bool) -> None:
+        self._skips_steps = skips_steps
         self._lacks_main = not main_has_data
+        self._has_seen_collective = False
         self._body: _Body | None = None
         self._stop_event = threading.Event()
         self._thread = threading.Thread(target=self._poll, name="dance-gan-collectives", daemon=True)
@@ -51,12 +56,15 @@ class CollectiveWatch:
 
     def enter_body(self) -> None:
         """Starts to watch one execution of the body."""
+        if self._skips_steps and self._has_seen_collective:
+            raise RuntimeError(f"attach: the loop over gan.batches has a collective, but {_SKIPPED_BATCHES}")
         self._body = _Body(dist.group.WORLD, _count_operations())
 
     def leave_body(self) -> None:
         """Stops watching until the next batch."""
         if self._body is not None and self._body.has_used_group():
             self._lacks_main = False  # the operations complete without rank 0, as send and recv do
+            self._has_seen_collective = True
         self._body = None
 
     @contextmanager
@@ -88,6 +96,8 @@ class CollectiveWatch:
         """Logs the cause and makes the pending collective fail, if some rank is known never to join it."""
         if self._lacks_main:
             cause = f"rank 0 has no data and never runs it. Move it after the loop, or {GIVE_MAIN_DATA}"
+        elif self._skips_steps:
+            cause = _SKIPPED_BATCHES
         elif _has_peer_left():
             cause = "another rank has left the loop before it. See that rank's error, or break at all ranks"
         else:
@@ -95,6 +105,12 @@ class CollectiveWatch:
         LOG.error(f"dance.gan: this rank waits in a collective inside the loop over gan.batches, but {cause}")
         self._stop_event.set()
         interrupt(default_group())
+
+
+def refuse_collectives(group: Group) -> None:
+    """Makes the script's collectives fail at the other ranks, as they would if this process had ended."""
+    if group.second_group is not None and dist.is_initialized() and dist.get_backend() == "gloo":
+        interrupt(group.process_group)
 
 
 def _has_peer_left() -> bool:

@@ -1,0 +1,120 @@
+"""Contexts around a forward pass of the generator, which keep one site's call from affecting the others."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from dance.distributed.pcie import read_scalars
+
+
+class BufferBackup:
+    """The present buffers of some modules, such as running statistics."""
+
+    def __init__(self, modules: Sequence[nn.Module]) -> None:
+        self._copies = [
+            (module, name, buffer, buffer.detach().clone())
+            for module in modules
+            for name, buffer in module.named_buffers(recurse=False)
+        ]
+
+    def is_current(self) -> bool:
+        """Returns whether no buffer has been changed or replaced."""
+        return all(
+            getattr(module, name) is buffer and torch.equal(buffer, values)
+            for module, name, buffer, values in self._copies
+        )
+
+    def restore(self) -> None:
+        for module, name, buffer, values in self._copies:
+            setattr(module, name, buffer)
+            buffer.data.copy_(values)
+
+
+@contextmanager
+def forbid_side_effects(modules: Sequence[nn.Module]) -> Iterator[None]:
+    """Raises RuntimeError if a block changes the modules, or draws from the generators of Python or NumPy.
+
+    Attributes, and the items of those that are lists, are restored after any error.
+    """
+    buffers = BufferBackup(modules)
+    saved_attributes = [dict(vars(module)) for module in modules]
+    saved_lists = [(value, value.copy()) for value in _list_attributes(modules) if type(value) is list]
+    fingerprint = _take_fingerprint(modules)
+    try:
+        yield
+        if _take_fingerprint(modules) != fingerprint or not buffers.is_current():
+            raise RuntimeError("the forward pass has side effects")
+    except Exception:
+        for module, attributes in zip(modules, saved_attributes, strict=True):
+            vars(module).clear()
+            vars(module).update(attributes)
+        for attribute, items in saved_lists:
+            attribute[:] = items
+        raise
+
+
+def _list_attributes(modules: Sequence[nn.Module]) -> list[object]:
+    return [value for module in modules for value in vars(module).values()]
+
+
+def _take_fingerprint(modules: Sequence[nn.Module]) -> list[object]:
+    """Returns a value that changes with the modules' attributes, and with a draw of Python or NumPy."""
+    attributes = _list_attributes(modules)
+    identities = list(map(id, attributes))
+    for value in attributes:
+        if type(value) is list:
+            identities.extend(map(id, value))
+        elif type(value) is dict:
+            identities.extend(map(id, value.values()))
+    _, numpy_words, *numpy_scalars = np.random.get_state()  # noqa: NPY002 - scripts use it
+    return [identities, random.getstate(), np.asarray(numpy_words).tobytes(), numpy_scalars]
+
+
+@contextmanager
+def keep_weights_in_graph(weights: Iterable[Tensor]) -> Iterator[None]:
+    """Gives the autograd graph of a block copies of the ``weights`` that it needs, so it outlasts a step."""
+    addresses = {_get_address(weight) for weight in weights}
+
+    def pack(tensor: Tensor) -> tuple[Tensor, int]:
+        saved_tensor = tensor.detach()
+        if _get_address(tensor) in addresses:
+            saved_tensor = saved_tensor.clone()
+        return saved_tensor, saved_tensor._version
+
+    def unpack(packed: tuple[Tensor, int]) -> Tensor:
+        saved_tensor, version = packed
+        if saved_tensor._version != version:  # autograd leaves this check to the hooks
+            raise RuntimeError("a tensor that the gradient needs has been modified by an inplace operation")
+        return saved_tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(pack, unpack):
+        yield
+
+
+def _get_address(tensor: Tensor) -> int:
+    """Returns a number that a tensor shares with its views."""
+    return tensor.untyped_storage().data_ptr() if tensor.layout is torch.strided else id(tensor)
+
+
+@contextmanager
+def check_gpu_labels(modules: Sequence[nn.Module]) -> Iterator[None]:
+    """Checks the indices of embeddings on a GPU, where a bad one would make the device unusable."""
+    with ExitStack() as hooks:
+        for module in modules:
+            if type(module) is nn.Embedding and module.weight.is_cuda:
+                hooks.enter_context(module.register_forward_pre_hook(_check_labels))
+        yield
+
+
+def _check_labels(embedding: nn.Embedding, args: tuple[Tensor, ...]) -> None:
+    if not args or not args[0].numel():
+        return
+    for label in read_scalars([args[0].min(), args[0].max()]):
+        if not 0 <= label < embedding.num_embeddings:
+            raise IndexError(f"index {label:.0f} is out of range in {embedding}")
