@@ -1,32 +1,23 @@
-"""Measurements that advise a user: the bytes of both layouts, the skew of the sites' data, equal seeds.
-
-A site is a rank with data. In the data parallel layout the sites average whole GANs in rounds. In the model
-parallel layout they send inputs to the generator at rank 0 (the G-Node), get samples, and return the
-gradients at those samples (the feedback); they also exchange discriminators with their neighbours on a ring
-(gossip). The coarsest codec of a kind of tensor is the one that it gets on a slow link.
-"""
+"""Measurements that advise a user: the bytes of both layouts, and equal seeds."""
 
 from __future__ import annotations
 
 import warnings
 import zlib
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from itertools import pairwise
-from statistics import median
 
 import torch
 from torch import Tensor, nn
 
-from dance.gan import skew
 from dance.gan.attached import tensors, trees
 from dance.gan.attached.codecs import MODEL, Codecs
+from dance.gan.attached.label_counts import has_labels, holds_vectors, to_rows
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import AVERAGE_EVERY, LOG, EpochAndStep
 from dance.plan import plan
 
-_MAX_SKEW = 0.3  # benchmarks.generators.skew finds up to 0.2 for equal data, from 0.8 for separate classes
 _RING_NEIGHBOURS = 2
 _COMPARED_STEPS = 10  # over which the traffic of the model parallel layout is measured
 
@@ -110,6 +101,10 @@ class ModelParallelTrafficMeter:
         self._codecs = codecs
         numel = sum(parameter.numel() for parameter in discriminators.trained_parameters())
         self._gossip_nbytes = self._compute_packet_nbytes("discriminator", numel)
+        self._mean_nbytes = 0  # discriminators with BatchNorm are not averaged
+        if not discriminators.has_batch_norm():
+            self._mean_nbytes = self._gossip_nbytes + codecs.get_coarsest(MODEL).packet_nbytes(numel)
+        self._last_inputs: list[Tensor] = []
         # A hook on the generator itself would be copied and pickled with it.
         self._hook = nn.modules.module.register_module_forward_hook(self._count_call)
 
@@ -117,8 +112,14 @@ class ModelParallelTrafficMeter:
         """Stops counting."""
         self._hook.remove()
 
-    def estimate_gossip_nbytes(self, num_sites: int) -> int:
-        """Returns the bytes per step of a site's gossip: one packet to and one from each neighbour."""
+    def has_seen_conditions(self) -> bool:
+        """Returns whether the last call had labels or images among its inputs, instead of only noise."""
+        return any(not holds_vectors(batch) or has_labels(to_rows(batch)) for batch in self._last_inputs)
+
+    def estimate_sharing_nbytes(self, num_sites: int, *, uses_sectors: bool) -> int:
+        """Returns the bytes per step for a site's discriminator: by a mean with sectors, else by gossip."""
+        if uses_sectors:
+            return self._mean_nbytes // AVERAGE_EVERY
         num_peers = max(0, num_sites - 1)
         num_neighbours = min(_RING_NEIGHBOURS, num_peers)
         return 2 * num_neighbours * self._gossip_nbytes
@@ -132,6 +133,7 @@ class ModelParallelTrafficMeter:
             return
         with suppress(ValueError):  # the arguments or results have a type that could not be sent
             inputs = trees.list_tensors(args)
+            self._last_inputs = inputs
             for tensor in inputs:
                 self.nbytes += self._compute_packet_nbytes("input", tensor.numel())
             samples = trees.list_tensors(output)
@@ -143,74 +145,3 @@ class ModelParallelTrafficMeter:
 
     def _compute_packet_nbytes(self, kind: str, numel: int) -> int:
         return self._codecs.get_coarsest(kind).packet_nbytes(numel)
-
-
-class SkewMeter:
-    """Measures the skew: how much each site keeps pulling the networks in a direction of its own.
-
-    In some early rounds each rank writes a sketch, a short random projection of its change of ``weights``,
-    into its row of ``table``. The caller averages the table over the ranks between `write_sketch` and
-    `measure`. A row starts with a marker of 1, whose mean tells by how much the averaging has divided the
-    row.
-    """
-
-    WIDTH = 1 + skew.SIZE
-    ROUNDS = range(5, 11)  # the first ones barely depend on the data
-
-    def __init__(self, table: Tensor, rank: int, weights: Tensor) -> None:
-        self.rounds = 0
-        self.skew: float | None = None
-        self._table = table
-        self._rank = rank
-        self._sketch_history: list[Tensor] = []
-        self._sketcher: skew.Sketcher | None = skew.Sketcher(len(weights), seed=0, device=weights.device)
-
-    def stop(self) -> None:
-        """Ends the measurement without a result, because the first rounds of the run are over."""
-        self.rounds = self.ROUNDS.stop
-
-    def write_sketch(self, change: Tensor) -> None:
-        """Fills this rank's row with the sketch of ``change`` and zeroes the others, in a measured round."""
-        if self.rounds >= self.ROUNDS.stop:
-            self._sketcher = None  # frees more memory than the weights take
-        elif self.rounds in self.ROUNDS:
-            if self._sketcher is None:  # an earlier checkpoint was loaded
-                self._sketcher = skew.Sketcher(len(change), seed=0, device=change.device)
-            self._table.zero_()
-            self._table[self._rank, 0] = 1.0
-            self._table[self._rank, 1:].copy_(self._sketcher(change))
-
-    def measure(self, sites: Sequence[int]) -> float | None:
-        """Reads the sketches of a round. Returns the skew once, when the measurement is complete."""
-        is_measured_round = self.rounds in self.ROUNDS
-        self.rounds += 1
-        if not is_measured_round or len(sites) < 2:
-            return None
-        rows = self._table[list(sites)]
-        markers = rows[:, :1]
-        new_sketches = rows[:, 1:] / markers
-        # Rounds with another number of sites cannot be compared with this one.
-        self._sketch_history = [sketches for sketches in self._sketch_history if len(sketches) == len(sites)]
-        self._sketch_history.append(new_sketches.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0))
-        if self.rounds < self.ROUNDS.stop or len(self._sketch_history) < 2:
-            return None
-        # `skew.skew` measures how much of the sites' deviations from their mean recurs in the next round.
-        self.skew = median(skew.skew(*round_pair) for round_pair in pairwise(self._sketch_history))
-        return self.skew
-
-
-def warn_about_skew(measured_skew: float, generators: ModelSet) -> None:
-    """Warns and names remedies if the sites' data differ too much for their generators to be averaged."""
-    if measured_skew <= _MAX_SKEW:
-        return
-    message = (
-        f"attach: the sites' data differ (skew {measured_skew:.2f}; it is near 0 for equal data), so each "
-        "site pulls the generator its own way, and their average may resemble none. If the generator takes "
-        'only noise, draw it with gan.randn in place of torch.randn, best with layout="model-parallel"'
-    )
-    if generators.has_batch_norm():
-        message += (
-            ". If it takes labels, the generator's BatchNorm sees only those of one site; leave BatchNorm "
-            "out, or use that layout"
-        )
-    warnings.warn(message, stacklevel=5)

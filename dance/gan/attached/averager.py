@@ -27,20 +27,24 @@ from dance.distributed.settings_check import gather_directly
 from dance.gan.attached import round_threads, trees, weights
 from dance.gan.attached.arguments import Options
 from dance.gan.attached.codecs import MODEL
+from dance.gan.attached.drift import DriftCorrection
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.network import Cluster
 from dance.gan.attached.shared_state import SharedState
 from dance.local_sgd import LocalSGD
+from dance.policy import Auto
 
 # `LocalSGD.sync` warns if compression has left a part of the change unsent. Here the next round sends it.
-_RESIDUAL_WARNING = "local_sgd: after sync"
+# It also warns if the tables outweigh small networks, but those travel in only a few rounds.
+_IGNORED_WARNINGS = "local_sgd: (after sync|buffers that change, such as '(sketches|labels)')"
+_AUTO_CODECS = ("int8", "int4:block=256", "eden:bits=3")  # with error feedback, more bits gain nothing
 _FIRST_ROUND_S = 15.0  # assumed until a round has been timed
 
 
 class _ClusterSGD(LocalSGD):
     """`LocalSGD` in the group that ``cluster`` has formed already."""
 
-    def __init__(self, shared_state: SharedState, cluster: Cluster, codec: Codec | str) -> None:
+    def __init__(self, shared_state: SharedState, cluster: Cluster, codec: Codec | Auto) -> None:
         self._recovery = cluster.recovery
         members = None if cluster.recovery is None else cluster.recovery.members
         group = cluster.group.message_group if members is None else None
@@ -62,13 +66,13 @@ class Averager:
     The constructor gives all ranks the same networks.
     """
 
-    def __init__(self, models: ModelSet, cluster: Cluster, options: Options) -> None:
+    def __init__(self, models: ModelSet, cluster: Cluster, options: Options, num_label_tables: int) -> None:
         self.models = models
         self.rank = cluster.node
         self.has_fixed_group = cluster.recovery is None
         self.wait_s = 0.0
         self._cluster = cluster
-        self._codec: Codec | str = options.codecs.fixed_codecs.get(MODEL, "auto")
+        self._codec: Codec | Auto = options.codecs.fixed_codecs.get(MODEL, Auto(_AUTO_CODECS))
         self._has_extra_steps = options.extra_steps > 0
         self._statistics_locations = _find_statistics(models)
 
@@ -79,7 +83,12 @@ class Averager:
         world_size = dist.get_world_size() if self.has_fixed_group else _read_world_size()
         # With extra steps, which fast ranks take while they wait, the ranks also share their speeds (paces).
         self.shared_state = SharedState(
-            parameters, statistics, constants, world_size, has_paces=options.extra_steps > 0
+            parameters,
+            statistics,
+            constants,
+            world_size,
+            has_paces=options.extra_steps > 0,
+            num_label_tables=num_label_tables,
         )
 
         cluster.allow_heartbeat_delay(_FIRST_ROUND_S)
@@ -87,7 +96,7 @@ class Averager:
         self.write_to_networks()
         self.shared_state.copy_constants_to(constants)
         # The codec and the ranks of the last round, which can still be read after the group is closed.
-        self.codec_name = str(self.local_sgd.codec)
+        self.codec_name = str(options.codecs.fixed_codecs.get(MODEL, "auto"))
         self.nodes = self.local_sgd.nodes
 
     def get_statistics(self) -> list[Tensor]:
@@ -102,11 +111,11 @@ class Averager:
         """Returns the weights of the networks minus their shared copy."""
         return weights.compute_change(self.models.trained_parameters(), self.shared_state.weights.data)
 
-    def add_local_change(self, scale: float) -> Tensor:
+    def add_local_change(self, scale: float, drift: DriftCorrection | None) -> Tensor:
         """Adds ``scale`` times the change of the networks to the shared copy, unless it is not finite.
 
         Returns:
-            The unscaled change of the weights, or zeros if it was dropped.
+            The unscaled change of the weights without corrections, or zeros if it was dropped.
         """
         weight_change = self.compute_weight_change()
         statistics_change = weights.compute_change(self.get_statistics(), self.shared_state.statistics)
@@ -114,6 +123,10 @@ class Averager:
             weights.reset_after_nan(self.models, self.rank)  # warns, and resets optimizers and NaN buffers
             weight_change.zero_()
             statistics_change.zero_()
+            if drift is not None:
+                drift.reset()
+        elif drift is not None:
+            drift.begin_round(weight_change)
         self.shared_state.weights.data.add_(weight_change, alpha=scale)
         self.shared_state.statistics.add_(statistics_change, alpha=scale)
         return weight_change
@@ -124,13 +137,13 @@ class Averager:
             self.wait_for_round(self.start_round())
             return
         with self._record_round(), warnings.catch_warnings():
-            warnings.filterwarnings("ignore", _RESIDUAL_WARNING)
+            warnings.filterwarnings("ignore", _IGNORED_WARNINGS)
             self._sync()
 
     def start_round(self) -> Future[None]:
         """Starts to average in a thread."""
         # The filter is permanent, because `warnings.catch_warnings` is not thread-safe.
-        warnings.filterwarnings("ignore", _RESIDUAL_WARNING, module=r"dance\.gan\.")
+        warnings.filterwarnings("ignore", _IGNORED_WARNINGS, module=r"dance\.gan\.")
         return round_threads.run_in_thread(self._sync, self.shared_state.weights.device)
 
     def wait_for_round(self, future: Future[None]) -> None:
@@ -174,7 +187,7 @@ class Averager:
         start_s = time.monotonic()
         yield
         self.wait_s += time.monotonic() - start_s
-        if self.local_sgd.codec == "auto":
+        if isinstance(self._codec, Auto):
             self.codec_name = self.local_sgd.stats()["codec"]
         self.nodes = self.local_sgd.nodes
 

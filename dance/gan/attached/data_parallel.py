@@ -31,10 +31,12 @@ from dance.gan.attached.arguments import Options
 from dance.gan.attached.averager import Averager
 from dance.gan.attached.background_round import BackgroundRound
 from dance.gan.attached.codecs import MODEL
+from dance.gan.attached.local_training import LocalTraining, LocalTrainingState
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster
 from dance.gan.attached.role import LOG, MAIN_RANK, EpochAndStep, Progress, Role
 from dance.gan.attached.shared_state import Row
+from dance.gan.attached.skew_meter import SkewMeter, warn_about_skew
 from dance.gan.attached.stats import RankStats
 
 
@@ -44,6 +46,7 @@ class WorkerState(ModelState):
     shared: Mapping[str, Tensor]  # the state dict of `SharedState`
     local: Mapping[str, object]  # the state dict of `LocalSGD`
     rounds: int  # that the skew meter has counted
+    training: LocalTrainingState  # missing before version 0.6
 
 
 class Worker(Role):
@@ -63,11 +66,17 @@ class Worker(Role):
     ) -> None:
         super().__init__(generators + discriminators, progress)
         self._generators = generators
+        self._discriminators = discriminators
         self._steps_per_round = options.steps_per_round
         self._cluster = cluster
-        self._averager = Averager(self.models, cluster, options)
+        num_label_tables = len(generators.modules) if generators.has_batch_norm() else 0
+        self._averager = Averager(self.models, cluster, options, num_label_tables)
         self._shared_state = self._averager.shared_state
         self._rank = self._averager.rank
+        self._training = LocalTraining(
+            generators, self.models, self._shared_state, corrects_steps=options.every is None
+        )
+        self.sectors = self._training.sectors
 
         # The current epoch.
         self._has_begun_training = False
@@ -78,6 +87,7 @@ class Worker(Role):
         self._only_site: int | None = None  # if just one rank has data, its networks are copied exactly
 
         # The current round.
+        self._site_weights: dict[int, float] = {}
         self._change_scale = 1.0  # turns the mean over the ranks into the weighted mean over the sites
         self._steps_since_round = 0
         self._last_round_step = 0
@@ -91,9 +101,8 @@ class Worker(Role):
 
         # Advice. The traffic meter is dropped once its estimate is logged.
         self._has_warned_about_optimizer = False
-        self._skew_meter = advice.SkewMeter(
-            self._shared_state.sketches, self._rank, self._shared_state.weights
-        )
+        self._is_conditional = False
+        self._skew_meter = SkewMeter(self._shared_state.sketches, self._rank, self._shared_state.weights)
         self._traffic_meter: advice.ModelParallelTrafficMeter | None = advice.ModelParallelTrafficMeter(
             generators, discriminators, options.codecs
         )
@@ -106,6 +115,8 @@ class Worker(Role):
         """Takes networks, epoch and step from a round that has no row of this rank, because it was away."""
         self.has_joined = True
         self.was_absent = True
+        if self._training.drift is not None:
+            self._training.drift.reset()
         self._skew_meter.stop()
         self._follow_sites(rows)
         self.sectors.set_weights(self._shared_state.read_site_weights())
@@ -146,7 +157,10 @@ class Worker(Role):
                 self._follow_run(rows)
             elif not self._lacks_site(rows):
                 self._plan_epoch(rows)
-        return None if self.is_behind_run else self._until_step
+        if self.is_behind_run:
+            return None
+        self._training.follow_sites(self._site_weights.values())
+        return self._until_step
 
     def _plan_epoch(self, rows: Mapping[int, Row]) -> None:
         """Sets the length and the sites of the epoch from the ``rows`` of its opening round."""
@@ -186,6 +200,7 @@ class Worker(Role):
             model_parallel_nbytes=0,
             weight=self._weight,
             digest_or_wait_ms=advice.hash_random_state(),
+            is_halved=self.sectors.is_halved,
         )
         self._write_row(row)
         self._averager.average()
@@ -220,7 +235,9 @@ class Worker(Role):
         """Reports in a round that the script has left its loop, and returns whether the epoch is over."""
         self._has_reported_done = False  # makes a round due
         with self._averager.outside_script():
-            return self._advance(is_done=True, allow_extra_steps=False)
+            is_epoch_over = self._advance(is_done=True, allow_extra_steps=False)
+        self._training.pause()
+        return is_epoch_over
 
     def advance(self, is_done: bool) -> bool:
         """Averages if that is due before the next batch, and returns whether the epoch is over.
@@ -232,7 +249,11 @@ class Worker(Role):
             self._max_extra_steps > 0 and contributes_to_average and not self._has_reported_done
         )
         with self._averager.outside_script():
-            return self._advance(is_done=is_done, allow_extra_steps=allow_extra_steps)
+            is_epoch_over = self._advance(is_done=is_done, allow_extra_steps=allow_extra_steps)
+        self._training.sectors.draws.clear()
+        if is_epoch_over:
+            self._training.pause()
+        return is_epoch_over
 
     def _advance(self, *, is_done: bool, allow_extra_steps: bool) -> bool:
         """Continues or ends the background round, and starts a new round if one is due.
@@ -308,7 +329,7 @@ class Worker(Role):
         """Puts the change of this rank's networks, and its row, into the shared state."""
         self._bytes_before_round = self._averager.local_sgd.bytes_sent
         if self._only_site is None:
-            weight_change = self._averager.add_local_change(self._change_scale)
+            weight_change = self._averager.add_local_change(self._change_scale, self._training.drift)
             self._skew_meter.write_sketch(weight_change)
         model_parallel_nbytes = 0
         if self._traffic_meter is not None:
@@ -321,6 +342,7 @@ class Worker(Role):
             model_parallel_nbytes=model_parallel_nbytes,
             weight=self._weight,
             digest_or_wait_ms=round(1000 * self._averager.wait_s),
+            is_halved=self.sectors.is_halved,
         )
         self._write_row(row)
 
@@ -333,6 +355,9 @@ class Worker(Role):
             return self.is_behind_run
         self._follow_sites(rows)
         num_steps = self._last_round_step - previous_round_step
+        self._training.follow_sites(self._site_weights.values())
+        if self._training.drift is not None:
+            self._training.drift.end_round(self._steps_since_round)
         is_epoch_over = self._ends_epoch(rows)
         self._is_epoch_open = not is_epoch_over
         sites = _list_sites(rows)
@@ -350,10 +375,16 @@ class Worker(Role):
         return is_epoch_over
 
     def _check_skew(self, sites: list[int]) -> None:
-        """Warns at the first site if the data differ, unless the script uses the remedy, ``gan.randn``."""
+        """Warns at the first site if the data differ more than these networks and their noise can bear."""
         skew = self._skew_meter.measure(sites)
-        if skew is not None and self._rank == min(sites) and not self.sectors.is_used:
-            advice.warn_about_skew(skew, self._generators)
+        if skew is not None and self._rank == min(sites):
+            has_plain_noise = not self.sectors.is_used and not self._is_conditional
+            warn_about_skew(
+                skew,
+                self._discriminators,
+                has_plain_noise=has_plain_noise,
+                lacks_padding=self._training.lacks_padding,
+            )
 
     def _run_step_hooks(self, num_steps: int) -> None:
         """Runs the hooks of the generator's optimizers, such as a moving average, at a rank without data."""
@@ -365,20 +396,24 @@ class Worker(Role):
         """Logs the bytes per step of both layouts at rank 0, after the first round that covers any steps."""
         if self._traffic_meter is None or num_steps <= 0:
             return
-        # In the model parallel layout, sites exchange discriminators (gossip), and call rank 0's generator.
-        gossip_nbytes = self._traffic_meter.estimate_gossip_nbytes(len(_list_sites(rows)))
+        # In the model parallel layout, sites exchange discriminators, and call rank 0's generator.
+        sharing_nbytes = self._traffic_meter.estimate_sharing_nbytes(
+            len(_list_sites(rows)), uses_sectors=self.sectors.is_used
+        )
         generator_nbytes = max(row.model_parallel_nbytes for row in rows.values())
+        self._is_conditional = self._traffic_meter.has_seen_conditions()
         self._traffic_meter.close()
         self._traffic_meter = None
         if self._rank == MAIN_RANK and self._only_site is None:
             sent_nbytes = self._averager.local_sgd.bytes_sent - self._bytes_before_round
             nbytes_per_step = 2 * sent_nbytes / num_steps  # a rank receives as much as it sends
-            advice.log_layout_traffic("data-parallel", nbytes_per_step, gossip_nbytes + generator_nbytes)
+            advice.log_layout_traffic("data-parallel", nbytes_per_step, sharing_nbytes + generator_nbytes)
 
     def _write_row(self, row: Row) -> None:
         """Clears the tables of the last round, and enters this rank's ``row`` and its pace."""
         self._shared_state.rows.zero_()
         self._shared_state.write_row(self._rank, row, self.sectors.weights)
+        self._training.write_labels(self._averager.local_sgd.round, self._change_scale)
         if self._max_extra_steps > 0:
             self._shared_state.paces.zero_()
             self._shared_state.paces[self._rank] = self._pace
@@ -386,6 +421,8 @@ class Worker(Role):
     def _follow_sites(self, rows: Mapping[int, Row]) -> None:
         """Adopts the weights that the sites have reported in a round, and their latest step."""
         site_weights = {site: rows[site].weight for site in _list_sites(rows)}
+        self._site_weights = site_weights
+        self.sectors.is_halved = any(row.is_halved for row in rows.values())
         if site_weights:
             self.sectors.set_weights(site_weights)
             self._change_scale = self._compute_change_scale(site_weights)
@@ -423,6 +460,7 @@ class Worker(Role):
             "shared": self._shared_state.state_dict(),
             "local": self._averager.local_sgd.state_dict(),
             "rounds": self._skew_meter.rounds,
+            "training": self._training.state_dict(),
         }
 
     def load_state_dict(self, state: ModelState) -> None:
@@ -432,6 +470,10 @@ class Worker(Role):
             worker_state = cast(WorkerState, state)
             self._averager.load_states(worker_state["shared"], worker_state["local"])
             self._skew_meter.rounds = worker_state["rounds"]
+            if "training" in state:
+                self._training.load_state_dict(worker_state["training"])
+            else:
+                self.sectors.is_halved = True
 
     def stats(self) -> RankStats:
         averager = self._averager
@@ -448,6 +490,7 @@ class Worker(Role):
         return stats
 
     def close(self, *, failed: bool) -> None:
+        self._training.pause()
         if self._traffic_meter is not None:
             self._traffic_meter.close()
         self._cluster.close(finished=not failed)

@@ -13,13 +13,13 @@ A site is a rank with data. Its weight is its share in the average, and in the n
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import astuple, dataclass, fields
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
-from dance.gan.attached import weights
-from dance.gan.attached.advice import SkewMeter
+from dance.gan.attached import label_counts, weights
+from dance.gan.attached.skew_meter import SkewMeter
 
 # A number is stored as two digits in this base, which are small enough to survive a mean in float32.
 _BASE = 4096
@@ -27,6 +27,7 @@ _DIGITS = 2
 # A row of the table is a header of two values, and then the digits of each field of `Row`.
 _HEADER = 0
 _FIRST_FIELD = 1
+_FIELDS = 7  # the flags share one; stored states fix this number
 _SITE_WEIGHT = 0  # in the header: the weight of the row's site, which every sender fills in
 _MARKER = 1  # in the header: 1 in the sender's own row
 
@@ -42,6 +43,7 @@ class Row:
     model_parallel_nbytes: int  # its estimate of the traffic per step in the other layout
     weight: float  # 0 at a rank without data
     digest_or_wait_ms: int  # in an epoch's first round a hash of its random state, later its total wait
+    is_halved: bool  # as in `Sectors`: whether the run has begun under version 0.5
 
 
 class SharedState(nn.Module):
@@ -52,12 +54,14 @@ class SharedState(nn.Module):
         statistics: Their floating-point buffers, such as the running means of BatchNorm, as one vector.
         rows: The table of each rank's `Row`.
         sketches: The table in which `SkewMeter` compares the directions of the sites' updates.
+        labels: For each generator the table of its `LabelCounts`; empty if none has BatchNorm.
         paces: The batches that each rank trains on per counted step, if ranks train on while a round waits.
     """
 
     statistics: Tensor
     rows: Tensor
     sketches: Tensor
+    labels: Tensor
     paces: Tensor
 
     def __init__(
@@ -68,13 +72,15 @@ class SharedState(nn.Module):
         world_size: int,
         *,
         has_paces: bool,
+        num_label_tables: int,
     ) -> None:
         super().__init__()
         self.weights = nn.Parameter(weights.flatten(parameters))
         self.register_buffer("statistics", weights.flatten(statistics, self.weights.device))
-        row_length = _FIRST_FIELD + len(fields(Row))
+        row_length = _FIRST_FIELD + _FIELDS
         self.register_buffer("rows", self.weights.new_zeros(world_size, row_length, _DIGITS, device="cpu"))
         self.register_buffer("sketches", self.weights.new_zeros(world_size, SkewMeter.WIDTH, device="cpu"))
+        self.register_buffer("labels", self.rows.new_zeros(num_label_tables, *label_counts.TABLE_SHAPE))
         for index, constant in enumerate(constants):  # `LocalSGD` copies these from rank 0, once
             self.register_buffer(f"constant_{index}", constant.detach().cpu(), persistent=False)
         if has_paces:
@@ -87,7 +93,7 @@ class SharedState(nn.Module):
 
     def write_row(self, rank: int, row: Row, site_weights: Mapping[int, float]) -> None:
         """Enters the ``row`` of this ``rank``, and the weights of all sites it knows, into a zeroed table."""
-        digits = [divmod(number, _BASE) for number in astuple(row)]
+        digits = [divmod(number, _BASE) for number in _list_numbers(row)]
         self.rows[rank, _FIRST_FIELD:] = torch.tensor(digits, dtype=self.rows.dtype, device="cpu")
         self.rows[rank, _HEADER, _MARKER] = 1.0
         for site, weight in site_weights.items():
@@ -116,15 +122,23 @@ class SharedState(nn.Module):
         return dict(enumerate(site_weights.tolist()))
 
 
+def _list_numbers(row: Row) -> list[float]:
+    flags = 2 * row.is_halved + row.is_done
+    progress = [row.epoch, row.step, row.until_step, flags]
+    return [*progress, row.model_parallel_nbytes, row.weight, row.digest_or_wait_ms]
+
+
 def _decode_row(digits: Tensor) -> Row:
     """Returns the row whose fields have these pairs of digits. Rounding removes the error of the mean."""
     numbers = [round(high_digit) * _BASE + low_digit for high_digit, low_digit in digits.tolist()]
-    epoch, step, until_step, is_done, model_parallel_nbytes, weight, digest_or_wait_ms = numbers
+    epoch, step, until_step, flags, model_parallel_nbytes, weight, digest_or_wait_ms = numbers
+    is_halved, is_done = divmod(round(flags), 2)
     return Row(
         epoch=round(epoch),
         step=round(step),
         until_step=round(until_step),
-        is_done=bool(round(is_done)),
+        is_done=bool(is_done),
+        is_halved=bool(is_halved),
         model_parallel_nbytes=round(model_parallel_nbytes),
         weight=weight,
         digest_or_wait_ms=round(digest_or_wait_ms),

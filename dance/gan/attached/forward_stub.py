@@ -1,0 +1,22 @@
+"""A replacement for the ``forward`` of a generator that its copies do not inherit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from torch import nn
+
+
+class ForwardStub:
+    """The stub of ``generator.forward``. A copy or a pickle of the generator gets the plain method."""
+
+    def __init__(self, generator: nn.Module, function: Callable[..., object]) -> None:
+        self._generator = generator
+        self._function = function
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        return self._function(*args, **kwargs)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Makes a copy look up ``forward`` on the new generator, which has no instance attributes yet."""
+        return getattr, (self._generator, "forward")

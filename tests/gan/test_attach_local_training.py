@@ -1,0 +1,213 @@
+"""The steps of the data parallel layout between its rounds, at three sites and a rank 0 without data."""
+
+from __future__ import annotations
+
+import math
+import pickle
+import warnings
+from copy import deepcopy
+from functools import cache, partial
+
+import pytest
+import simulated_gpu
+import torch
+from own_gans import adams, d_loss, descend, mlp
+from processes import run_ranks
+from simulated_ranks import on_gpu
+from torch import nn
+from torch.nn import functional
+
+from dance.gan import attach
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+SITES = 3
+LABEL_FORMS = ("numbers", "one-hot", "bfloat16")
+
+
+def attach_generator(generator, make_optimizer=torch.optim.SGD, **options):
+    discriminator = nn.Linear(1, 1)
+    optimizers = [make_optimizer(network.parameters(), 0.02) for network in (generator, discriminator)]
+    gan = attach(generator, discriminator, *optimizers, layout="data-parallel", codec="none", **options)
+    return gan, optimizers[0]
+
+
+def take_steps(gan, steps):
+    return gan.batches(range(steps) if gan.rank else None)
+
+
+def minimize_parabolas(rank, every):
+    generator = nn.Linear(1, 1)
+    gan, optimizer = attach_generator(generator, every=every)
+    for _ in take_steps(gan, 140):
+        descend(optimizer, (rank * (generator.bias - rank)).square().sum() / 2)
+    gan.close()
+    return generator.bias.item()
+
+
+def follow_slope(rank, is_old):
+    """Returns how far Adam moves in 10 steps, and in one after the loop. Only site 1 has the old state."""
+    generator = nn.Linear(1, 1)
+    nn.init.zeros_(generator.bias)
+    gan, optimizer = attach_generator(generator, torch.optim.Adam)
+    state = gan.state_dict()
+    if is_old and rank == 1:
+        del state["sectors"]["is_halved"], state["role"]["training"]
+    gan.load_state_dict(state)
+    for _ in take_steps(gan, 10):
+        descend(optimizer, -generator.bias.sum())
+        assert optimizer.param_groups[0]["lr"] == 0.02
+    distance = generator.bias.item()
+    descend(optimizer, -generator.bias.sum())
+    gan.close()
+    return distance, generator.bias.item() - distance
+
+
+class Normalizer(nn.BatchNorm1d):
+    """Normalizes four columns of noise and the one-hot labels."""
+
+    def __init__(self):
+        super().__init__(4 + SITES, momentum=0.3)
+
+    def forward(self, inputs, labels=None):
+        if labels is not None:
+            inputs = torch.cat([inputs, functional.one_hot(labels, SITES)], 1)
+        return super().forward(inputs)
+
+
+def normalize(rank, form, steps=30):
+    """Returns the mean error of the last training call, and the running statistics. A site has one label."""
+    dtype = torch.bfloat16 if form == "bfloat16" else torch.float32
+    generator = Normalizer().to(dtype)
+    gan, optimizer = attach_generator(generator)
+    error = 0.0
+    for _ in take_steps(gan, steps):
+        noise = gan.randn(512, 4)
+        labels = torch.full((512,), rank - 1)
+        inputs = torch.cat([noise, functional.one_hot(labels, SITES)], 1)
+        outputs = generator(noise, labels=labels) if form == "numbers" else generator(inputs.to(dtype))
+        descend(optimizer, 0 * outputs.sum())
+        expected = torch.cat([noise, (inputs[:, 4:] - 1 / 3) / math.sqrt(2 / 9)], 1)
+        error = (outputs - expected).abs().mean(0).max().item()
+    assert "forward" not in vars(generator)
+    gan.close()
+    return error, generator.running_mean.tolist(), generator.running_var.tolist()
+
+
+def train_with_labels(rank, epochs, state=None):
+    torch.manual_seed(rank)
+    generator = Normalizer()
+    gan, optimizer = attach_generator(generator, torch.optim.Adam)
+    if state is not None:
+        gan.load_state_dict(state)
+    for _ in range(gan.epoch, epochs):
+        for _ in take_steps(gan, 13):
+            outputs = generator(gan.randn(8, 4), torch.randint(rank, (8,)))
+            descend(optimizer, (outputs - rank).square().mean())
+            assert b"dance.gan" not in pickle.dumps(deepcopy(generator))
+    state = gan.state_dict()
+    gan.close()
+    return state
+
+
+def resume(rank):
+    states = train_with_labels(rank, 2), train_with_labels(rank, 2, train_with_labels(rank, 1))
+    return [state["role"]["tensors"] for state in states]
+
+
+def train_gan(rank, *, spread=3.0, d_norm=nn.Identity, is_batch_fixed=False):
+    generator = mlp(8, 32, 16, norm=nn.BatchNorm1d)
+    if is_batch_fixed:
+        generator.extend([nn.Flatten(0), nn.Unflatten(0, (16, 16))])
+    discriminator = mlp(16, 32, 1, norm=d_norm)
+    g_adam, d_adam = adams(generator, discriminator)
+    gan = attach(generator, discriminator, g_adam, d_adam, layout="data-parallel", codec="int8")
+    centre = spread * torch.randn(16)
+    for _ in take_steps(gan, 2 if is_batch_fixed else 110):
+        fake = generator(gan.randn(16, 8))
+        descend(d_adam, d_loss(discriminator(centre + torch.randn(16, 16)), discriminator(fake.detach())))
+        descend(g_adam, functional.softplus(-discriminator(fake)).mean())
+    gan.close()
+    return gan.stats()["skew"]
+
+
+JOBS = {
+    "corrected": partial(minimize_parabolas, every=None),
+    "plain": partial(minimize_parabolas, every=10),
+    "new run": partial(follow_slope, is_old=False),
+    "old run": partial(follow_slope, is_old=True),
+    **{form: partial(normalize, form=form) for form in LABEL_FORMS},
+    "resume": resume,
+    "fixed batch": partial(train_gan, is_batch_fixed=True),
+    "unequal data": train_gan,
+    "BatchNorm, equal data": partial(train_gan, d_norm=nn.BatchNorm1d, spread=0.0),
+    "BatchNorm, unequal data": partial(train_gan, d_norm=nn.BatchNorm1d),
+}
+
+
+def record_warnings(rank, name):
+    torch.manual_seed(rank)
+    with warnings.catch_warnings(record=True) as records:
+        warnings.simplefilter("always")
+        result = JOBS[name](rank)
+    return result, [str(record.message) for record in records]
+
+
+@cache
+def run_job(name):
+    return run_ranks(record_warnings, 1 + SITES, name)
+
+
+def get_results(name):
+    return [result for result, _ in run_job(name)]
+
+
+def get_warnings(name):
+    return [message for _, messages in run_job(name) for message in messages]
+
+
+def test_sites_reach_the_minimum_of_the_sum_of_their_losses():
+    assert get_results("corrected") == pytest.approx([(1 + 8 + 27) / (1 + 4 + 9)] * 4, abs=2e-3)
+
+
+def test_an_explicit_interval_gives_plain_averaging():
+    pulls = {site: 1 - (1 - 0.02 * site**2) ** 10 for site in (1, 2, 3)}
+    fixed_point = sum(site * pull for site, pull in pulls.items()) / sum(pulls.values())
+    assert get_results("plain") == pytest.approx([fixed_point] * 4, abs=2e-3)
+
+
+@pytest.mark.parametrize(("name", "factor"), [("new run", math.sqrt(SITES)), ("old run", 1.0)])
+def test_adam_takes_longer_steps_only_in_the_loop_of_a_new_run(name, factor):
+    for distances in get_results(name):
+        assert distances == pytest.approx((0.2 * factor, 0.02), rel=1e-3)
+
+
+@pytest.mark.parametrize("form", LABEL_FORMS)
+def test_batch_norm_has_the_statistics_of_all_sites(form):
+    for error, means, variances in get_results(form):
+        assert error < 0.15
+        assert means == pytest.approx([0.0] * 4 + [1 / 3] * SITES, abs=0.05)
+        assert variances == pytest.approx([1.0] * 4 + [2 / 9] * SITES, rel=0.1)
+
+
+def test_corrections_and_labels_resume_bit_for_bit():
+    for uninterrupted, resumed in get_results("resume"):
+        torch.testing.assert_close(resumed, uninterrupted, rtol=0, atol=0)
+
+
+def test_a_generator_with_a_fixed_batch_size_trains_with_a_warning():
+    assert sum("any batch size" in message for message in get_warnings("fixed batch")) == SITES
+
+
+@pytest.mark.exhaustive
+def test_only_batch_norm_in_a_discriminator_of_unequal_data_gets_a_warning():
+    print([get_results(name)[0] for name in JOBS if "data" in name])
+    assert get_warnings("unequal data") == get_warnings("BatchNorm, equal data") == []
+    (message,) = get_warnings("BatchNorm, unequal data")
+    assert 'layout="model-parallel"' in message
+
+
+def test_padding_and_corrections_on_simulated_gpus():
+    simulated_gpu.require()
+    job = partial(normalize, form="numbers", steps=11)
+    for error, _, _ in run_ranks(partial(on_gpu, job), 1 + SITES):
+        assert error < 0.15
