@@ -115,15 +115,17 @@ def quality_by_bytes(results: Path) -> Figure:
 
 
 def gan_by_bytes(results: Path) -> Figure:
-    """Returns the KID and the FID of each method of training a GAN over the bytes of a site."""
+    """Returns the Fréchet distance of each method of training a GAN over the bytes of a site."""
     stored = _read(results / "own_gan.json")
-    figure = _figure("A DCGAN at four sites: quality by bytes", stored, 4.2)
-    methods = _grouped(_grouped(stored["records"], "study")["classes"], "method")
-    panels = figure.subplots(1, 2)
-    for axes, measure in zip(panels, ("kid", "fid"), strict=True):
-        _by_bytes(axes, methods, measure)
-        axes.set(xlabel="MB per site", ylabel=f"{measure.upper()} (lower is better)", ylim=(0, None))
-    panels[0].get_legend().remove()
+    figure = _figure("A GAN of two MLPs at 16 small sites: quality by bytes", stored, 4.2)
+    by_sites = _grouped(_grouped(stored["records"], "study")["mlp"], "sites")
+    methods = {}
+    for method, records in _grouped(by_sites[1] + by_sites[16], "method").items():
+        if method != "slow-sites":
+            methods[f"dance, {method}" if "parallel" in method else method] = records
+    axes = figure.subplots()
+    _by_bytes(axes, methods, "distance")
+    axes.set(xlabel="MB per site", ylabel="Fréchet distance (lower is better)", ylim=(0, None))
     return figure
 
 

@@ -1,1 +1,1 @@
-"""The DCGAN of PyTorch's tutorial at four sites: `dance.gan.attach` beside its rivals."""
+"""MLPs and a DCGAN over many small sites: `dance.gan.attach` beside its rivals."""

@@ -1,28 +1,33 @@
 """Image quality and bytes of `dance.gan.attach`, beside central training, pooling, FL-GAN and MD-GAN.
 
-    python -m benchmarks.own_gan                    about 75 minutes on one core; downloads DINOv2
-    python -m benchmarks.own_gan --only labels --out labels.json      one study
+    python -m benchmarks.own_gan                    all missing runs, seed 0 first; hours; downloads DINOv2
+    python -m benchmarks.own_gan --only mlp --sites 16 --methods model-parallel --seeds 0 --again
+    python -m benchmarks.own_gan --report           only the tables and the picture
 
-Finished runs are kept in `--runs`, so the command resumes. Delete that folder after you change the code.
+Each finished run is added to `--out`, and is skipped from then on. Pass `--again` after you change the code.
 """
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import product
 from pathlib import Path
 
 import torch
+from torch.multiprocessing.spawn import ProcessException
 
-from benchmarks.findings import RESULTS, findings, save, say
-from benchmarks.own_gan import report
+from benchmarks.findings import RESULTS, say
+from benchmarks.own_gan.records import COMMAND, read_records, store_record
+from benchmarks.own_gan.report import write_report
 from benchmarks.own_gan.runs import Run
-from benchmarks.own_gan.studies import MAIN, STUDIES
+from benchmarks.own_gan.studies import METHODS, STUDIES
 from benchmarks.testbed.ranks import end_on_sigterm
 from dance.cli.parsing import parse
 from dance.data import cache_dir
 
-MODULE = "benchmarks.own_gan"
+_MIN_STEPS = 10
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,42 +36,76 @@ class Config:
 
     only: tuple[str, ...] = tuple(STUDIES)
     """The studies to run."""
+    methods: tuple[str, ...] = tuple(METHODS)
+    """The methods to run, in the studies that have them."""
+    sites: tuple[int, ...] = (1, 4, 16, 64)
+    """The numbers of sites to run, in the studies that have them; central training has 1."""
     seeds: tuple[int, ...] = ()
     """Seeds in place of those of each study."""
     steps: int | None = None
-    """Steps of each site, on 32 images; None: those of each study."""
+    """Steps in place of those of each study; such runs get tables of their own."""
+    again: bool = False
+    """Repeat and replace runs that are stored."""
+    report: bool = False
+    """Train nothing."""
     runs: Path | None = None
-    """The folder of finished runs; None: own_gan in dance's cache."""
+    """The folder of trained generators and the classifier; None: own_gan in dance's cache."""
     out: Path = RESULTS / "own_gan.json"
-    """Where results go; the tables and the picture are written beside it."""
+    """The results file; the tables and the picture are written beside it."""
 
 
 def main() -> int:
-    config = parse(Config, f"python -m {MODULE}", __doc__, sys.argv[1:])
-    for name in config.only:
-        if name not in STUDIES:
-            sys.exit(f"--only: unknown study {name!r}; choose from {', '.join(STUDIES)}")
+    config = parse(Config, COMMAND, __doc__, sys.argv[1:])
+    _check_config(config)
+    runs = sorted(_select_runs(config), key=lambda run: run.seed)
+    if not runs:
+        sys.exit(f"none of {config.only} has {config.methods} at {config.sites} sites; widen the selection")
     end_on_sigterm()
     torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    try:
+        successes = [] if config.report else [_measure(run, config) for run in runs]
+    finally:
+        torch.set_flush_denormal(False)
+        write_report(config.out)
+    return 0 if all(successes) else 1
+
+
+def _check_config(config: Config) -> None:
+    for study in config.only:
+        if study not in STUDIES:
+            sys.exit(f"--only: unknown study {study!r}; choose from {', '.join(STUDIES)}")
+    for method in config.methods:
+        if method not in METHODS:
+            sys.exit(f"--methods: unknown method {method!r}; choose from {', '.join(METHODS)}")
+    if config.steps is not None and config.steps < _MIN_STEPS:
+        sys.exit(f"--steps: expected at least {_MIN_STEPS}, got {config.steps}")
+
+
+def _select_runs(config: Config) -> Iterator[Run]:
     folder = config.runs or cache_dir() / "own_gan"
-    with findings(MODULE, config.out) as results:
-        for name in config.only:
-            study = STUDIES[name]
-            task = replace(study.task, steps=config.steps or study.task.steps)
-            seeds = config.seeds or study.seeds
-            runs = [Run(task, method, seed, folder) for seed in seeds for method in study.methods]
-            for run in runs:
-                say(f"{name}, seed {run.seed}: {run.method}")
-                record = {"study": name, "method": run.method, "seed": run.seed, "steps": task.steps}
-                results.records.append({**record, **run.score()})
-                save(results, config.out)
-            if name == MAIN:
-                report.draw_picture(runs[: len(study.methods)], config.out.with_suffix(".png"))
-    if results.records:
-        results.seconds = round(sum(record["seconds"] for record in results.records))  # kept runs too
-        save(results, config.out)
-        report.write_tables(results, config.out)
-    return 0 if results.complete else 1
+    for name, sites, method in product(config.only, config.sites, config.methods):
+        study = STUDIES[name]
+        if method in study.methods_by_sites.get(sites, ()):
+            task = replace(study.task, sites=sites, steps=config.steps or study.task.steps)
+            for seed in config.seeds or study.seeds:
+                yield Run(name, task, method, seed, folder)
+
+
+def _measure(run: Run, config: Config) -> bool:
+    """Trains, scores and stores a run unless it is stored. Returns False if one of its ranks fails."""
+    if run.key in read_records(config.out) and not config.again:
+        return True
+    say(run.name)
+    try:
+        outcome = run.train(again=config.again)
+    except ProcessException as error:
+        say(f"{run.name} failed: {error}")
+        return False
+    record = run.score(outcome)
+    store_record(record, config.out)
+    say(f"distances {record.distance_curve}, {record.timings['cpu_s']:.0f} s of CPU")
+    return True
 
 
 if __name__ == "__main__":

@@ -22,15 +22,16 @@ import torch.distributed as dist
 import dance
 from benchmarks.findings import RESULTS, findings, heading, say
 from benchmarks.markdown import table, write_page
-from benchmarks.own_gan.networks import Gan
-from benchmarks.own_gan.tasks import Task
+from benchmarks.own_gan.images import draw_batches
+from benchmarks.own_gan.tutorial import load_site_images, make_tutorial_gan
 from benchmarks.testbed.namespaces import Testbed
 from benchmarks.testbed.ranks import end_on_sigterm
 from benchmarks.testbed.trial import Parent, at_rank, trial
 from dance.cli.parsing import parse
 
 MODULE = "benchmarks.own_gan.link"
-TASK = Task()
+_SITES = 4
+_BATCH = 32
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,17 +54,17 @@ def measure(work: dict[str, Any], parent: Parent) -> None:
     """At every rank. The G-Node notes the time of each step, and the sites stop by the clock."""
     rank, seconds = dist.get_rank(), work["phase_s"] * len(work["mbps"])
     warnings.filterwarnings("ignore", "attach: the discriminator has BatchNorm")
-    examples = TASK.divide()[rank - 1]
+    images = load_site_images(rank - 1, _SITES)
     for codec in work["codecs"] * work["turns"]:
-        nets, times = Gan(TASK, 0), list[float]()
+        nets, times = make_tutorial_gan(), list[float]()
         nets.g_adam.register_step_post_hook(lambda *_, times=times: times.append(time.monotonic()))
         gan = dance.gan.attach(nets.g, nets.d, nets.g_adam, nets.d_adam, codec=codec)
-        for real in gan.batches(examples.draw_batches(2) if rank else None):  # first calls are slow
+        for real in gan.batches(draw_batches(images, _BATCH, 2) if rank else None):  # first calls are slow
             nets.step(real)
         parent.ask({})
         dist.barrier()
         start_s = time.monotonic()
-        for real in gan.batches(examples.draw_batches(10**9) if rank else None):
+        for real in gan.batches(draw_batches(images, _BATCH, 10**9) if rank else None):
             nets.step(real)
             if time.monotonic() > start_s + seconds:
                 break
@@ -78,7 +79,7 @@ def main() -> int:
     work = {**asdict(config), "out": None}
     with (
         findings(MODULE, config.out) as found,
-        Testbed(TASK.sites + 1, rate_mbps=config.mbps[0]) as bed,
+        Testbed(_SITES + 1, rate_mbps=config.mbps[0]) as bed,
         trial(MODULE, bed, work, timeout_s=3600) as records,
     ):
         for record in records:

@@ -1,4 +1,4 @@
-"""The step of PyTorch's DCGAN tutorial, with its networks at 32 pixels and a width of 12, or with MLPs."""
+"""The networks, and the training step that all methods share."""
 
 from __future__ import annotations
 
@@ -7,123 +7,92 @@ from itertools import pairwise
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
+from torch.nn.functional import softplus
 
-from benchmarks.own_gan.tasks import Examples, Task
+from benchmarks.own_gan.images import SIDE
+from benchmarks.own_gan.tasks import Task
 
-CLASSES = 10
-_RATE = 1e-3
-_DCGAN_NOISE = 100
-_DCGAN_WIDTHS = (12, 24, 48)
-_MARGIN = 2  # pads images of 28 pixels to 32
-_MLP_NOISE = 16
-_MLP_WIDTH = 128
-_MLP_SIDE = 8
-
-
-class Network(nn.Module):
-    """Layers whose input is joined with one-hot labels, if it gets any."""
-
-    def __init__(self, layers: list[nn.Module]) -> None:
-        super().__init__()
-        self.layers = nn.Sequential(*layers)
-
-    def forward(self, inputs: Tensor, labels: Tensor | None) -> Tensor:
-        if labels is not None:
-            inputs = torch.cat([inputs.flatten(1), functional.one_hot(labels, CLASSES)], 1)
-        outputs: Tensor = self.layers(inputs)
-        return outputs
+NOISE_SIZE = 32
+_DCGAN_WIDTH = 8
+_BETAS = (0.5, 0.99)
 
 
 class Gan:
-    """Both networks with their optimizers. ``randn`` draws the noise.
+    """Both networks with their optimizers. ``randn`` draws the noise."""
 
-    Each batch of the generator also holds ``extra_rows`` of plain noise, which only its BatchNorm sees.
-    """
-
-    def __init__(self, task: Task, seed: int) -> None:
-        torch.manual_seed(seed)
+    def __init__(
+        self, g: nn.Module, d: nn.Module, learning_rate: float, noise_size: int = NOISE_SIZE
+    ) -> None:
+        self.g = g
+        self.d = d
+        self.g_adam = torch.optim.Adam(g.parameters(), learning_rate, _BETAS, fused=True)
+        self.d_adam = torch.optim.Adam(d.parameters(), learning_rate, _BETAS, fused=True)
         self.randn: Callable[..., Tensor] = torch.randn
-        self.extra_rows = 0
-        self._is_conditional = task.is_conditional
-        if task.network == "dcgan":
-            self.g, self.d = _make_dcgan()
-            self._noise_size = _DCGAN_NOISE
-            self._margin = _MARGIN
-        else:
-            self.g, self.d = _make_mlps(task)
-            self._noise_size = _MLP_NOISE
-            self._margin = 0
-        self.g_adam = torch.optim.Adam(self.g.parameters(), _RATE, (0.5, 0.999), fused=True)
-        self.d_adam = torch.optim.Adam(self.d.parameters(), _RATE, (0.5, 0.999), fused=True)
+        self._noise_size = noise_size
 
-    def generate(self, labels: Tensor) -> Examples:
-        """Returns a padded image for each label. Only a conditional generator sees the labels."""
-        noise = self.randn(len(labels), self._noise_size)
-        if self.extra_rows:
-            noise = torch.cat([noise, torch.randn(self.extra_rows, self._noise_size)])
-        images = self.g(noise, labels if self._is_conditional else None)
-        return Examples(images[: len(labels)], labels)
+    def generate(self, count: int) -> Tensor:
+        images: Tensor = self.g(self.randn(count, self._noise_size))
+        return images
 
-    @torch.no_grad()
-    def sample(self, labels: Tensor) -> Tensor:
-        """Returns images of the size of the real ones."""
-        return functional.pad(self.generate(labels).images, [-self._margin] * 4)
-
-    def step(self, real: Examples) -> None:
-        fake = self.generate(real.labels)
+    def step(self, real: Tensor) -> None:
+        fake = self.generate(len(real))
         self.step_discriminator(real, fake)
-        self.g_adam.zero_grad()
-        torch.autograd.backward(self.compute_generator_loss(fake))
-        self.g_adam.step()
+        self.step_generator(self.compute_generator_loss(fake))
 
-    def step_discriminator(self, real: Examples, fake: Examples) -> None:
-        padded = functional.pad(real.images, [self._margin] * 4, value=-1.0)
-        real_loss = self._compute_loss(padded, real.labels, 1.0)
-        fake_loss = self._compute_loss(fake.images.detach(), fake.labels, 0.0)
+    def step_discriminator(self, real: Tensor, fake: Tensor) -> None:
+        losses = softplus(-self.d(real)) + softplus(self.d(fake.detach()))
         self.d_adam.zero_grad()
-        torch.autograd.backward(real_loss + fake_loss)
+        torch.autograd.backward(losses.mean())
         self.d_adam.step()
 
-    def compute_generator_loss(self, fake: Examples) -> Tensor:
+    def compute_generator_loss(self, fake: Tensor) -> Tensor:
         self.d.requires_grad_(False)  # saves gradients that nothing uses
-        loss = self._compute_loss(fake.images, fake.labels, 1.0)
+        loss = softplus(-self.d(fake)).mean()
         self.d.requires_grad_(True)
         return loss
 
-    def _compute_loss(self, images: Tensor, labels: Tensor, target: float) -> Tensor:
-        logits = self.d(images, labels if self._is_conditional else None)
-        return functional.binary_cross_entropy_with_logits(logits, torch.full_like(logits, target))
+    def step_generator(self, loss: Tensor) -> None:
+        self.g_adam.zero_grad()
+        torch.autograd.backward(loss)
+        self.g_adam.step()
 
 
-def _make_dcgan() -> tuple[Network, Network]:
-    """The two convolutions from and to one pixel are written as the linear layers that they equal."""
-    first, *_, last = _DCGAN_WIDTHS
-    g: list[nn.Module] = [nn.Linear(_DCGAN_NOISE, 16 * last, bias=False), nn.Unflatten(1, (last, 4, 4))]
-    for before, after in pairwise([*reversed(_DCGAN_WIDTHS), 1]):
-        g += [nn.BatchNorm2d(before), nn.ReLU(True), nn.ConvTranspose2d(before, after, 4, 2, 1, bias=False)]
-    g.append(nn.Tanh())
-    d: list[nn.Module] = [nn.Conv2d(1, first, 4, 2, 1, bias=False), nn.LeakyReLU(0.2, True)]
-    for before, after in pairwise(_DCGAN_WIDTHS):
-        d += [nn.Conv2d(before, after, 4, 2, 1, bias=False), nn.BatchNorm2d(after), nn.LeakyReLU(0.2, True)]
-    d += [nn.Flatten(), nn.Linear(16 * last, 1, bias=False)]
-    networks = Network(g), Network(d)
-    for network in networks:
-        for name, parameter in network.named_parameters():
-            if name.endswith("weight"):
-                nn.init.normal_(parameter, float(parameter.dim() == 1), 0.02)
-        network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # a fifth faster
-    return networks
+def make_gan(task: Task, seed: int) -> Gan:
+    """Seeds torch, and returns new networks."""
+    torch.manual_seed(seed)
+    g_layers, d_layers = _make_mlp_layers() if task.network == "mlp" else _make_dcgan_layers()
+    g = _join_layers(g_layers, keeps_batch_norm=task.g_batch_norm)
+    d = _join_layers(d_layers, keeps_batch_norm=task.d_batch_norm)
+    return Gan(g, d, task.learning_rate)
 
 
-def _make_mlps(task: Task) -> tuple[Network, Network]:
-    label_size = CLASSES if task.is_conditional else 0
-    g: list[nn.Module] = []
-    for before in (_MLP_NOISE + label_size, _MLP_WIDTH):
-        g += [nn.Linear(before, _MLP_WIDTH), nn.BatchNorm1d(_MLP_WIDTH), nn.ReLU()]
-    g += [nn.Linear(_MLP_WIDTH, _MLP_SIDE**2), nn.Tanh(), nn.Unflatten(1, (1, _MLP_SIDE, _MLP_SIDE))]
-    d: list[nn.Module] = [nn.Flatten()]
-    for before in (_MLP_SIDE**2 + label_size, _MLP_WIDTH):
-        d += [nn.Linear(before, _MLP_WIDTH), nn.LeakyReLU(0.2)]
-    d.append(nn.Linear(_MLP_WIDTH, 1))
-    return Network(g), Network(d)
+def _join_layers(layers: list[nn.Module], *, keeps_batch_norm: bool) -> nn.Module:
+    if not keeps_batch_norm:
+        layers = [layer for layer in layers if not isinstance(layer, nn.BatchNorm1d | nn.BatchNorm2d)]
+    return nn.Sequential(*layers)
+
+
+def _make_mlp_layers() -> tuple[list[nn.Module], list[nn.Module]]:
+    g = [*_make_dense_layers(NOISE_SIZE, 128, 256, SIDE**2), nn.Tanh(), nn.Unflatten(1, (1, SIDE, SIDE))]
+    d = [nn.Flatten(), *_make_dense_layers(SIDE**2, 128, 64, 1)]
+    return g, d
+
+
+def _make_dense_layers(*widths: int) -> list[nn.Module]:
+    layers: list[nn.Module] = []
+    for before, after in pairwise(widths[:-1]):
+        layers += [nn.Linear(before, after), nn.BatchNorm1d(after), nn.LeakyReLU(0.2)]
+    return [*layers, nn.Linear(widths[-2], widths[-1])]
+
+
+def _make_dcgan_layers() -> tuple[list[nn.Module], list[nn.Module]]:
+    """The feature maps have sides of 4, 7 and 14 pixels."""
+    narrow = _DCGAN_WIDTH
+    wide = 2 * _DCGAN_WIDTH
+    g: list[nn.Module] = [nn.Linear(NOISE_SIZE, 16 * wide), nn.Unflatten(1, (wide, 4, 4))]
+    g += [nn.BatchNorm2d(wide), nn.ReLU(), nn.ConvTranspose2d(wide, narrow, 3, 2, 1)]
+    g += [nn.BatchNorm2d(narrow), nn.ReLU(), nn.ConvTranspose2d(narrow, 1, 4, 2, 1), nn.Tanh()]
+    d: list[nn.Module] = [nn.Conv2d(1, narrow, 4, 2, 1), nn.LeakyReLU(0.2)]
+    d += [nn.Conv2d(narrow, wide, 3, 2, 1), nn.BatchNorm2d(wide), nn.LeakyReLU(0.2)]
+    d += [nn.Flatten(), nn.Linear(16 * wide, 1)]
+    return g, d

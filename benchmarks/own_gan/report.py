@@ -1,83 +1,137 @@
-"""The tables of all studies, and the picture of samples."""
+"""The tables and the picture of samples, from whichever runs the results file has."""
 
 from __future__ import annotations
 
-import math
-import statistics
+import base64
 from collections.abc import Sequence
+from itertools import groupby
 from pathlib import Path
+from statistics import mean
 
-import torch
-from matplotlib.figure import Figure
+import numpy as np
 
-from benchmarks.findings import Findings, heading
+from benchmarks.findings import heading, load
 from benchmarks.markdown import table, write_page
-from benchmarks.own_gan.runs import Run
-from benchmarks.own_gan.scores import draw_samples
-from benchmarks.own_gan.studies import STUDIES
-from benchmarks.own_gan.tasks import load_data
+from benchmarks.own_gan.images import SIDE
+from benchmarks.own_gan.records import Record, read_records
+from benchmarks.own_gan.studies import CENTRAL, METHODS, STUDIES
 
-_COLUMNS = {
-    "kid": ("KID", ".2f"),
-    "kid_eval": ("KID, eval()", ".2f"),
-    "fid": ("FID", ".0f"),
-    "fid_eval": ("FID, eval()", ".0f"),
-    "rarest": ("rarest class", ".1%"),
-    "accuracy": ("right label", ".0%"),
-    "copies": ("copies", ".1%"),
-}
 _LEGEND = """\
-Within a table all methods have the same networks, optimizers, steps and images per step. dance trains with
-`gan.randn` unless its row says otherwise, and all generators are sampled with `torch.randn`. A score is the
-mean of the generators after 80, 90 and 100 % of the steps. Parentheses hold the single seeds.
+The minutes are CPU time. The sites divide 800 images of Fashion-MNIST at 14 pixels: 16 sites have two classes
+each, and other numbers cut the images sorted by class. Within a study all methods have the same networks,
+optimizers, steps and real images per step. Samples come from a moving average of the generator, in `eval()`
+mode and with `torch.randn`. Figures are means over the seeds shown, and parentheses hold the single seeds.
 
-- KID is that of `dance evaluate`, in the features of DINOv2: 150 samples against 400 test images.
-- FID is in the features of dance's classifier, so it sees missing classes: 1,000 samples against all test
-  images. That classifier also finds the share of the rarest class, which should be 10 %.
-- MB per site are the bytes that all nodes send, divided by the sites. For dance the kernel counts them."""
-_SIDE = 8  # images in a row of a panel
-_PANELS_PER_ROW = 4
+- `model-parallel` and `data-parallel` are dance with `gan.randn`, data at rank 0, and no other option. Their
+  codecs adapt to the loopback interface. The `-coarse` rows fix those of a slow link.
+- `slow-sites` is the model parallel layout with `extra_steps=8`. After 5 % of the steps a quarter of the
+  sites become four times slower. "Speed kept" compares rank 0 after and before that.
+- `fl-gan` averages every 25 steps, `md-gan` swaps discriminators after each epoch, and `pooled` sites train
+  alone and pool their samples. These send float32.
+- Distance is the Fréchet distance of 4,000 samples to 4,000 test images in a small classifier's features,
+  averaged over 80, 90 and 100 % of the steps. Ratio divides it by the mean of central training. The curve
+  has it after 40, 60, 80, 90 and 100 %, and "last" for the final generator without the moving average.
+- KID is that of `dance evaluate`, in the features of DINOv2, for 200 final samples of seed 0.
+- AUC is how well the distance to the nearest sample tells training images from test images; 0.5 is chance.
+- MB per site are the bytes that all nodes send, divided by the sites. For dance the kernel counts them.
+  Size is that of all generators that sampling needs.
+- Rank 0's CPU time is per site and step, and includes the networks and its own work as a site."""
+_TIMINGS = {
+    "main_cpu_ms": ("rank 0, CPU ms", ".2f"),
+    "main_threads": ("rank 0, threads", ".0f"),
+    "speed_share": ("speed kept", ".0%"),
+}
 
 
-def write_tables(results: Findings, path: Path) -> None:
+def write_report(path: Path) -> None:
+    """Writes the tables and the picture beside the results file, if that exists."""
+    results = load(path)
+    if results is None:
+        return
+    records = sorted(read_records(path).values(), key=_rank_record)
     parts = [heading(results), _LEGEND]
-    for name in results.values("study"):
-        steps = results.of(study=name)[0]["steps"]
-        parts += [f"## {name}, {steps:,} steps", STUDIES[name].description, _make_table(results, name)]
+    for (study, steps), group in groupby(records, lambda record: (record.study, record.steps)):
+        study_records = list(group)
+        parts += [f"## {study}, {steps:,} steps", STUDIES[study].description]
+        parts += [_make_table(study_records), _list_warnings(study_records), _list_missing(study_records)]
     write_page(path, "Your own GAN over sites", *parts)
+    pictured = [record for record in records if record.preview and record.study != "cost"]
+    if pictured:
+        _draw_picture(pictured, path.with_suffix(".png"))
 
 
-def _make_table(results: Findings, study: str) -> str:
-    records = results.of(study=study)
-    measures = [measure for measure in _COLUMNS if measure in records[0]]
+def _rank_record(record: Record) -> tuple[int, ...]:
+    study_index = list(STUDIES).index(record.study)
+    return study_index, record.steps, record.sites, list(METHODS).index(record.method), record.seed
+
+
+def _make_table(records: Sequence[Record]) -> str:
+    central_distances = [record.distance for record in records if record.method == CENTRAL]
     rows = []
-    for method in dict.fromkeys(record["method"] for record in records):
-        runs = results.of(study=study, method=method)
-        cells = [_format_cell(measure, [run[measure] for run in runs]) for measure in measures]
-        megabytes = statistics.mean(run["nbytes"] for run in runs) / 1e6
-        rows.append([method, *cells, f"{megabytes:.1f}"])
-    titles = [_COLUMNS[measure][0] for measure in measures]
-    return table(["method", *titles, "MB per site"], rows, left=1)
+    for _, runs in groupby(records, lambda record: (record.sites, record.method)):
+        rows.append(_make_row(list(runs), central_distances))
+    columns = [column for column in rows[0] if any(row[column] for row in rows)]
+    return table(columns, [[row[column] for column in columns] for row in rows], left=1)
 
 
-def _format_cell(measure: str, values: Sequence[float]) -> str:
-    _, form = _COLUMNS[measure]
-    text = format(statistics.mean(values), form)
-    if len(values) > 1 and measure in ("kid", "fid"):
-        text += f" ({', '.join(format(value, form) for value in values)})"
-    return text
+def _make_row(runs: Sequence[Record], central_distances: Sequence[float]) -> dict[str, str]:
+    first = runs[0]
+    distance = mean(run.distance for run in runs)
+    single_distances = ", ".join(f"{run.distance:.1f}" for run in runs)
+    curve = np.mean([run.distance_curve for run in runs], axis=0)
+    warned_runs = sum(bool(run.warning_steps) for run in runs)
+    row = {
+        "method": first.method,
+        "sites": str(first.sites),
+        "seeds": ", ".join(str(run.seed) for run in runs),
+        "distance": f"{distance:.1f} ({single_distances})" if len(runs) > 1 else single_distances,
+        "ratio": f"{distance / mean(central_distances):.2f}" if central_distances else "",
+        "MB per site": f"{mean(run.nbytes for run in runs) / 1e6:.1f}",
+        "warned": f"{warned_runs} of {len(runs)}" if "main_cpu_ms" in first.timings else "",
+        "KID": "" if first.kid is None else f"{first.kid:.2f}",
+        "AUC": f"{mean(run.auc for run in runs):.2f}",
+        "size, MB": f"{first.generator_nbytes / 1e6:.2f}",
+        "curve": ", ".join(f"{point:.1f}" for point in curve),
+        "last": f"{mean(run.last_distance for run in runs):.1f}",
+    }
+    for name, (title, form) in _TIMINGS.items():
+        row[title] = format(mean(run.timings[name] for run in runs), form) if name in first.timings else ""
+    return row
 
 
-def draw_picture(runs: Sequence[Run], path: Path) -> None:
-    """Draws real images, and the first samples of each run's last generator in `eval()` mode."""
-    panels = {"real": load_data(runs[0].task.data).test_images}
-    for run in runs:
-        panels[run.method] = draw_samples(run.task, run.train().snapshots[-1], training=False).images
-    num_rows = math.ceil(len(panels) / _PANELS_PER_ROW)
-    figure = Figure(figsize=(3 * _PANELS_PER_ROW, 3.2 * num_rows), layout="constrained")
-    for position, (title, images) in enumerate(panels.items(), 1):
-        rows = [torch.hstack(list(row)) for row in images[: _SIDE**2, 0].chunk(_SIDE)]
-        axes = figure.add_subplot(num_rows, _PANELS_PER_ROW, position)
-        axes.imshow(torch.vstack(rows).numpy(), cmap="gray_r", vmin=-1, vmax=1)
-        axes.set(title=title, xticks=[], yticks=[])
+def _list_warnings(records: Sequence[Record]) -> str:
+    lines = []
+    for record in records:
+        for text, step in record.warning_steps.items():
+            lines.append(f"- {record.method}, {record.sites} sites, seed {record.seed}, step {step}: {text}")
+    return "\n".join(lines)
+
+
+def _list_missing(records: Sequence[Record]) -> str:
+    measured = {(record.sites, record.method) for record in records}
+    missing = []
+    for sites, methods in STUDIES[records[0].study].methods_by_sites.items():
+        missing += [f"{method} at {sites}" for method in methods if (sites, method) not in measured]
+    return f"Not measured: {', '.join(missing)}." if missing else ""
+
+
+def _draw_picture(records: Sequence[Record], path: Path) -> None:
+    """Draws the first samples of each run, with a column for each study."""
+    from matplotlib.figure import Figure  # every rank imports this module, and matplotlib loads slowly
+
+    columns = list(dict.fromkeys((record.study, record.steps) for record in records))
+    rows = sorted({(record.sites, record.method) for record in records})
+    figure = Figure(figsize=(2 + 2.6 * len(columns), 0.4 + 0.36 * len(rows)), layout="constrained")
+    panels = figure.subplots(len(rows), len(columns), squeeze=False)
+    for axes in panels.flat:
+        axes.set(xticks=[], yticks=[], frame_on=False)
+    for axes, (study, _) in zip(panels[0], columns, strict=True):
+        axes.set_title(study)
+    for axes, (sites, method) in zip(panels[:, 0], rows, strict=True):
+        label = method if sites == 1 else f"{method}, {sites} sites"
+        axes.set_ylabel(label, rotation=0, ha="right", va="center")
+    for record in records:
+        samples = np.frombuffer(base64.b64decode(record.preview), np.uint8).reshape(-1, SIDE, SIDE)
+        axes = panels[rows.index((record.sites, record.method)), columns.index((record.study, record.steps))]
+        axes.imshow(np.hstack(list(samples)), cmap="gray_r", vmin=0, vmax=255)
     figure.savefig(path, dpi=90)
