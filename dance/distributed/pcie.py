@@ -100,6 +100,8 @@ def _uploading(device: torch.device) -> Iterator[None]:
 def read_scalars(scalars: Iterable[torch.Tensor]) -> list[float]:
     """Returns the values of tensors without dimensions, waiting once for each GPU."""
     scalars = list(scalars)
+    if all(scalar.is_cpu for scalar in scalars):
+        return [float(scalar) for scalar in scalars]
     devices = {scalar.device for scalar in scalars}
     if len(devices) == 1 and scalars[0].is_cuda:  # one copy for all
         stacked = torch.stack(scalars)

@@ -28,7 +28,7 @@ from dance.distributed.torch_internals import get_timeout
 from dance.errors import PeerError
 
 _NUM_TIMING_THREADS = 4
-_PATROL_S = 0.1
+_PATROL_S = 0.25
 # gloo cannot wait for the first of several receives. Between two looks at them lies a share of the time
 # waited so far, within these bounds.
 _PAUSE_SHARE = 0.125
@@ -158,7 +158,7 @@ class Channels:
         inbox = self._inboxes[peer]
         inbox.collect()
         if not inbox.is_ready and now_s >= self._next_checks_s[peer]:
-            self._next_checks_s[peer] = now_s + _PATROL_S / 2
+            self._next_checks_s[peer] = now_s + _PATROL_S
             inbox.check_connection()
         return inbox.is_ready
 

@@ -18,10 +18,11 @@ _PROBE_TAG = 19
 _PROBE_NBYTES = 4  # the length of the timed message; 0 if the sender had none to time
 _MIN_TIMED_NBYTES = 1 << 10  # the time of shorter messages says nothing about a link's rate
 _MAX_SKIPPED = 4  # messages unfit for timing, after which the sender frees the receiver's thread
-# After its first timings, a link is timed again after so many long messages or seconds.
+# After its first timings, a link is timed again after so many long messages. If they take twice as long as
+# the last time, the link may have collapsed, and is timed at once.
 _FIRST_TIMINGS = 6
 _PERIOD_MESSAGES = 15
-_PERIOD_S = 2.0
+_MIN_PERIOD_S = 2.0
 
 
 @dataclass(frozen=True)
@@ -74,6 +75,7 @@ class Stopwatch:
         self._is_busy = False
         self._num_timings = 0
         self._num_untimed = 0
+        self._last_timing_s = time.monotonic()
         self._due_s = 0.0
 
     def count_message(self, num_bytes: int) -> bool:
@@ -99,5 +101,6 @@ class Stopwatch:
             self.timings.append(Timing(int.from_bytes(slot.memory, "little"), end_s - start_s))
             self._num_timings += 1
             self._num_untimed = 0
-            self._due_s = end_s + _PERIOD_S
+            self._due_s = end_s + max(_MIN_PERIOD_S, 2 * (end_s - self._last_timing_s))
+            self._last_timing_s = end_s
             self._is_busy = False

@@ -6,7 +6,7 @@ operations of torch in `tensors`, which give the same bytes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -66,7 +66,7 @@ def _encode_in_core(leaves: Sequence[Leaf]) -> list[tuple[Header, bytes]]:
         form_number = FORMS.index(tensors.choose_scaling(kind))
         shape = tensors.fold_shape(array.shape)
         jobs.append((array.data_ptr(), shape, form_number, kind == "input", spec, seed))
-    _native.sync_threads_with_torch(max(map(Tensor.numel, arrays)))
+    _sync_threads(arrays)
     encodings = []
     for leaf, header, (form_number, data) in zip(leaves, headers, _native.encode_tensors(jobs), strict=True):
         header["form"] = FORMS[form_number]
@@ -94,12 +94,18 @@ def decode_in_core(arrivals: Sequence[Arrival]) -> list[bool]:
     successes = [False] * len(arrivals)
     if not jobs:
         return successes
-    _native.sync_threads_with_torch(max(map(Tensor.numel, arrays.values())))
+    _sync_threads(arrays.values())
     for (index, array), is_decoded in zip(arrays.items(), _native.decode_tensors(jobs), strict=True):
         successes[index] = is_decoded
         if is_decoded and array is not arrivals[index].tensor:
             arrivals[index].tensor.copy_(array)
     return successes
+
+
+def _sync_threads(arrays: Iterable[Tensor]) -> None:
+    numel = max(array.numel() for array in arrays)
+    if numel >= _native.PARALLEL_SPARSE_NUMEL:  # with fewer elements no codec uses several threads
+        _native.sync_threads_with_torch(numel)
 
 
 def _is_plain_floats(tensor: Tensor) -> bool:
