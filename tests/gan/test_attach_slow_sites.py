@@ -13,13 +13,16 @@ import pytest
 import torch
 import torch.distributed as dist
 from own_gans import descend, mlp
-from processes import run_once, run_ranks, wait_for
+from processes import run_ranks, wait_for
 from torch import nn
 
 from dance.distributed.members import Members
 from dance.distributed.torch_internals import get_store
 from dance.gan import attach
 from dance.gan.attached.continued_loader import ContinuedLoader
+from dance.gan.attached.modes import CallModes
+from dance.gan.attached.protocol import Call, Envelope, Gradients
+from dance.gan.attached.schedule import Pause, Schedule, Turn
 
 pytestmark = pytest.mark.processes
 EXTRA, STEPS = 3, 12
@@ -31,7 +34,7 @@ def attach_generator(g, rate=0.01, **options):
     return attach(g, d, g_sgd, torch.optim.SGD(d.parameters()), extra_steps=EXTRA, **options), g_sgd
 
 
-def hold_back_feedback(rank, _):
+def hold_back_feedback(rank):
     """Each site raises a weight of its own. Site 1 answers once rank 0 has used up its extra steps."""
     g = nn.Linear(2, 1, bias=False)
     nn.init.zeros_(g.weight)
@@ -50,7 +53,7 @@ def hold_back_feedback(rank, _):
 
 
 def test_the_g_node_goes_on_without_a_slow_site_whose_data_keep_their_weight():
-    (weights, main_steps), (batches, site_steps) = run_once(hold_back_feedback, 2)
+    (weights, main_steps), (batches, site_steps) = run_ranks(hold_back_feedback, 2)
     assert main_steps == site_steps == len(weights) == STEPS
     assert batches == list(range(len(batches)))
     assert len(batches) <= STEPS - EXTRA
@@ -60,6 +63,22 @@ def test_the_g_node_goes_on_without_a_slow_site_whose_data_keep_their_weight():
     assert 0 in missed_steps
     for step in range(1, STEPS):
         assert missed_steps[step] in (0, missed_steps[step - 1] + 1)
+
+
+def test_the_schedule_keeps_the_bound_and_lets_no_returning_site_step_alone():
+    call = Call(0, CallModes([True], [True], [], None, True), None, ([], {}))
+    gradients = Gradients([], True, 1.0, [], [])
+    schedule = Schedule(EXTRA)
+    schedule.paces.slowdowns = {2: 10.0}
+    assert schedule.choose(dict.fromkeys([1, 2], Envelope(0, 0, call)), [], 0, 0.0) == Turn([1, 2], 0)
+    for step in range(EXTRA):
+        assert schedule.choose({1: Envelope(0, step, gradients)}, [2], step, 0.0) == Turn([1], step)
+        assert schedule.choose({1: Envelope(0, step + 1, call)}, [2], step, 0.0) == Turn([1], step + 1)
+    assert schedule.choose({1: Envelope(0, EXTRA, gradients)}, [2], EXTRA, 99.0) == Pause()
+    heads = {1: Envelope(0, EXTRA + 1, call), 2: Envelope(0, 1, call)}
+    assert schedule.choose(heads, [], EXTRA, 99.0) == Turn([1, 2], EXTRA + 1)
+    heads = {1: Envelope(0, EXTRA + 2, call), 2: Envelope(0, 1, gradients)}
+    assert schedule.choose(heads, [], EXTRA + 1, 99.0) == Turn([2], EXTRA + 1, is_aside=True)
 
 
 @pytest.mark.parametrize("is_rebuilt", [False, True])

@@ -12,7 +12,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from dance.gan.attached.paces import Paces
-from dance.gan.attached.protocol import OUTSIDE_LOOP, Call, Done, Envelope, RequestPosition
+from dance.gan.attached.protocol import OUTSIDE_LOOP, Call, Done, Envelope, Gradients, RequestPosition
+from dance.gan.attached.role import MAIN_RANK
 
 _MIN_GRACE_S = 0.05  # above the jitter of a busy machine
 _LAST_BATCH_MARGIN = 1.5  # a slow site begins another batch if at least half of it fits into the epoch
@@ -40,6 +41,7 @@ class _Batch:
 
     first_step: int = OUTSIDE_LOOP
     last_step: int = OUTSIDE_LOOP
+    number: int = 0  # counts the batches of the site in this epoch
 
 
 class Schedule:
@@ -83,6 +85,12 @@ class Schedule:
                 return Turn([site], step, is_aside=True)
         if any(head.step == OUTSIDE_LOOP for head in heads.values()):
             return Pause() if silent_sites else None
+        return self._choose_in_order(heads, silent_sites, step, now_s)
+
+    def _choose_in_order(
+        self, heads: Mapping[int, Envelope], silent_sites: Collection[int], step: int, now_s: float
+    ) -> Turn | Pause:
+        """Returns the earliest requests, with those of late sites moved to the others' step."""
         positions = {
             site: _move(head, self.get_step(site))
             for site, head in heads.items()
@@ -112,6 +120,9 @@ class Schedule:
             return Pause()
         if self._awaits_prompt_sites(working_sites, expected_sites, now_s):
             return Pause(self._deadline_s)
+        if self._is_out_of_phase(turn, heads, working_sites):
+            self.late_sites.update(turn.sites)
+            return Turn(turn.sites, step, is_aside=True)
         self._record_turn(turn, heads, silent_sites)
         if turn.step != step:
             self.paces.compare([*heads, *silent_sites])
@@ -151,6 +162,17 @@ class Schedule:
             self._deadline_s = min(self._deadline_s, now_s + max(_MIN_GRACE_S, self.paces.typical_s))
         return now_s < self._deadline_s
 
+    def _is_out_of_phase(self, turn: Turn, heads: Mapping[int, Envelope], working_sites: list[int]) -> bool:
+        """Returns whether only sites that have skipped batches ask for a step.
+
+        That happens if the script trains the generator in every n-th batch, by a counter of its own.
+        """
+        if MAIN_RANK in turn.sites or not isinstance(heads[turn.sites[0]].request, Gradients):
+            return False
+        number = max(self._batches[site].number for site in turn.sites)
+        callers = [site for site in working_sites if isinstance(heads[site].request, Call)]
+        return any(self._batches[site].number > number for site in callers)
+
     def _record_turn(self, turn: Turn, heads: Mapping[int, Envelope], silent_sites: Collection[int]) -> None:
         self._deadline_s = math.inf
         self.late_sites.update(silent_sites)
@@ -162,6 +184,7 @@ class Schedule:
         batch = self._batches[site]
         if head.step > batch.last_step:
             batch.first_step = step
+            batch.number += 1
         batch.last_step = step
         if isinstance(head.request, Call):
             self._starting_sites.discard(site)
