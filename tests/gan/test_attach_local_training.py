@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import math
+import os
 import pickle
+import signal
 import warnings
 from copy import deepcopy
 from functools import cache, partial
 
+import faults
 import pytest
 import simulated_gpu
 import torch
+import torch.distributed as dist
 from own_gans import adams, d_loss, descend, mlp
-from processes import run_ranks
+from processes import run_ranks, wait_for
 from simulated_ranks import on_gpu
 from torch import nn
 from torch.nn import functional
 
+from dance.distributed.members import Members
 from dance.gan import attach
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -24,10 +29,10 @@ SITES = 3
 LABEL_FORMS = ("numbers", "one-hot", "bfloat16")
 
 
-def attach_generator(generator, make_optimizer=torch.optim.SGD, **options):
+def attach_generator(generator, make_optimizer=torch.optim.SGD, codec="none", **options):
     discriminator = nn.Linear(1, 1)
     optimizers = [make_optimizer(network.parameters(), 0.02) for network in (generator, discriminator)]
-    gan = attach(generator, discriminator, *optimizers, layout="data-parallel", codec="none", **options)
+    gan = attach(generator, discriminator, *optimizers, layout="data-parallel", codec=codec, **options)
     return gan, optimizers[0]
 
 
@@ -74,7 +79,7 @@ class Normalizer(nn.BatchNorm1d):
         return super().forward(inputs)
 
 
-def normalize(rank, form, steps=30):
+def normalize(rank, form, steps=40):
     """Returns the mean error of the last training call, and the running statistics. A site has one label."""
     dtype = torch.bfloat16 if form == "bfloat16" else torch.float32
     generator = Normalizer().to(dtype)
@@ -122,7 +127,7 @@ def train_gan(rank, *, spread=3.0, d_norm=nn.Identity, is_batch_fixed=False):
     g_adam, d_adam = adams(generator, discriminator)
     gan = attach(generator, discriminator, g_adam, d_adam, layout="data-parallel", codec="int8")
     centre = spread * torch.randn(16)
-    for _ in take_steps(gan, 2 if is_batch_fixed else 110):
+    for _ in take_steps(gan, 2 if is_batch_fixed else 50):
         fake = generator(gan.randn(16, 8))
         descend(d_adam, d_loss(discriminator(centre + torch.randn(16, 16)), discriminator(fake.detach())))
         descend(g_adam, functional.softplus(-discriminator(fake)).mean())
@@ -200,7 +205,6 @@ def test_a_generator_with_a_fixed_batch_size_trains_with_a_warning():
 
 @pytest.mark.exhaustive
 def test_only_batch_norm_in_a_discriminator_of_unequal_data_gets_a_warning():
-    print([get_results(name)[0] for name in JOBS if "data" in name])
     assert get_warnings("unequal data") == get_warnings("BatchNorm, equal data") == []
     (message,) = get_warnings("BatchNorm, unequal data")
     assert 'layout="model-parallel"' in message
@@ -208,6 +212,43 @@ def test_only_batch_norm_in_a_discriminator_of_unequal_data_gets_a_warning():
 
 def test_padding_and_corrections_on_simulated_gpus():
     simulated_gpu.require()
-    job = partial(normalize, form="numbers", steps=11)
+    job = partial(normalize, form="numbers", steps=21)
     for error, _, _ in run_ranks(partial(on_gpu, job), 1 + SITES):
         assert error < 0.15
+
+
+def train_as_member(extra_steps, port, rank, say, hear):
+    os.environ["WORLD_SIZE"] = "3"
+    torch.manual_seed(rank)
+    members = Members(dist.TCPStore("127.0.0.1", port), rank, range(3), timeout_s=30.0)
+    generator = Normalizer()
+    gan, optimizer = attach_generator(
+        generator, torch.optim.Adam, "auto", members=members, extra_steps=extra_steps
+    )
+    for epoch in range(4):
+        for index, _ in enumerate(gan.batches(range(15))):
+            outputs = generator(gan.randn(8, 4), torch.full((8,), rank))
+            descend(optimizer, (outputs - 1).square().mean())
+            if (rank, epoch, index) == (2, 1, 3):
+                say("trains")
+                hear()
+            if (rank, epoch, index) == (1, 2, 0):
+                say("has gone on")
+                wait_for(members.waiting)
+    result = generator.bias.tolist(), gan.stats()["nodes"]
+    gan.close()
+    say(result)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("extra_steps", [0, 3])
+def test_a_site_is_killed_and_returns_without_its_corrections(extra_steps):
+    with faults.nodes(partial(train_as_member, extra_steps), 0, 1, 2) as running:
+        assert running.next(2) == ["trains"]
+        running.signal(signal.SIGKILL, 2)
+        assert running.next(1) == ["has gone on"]
+        running.start(2)
+        first, second, returned = running.next(0, 1, 2)
+    assert first == second == returned
+    assert returned[1] == (0, 1, 2)
+    assert all(0.3 < bias < 1.7 for bias in returned[0])

@@ -69,8 +69,8 @@ class LocalTraining:
         self.sectors.draws.clear()
 
     def write_labels(self, round_number: int, scale: float) -> None:
-        """Shares the frequencies of the labels in rounds 1, 2, 4, 8 and so on, as they soon settle."""
-        if round_number.bit_count() == 1:
+        """Shares the frequencies of the labels in rounds 2, 4, 8 and so on, as they soon settle."""
+        if round_number > 1 and round_number.bit_count() == 1:  # round 1 measures the usual traffic
             for padding in self._paddings:
                 padding.labels.write_table(scale)
 

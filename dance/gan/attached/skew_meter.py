@@ -12,8 +12,6 @@ from torch import Tensor, nn
 from dance.gan import skew
 from dance.gan.attached.model_set import ModelSet
 
-_MAX_SKEW = 0.3  # benchmarks.generators.skew finds up to 0.2 for equal data, from 0.8 for separate classes
-
 
 class SkewMeter:
     """Measures the skew: how much each site keeps pulling the networks in a direction of its own.
@@ -24,6 +22,7 @@ class SkewMeter:
     row.
     """
 
+    MAX_SKEW = 0.3  # benchmarks.generators.skew finds up to 0.2 for equal data, from 0.8 for separate classes
     WIDTH = 1 + skew.SIZE
     ROUNDS = range(5, 11)  # the first ones barely depend on the data
 
@@ -89,7 +88,7 @@ def warn_about_skew(
             "The discriminator's BatchNorm1d hides what sets a site's data apart. Leave it out; if it must "
             'stay, layout="model-parallel" with gan.randn comes closest'
         )
-    if remedies and measured_skew > _MAX_SKEW:
+    if remedies:
         warnings.warn(
             f"attach: the sites' data differ (skew {measured_skew:.2f}; it is near 0 for equal data), so "
             f"expect worse samples than from central training. {'. '.join(remedies)}",
