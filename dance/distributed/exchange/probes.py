@@ -21,7 +21,7 @@ _MAX_SKIPPED = 4  # messages unfit for timing, after which the sender frees the 
 # After its first timings, a link is timed again after so many long messages. If they take twice as long as
 # the last time, the link may have collapsed, and is timed at once.
 _FIRST_TIMINGS = 6
-_PERIOD_MESSAGES = 15
+_PERIOD_MESSAGES = 31  # a prime, so that each message of a repeating step gets its turn
 _MIN_PERIOD_S = 2.0
 
 

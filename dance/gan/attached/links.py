@@ -30,7 +30,7 @@ from dance.gan.attached.tensor_batches import Leaf, decode_in_core, encode_all
 
 _MAX_UNREAD = 8
 _TIMED_STEPS = 9  # the duration of a step is the median of so many
-_CHOICE_STEPS = 20  # a codec is chosen anew after so many steps, or when a receiver reports on its link
+_CHOICE_STEPS = 64  # a codec is chosen anew after so many steps, or when a receiver reports on its link
 
 
 @dataclass(frozen=True)
