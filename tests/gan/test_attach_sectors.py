@@ -59,7 +59,7 @@ def test_more_sites_than_dimensions_have_disjoint_sectors():
 def test_stacked_latents_are_samples_of_their_own():
     sectors = sectors_of(1, (1, 1, 1))
     for batch_size in (32, 2):
-        sectors.shapes.batch_sizes.add(batch_size)
+        sectors.shapes.batch_size = batch_size
         stacked = sectors.randn(2, batch_size, 8, generator=torch.Generator().manual_seed(0))
         plain = sectors.randn(2 * batch_size, 8, generator=torch.Generator().manual_seed(0))
         assert torch.equal(stacked.flatten(0, 1), plain)
@@ -69,7 +69,7 @@ def test_stacked_latents_are_samples_of_their_own():
 @pytest.mark.parametrize("shape", [(24, 32, 8), (100, 32), (2, 16, 8)], ids=str)
 def test_a_batch_that_may_not_come_first_is_named(shape):
     sectors = sectors_of(1, (1, 1))
-    sectors.shapes.batch_sizes.add(32)
+    sectors.shapes.batch_size = 32
     with pytest.warns(UserWarning, match="first dimension"):
         sectors.randn(shape)
 

@@ -17,7 +17,9 @@ MOVES = torch.randn(3, 3000, generator=torch.Generator().manual_seed(0))
 MEAN_MOVE = torch.tensor([1, 2, 3]) / 6 @ MOVES
 
 
-def train(rank, epochs=3, state=None, *, norm=nn.Identity, dtype=torch.float32, device="cpu", **options):
+def train(
+    rank, epochs=3, state=None, *, offset=0.0, norm=nn.Identity, dtype=torch.float32, device="cpu", **options
+):
     """Returns the weights and the state. After three epochs, the last round was one step ago."""
     generator = nn.Linear(4, 2).to(device)
     discriminator = nn.Sequential(nn.Linear(3000, 1), norm(1)).to(device, dtype)
@@ -26,6 +28,7 @@ def train(rank, epochs=3, state=None, *, norm=nn.Identity, dtype=torch.float32, 
     gan = attach(generator, discriminator, g_sgd, d_sgd, main_has_data=True, weight=rank + 1, **options)
     if state is not None:
         gan.load_state_dict(state)
+    weight.data.add_(offset)
     for _ in range(gan.epoch, epochs):
         for _ in gan.batches(range(STEPS)):
             g_sgd.zero_grad()
@@ -50,12 +53,17 @@ def check_means(rank):
     assert measure_error(train(rank, dtype=torch.bfloat16)[0], rank) < 15
     torch.testing.assert_close(train(rank, norm=nn.BatchNorm1d)[0], 51 * MOVES[rank])
 
+    # Weights that are loaded after `attach` do not pass through the codec.
+    assert measure_error(train(rank, offset=1e4)[0] - 1e4, rank) < 15
+
     _, state = train(rank, 1)
     assert torch.equal(train(rank, 3, state)[0], weights)
 
     # From states of different epochs, the sites meet again in the next round.
     _, later_state = train(rank, 2)
     weights, _ = train(rank, 3, state if rank == 1 else later_state, codec="none")
+    coarse_weights, _ = train(rank, 3, state if rank == 1 else later_state)
+    assert (coarse_weights - weights).norm() < 8 * MOVES[rank].norm()  # the errors of the last round alone
     return weights - MOVES[rank]
 
 

@@ -8,6 +8,8 @@ Both layouts
     role, stats                    the interface between that loop and a layout
     model_set, weights, rng        the script's networks, their flat weights, and its random generators
     checkpoints, checkpoint_files  automatic checkpoints
+    script_settings, schedules     what the script has changed before a resume, and its schedulers
+    loaders, stages                the true length of a loader, and a second `attach` of the same networks
     network, recovery, codecs      process groups, and the codec for each kind of tensor
     sectors                        the noise of `AttachedGan.randn`
     watch, habits, stalls          warnings about scripts that would go wrong in silence
@@ -20,6 +22,7 @@ The model parallel layout, in which rank 0 (the G-Node) runs the generator for a
     protocol, modes                the requests of a site
     links, trees, tensors          their encoding as bytes
     g_node, served, standby        the G-Node, its generator, and its background thread
+    private_rng                    the random numbers of that thread
     main_site, hosted              a rank 0 that is both the G-Node and a site
 
 The data parallel layout, in which every site trains a whole GAN
@@ -40,7 +43,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from dance.distributed.members import Members
-from dance.gan.attached import arguments
+from dance.gan.attached import arguments, stages
 from dance.gan.attached.batches import LoaderLengths
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.codecs import Codecs, Setting
@@ -116,11 +119,12 @@ def attach(
     generators = arguments.make_model_set("generator", generator, g_optimizer)
     discriminators = arguments.make_model_set("discriminator", discriminator, d_optimizer)
     arguments.check_arguments(layout, every, weight)
-    arguments.check_extra_steps(extra_steps, layout)
+    arguments.check_extra_steps(extra_steps)
     codecs = Codecs(codec)
     if layout == "model-parallel":
         arguments.check_one_generator(generators, discriminators)
 
+    stages.end_earlier_stages(generators)
     if members is None:
         # The result stays None unless the run is fault-tolerant.
         members = connect_from_environment()
@@ -147,7 +151,7 @@ def attach(
     if builder.rank == MAIN_RANK and not is_alone:
         # Rank 0 may take no steps of its own, but the script steps its schedulers there, too.
         warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler\.step\(\)` before")
-    return AttachedGan(
+    gan = AttachedGan(
         role,
         builder.rank,
         layout,
@@ -158,3 +162,5 @@ def attach(
         # The saved position within the epoch does not apply to a rank that has joined a run in progress.
         resumed_batches=0 if role.has_joined else start.position.batch,
     )
+    stages.record_stage(gan, generators)
+    return gan

@@ -146,7 +146,9 @@ class RoleBuilder:
             return site
 
         estimate_nbytes = partial(estimate_averaging_nbytes, self._all_models, options.codecs)
-        mean_hub = MeanHub(discriminators, main_has_data=options.main_has_data)
+        mean_hub = MeanHub(
+            discriminators, main_has_data=options.main_has_data, extra_steps=options.extra_steps
+        )
         role: GNode | MainSite
         if options.main_has_data:
             g_node = GNode(
@@ -210,7 +212,7 @@ class RoleBuilder:
         if self._discriminator_backup is None:
             return
         # A shared discriminator of a run in progress is newer than the backup.
-        if site.has_joined and not site.sharing.is_specific:
+        if site.has_joined and not site.sharing.needs_saved_weights:
             return
         site.restore_discriminator(self._discriminator_backup)
 

@@ -63,6 +63,7 @@ class MeanSite:
         self._layout = PaddedLayout(models.trained_parameters())
         self._last_step: int | None = None  # of the last change; None before the first batch
         self._batches = 0  # since then
+        self._expects_equal_weights = False
         self._unsent_change: WeightChange | None = None
         self._last_packet: Packet | None = None
         self._delivered_packet: Packet | None = None
@@ -70,6 +71,10 @@ class MeanSite:
 
     def start_batch(self, step: int, *, is_sharing: bool) -> None:
         """Encodes this site's change, if it ``is_sharing`` and a round is due at ``step``."""
+        if self._expects_equal_weights:  # but the script may have loaded others since `attach`
+            self._expects_equal_weights = False
+            if weights.compute_change(self._models.trained_parameters(), self.shared).any():
+                self._send_next_exactly()
         if self._last_step is None:
             self._last_step = step
         due_step = step - step % self._every
@@ -126,10 +131,16 @@ class MeanSite:
     def start_from_weights(self) -> None:
         """Takes the weights, which must be equal at all sites, as the shared ones."""
         self.shared = weights.flatten(self._models.trained_parameters())
+        self._batches = 0
+        self._expects_equal_weights = True
 
     def forget_shared(self) -> None:
         """Makes the next round an exact mean of the whole weights. All sites call it together."""
         self.shared.zero_()
+        self._send_next_exactly()
+
+    def _send_next_exactly(self) -> None:
+        self._last_step = None
         self._batches = _MAX_ROUNDS_APART * self._every
 
     def state_dict(self) -> MeanState:
@@ -138,8 +149,9 @@ class MeanSite:
     def load_state_dict(self, state: MeanState | None) -> None:
         """Resumes from ``state``. Without one, the weights may be far from the shared ones."""
         if state is None:
-            self._batches = _MAX_ROUNDS_APART * self._every
+            self._send_next_exactly()
             return
+        self._expects_equal_weights = False
         self.shared.copy_(state["shared"])
         self._last_step = state["step"]
         self._batches = state["batches"]
@@ -149,18 +161,19 @@ class MeanSite:
 class _HeldChange:
     site: int
     step: int
+    steps_per_batch: float
     packet: Packet
 
 
 class MeanHub:
     """The G-Node's part. It has nothing to save: the last replies of an epoch deliver all means."""
 
-    def __init__(self, discriminators: ModelSet, *, main_has_data: bool) -> None:
+    def __init__(self, discriminators: ModelSet, *, main_has_data: bool, extra_steps: int) -> None:
+        self._max_steps_per_batch = 1 + extra_steps
         self._main_has_data = main_has_data
         self._numel = PaddedLayout(discriminators.trained_parameters()).numel
         self._changes: list[_HeldChange] = []
         self._outboxes: dict[int, list[Tensor]] = {}
-        self._steps_per_batch: dict[int, float] = {}
         self._last_step = -1
 
     def restart(self, nodes: Iterable[int]) -> None:
@@ -173,8 +186,8 @@ class MeanHub:
         if num_held >= _MAX_HELD_CHANGES or not math.isfinite(change.steps_per_batch):
             raise PeerError(f"node {site} sent an invalid message: an unexpected change of its discriminator")
         packet = unpack_packet(change.data, self._numel, site)
-        self._changes.append(_HeldChange(site, change.step, packet))
-        self._steps_per_batch[site] = max(1.0, change.steps_per_batch)
+        steps_per_batch = min(max(1.0, change.steps_per_batch), self._max_steps_per_batch)
+        self._changes.append(_HeldChange(site, change.step, steps_per_batch, packet))
 
     def average(self, step: int, site_weights: Mapping[int, float]) -> None:
         """Puts a mean into all outboxes, if a new round is due at ``step``."""
@@ -184,14 +197,12 @@ class MeanHub:
         self._last_step = max(change.step for change in changes)
         self._changes = [change for change in self._changes if change.step > step]
         # The shares must add up to 1, because a stretched mean makes the training unstable.
-        votes = {
-            site: site_weights.get(site, 0) * self._steps_per_batch.get(site, 1) for site in self._outboxes
-        }
-        total_votes = sum(votes.values())
+        changes.sort(key=lambda change: change.site)
+        votes = [site_weights.get(change.site, 0.0) * change.steps_per_batch for change in changes]
         mean = torch.zeros(self._numel, dtype=torch.float32, device="cpu")
-        for change in sorted(changes, key=lambda change: change.site):
-            if votes[change.site]:
-                decode(change.packet, out=mean, add=True, weight=votes[change.site] / total_votes)
+        for change, vote in zip(changes, votes, strict=True):
+            if vote:
+                decode(change.packet, out=mean, add=True, weight=vote / sum(votes))
         seed = derive_seed(0, step=step, sender=MAIN_RANK, key="discriminator", phase="mean")
         data = pack_packet(encode(mean, self._choose_codec(changes), seed=seed, nonfinite="zero"))
         for outbox in self._outboxes.values():

@@ -187,9 +187,10 @@ class AttachedGan:
             ValueError: The sites were resumed but the G-Node was not, or the only process has no loader.
         """
         length = 0 if loader is None else _get_length(loader)
+        num_batches = self._loop.batch_counts.find(loader, length).length
         if self._lengths is not None and not self._is_closed:
-            self._lengths.publish(self._loop.epoch, length if self._role.takes_data else 0)
-        return Batches(self._run_epoch(loader, length), partial(self._count_batches, length))
+            self._lengths.publish(self._loop.epoch, num_batches if self._role.takes_data else 0)
+        return Batches(self._run_epoch(loader, length), partial(self._count_batches, num_batches))
 
     def _count_batches(self, length: int | None) -> int:
         """Returns the length of the longest loader of any rank, given the ``length`` of this rank's.
@@ -209,7 +210,10 @@ class AttachedGan:
     def _run_epoch(self, loader: Iterable[_T] | None, length: int | None) -> Generator[_T, None, None]:
         """Yields the batches of an epoch, and checks that the script uses them properly."""
         if self._is_closed:
-            raise ValueError("attach: this GAN is closed; call gan.close() only after the last epoch")
+            raise ValueError(
+                "attach: this GAN is closed; call gan.close(), or attach its generator again, only after the "
+                "last epoch"
+            )
         self._warns_on_early_step = False
         if loader is None and self._is_alone:
             raise ValueError(

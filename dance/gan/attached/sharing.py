@@ -35,6 +35,7 @@ class Sharing:
         self._sectors = sectors
         self._has_batch_norm = models.has_batch_norm()
         self._has_peers = False
+        self._has_donor = False
         self.gossip = DiscriminatorGossip(
             models, links, None if options.extra_steps else options.every, sectors
         )
@@ -52,9 +53,9 @@ class Sharing:
         return self._options.extra_steps > 0
 
     @property
-    def is_specific(self) -> bool:
-        """Whether the discriminator suits just this site's data, so that a peer's cannot replace it."""
-        return self._sectors.is_used and not self.is_averaged
+    def needs_saved_weights(self) -> bool:
+        """Whether no peer has had a discriminator for this returning site, or none that suits its data."""
+        return self._sectors.is_used and not (self.is_averaged and self._has_donor)
 
     def restart(self, roster: Roster, sites: Sequence[int], first_step: int) -> Sequence[int]:
         """Continues with the ``sites`` of a new group at ``first_step``; returns the neighbours on the ring.
@@ -64,15 +65,16 @@ class Sharing:
         self._has_peers = len(sites) > 1
         current_sites = [site for site in sites if site not in roster.joined]
         new_sites = [site for site in sites if site in roster.joined]
+        self._has_donor = bool(current_sites)
         donor = current_sites[0] if current_sites else sites[0]
         tensors = self._models.tensors()
         if self.mean is not None:
             self.mean.drop_round()
-            if current_sites:  # the last mean may not have reached all of them
+            if len(current_sites) > 1:  # the last mean may not have reached all of them
                 _copy_tensors([self.mean.shared], roster, donor, current_sites)
                 tensors.append(self.mean.shared)
         _copy_tensors(tensors, roster, donor, new_sites)
-        if self.mean is not None and not current_sites:
+        if self.mean is not None and len(current_sites) <= 1:
             self.mean.start_from_weights()
         return self.gossip.restart(roster, sites, first_step)
 

@@ -181,9 +181,7 @@ class Site(Role):
         answers = self._deliver(header, envelopes)
         if header.weight_change is not None:
             self.sharing.confirm_change()
-        receipt = answers.pop() if answers else None
-        if receipt is not None:
-            self._read_receipt(decode_answer(Receipt, receipt))
+        self._pop_receipt(answers)
         if len(answers) < len(requests):
             raise PeerError(f"node {MAIN_RANK} sent an invalid message: it lacks an answer")
         if requests and not envelopes[-1].is_evaluation:
@@ -191,7 +189,12 @@ class Site(Role):
         num_queued_answers = len(answers) - len(requests)
         return answers[num_queued_answers:]
 
-    def _read_receipt(self, receipt: Receipt) -> None:
+    def _pop_receipt(self, reply: list[object]) -> None:
+        """Removes the last part of ``reply``, and acts on it."""
+        last_part = reply.pop() if reply else None
+        if last_part is None:
+            return
+        receipt = decode_answer(Receipt, last_part)
         self.sharing.receive_means(receipt.means)
         self._run_step = receipt.step
         self._next_step = receipt.next_step
@@ -205,8 +208,8 @@ class Site(Role):
 
         A message that ends with a step has none.
         """
-        if self._awaits_reply:  # the script has caught Ctrl-C; discard the reply that it missed
-            self._links.receive(MAIN_RANK)
+        if self._awaits_reply:  # the script has caught Ctrl-C; discard the answers that it missed
+            self._pop_receipt(self._links.receive(MAIN_RANK))
             self._awaits_reply = False
         earlier_wait_s = self._links.wait_s
         self._links.send({MAIN_RANK: encode_requests(header, envelopes)})
@@ -397,7 +400,9 @@ class Site(Role):
     def load_state_dict(self, state: ModelState) -> None:
         """Loads a `SiteState`. A site that has joined a run keeps what is newer from its peers."""
         site_state = cast(SiteState, state)
-        self.models.load_state_dict(site_state, load_weights=self.sharing.is_specific or not self.has_joined)
+        self.models.load_state_dict(
+            site_state, load_weights=self.sharing.needs_saved_weights or not self.has_joined
+        )
         set_hyperparameters(self._g_optimizer, site_state["generator"]["groups"])
         self._generator.gradients.steps = site_state["generator"]["steps"]
         if not self.has_joined:

@@ -58,8 +58,8 @@ class ScriptWatch:
     def enter_body(self, batch: object) -> None:
         """Informs the checks that the script is about to train on ``batch``."""
         tensor = next(habits.find_tensors(batch), None)
-        if tensor is not None:
-            self._role.sectors.shapes.batch_sizes.update(tensor.shape[:1])
+        if tensor is not None and tensor.dim() > 0:
+            self._role.sectors.shapes.batch_size = len(tensor)
         if self._input_watch is not None:
             self._input_watch.set_batch(batch)
         if self._collective_watch is not None:
