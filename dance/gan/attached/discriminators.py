@@ -56,6 +56,7 @@ class DiscriminatorGossip:
         self._senders: list[int] = []  # the neighbours whose messages are on their way
         self._has_stopped = False
         self._is_disabled = False
+        self._has_trained = False  # an earlier change comes from weights that the script has loaded
         self._knows_copies = True  # if not, the copies are zero, and the next packet is uncompressed
 
     def disable(self) -> None:
@@ -98,6 +99,11 @@ class DiscriminatorGossip:
 
     def step(self, step: int) -> None:
         """Finishes the last round and starts the next one, if one is due before the batch of ``step``."""
+        if self._node is not None and not self._has_trained:
+            change = weights.compute_change(self._models.trained_parameters(), self._node.theta)
+            if are_finite([change]):
+                self._node.theta.add_(change)
+        self._has_trained = True
         if self._node is None or step < self._first_step:
             return
         if self._every is not None and step % self._every != 0:
