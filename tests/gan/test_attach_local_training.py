@@ -119,15 +119,15 @@ def resume(rank):
     return [state["role"]["tensors"] for state in states]
 
 
-def train_gan(rank, *, spread=3.0, d_norm=nn.Identity, is_batch_fixed=False):
+def train_gan(rank, *, d_norm=nn.Identity, is_batch_fixed=False):
     generator = mlp(8, 32, 16, norm=nn.BatchNorm1d)
     if is_batch_fixed:
         generator.extend([nn.Flatten(0), nn.Unflatten(0, (16, 16))])
     discriminator = mlp(16, 32, 1, norm=d_norm)
     g_adam, d_adam = adams(generator, discriminator)
     gan = attach(generator, discriminator, g_adam, d_adam, layout="data-parallel", codec="int8")
-    centre = spread * torch.randn(16)
-    for _ in take_steps(gan, 2 if is_batch_fixed else 50):
+    centre = 3 * torch.randn(16)
+    for _ in take_steps(gan, 2 if is_batch_fixed else 110):
         fake = generator(gan.randn(16, 8))
         descend(d_adam, d_loss(discriminator(centre + torch.randn(16, 16)), discriminator(fake.detach())))
         descend(g_adam, functional.softplus(-discriminator(fake)).mean())
@@ -144,7 +144,6 @@ JOBS = {
     "resume": resume,
     "fixed batch": partial(train_gan, is_batch_fixed=True),
     "unequal data": train_gan,
-    "BatchNorm, equal data": partial(train_gan, d_norm=nn.BatchNorm1d, spread=0.0),
     "BatchNorm, unequal data": partial(train_gan, d_norm=nn.BatchNorm1d),
 }
 
@@ -205,7 +204,7 @@ def test_a_generator_with_a_fixed_batch_size_trains_with_a_warning():
 
 @pytest.mark.exhaustive
 def test_only_batch_norm_in_a_discriminator_of_unequal_data_gets_a_warning():
-    assert get_warnings("unequal data") == get_warnings("BatchNorm, equal data") == []
+    assert get_warnings("unequal data") == []
     (message,) = get_warnings("BatchNorm, unequal data")
     assert 'layout="model-parallel"' in message
 

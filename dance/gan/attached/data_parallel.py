@@ -31,7 +31,6 @@ from dance.gan.attached.arguments import Options
 from dance.gan.attached.averager import Averager
 from dance.gan.attached.background_round import BackgroundRound
 from dance.gan.attached.codecs import MODEL
-from dance.gan.attached.data_skew import DataSkewMeter
 from dance.gan.attached.local_training import LocalTraining, LocalTrainingState
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster
@@ -103,12 +102,7 @@ class Worker(Role):
         # Advice. The traffic meter is dropped once its estimate is logged.
         self._has_warned_about_optimizer = False
         self._is_conditional = False
-        sketches = self._shared_state.sketches
-        self._skew_meter: SkewMeter | DataSkewMeter
-        if options.every is None:
-            self._skew_meter = DataSkewMeter(sketches, self._rank, generators, discriminators)
-        else:
-            self._skew_meter = SkewMeter(sketches, self._rank, self._shared_state.weights)
+        self._skew_meter = SkewMeter(self._shared_state.sketches, self._rank, self._shared_state.weights)
         self._traffic_meter: advice.ModelParallelTrafficMeter | None = advice.ModelParallelTrafficMeter(
             generators, discriminators, options.codecs
         )
@@ -384,9 +378,9 @@ class Worker(Role):
     def _check_skew(self, sites: list[int]) -> None:
         """Warns at the first site if the data differ more than these networks and their noise can bear."""
         skew = self._skew_meter.measure(sites)
-        if self.sectors.is_used and isinstance(self._skew_meter, SkewMeter):
-            return  # sectors make the updates differ, whatever the data
-        if skew is not None and skew > self._skew_meter.MAX_SKEW and self._rank == min(sites):
+        if skew is None or self._rank != min(sites):
+            return
+        if self.sectors.is_used or skew > SkewMeter.MAX_SKEW:  # with sectors it says little about the data
             has_plain_noise = not self.sectors.is_used and not self._is_conditional
             warn_about_skew(
                 skew,
@@ -499,7 +493,6 @@ class Worker(Role):
         return stats
 
     def close(self, *, failed: bool) -> None:
-        self._skew_meter.stop()
         self._training.pause()
         if self._traffic_meter is not None:
             self._traffic_meter.close()

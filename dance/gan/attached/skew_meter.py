@@ -90,7 +90,7 @@ def warn_about_skew(
         )
     if remedies:
         warnings.warn(
-            f"attach: the sites' data differ (skew {measured_skew:.2f}; it is near 0 for equal data), so "
+            f"attach: the sites pull apart (skew {measured_skew:.2f}). If their data differ, "
             f"expect worse samples than from central training. {'. '.join(remedies)}",
             stacklevel=5,
         )
