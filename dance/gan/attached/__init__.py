@@ -10,24 +10,27 @@ Both layouts
     checkpoints, checkpoint_files  automatic checkpoints
     script_settings, schedules     what the script has changed before a resume, and its schedulers
     loaders, stages                the true length of a loader, and a second `attach` of the same networks
+    resumption                     keeps the settings that a script has changed since its checkpoint
     network, recovery, codecs      process groups, and the codec for each kind of tensor
-    sectors                        the noise of `AttachedGan.randn`
+    sectors, sector_geometry       the noise of `AttachedGan.randn`; noise_shapes finds its samples
     watch, habits, stalls          warnings about scripts that would go wrong in silence
     advice, report                 measurements and progress lines for the log
 
 The model parallel layout, in which rank 0 (the G-Node) runs the generator for all sites
     site, remote, stand_ins        a site, and its stubs of the generator and of its weights
     remote_gradients               the generator's gradients as a site sees them
-    discriminators                 gossip between the sites' discriminators
-    protocol, modes                the requests of a site
-    links, trees, tensors          their encoding as bytes
+    sharing                        chooses between discriminator_mean and the gossip of discriminators
+    protocol, modes, records       the requests of a site
+    links, wire, trees             their encoding as bytes; tensor_batches and tensors compress them
     g_node, served, standby        the G-Node, its generator, and its background thread
-    private_rng                    the random numbers of that thread
+    forward, backward, failures    the generator's passes for many sites, and the errors of single ones
+    schedule, paces                whom the G-Node waits for, with extra steps
     main_site, hosted              a rank 0 that is both the G-Node and a site
 
 The data parallel layout, in which every site trains a whole GAN
     data_parallel                  decides when to average, and when an epoch ends
     averager, shared_state         one round of averaging, and the tensors that it sends
+    local_training                 the steps between two rounds, with drift and padding
     background_round               a round that runs while the site takes extra steps
     round_threads                  its thread, and its deadlocks with the script's collectives
 """
@@ -81,13 +84,13 @@ def attach(
         g_optimizer: The optimizer of the generator; in the data parallel layout also a list.
         d_optimizer: The optimizer of the discriminator, or a list of them.
         layout: "model-parallel": rank 0 is the G-Node, which alone holds the generator. The other ranks are
-            sites, which get samples, return their gradients, and gossip their discriminators.
+            sites, which get samples, return their gradients, and share their discriminators.
             "data-parallel": every rank with data trains a whole GAN, and local SGD averages them.
         codec: "auto" chooses by the measured links. A codec such as "int8" is used for every kind of tensor
             that tolerates it, and the coarsest safe codec for the others. A mapping sets codecs for the kinds
             "input", "sample", "image", "feedback", "discriminator" and "model", without that limit.
-        every: The batches between two rounds of gossip (default 1) or of averaging (default 10). Sites
-            that use `AttachedGan.randn` gossip only if it is given.
+        every: The batches between two rounds of gossip, or of plain averaging in the data parallel layout.
+            By default dance chooses the method and its interval, to suit the networks and their noise.
         weight: This site's share in the result, relative to the others; "data" is its number of samples.
         noise_only: The generator's only argument is standard normal noise, which the losses do not use. The
             first call of a batch then also fetches the later ones, with other noise, which saves round trips.
@@ -97,8 +100,8 @@ def attach(
             layout it always is if it has a loader.
         checkpoints: A folder, shared or local, in which this rank saves after every epoch, every five
             minutes, and when the script fails or is stopped. A run resumes from it, at `AttachedGan.epoch`.
-        extra_steps: In the data parallel layout, the most batches that a site trains on while a round waits
-            for a slower site or link. They come in addition to the epoch's. Results then depend on timing.
+        extra_steps: The most steps that the G-Node takes without a slow site. In the data parallel layout,
+            the most batches that a site adds to the epoch's while a round waits. Results depend on timing.
 
     Returns:
         The object whose `AttachedGan.batches` wraps the loader.

@@ -59,6 +59,7 @@ class _GanState(TypedDict):
     sectors: SectorState  # missing in states from before `AttachedGan.randn` existed
     random: RandomState
     role: ModelState
+    batch_counts: dict[str, int]  # missing before version 0.6
 
 
 class AttachedGan:
@@ -154,7 +155,7 @@ class AttachedGan:
         `torch.randn` if there is one site, at a rank without data, and before the run's first batch.
 
         Args:
-            size: The shape, as for `torch.randn`. The first of several dimensions is the batch.
+            size: The shape, as for `torch.randn`. The batch comes first, or second in a stack of up to four.
             options: The keywords of `torch.randn`, such as ``dtype``, ``device`` and ``generator``.
 
         Returns:
@@ -310,6 +311,7 @@ class AttachedGan:
             sectors=self._role.sectors.state_dict(),
             random=get_random_state(self._role.models.device),
             role=deepcopy(self._role.state_dict()),
+            batch_counts=self._loop.batch_counts.state_dict(),
         )
         return dict(state)
 
@@ -318,7 +320,7 @@ class AttachedGan:
 
         Ranks that have loaded states of different epochs continue from the latest one.
         A site that returns to a run in progress keeps the newer weights that it has got from its peers,
-        except for the discriminator of a model parallel site that uses `randn`.
+        except for a discriminator that it does not share.
 
         Raises:
             ValueError: The state is of another rank, layout or network.
@@ -339,6 +341,7 @@ class AttachedGan:
         if "sectors" in state:
             role.sectors.load_state_dict(state["sectors"])
         role.load_state_dict(deepcopy(state["role"]))
+        self._loop.batch_counts.load_state_dict(state.get("batch_counts", {}))
         set_random_state(state["random"], role.models.device)
         # `run_epoch` is the epoch of the other ranks when this one joined them; it skips earlier epochs.
         if role.has_joined:
