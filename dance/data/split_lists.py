@@ -18,6 +18,7 @@ _HEADING = re.compile(
 )
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+")
 _NUMBERED_DIVISION = re.compile(rf"{_DIVISION}[-_ ]?\d", re.IGNORECASE)
+_MAX_SPLITS = 3  # training, validation and test; only folds are more
 _CODE = re.compile(r"-?\d|10|true|false", re.IGNORECASE)
 
 
@@ -36,6 +37,7 @@ def are_split_codes(path: str, values: Collection[str]) -> bool:
     """Returns whether the values are small numbers in a file such as train_test_split.txt or folds.csv.
 
     A file that names one split, such as train_split.txt or fold1.txt, has the labels of that split.
+    So has one such as mnist_subset.csv, or one with more values than there are splits.
     """
     stem = Path(path).stem
     if not all(_CODE.fullmatch(value) for value in values):
@@ -46,4 +48,11 @@ def are_split_codes(path: str, values: Collection[str]) -> bool:
     splits = [word for word in words if re.fullmatch(_SPLIT, word) and not word.startswith("eval")]
     if len(splits) == 1:
         return words[0] == "is"
-    return any(re.fullmatch(f"{_DIVISION}|sets", word) for word in words) or {"train", "test"} <= set(words)
+    if any(re.fullmatch("k?folds?", word) for word in words):
+        return True
+    if len(set(values) - {"-1"}) > _MAX_SPLITS and "cv" not in words:
+        return False
+    return any(re.fullmatch("(split|partition)s?|(sub)?sets", word) for word in words) or {
+        "train",
+        "test",
+    } <= set(words)

@@ -55,6 +55,13 @@ class RateScale:
         return RateScale, (self._learners, self.optimizers)  # copies of optimizers have no hooks
 
 
+def restore_rates(optimizers: Iterable[Optimizer]) -> None:
+    """Undoes the scaling that a step has left behind, because an error or a signal has interrupted it."""
+    for optimizer in optimizers:
+        if optimizer in _HOOKS:
+            _HOOKS[optimizer].restore_settings()
+
+
 class _ScaledSetting(NamedTuple):
     """An entry of a parameter group that is changed for the duration of one step."""
 
@@ -71,12 +78,12 @@ class _Hooks:
         self.scale: Callable[[], RateScale | None] = lambda: None  # a weak reference, set by `RateScale.add`
         self._settings: list[_ScaledSetting] = []
         optimizer.register_step_pre_hook(self._scale_settings)
-        optimizer.register_step_post_hook(self._restore_settings)
+        optimizer.register_step_post_hook(self.restore_settings)
 
     def _scale_settings(self, optimizer: Optimizer, *_: object) -> None:
         """Multiplies the learning rates by the factor before a step, and divides decoupled weight decay."""
         # Settings are still scaled if the previous step has raised, or in a nested ``super().step()``.
-        self._restore_settings()
+        self.restore_settings()
         scale = self.scale()
         factor = 1.0 if scale is None else scale.factor(optimizer)
         if factor == 1.0:
@@ -89,12 +96,12 @@ class _Hooks:
                 self._multiply(group, "weight_decay", 1.0 / factor)  # weights shrink as under DDP
 
     def _multiply(self, group: dict[str, Any], key: str, factor: float) -> None:
-        """Multiplies ``group[key]`` by ``factor``, and remembers its value for `_restore_settings`."""
-        original_value = group[key]
-        group[key] = original_value * factor
-        self._settings.append(_ScaledSetting(group, key, original_value, group[key]))
+        """Multiplies ``group[key]`` by ``factor``, and remembers its value for `restore_settings`."""
+        scaled_value = group[key] * factor
+        self._settings.append(_ScaledSetting(group, key, group[key], scaled_value))
+        group[key] = scaled_value  # last, since a signal may arrive between any two lines
 
-    def _restore_settings(self, *_: object) -> None:
+    def restore_settings(self, *_: object) -> None:
         """Gives the scaled settings their original values back."""
         for group, key, original_value, scaled_value in self._settings:
             if group[key] is scaled_value:  # unless a closure or a scheduler has set another

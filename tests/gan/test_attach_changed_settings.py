@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -12,6 +13,7 @@ from torch import nn
 from torch.optim import SGD, Adam, RMSprop
 from torch.optim.lr_scheduler import (
     CosineAnnealingLR,
+    ExponentialLR,
     LambdaLR,
     LinearLR,
     MultiStepLR,
@@ -21,6 +23,7 @@ from torch.optim.lr_scheduler import (
 )
 
 from dance.gan import attach
+from dance.local_sgd.learning_rate import RateScale
 
 STEPS = 3
 
@@ -91,6 +94,94 @@ def test_a_changed_schedule_continues_on_its_new_curve(old, new, rate, schedules
     third, _ = train(tmp_path, 3, make_optimizer, new, schedules_first=schedules_first)
     assert list_rates(second + third) == list_rates(expected[STEPS:])
     assert caplog.text.count("new schedule") == 1
+
+
+def test_the_rate_of_one_cycle_does_not_outlive_it(tmp_path):
+    make_optimizer = partial(Adam, lr=1.0)
+    train(tmp_path, 1, make_optimizer, partial(OneCycleLR, max_lr=1, total_steps=9))
+    for epochs in (2, 3):
+        groups, _ = train(tmp_path, epochs, make_optimizer, partial(LambdaLR, lr_lambda=lambda _: 0.5))
+        assert list_rates(groups) == [0.5] * STEPS
+
+
+def attach_adam(folder):
+    g = nn.Linear(1, 1)
+    d = nn.Linear(1, 1)
+    optimizer = Adam(g.parameters(), 1.0)
+    return attach(g, d, optimizer, Adam(d.parameters()), checkpoints=folder), optimizer
+
+
+def follow_schedule(folder, epochs, make_scheduler, late_factor=1.0):
+    gan, optimizer = attach_adam(folder)
+    scheduler = make_scheduler(gan, optimizer)
+    gan.register_for_checkpointing(scheduler=scheduler)
+    optimizer.param_groups[0]["lr"] *= late_factor
+    rates = []
+    for _ in range(gan.epoch, epochs):
+        for _ in gan.batches(range(STEPS)):
+            rates.append(optimizer.param_groups[0]["lr"])
+            scheduler.optimizer.step()
+            scheduler.step()
+    gan.close()
+    return rates
+
+
+def scale_and_schedule(gan, optimizer):
+    optimizer.param_groups[0]["lr"] *= 3
+    return LambdaLR(optimizer, lambda step: 0.9**step)
+
+
+def schedule_wrapper(gan, optimizer):
+    class Wrapper(Adam):
+        __module__ = "accelerate.optimizer"
+
+        def __init__(self):
+            vars(self).update(vars(optimizer), optimizer=optimizer)
+
+        def step(self):
+            optimizer.step()
+
+    return LambdaLR(Wrapper(), lambda step: 0.9**step)
+
+
+def decay_from_step(gan, optimizer, gamma=0.5):
+    return ExponentialLR(optimizer, gamma, last_epoch=gan.step - 1)
+
+
+@pytest.mark.parametrize(
+    ("make_scheduler", "late_factor"),
+    [
+        (scale_and_schedule, 1.0),
+        (schedule_wrapper, 1.0),
+        (decay_from_step, 3.0),
+        (lambda gan, optimizer: LambdaLR(optimizer, lambda _: 0.9**gan.step), 1.0),
+        (lambda gan, optimizer: OneCycleLR(optimizer, 2.0, 20, last_epoch=gan.step - 1), 1.0),
+    ],
+)
+def test_an_unchanged_script_keeps_its_rates(make_scheduler, late_factor, tmp_path, caplog):
+    rates = []
+    for epochs in (1, 2, 3):
+        rates += follow_schedule(tmp_path, epochs, make_scheduler, late_factor)
+    assert rates == follow_schedule(None, 3, make_scheduler, late_factor)
+    assert "new schedule" not in caplog.text
+
+
+def test_a_changed_scheduler_with_a_last_epoch_keeps_its_decay(tmp_path):
+    follow_schedule(tmp_path, 1, partial(decay_from_step, gamma=0.9))
+    assert follow_schedule(tmp_path, 2, decay_from_step) == [0.5**3, 0.5**4, 0.5**5]
+
+
+def test_an_interrupted_step_does_not_save_its_scaled_rate(tmp_path):
+    gan, optimizer = attach_adam(tmp_path)
+    scale = RateScale(9, [optimizer])
+    assert scale.factor(optimizer) == 3
+    with suppress(ZeroDivisionError):
+        for batch in gan.batches([1, 0]):
+            optimizer.step(partial(divmod, 1, batch))
+    gan.close()
+    gan, optimizer = attach_adam(tmp_path)
+    gan.close()
+    assert (gan.step, optimizer.param_groups[0]["lr"]) == (1, 1.0)
 
 
 def test_a_replaced_value_and_a_run_without_epochs_are_named(tmp_path, caplog):

@@ -53,6 +53,44 @@ def test_an_endless_loader_is_cut_at_its_length():
         assert read_epochs([Loader(2, 10**12)] * 2) == ([[0, 1]] * 2, 2)
 
 
+class Stream:
+    """Every pass continues the last one."""
+
+    def __init__(self, wrap):
+        self.batches = iter(range(20))
+        self.wrap = wrap
+
+    def __len__(self):
+        return 2
+
+    def __iter__(self):
+        return self.wrap(self.batches)
+
+
+@pytest.mark.parametrize("wrap", [iter, lambda batches: (batch for batch in batches)])
+def test_a_stream_with_a_length_loses_no_batch(wrap):
+    assert read_epochs([Stream(wrap)] * 2) == ([[0, 1], [2, 3]], 2)
+
+
+def test_a_resumed_epoch_has_only_the_remaining_batches(tmp_path):
+    def train(last_step):
+        g = mlp(1, 1)
+        d = mlp(1, 1)
+        g_adam, d_adam = adams(g, d)
+        gan = attach(g, d, g_adam, d_adam, checkpoints=tmp_path)
+        for _ in range(gan.epoch, 2):
+            for _ in gan.batches(Loader(64, 4)):
+                if gan.step == last_step:
+                    break
+                g_adam.step()
+        gan.close()
+        return gan.step
+
+    with pytest.warns(UserWarning, match="is 64, but"):
+        train(6)
+    assert train(None) == 8
+
+
 def read_unequal_loaders(rank):
     count = 3 + rank
     for layout in ("model-parallel", "data-parallel"):

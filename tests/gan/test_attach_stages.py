@@ -20,6 +20,7 @@ STEPS = 2
 def train_in_stages(rank, forms, *, closes, dtype):
     """Each step lowers both biases by 1."""
     g = nn.Sequential(nn.BatchNorm1d(1), nn.Linear(1, 1)).to(dtype)
+    g.register_buffer("mask", torch.tensor([0.0, -torch.inf]))
     d = nn.Linear(1, 1).to(dtype)
     nn.init.zeros_(g[1].bias)
     nn.init.zeros_(d.bias)
@@ -39,6 +40,7 @@ def train_in_stages(rank, forms, *, closes, dtype):
     expected = pytest.approx(-STEPS * len(forms), abs=0.1)
     if rank == 0 or "layout" in options:
         assert g.state_dict()["1.bias"].item() == expected, forms
+        assert g.mask.tolist() == [0.0, -torch.inf], forms
     if gan.has_data:
         assert d.bias.item() == expected, forms
 

@@ -105,7 +105,7 @@ def make_model_set(
     name: str, modules: nn.Module | Sequence[nn.Module], optimizers: Optimizer | Sequence[Optimizer]
 ) -> ModelSet:
     """Checks and bundles the arguments for the "generator" or the "discriminator", as ``name`` says."""
-    plain_optimizers = [_unwrap(optimizer) for optimizer in _to_list(optimizers)]
+    plain_optimizers = [unwrap_optimizer(optimizer) for optimizer in _to_list(optimizers)]
     models = ModelSet(_to_list(modules), plain_optimizers)
     _check_types(name, models.modules, nn.Module)
     _check_types(name, models.optimizers, Optimizer)
@@ -148,7 +148,7 @@ def _to_list(value: _T | Sequence[_T]) -> list[_T]:
     return [cast(_T, value)]
 
 
-def _unwrap(optimizer: Optimizer) -> Optimizer:
+def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
     """Returns the optimizer inside a wrapper of Accelerate or Lightning, which passes its steps on."""
     if type(optimizer).__module__.startswith(("accelerate.", "lightning", "pytorch_lightning.")):
         return getattr(optimizer, "optimizer", optimizer)

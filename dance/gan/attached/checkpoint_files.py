@@ -45,6 +45,7 @@ class Checkpoint:
         objects: The state dicts of the objects that the script has registered, by name.
         schedule_units: For each registered scheduler, whether it steps per "epoch" or per "step".
         script: The settings that the script began with; None in older checkpoints.
+        batch_counts: The numbers of batches of the loaders whose length is wrong.
     """
 
     position: Position
@@ -57,6 +58,7 @@ class Checkpoint:
     objects: Mapping[str, object] = field(default_factory=dict)
     schedule_units: dict[str, str] = field(default_factory=dict)
     script: ScriptSettings | None = None
+    batch_counts: dict[str, int] = field(default_factory=dict)
 
 
 class CheckpointFiles:

@@ -27,7 +27,9 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from dance.base.packing import pack
 from dance.errors import DanceError
+from dance.gan.attached.arguments import unwrap_optimizer
 from dance.gan.attached.checkpoint_files import Checkpoint, CheckpointFiles
+from dance.gan.attached.loaders import BatchCounts
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.modes import read_hyperparameters
 from dance.gan.attached.network import Cluster
@@ -36,6 +38,7 @@ from dance.gan.attached.rng import get_random_state, set_random_state
 from dance.gan.attached.role import LOG, MAIN_RANK, Position, Role
 from dance.gan.attached.schedules import advance_scheduler, find_schedulers
 from dance.gan.attached.script_settings import list_settings, read_script_settings, reset_rates
+from dance.local_sgd.learning_rate import restore_rates
 
 __all__ = ["Checkpoints", "Stateful"]
 
@@ -77,6 +80,7 @@ class Checkpoints:
         self._has_failed = False  # in the latest attempt to save
         self._last_save_s = time.monotonic()
         self._save_now: Callable[[], None] = lambda: None
+        self.batch_counts = BatchCounts()
         self.position = Position()
         """The position of the newest checkpoint."""
         self.exact_nodes: list[int] = []
@@ -131,9 +135,10 @@ class Checkpoints:
             pack(state, f"attach: the state of {name}")
             self._script.objects[name] = {"type": type(target).__name__, **list_settings(state)}
         for scheduler in find_schedulers(objects).values():
-            if scheduler.optimizer in self._optimizers:
-                index = self._optimizers.index(scheduler.optimizer)
-                groups = reset_rates(read_hyperparameters(scheduler.optimizer))
+            optimizer = unwrap_optimizer(scheduler.optimizer)
+            if optimizer in self._optimizers:
+                index = self._optimizers.index(optimizer)
+                groups = reset_rates(read_hyperparameters(optimizer))
                 self._script.scheduled_groups.setdefault(index, list_settings(groups))
         self._objects.update(objects)
         if self._resumption is not None:
@@ -150,6 +155,9 @@ class Checkpoints:
         self._warn_about_unregistered_schedulers()
         if self._resumption is not None:
             set_random_state(self._resumption.checkpoint.random, self._models.device)
+            # Not earlier, so that a schedule is built from the same epoch length as in the first run.
+            self.batch_counts.load_state_dict(self._resumption.checkpoint.batch_counts)
+            self._resumption.restore_scheduled_rates()
             self._resumption = None
             self._advance_schedules(position)
         elif position.step > 0 and self._objects:
@@ -217,6 +225,7 @@ class Checkpoints:
         if self._cluster is not None and self._cluster.has_missed_end:
             return
         self._is_saving = True
+        restore_rates(self._optimizers)
         try:
             self._files.write(self._add_script_state(make_checkpoint(), position))
         except (DanceError, ValueError) as error:
@@ -266,6 +275,7 @@ class Checkpoints:
             objects={name: target.state_dict() for name, target in self._objects.items()},
             schedule_units=self._schedule_units,
             script=self._script,
+            batch_counts=self.batch_counts.state_dict(),
         )
 
     def _infer_schedule_unit(self, name: str, scheduler: LRScheduler, position: Position) -> None:

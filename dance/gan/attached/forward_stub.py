@@ -8,9 +8,10 @@ from torch import nn
 
 
 class ForwardStub:
-    """The stub of ``generator.forward``. A copy or a pickle of the generator gets the plain method."""
+    """The stub of the method ``name``. A copy or a pickle of the generator gets the plain method."""
 
-    def __init__(self, generator: nn.Module, function: Callable[..., object]) -> None:
+    def __init__(self, generator: nn.Module, function: Callable[..., object], name: str = "forward") -> None:
+        self._name = name
         self._generator = generator
         self._function = function
 
@@ -18,5 +19,5 @@ class ForwardStub:
         return self._function(*args, **kwargs)
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Makes a copy look up ``forward`` on the new generator, which has no instance attributes yet."""
-        return getattr, (self._generator, "forward")
+        """Makes a copy look up the method on the new generator, which has no instance attributes yet."""
+        return getattr, (self._generator, self._name)

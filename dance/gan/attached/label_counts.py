@@ -13,6 +13,7 @@ MAX_WIDTH = 1024  # the most classes, and the most columns of an input
 _OUT_OF_RANGE = MAX_WIDTH  # the column that counts integers which are no classes
 _TOTAL = MAX_WIDTH + 1  # the column that counts the samples
 TABLE_SHAPE = (MAX_INPUTS, MAX_WIDTH + 2)
+_HAS_BINARY = MAX_WIDTH + 2  # a column that is not sent; it counts binary columns, even those of zeros
 _MAX_EQUAL_DISTANCE = 0.25  # the total variation up to which a site's labels count as those of all sites
 
 
@@ -28,7 +29,7 @@ class LabelCounts:
     """
 
     def __init__(self, table: Tensor, device: torch.device, padding_factor: int) -> None:
-        self.counts = torch.zeros(TABLE_SHAPE, dtype=torch.int64, device=device)
+        self.counts = torch.zeros(MAX_INPUTS, _HAS_BINARY + 1, dtype=torch.int64, device=device)
         self._table = table
         self._padding_factor = padding_factor
         self._frequencies: dict[int, Tensor] = {}  # to draw with, for the inputs that differ between sites
@@ -47,14 +48,17 @@ class LabelCounts:
                 classes = classes.masked_fill((classes < 0) | (classes >= MAX_WIDTH), _OUT_OF_RANGE)
                 counts.index_add_(0, classes, torch.ones_like(classes))
             else:
-                ones = (rows == 1) & _find_binary_columns(rows)
+                is_binary = _find_binary_columns(rows)
+                counts[_HAS_BINARY].add_(is_binary.sum().to(counts))
+                ones = (rows == 1) & is_binary
                 counts[: rows.shape[1]].add_(ones.sum(0).to(counts))
             counts[_TOTAL].add_(len(rows))
 
     def write_table(self, scale: float) -> None:
         """Enters ``scale`` times this site's frequencies. Without labels they are zeros, and are not sent."""
-        frequencies = _divide_by_total(self.counts.cpu())
-        has_labels = frequencies[:, :_TOTAL].any(dim=1, keepdim=True)
+        counts = self.counts.cpu()
+        frequencies = _divide_by_total(counts)
+        has_labels = frequencies[:, :_TOTAL].any(dim=1, keepdim=True) | (counts[:, _HAS_BINARY:] > 0)
         self._table.copy_(scale * frequencies * has_labels)
 
     def read_table(self) -> None:
@@ -67,7 +71,9 @@ class LabelCounts:
         for index, mixture in enumerate(_divide_by_total(self._table)):
             shortfall = (mixture - site_table[index])[:MAX_WIDTH]
             has_labels = mixture[_TOTAL] > 0 and mixture[_OUT_OF_RANGE] == 0
-            if has_labels and shortfall.abs().sum() / 2 > _MAX_EQUAL_DISTANCE:
+            # A binary label has no column for its zeros, so half of the sum would understate it.
+            distance = torch.maximum(shortfall.abs().sum() / 2, shortfall.abs().max())
+            if has_labels and distance > _MAX_EQUAL_DISTANCE:
                 frequencies = mixture[:MAX_WIDTH] + shortfall / self._padding_factor
                 self._frequencies[index] = frequencies.clamp(0, 1).to(self.counts.device)
                 if abs(mixture[:MAX_WIDTH].sum() - 1) < 1e-3:
@@ -112,4 +118,4 @@ def _find_binary_columns(rows: Tensor) -> Tensor:
 
 
 def _divide_by_total(counts: Tensor) -> Tensor:
-    return (counts / counts[:, _TOTAL:]).nan_to_num(0.0)
+    return (counts[:, :_HAS_BINARY] / counts[:, _TOTAL, None]).nan_to_num(0.0)

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import warnings
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from enum import Enum, auto
+from operator import length_hint
 from typing import Generic, TypeVar
-
-import torch
-
-from dance.gan.attached.rng import get_random_state, set_random_state
 
 _MAX_SURPLUS = 32  # a loader that exceeds its length by so many batches may be endless
 _T = TypeVar("_T")
@@ -59,17 +56,30 @@ class BatchCounts:
     """Keeps the counts from epoch to epoch, even if the script builds a new loader for each."""
 
     def __init__(self) -> None:
-        self._counts: dict[tuple[type, int | None], BatchCount] = {}
+        self._counts: dict[str, BatchCount] = {}
 
     def find(self, loader: object, stated_length: int | None) -> BatchCount:
-        return self._counts.setdefault((type(loader), stated_length), BatchCount(stated_length))
+        key = f"{type(loader).__qualname__}:{stated_length}"
+        return self._counts.setdefault(key, BatchCount(stated_length))
+
+    def state_dict(self) -> dict[str, int]:
+        """Returns the corrected lengths."""
+        return {
+            key: count.length for key, count in self._counts.items() if count.must_find_end and count.length
+        }
+
+    def load_state_dict(self, state: Mapping[str, int]) -> None:
+        for key, length in state.items():
+            self._counts[key] = BatchCount(length)
+            self._counts[key].must_find_end = True
 
 
 class EpochReader(Generic[_T]):
     """Reads ``loader`` again and again. In the first pass it reads ahead, to find the end in time."""
 
     def __init__(self, loader: Iterable[_T], count: BatchCount) -> None:
-        self._batches = _repeat(loader)
+        self._loader = loader
+        self._iterator: Iterator[_T] | None = None  # of the current pass
         self._count = count
         self._planned_length = count.length
         self._next_batches: deque[_T] = deque()
@@ -94,9 +104,9 @@ class EpochReader(Generic[_T]):
             self._fetch()
         if self._next_batches:
             return self._next_batches.popleft()
-        batch = next(self._batches)
+        batch = self._take_batch()
         if batch is Marker.NO_BATCH:
-            return next(self._batches)
+            return self._take_batch()
         return batch
 
     def _look_ahead(self, is_at_planned_end: bool) -> None:
@@ -112,7 +122,7 @@ class EpochReader(Generic[_T]):
 
     def _fetch(self) -> None:
         """Queues the next batch of the first pass, or ends that pass."""
-        batch = next(self._batches)
+        batch = self._take_batch()
         if batch is Marker.NO_BATCH:
             self._is_first_pass = False
             self._count.record_pass(self._num_read)
@@ -121,21 +131,29 @@ class EpochReader(Generic[_T]):
             self._next_batches.append(batch)
 
     def _fetch_surplus(self) -> None:
-        """Queues the batches beyond the loader's length, unless it seems to be endless."""
-        cpu = torch.device("cpu")
-        random_state = get_random_state(cpu)
-        for _ in range(_MAX_SURPLUS):
-            self._fetch()
-            if not self._is_first_pass:
-                return
+        """Queues the batches that are known to follow the loader's length, and ends the first pass."""
+        surplus = self._count_surplus()
+        if surplus >= _MAX_SURPLUS:
+            self._count.record_no_end()
+        elif surplus > 0:
+            for _ in range(surplus + 1):
+                if self._is_first_pass:
+                    self._fetch()
         self._is_first_pass = False
-        self._next_batches.clear()
-        self._count.record_no_end()
-        set_random_state(random_state, cpu)  # a resumed run makes this trial in another epoch
 
+    def _count_surplus(self) -> int:
+        """Returns the batches that the iterator says it has left. A trial would take them from a stream."""
+        lasting_objects = [self._loader, *getattr(self._loader, "__dict__", {}).values()]
+        if any(self._iterator is value for value in lasting_objects):  # the rest is for later epochs
+            return 0
+        return 0 if isinstance(self._iterator, Sized) else length_hint(self._iterator)
 
-def _repeat(loader: Iterable[_T]) -> Iterator[_T | Marker]:
-    """Yields the batches of ``loader`` again and again, with `NO_BATCH` after each pass."""
-    while True:
-        yield from loader
-        yield Marker.NO_BATCH
+    def _take_batch(self) -> _T | Marker:
+        """Returns the next batch of the loader, or `NO_BATCH` once after each pass."""
+        if self._iterator is None:
+            self._iterator = iter(self._loader)
+        try:
+            return next(self._iterator)
+        except StopIteration:
+            self._iterator = None
+            return Marker.NO_BATCH

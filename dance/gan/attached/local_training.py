@@ -11,8 +11,9 @@ from torch import Tensor
 from dance.gan.attached.drift import DriftCorrection
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.padding import Padding, RecordingSectors, list_batch_norms
+from dance.gan.attached.role import LOG
 from dance.gan.attached.shared_state import SharedState
-from dance.local_sgd.learning_rate import RateScale
+from dance.local_sgd.learning_rate import RateScale, restore_rates
 
 _MAX_LEARNERS = 9.0  # a site must stay stable by itself, so its learning rates are at most tripled
 
@@ -22,6 +23,7 @@ class LocalTrainingState(TypedDict):
 
     drift: Tensor | None
     label_counts: list[Tensor]
+    failed_paddings: list[bool]
 
 
 class LocalTraining:
@@ -54,6 +56,7 @@ class LocalTraining:
         self._learners = min(effective_sites, _MAX_LEARNERS)
         for padding in self._paddings:
             padding.labels.read_table()
+            padding.warn_about_changed_noise()
         if not self._is_active:
             self._is_active = True
             for padding in self._paddings:
@@ -65,6 +68,7 @@ class LocalTraining:
         """Gives the script its plain networks and optimizers back."""
         self._is_active = False
         self._learners = 1.0
+        restore_rates(self._rate_scale.optimizers)
         self._overrides.close()
         self.sectors.draws.clear()
 
@@ -78,6 +82,7 @@ class LocalTraining:
         return {
             "drift": None if self.drift is None else self.drift.per_step.clone(),
             "label_counts": [padding.labels.counts.clone() for padding in self._paddings],
+            "failed_paddings": [padding.has_failed for padding in self._paddings],
         }
 
     def load_state_dict(self, state: LocalTrainingState) -> None:
@@ -85,3 +90,10 @@ class LocalTraining:
             self.drift.per_step.copy_(state["drift"])
         for padding, counts in zip(self._paddings, state["label_counts"], strict=True):
             padding.labels.counts.copy_(counts)
+        for padding, has_failed in zip(self._paddings, state["failed_paddings"], strict=True):
+            padding.has_failed = has_failed
+        if any(state["failed_paddings"]):
+            LOG.warning(
+                "dance.gan: the generator has refused a larger batch in the saved run, so its BatchNorm "
+                "still sees only this site's inputs; start a new run once it takes any batch size"
+            )

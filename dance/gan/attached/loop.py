@@ -39,7 +39,7 @@ class Loop:
         self.in_body = False
         self.in_epoch = False  # stays True after the script has left the loop, until all ranks are done
         self.missed_end: RunEndedError | None = None  # met after a `break`, where it cannot be raised
-        self.batch_counts = BatchCounts()
+        self.batch_counts = BatchCounts() if checkpoints is None else checkpoints.batch_counts
         self._role = role
         self._progress = role.progress
         self._watch = watch

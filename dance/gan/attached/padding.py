@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import warnings
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, MutableMapping, Sequence
 from contextlib import ExitStack
+from copy import copy
 from typing import Any
 
 import torch
@@ -26,6 +27,7 @@ from dance.gan.attached.remote import override_attribute
 from dance.gan.attached.sectors import Sectors
 
 _FACTOR = 3  # rows of padding for each row of the script
+_REPLICATE = "_replicate_for_data_parallel"  # the method with which `nn.DataParallel` copies a module
 _RECORDED_DRAWS = 4
 _COMPARED_ROWS = 4  # in which a column must equal one of the noise
 
@@ -45,6 +47,8 @@ class RecordingSectors(Sectors):
     def find_noise_columns(self, rows: Tensor) -> Tensor:
         """Returns for each column of ``rows`` whether it comes from one of the `draws`."""
         is_noise = rows.new_zeros(rows.shape[1], dtype=torch.bool)
+        if not rows.is_floating_point():
+            return is_noise
         for draw in self.draws:
             is_stack = draw.dim() == 3 and not holds_vectors(draw)
             for noise in filter(holds_vectors, draw.unbind() if is_stack else [draw]):
@@ -66,43 +70,76 @@ class Padding:
         self._layers = list_batch_norms(generator)
         self._has_dense_layer = any(isinstance(layer, nn.BatchNorm1d) for layer in self._layers)
         self._plain_forward = generator.forward
-        self._has_failed = False
+        self._has_found_noise = False
+        self._has_missed_noise = False
+        self._has_warned_about_noise = False
+        self.has_failed = False
 
     @property
     def is_bypassed(self) -> bool:
         """Whether the generator needs padding, but no call so far could have had it."""
-        return self._has_dense_layer and not self._has_failed and not self.labels.counts.any()
+        return self._has_dense_layer and not self.has_failed and not self.labels.counts.any()
 
     def install(self, stack: ExitStack) -> None:
         """Replaces the generator's ``forward`` until ``stack`` closes."""
         self._plain_forward = self._generator.forward
         override_attribute(self._generator, "forward", ForwardStub(self._generator, self._forward), stack)
+        replicate_stub = ForwardStub(self._generator, self._replicate, _REPLICATE)
+        override_attribute(self._generator, _REPLICATE, replicate_stub, stack)
+
+    def _replicate(self) -> object:
+        """Returns a replica without the stubs, which would run the original on the wrong device."""
+        replica = getattr(type(self._generator), _REPLICATE)(self._generator)
+        for name in ("forward", _REPLICATE):
+            del vars(replica)[name]
+        return replica
+
+    def warn_about_changed_noise(self) -> None:
+        """Warns once if the script draws from its sector, but no call so far has had that very noise."""
+        if self._has_missed_noise and not self._has_found_noise and not self._has_warned_about_noise:
+            self._has_warned_about_noise = True
+            warnings.warn(
+                "attach: the generator's BatchNorm sees only this site's noise, which spoils its samples, "
+                "because the result of gan.randn is changed before the call; scale, normalize or multiply "
+                "it inside the generator's forward, or use torch.nn.GroupNorm",
+                stacklevel=2,
+            )
 
     def _forward(self, *args: object, **kwargs: object) -> object:
         # A compiler that wraps the generator may not allow its graph to be broken.
-        if torch.compiler.is_compiling() or self._has_failed:
+        if torch.compiler.is_compiling() or self.has_failed:
             return self._plain_forward(*args, **kwargs)
         inputs = _list_batches((args, kwargs))
         if not inputs or not any(layer.training for layer in self._layers):
             return self._plain_forward(*args, **kwargs)
         if torch.is_grad_enabled():  # a preview may show labels that this site lacks
             self.labels.count([to_rows(batch) for batch in inputs])
-        if self.labels.is_skewed or (self._has_dense_layer and self._sectors.draws):
-            return self._forward_padded(args, kwargs)
-        return self._plain_forward(*args, **kwargs)
+        needs_noise = self._has_dense_layer and bool(self._sectors.draws)
+        if not needs_noise and not self.labels.is_skewed:
+            return self._plain_forward(*args, **kwargs)
+        noise_columns = [self._sectors.find_noise_columns(to_rows(batch)) for batch in inputs]
+        if needs_noise and any(columns.any() for columns in noise_columns):
+            self._has_found_noise = True
+        else:
+            self._has_missed_noise |= needs_noise
+            if not self.labels.is_skewed:  # the padding would be mere copies
+                return self._plain_forward(*args, **kwargs)
+        return self._forward_padded(args, kwargs, noise_columns)
 
-    def _forward_padded(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+    def _forward_padded(
+        self, args: tuple[object, ...], kwargs: dict[str, object], noise_columns: Sequence[Tensor]
+    ) -> object:
         """Runs a padded call. If only a plain one works, it warns and pads no more."""
-        structure, inputs = trees.split((args, kwargs))
-        padded_inputs = [self._pad(index, batch) for index, batch in enumerate(inputs)]
-        padded_args, padded_kwargs = trees.join(structure, padded_inputs)
+        inputs = trees.list_tensors((args, kwargs))
+        padded_inputs = map(self._pad, range(len(inputs)), inputs, noise_columns)
         try:
+            padded_args, padded_kwargs = _map_tensors(lambda _: next(padded_inputs), (args, kwargs))
             outputs = self._plain_forward(*padded_args, **padded_kwargs)
-            return trees.map_tensors(lambda output: _drop_padding(output, len(inputs[0])), outputs)
+            return _map_tensors(lambda output: _drop_padding(output, len(inputs[0])), outputs)
         except Exception as error:  # the script's code may refuse another batch size in any way
             reason = repr(error)
         outputs = self._plain_forward(*args, **kwargs)
-        self._has_failed = True
+        self.has_failed = True
         warnings.warn(
             "attach: the generator's BatchNorm sees only this site's noise and labels, which spoils its "
             f"samples, because a larger batch has failed with {reason}; let the generator take any batch "
@@ -111,13 +148,13 @@ class Padding:
         )
         return outputs
 
-    def _pad(self, index: int, batch: Tensor) -> Tensor:
+    def _pad(self, index: int, batch: Tensor, is_noise: Tensor) -> Tensor:
         """Returns input number ``index`` followed by copies of it, with new noise and labels."""
         rows = to_rows(batch)
         padding = self.labels.redraw(index, rows.repeat(_FACTOR, 1))
         if rows.is_floating_point():
             noise = torch.randn_like(padding) - rows.mean(0) / _FACTOR  # centres the whole batch
-            padding = torch.where(self._sectors.find_noise_columns(rows), noise, padding)
+            padding = torch.where(is_noise, noise, padding)
         return torch.cat([batch, padding.view(-1, *batch.shape[1:])])
 
 
@@ -133,6 +170,20 @@ def _list_batches(arguments: object) -> list[Tensor]:
         return []
     are_batches = all(holds_vectors(batch) and len(batch) == len(inputs[0]) for batch in inputs)
     return inputs if are_batches else []
+
+
+def _map_tensors(function: Callable[[Tensor], Tensor], tree: Any) -> Any:
+    """Does the same as `trees.map_tensors`, but keeps the classes of mappings, such as an EasyDict."""
+    if type(tree) in (list, tuple):
+        return type(tree)(_map_tensors(function, child) for child in tree)
+    if not isinstance(tree, MutableMapping):
+        return trees.map_tensors(function, tree)
+    mapping = copy(tree)
+    for key, child in tree.items():
+        mapping[key] = _map_tensors(function, child)
+        if key in getattr(mapping, "__dict__", ()):  # it mirrors its items as attributes
+            vars(mapping)[key] = mapping[key]
+    return mapping
 
 
 def _drop_padding(output: Tensor, batch_size: int) -> Tensor:

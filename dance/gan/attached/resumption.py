@@ -10,11 +10,17 @@ from typing import Any, Protocol, cast, runtime_checkable
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from dance.gan.attached.arguments import unwrap_optimizer
 from dance.gan.attached.checkpoint_files import Checkpoint
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.modes import Hyperparameters, read_hyperparameters, set_hyperparameters
 from dance.gan.attached.role import LOG
-from dance.gan.attached.schedules import find_schedulers, has_new_function, replay_scheduler
+from dance.gan.attached.schedules import (
+    find_schedulers,
+    has_new_function,
+    replay_scheduler,
+    restart_schedulers,
+)
 from dance.gan.attached.script_settings import (
     ScriptSettings,
     describe_changes,
@@ -24,6 +30,8 @@ from dance.gan.attached.script_settings import (
     reset_rates,
     warn_about_replaced,
 )
+
+_SCHEDULERS_WITH_RATES = {"OneCycleLR", "CyclicLR"}  # they replace the rate of the optimizer
 
 
 @runtime_checkable
@@ -97,18 +105,34 @@ class Resumption:
         """Returns the hyperparameters that an optimizer has right after `attach`.
 
         One with a saved scheduler keeps the script's, so that the scheduler is built as in the first run.
+        It also has the saved "initial_lr", which a scheduler with a ``last_epoch`` needs, and which includes
+        what the script does to the rate before it builds the scheduler.
         """
         if index not in self._old_script.scheduled_groups:
             return deepcopy(self._param_groups[index])
         groups = deepcopy(self._script.param_groups[index])
-        for group, saved_group in zip(groups, self.checkpoint.param_groups[index], strict=True):
-            if "initial_lr" in saved_group:  # a scheduler with a `last_epoch` needs it
+        for group, resumed_group in zip(groups, deepcopy(self._param_groups[index]), strict=True):
+            group.update(resumed_group | group)
+            if self._has_new_type(index):
                 group.setdefault("initial_lr", deepcopy(group["lr"]))
         return groups
 
     def load_hyperparameters(self) -> None:
         for index, optimizer in enumerate(self._optimizers):
             set_hyperparameters(optimizer, self._list_initial_groups(index))
+
+    def restore_scheduled_rates(self) -> None:
+        """Undoes changes since a scheduler was registered, as the saved rates include them already."""
+        for index in self._script.scheduled_groups:
+            optimizer = self._optimizers[index]
+            groups = self._param_groups[index]
+            settings = list_settings(read_hyperparameters(optimizer))
+            set_hyperparameters(optimizer, groups)
+            if changes := describe_changes(settings, settings | list_settings(groups)):
+                LOG.warning(
+                    f"dance.gan: the saved schedule changes {changes} in {self._name_optimizer(index)}; "
+                    "to use other values, set them before attach"
+                )
 
     def load_objects(self, objects: Mapping[str, Stateful]) -> None:
         """Loads newly registered ``objects``, whose settings have been added to those of the script."""
@@ -117,7 +141,7 @@ class Resumption:
             schedulers = {
                 name: scheduler
                 for name, scheduler in find_schedulers(objects).items()
-                if scheduler.optimizer is optimizer
+                if unwrap_optimizer(scheduler.optimizer) is optimizer
             }
             if not schedulers:
                 continue
@@ -127,7 +151,7 @@ class Resumption:
                 )
                 self._replay_schedule(index, schedulers)
                 replayed_names.update(schedulers)
-            set_hyperparameters(optimizer, self._param_groups[index])
+            set_hyperparameters(optimizer, deepcopy(self._param_groups[index]))
         for name, target in objects.items():
             if name not in self.checkpoint.objects:
                 warnings.warn(f"attach: the checkpoint has no {name!r}, which starts anew", stacklevel=4)
@@ -140,6 +164,12 @@ class Resumption:
         if index not in self._old_script.scheduled_groups:
             return ", ".join(schedulers)
         old_groups = self._old_script.scheduled_groups[index]
+        if any(getattr(scheduler, "cycle_momentum", False) for scheduler in schedulers.values()):
+            old_groups = {
+                path: text
+                for path, text in old_groups.items()
+                if not f".{path}".endswith((".momentum", ".betas.0"))
+            }
         # Loading may have added keys to the groups.
         new_groups = {
             path: text for path, text in self._script.scheduled_groups[index].items() if path in old_groups
@@ -157,8 +187,17 @@ class Resumption:
 
     def _replay_schedule(self, index: int, schedulers: Mapping[str, LRScheduler]) -> None:
         """Moves the changed schedulers of an optimizer to their saved counts, and adopts their rates."""
+        optimizer = self._optimizers[index]
+        old_types = {self._old_script.objects.get(name, {}).get("type") for name in schedulers}
+        new_types = {type(scheduler).__name__ for scheduler in schedulers.values()}
+        if old_types & _SCHEDULERS_WITH_RATES and not new_types & _SCHEDULERS_WITH_RATES:
+            script_groups = reset_rates(self._script.param_groups[index])
+            set_hyperparameters(optimizer, [{"initial_lr": group["lr"]} for group in script_groups])
+            restart_schedulers(optimizer, schedulers.values())
+        elif any(getattr(scheduler, "last_epoch", 0) > 0 for scheduler in schedulers.values()):
+            restart_schedulers(optimizer, schedulers.values())  # its rate lacks the steps that it has skipped
         for name, scheduler in schedulers.items():
             replay_scheduler(scheduler, self._get_scheduler_state(name))
         # Reductions on a plateau cannot be computed again.
         if not any(isinstance(scheduler, ReduceLROnPlateau) for scheduler in schedulers.values()):
-            self._param_groups[index] = read_hyperparameters(self._optimizers[index])
+            self._param_groups[index] = read_hyperparameters(optimizer)

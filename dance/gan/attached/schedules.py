@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
+from copy import deepcopy
 from typing import Any
 
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 _PLATEAU_PROGRESS = ("best", "num_bad_epochs", "cooldown_counter", "last_epoch")
@@ -39,9 +41,36 @@ def has_new_function(scheduler: LRScheduler, saved_state: Mapping[str, Any]) -> 
         return False
     groups = zip(scheduler.lr_lambdas, saved_state["base_lrs"], saved_state["_last_lr"], strict=True)
     for function, base_rate, saved_rate in groups:
+        if _follows_script(function):
+            continue
         if not math.isclose(base_rate * function(saved_state["last_epoch"]), saved_rate, rel_tol=1e-6):
             return True
     return False
+
+
+def _follows_script(function: Callable[..., float]) -> bool:
+    """Returns whether ``function`` reads variables, such as ``gan.step``, instead of its argument.
+
+    Those have moved on since the saved rate was computed, so another result does not show a change.
+    """
+    code = getattr(function, "__code__", None)
+    if code is not None and not code.co_names and not code.co_freevars:
+        return False
+    try:
+        function(None)
+    except Exception:  # the script's code may refuse None in any way
+        return False
+    return True
+
+
+def restart_schedulers(optimizer: Optimizer, schedulers: Collection[LRScheduler]) -> None:
+    """Takes the ``schedulers`` of ``optimizer`` back to count 0, unless one has no rates of its own."""
+    if not all(hasattr(scheduler, "base_lrs") for scheduler in schedulers):
+        return
+    for group in optimizer.param_groups:
+        group["lr"] = deepcopy(group["initial_lr"])
+    for scheduler in schedulers:
+        LRScheduler.__init__(scheduler, scheduler.optimizer)
 
 
 def replay_scheduler(scheduler: LRScheduler, saved_state: Mapping[str, Any]) -> None:

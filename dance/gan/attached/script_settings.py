@@ -21,7 +21,7 @@ from dance.gan.attached.role import LOG
 Settings: TypeAlias = dict[str, str]  # the text of each plain value, by its path in a state dict
 
 _MAX_ITEMS = 64  # a longer container holds data
-_COUNTERS = ("last_epoch", "_step_count", "_last_lr", "_is_initial", "num_batches_tracked")
+_COUNTERS = ("last_epoch", "_step_count", "_last_lr", "_is_initial", "T_cur", "T_i", "num_batches_tracked")
 _OPTIONS_WITH_STATE = ("amsgrad", "centered", "momentum")  # turned on, they need a state that was not saved
 
 

@@ -140,11 +140,13 @@ def refuse(usage: str) -> NoReturn:
 def convert(tensor: Tensor, gradients: GradientAccess, index: int, name: str, undo: ExitStack) -> None:
     """Turns a parameter or a buffer into a stand-in until ``undo`` closes, and frees its memory."""
     gradient = make_gradient(tensor, gradients, index, name)
+    # Only finite buffers are averaged, so a later stage must find the same ones finite as rank 0 does.
+    is_finite_buffer = not isinstance(tensor, nn.Parameter) and bool(tensor.isfinite().all())
     tensor.data = _make_placeholder(tensor)
     tensor.grad = None
     remote = _RemoteTensor(gradients, index, f"the generator's {name!r}")
     vars(tensor).update(_remote=remote, _gradient=gradient, _undo=undo)
-    undo.callback(_restore, tensor, type(tensor))
+    undo.callback(_restore, tensor, type(tensor), is_finite_buffer)
     tensor.__class__ = _Weight if isinstance(tensor, nn.Parameter) else _StandIn
 
 
@@ -154,14 +156,14 @@ def release(tensor: Tensor) -> None:
         tensor._undo.close()
 
 
-def _restore(tensor: Tensor, original_class: type[Tensor]) -> None:
-    """Gives a stand-in its class and its memory back. Parameters keep the NaN of their placeholders."""
+def _restore(tensor: Tensor, original_class: type[Tensor], is_finite_buffer: bool) -> None:
+    """Gives a stand-in its class and its memory back. All but finite buffers keep their placeholder's NaN."""
     tensor.__class__ = original_class
     for name in ("_remote", "_gradient", "_undo"):
         delattr(tensor, name)
     tensor.data = tensor.data.clone(memory_format=torch.contiguous_format)
-    if not isinstance(tensor, nn.Parameter):
-        tensor.data.zero_()  # only finite buffers are averaged
+    if is_finite_buffer:
+        tensor.data.zero_()
 
 
 def make_gradient(tensor: Tensor, gradients: GradientAccess, index: int, name: str) -> Tensor:
