@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import random
+from collections import deque
 from copy import deepcopy
+from types import SimpleNamespace
 
 import pytest
 import torch
+from own_gans import descend
+from processes import run_ranks
 from torch import nn
 
+from dance.gan import attach
 from dance.gan.attached.failures import Failures
 from dance.gan.attached.modes import Modes
 from dance.gan.attached.protocol import Call, Gradients
@@ -79,3 +84,77 @@ def test_many_sites_get_the_results_of_separate_passes(habit, extra_steps):
     assert served.backward(requests, weights, ())
     for parameter, plain_parameter in zip(generator.parameters(), plain.parameters(), strict=True):
         torch.testing.assert_close(parameter.grad, plain_parameter.grad)
+
+
+class StatefulGenerator(nn.Linear):
+    """Adds up its inputs in one kind of attribute."""
+
+    def __init__(self, state):
+        super().__init__(4, 3)
+        self.register_buffer("total", None)
+        self.state = deepcopy(state)
+
+    def forward(self, noise):
+        match self.state:
+            case None:
+                total = self.total = noise.mean() + (0 if self.total is None else self.total)
+            case torch.Tensor():
+                total = self.state.add_(1)
+            case SimpleNamespace():
+                total = self.state.total = self.state.total + noise.mean()
+            case [list(totals)] | totals:
+                total = totals[0] = totals[0] + noise.mean()
+        return super().forward(noise) + total
+
+
+@pytest.mark.parametrize(
+    "state", [None, torch.zeros(()), SimpleNamespace(total=0), {0: 0}, deque([0]), [[0]]], ids=str
+)
+def test_a_stateful_generator_sees_one_call_after_the_other(state):
+    generator = StatefulGenerator(state)
+    plain = deepcopy(generator)
+    served = ServedGenerator(generator, torch.optim.SGD(generator.parameters()), Failures(), 0)
+    noise = torch.randn(len(SITES), 5, 4)
+    modes = Modes(generator).read()
+    results = served.forward({site: Call(0, modes, None, ([noise[site]], {})) for site in SITES}, ())
+    for site in SITES:
+        torch.testing.assert_close(results[site].output, plain(noise[site]))
+
+
+class LimitedGenerator(nn.BatchNorm1d):
+    def forward(self, noise):
+        output = super().forward(noise) * torch.rand(2)
+        assert len(noise) <= 6
+        return output
+
+
+def train_limited_generator(rank, main_has_data, state=None):
+    """Returns the state after each epoch. The joint batch is too large in the second one only."""
+    torch.manual_seed(rank)
+    g, d = LimitedGenerator(2), nn.Linear(1, 1)
+    g_sgd = torch.optim.SGD(g.parameters(), 0.1)
+    gan = attach(g, d, g_sgd, torch.optim.SGD(d.parameters()), codec="none", main_has_data=main_has_data)
+    if state is not None:
+        gan.load_state_dict(state)
+    states = []
+    for batch_size in [2, 4, 2][gan.epoch :]:
+        for _ in gan.batches(range(1) if rank or main_has_data else None):
+            descend(g_sgd, g(gan.randn(batch_size, 2)).exp().mean())
+        states.append(gan.state_dict())
+    gan.close()
+    return states
+
+
+def resume_limited_generator(rank):
+    for main_has_data in (False, True):
+        *states, final_state = train_limited_generator(rank, main_has_data)
+        for state in states:
+            resumed_state = train_limited_generator(rank, main_has_data, state)[-1]
+            assert all(map(torch.equal, resumed_state["role"]["tensors"], final_state["role"]["tensors"]))
+        states[1]["role"].pop("joining", None)  # as earlier versions have stored it
+        assert train_limited_generator(rank, main_has_data, states[1])[-1]["step"] == 3
+
+
+@pytest.mark.processes
+def test_a_resume_is_exact_before_and_after_a_failed_joint_pass():
+    run_ranks(resume_limited_generator, 3)

@@ -21,6 +21,7 @@ from dance.distributed.torch_internals import get_store
 from dance.gan import attach
 from dance.gan.attached.continued_loader import ContinuedLoader
 from dance.gan.attached.modes import CallModes
+from dance.gan.attached.paces import Paces
 from dance.gan.attached.protocol import Call, Envelope, Gradients
 from dance.gan.attached.schedule import Pause, Schedule, Turn
 
@@ -65,6 +66,45 @@ def test_the_g_node_goes_on_without_a_slow_site_whose_data_keep_their_weight():
         assert missed_steps[step] in (0, missed_steps[step - 1] + 1)
 
 
+def count_generator_steps(rank):
+    """Returns their number in each epoch, whose end no length foretells. Site 1 skips batches."""
+    g = nn.Linear(2, 1)
+    steps = []
+    gan, g_sgd = attach_generator(g, main_has_data=True)
+    g_sgd.register_step_post_hook(lambda *_: steps.append(epoch))
+    for epoch, loader in enumerate([islice(count(), STEPS), count(), range(9 * STEPS)]):
+        for index, _ in enumerate(gan.batches(loader)):
+            output = g(torch.ones(2))
+            if rank == 0:
+                get_store().set(f"called {epoch} {index}", "")
+            elif index == 0:
+                get_store().wait([f"called {epoch} {EXTRA}"])
+            descend(g_sgd, output.sum())
+            if epoch > 0 and index == STEPS - 1:
+                break
+    gan.close()
+    return [steps.count(epoch) for epoch in range(3)], gan.step
+
+
+def test_a_slow_site_does_not_train_alone_after_a_stream_or_a_break():
+    (generator_steps, main_step), (_, site_step) = run_ranks(count_generator_steps, 2)
+    assert generator_steps == [STEPS] * 3
+    assert main_step == site_step <= 3 * (STEPS + 1)  # the site completes a batch that it has begun
+
+
+def test_rank_0_says_once_that_epochs_are_shorter_than_a_slow_batch(caplog):
+    paces = Paces()
+    paces.slowdowns = {2: 2.0, 3: 4.0}
+    for num_batches in (3, 3, 40, 3, 4, 4, 4):
+        paces.check_epoch_length(num_batches)
+    assert not caplog.messages
+    for num_batches in (3, 3, 3, 40) * 2:
+        paces.check_epoch_length(num_batches)
+    [message] = caplog.messages
+    assert "site 3 sets the pace" in message
+    assert "num_samples=40 * batch_size" in message
+
+
 def test_the_schedule_keeps_the_bound_and_lets_no_returning_site_step_alone():
     call = Call(0, CallModes([True], [True], [], None, True), None, ([], {}))
     gradients = Gradients([], True, 1.0, [], [])
@@ -81,13 +121,13 @@ def test_the_schedule_keeps_the_bound_and_lets_no_returning_site_step_alone():
     assert schedule.choose(heads, [], EXTRA + 1, 99.0) == Turn([2], EXTRA + 1, is_aside=True)
 
 
-@pytest.mark.parametrize("is_rebuilt", [False, True])
-def test_a_loader_continues_where_the_last_epoch_has_left_it(is_rebuilt):
+@pytest.mark.parametrize(("is_rebuilt", "length"), [(False, 5), (True, 5), (False, None)])
+def test_a_loader_continues_where_the_last_epoch_has_left_it(is_rebuilt, length):
     loader = list(range(5))
     continued_loader = ContinuedLoader()
     batches = []
     for num_batches in (2, 2, 99, 1, 5, 3):
-        continued_loader.set_loader(loader.copy() if is_rebuilt else loader, 5)
+        continued_loader.set_loader(loader.copy() if is_rebuilt else loader, length)
         batches += islice(continued_loader, num_batches)
     assert batches == [index % 5 for index in range(18)]
 

@@ -17,9 +17,15 @@ class ContinuedLoader(Generic[_T]):
         self._batches: Iterator[_T] = iter(())
         self._position = 0
 
-    def set_loader(self, loader: Iterable[_T], length: int) -> None:
-        """Takes the loader of an epoch. One that the script has built anew is read up to the position."""
-        self._position %= length
+    def set_loader(self, loader: Iterable[_T], length: int | None) -> None:
+        """Takes the loader of an epoch. One that the script has built anew is read up to the position.
+
+        Without a ``length`` a new loader is read from its start, as it may be the next slice of a stream.
+        """
+        if length is not None:
+            self._position %= length
+        elif loader is not self._loader:
+            self._position = 0
         if loader is not self._loader and self._position > 0:
             self._batches = islice(loader, self._position, None)
         self._loader = loader

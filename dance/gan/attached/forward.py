@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
+from typing import TypedDict
 
 import torch
 from torch import Tensor, nn
@@ -21,6 +22,7 @@ from dance.gan.attached.forward_guards import (
     BufferBackup,
     check_gpu_labels,
     forbid_side_effects,
+    has_opaque_state,
     keep_weights_in_graph,
 )
 from dance.gan.attached.modes import CallModes, Modes
@@ -39,6 +41,13 @@ class CallTree:
     call: Call
     structure: object
     tensors: list[Tensor]
+
+
+class JoiningState(TypedDict):
+    """The outcome of the joint passes so far. They round and draw differently from separate ones."""
+
+    joins_calls: bool
+    has_joined_calls: bool
 
 
 class ForwardPasses:
@@ -66,6 +75,14 @@ class ForwardPasses:
     def stop_joining(self) -> None:
         """Runs all further calls one by one."""
         self._joins_calls = False
+
+    def state_dict(self) -> JoiningState:
+        return {"joins_calls": self._joins_calls, "has_joined_calls": self._has_joined_calls}
+
+    def load_state_dict(self, state: JoiningState | None) -> None:
+        """Resumes from ``state``; without one, as a new run begins."""
+        self._joins_calls = state is None or state["joins_calls"]
+        self._has_joined_calls = state is not None and state["has_joined_calls"]
 
     def _group_calls(
         self, calls: Mapping[int, Call], slow_sites: Collection[int]
@@ -101,7 +118,7 @@ class ForwardPasses:
         calls = {site: inputs.call for site, inputs in group.items()}
         if not self._may_join(list(calls.values())):
             return self.run_separately(calls)
-        # A resumed run repeats a futile first attempt, which therefore must not use up random numbers.
+        # A generator that cannot take joint calls must draw the random numbers of separate passes.
         random_state = None if self._has_joined_calls else get_random_state(self._device)
         run_jointly = self._run_concatenated if self._has_batch_norm else self._run_mapped
         with suppress(Exception):
@@ -127,7 +144,7 @@ class ForwardPasses:
         if len(calls) < _MIN_MAPPED_CALLS or calls[0].modes.autocast_dtype is not None:
             return False
         has_hooks = any(module._forward_hooks or module._forward_pre_hooks for module in self._modules[1:])
-        return not has_hooks and not any(map(_is_compiled, self._modules))
+        return not (has_hooks or any(map(_is_compiled, self._modules)) or has_opaque_state(self._modules))
 
     def _run_concatenated(self, group: list[CallTree]) -> list[CallTree]:
         """Runs the calls as one batch, and splits the output."""

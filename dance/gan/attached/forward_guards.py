@@ -5,12 +5,18 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from enum import Enum
+from numbers import Number
+from types import BuiltinFunctionType, FunctionType, ModuleType, NoneType
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from dance.distributed.pcie import read_scalars
+
+_BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
+_IMMUTABLE_TYPES = (NoneType, str, bytes, range, slice, torch.dtype, torch.device, Enum, Number)
 
 
 class BufferBackup:
@@ -36,24 +42,52 @@ class BufferBackup:
             buffer.data.copy_(values)
 
 
+def has_opaque_state(modules: Sequence[nn.Module]) -> bool:
+    """Returns whether an attribute could change in a way that `forbid_side_effects` cannot see and undo."""
+    for module in modules:
+        attributes = vars(module)
+        for name in attributes.keys() - _BASE_ATTRIBUTES:
+            if not all(map(_is_immutable, _list_contents(attributes[name]))):
+                return True
+    return False
+
+
+def _list_contents(value: object) -> list[object]:
+    """Returns the items of a list, the keys and values of a dict, or else ``value`` alone."""
+    if type(value) is dict:
+        return [*value, *value.values()]
+    return value if type(value) is list else [value]
+
+
+def _is_immutable(value: object) -> bool:
+    if isinstance(value, (tuple, frozenset)):
+        return all(map(_is_immutable, value))
+    if isinstance(value, FunctionType):
+        return value.__closure__ is None
+    if isinstance(value, BuiltinFunctionType):  # which may be a method of a container
+        return isinstance(value.__self__, (NoneType, ModuleType))
+    return isinstance(value, _IMMUTABLE_TYPES)
+
+
 @contextmanager
 def forbid_side_effects(modules: Sequence[nn.Module]) -> Iterator[None]:
     """Raises RuntimeError if a block changes the modules, or draws from the generators of Python or NumPy.
 
-    Attributes, and the items of those that are lists, are restored after any error.
+    Attributes, and the items of those that are lists or dicts, are restored after any error.
     """
     buffers = BufferBackup(modules)
-    saved_attributes = [dict(vars(module)) for module in modules]
-    saved_lists = [(value, value.copy()) for value in _list_attributes(modules) if type(value) is list]
+    containers = [*map(vars, modules), *_list_attributes(modules)]
+    saved_dicts = [(value, value.copy()) for value in containers if type(value) is dict]
+    saved_lists = [(value, value.copy()) for value in containers if type(value) is list]
     fingerprint = _take_fingerprint(modules)
     try:
         yield
         if _take_fingerprint(modules) != fingerprint or not buffers.is_current():
             raise RuntimeError("the forward pass has side effects")
     except Exception:
-        for module, attributes in zip(modules, saved_attributes, strict=True):
-            vars(module).clear()
-            vars(module).update(attributes)
+        for mapping, entries in saved_dicts:
+            mapping.clear()
+            mapping.update(entries)
         for attribute, items in saved_lists:
             attribute[:] = items
         raise
@@ -68,10 +102,8 @@ def _take_fingerprint(modules: Sequence[nn.Module]) -> list[object]:
     attributes = _list_attributes(modules)
     identities = list(map(id, attributes))
     for value in attributes:
-        if type(value) is list:
-            identities.extend(map(id, value))
-        elif type(value) is dict:
-            identities.extend(map(id, value.values()))
+        if type(value) in (list, dict):
+            identities.extend(map(id, _list_contents(value)))
     _, numpy_words, *numpy_scalars = np.random.get_state()  # noqa: NPY002 - scripts use it
     return [identities, random.getstate(), np.asarray(numpy_words).tobytes(), numpy_scalars]
 

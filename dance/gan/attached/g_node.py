@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from torch import Tensor
 
@@ -31,8 +31,9 @@ from dance.gan.attached.advice import (
 )
 from dance.gan.attached.discriminator_mean import MeanHub
 from dance.gan.attached.failures import Failures
+from dance.gan.attached.forward import JoiningState
 from dance.gan.attached.links import Links, Part
-from dance.gan.attached.model_set import ModelSet
+from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster, MainStatus, check_main_is_present
 from dance.gan.attached.protocol import (
     OUTSIDE_LOOP,
@@ -69,6 +70,12 @@ _STALL_S = 60.0  # a longer wait for a site is logged
 _R = TypeVar("_R", bound=Request)
 
 
+class GNodeState(ModelState):
+    """The saved state of a `GNode`."""
+
+    joining: JoiningState  # missing before version 0.6
+
+
 class GNode(Role):
     """Orders, executes and answers the requests of all sites.
 
@@ -99,6 +106,7 @@ class GNode(Role):
         self._generator = ServedGenerator(
             generator.modules[0], generator.optimizers[0], self._failures, extra_steps
         )
+        self.forward_passes = self._generator.forward_passes
         self._queues: dict[int, deque[Envelope]] = {}
         self._replies: dict[int, list[Part]] = {}  # the answers so far to each site's last message
         self._site_weights: dict[int, float] = {}  # of all sites so far, lost ones too
@@ -369,7 +377,8 @@ class GNode(Role):
             sound_sites = self._queues.keys() - self._failures.failed_sites
             others_train = any(self._site_weights.get(peer, 1.0) for peer in sound_sites)
         next_step = self._schedule.find_next_step(site, self._until_step)
-        return Receipt(self._schedule.get_step(site), next_step, failure, others_train, means)
+        is_excused = site in self._schedule.excused_sites
+        return Receipt(self._schedule.get_step(site), next_step, failure, others_train, means, is_excused)
 
     def _fill_queues(self, deadline_s: float | None = None) -> None:
         """Waits until every site has a request, or with ``deadline_s`` at most so long for one message.
@@ -470,6 +479,7 @@ class GNode(Role):
         done_sites = [site for site, request in requests.items() if request.is_done]
         if len(done_sites) < len(self._queues):
             return False
+        self._schedule.paces.check_epoch_length(self._schedule.count_batches(done_sites))
         self._ended_epochs += 1
         self._until_step = None
         return True
@@ -491,6 +501,13 @@ class GNode(Role):
         for site in roster.nodes:
             self._generator.free_graphs(site, live_calls=[])
         self._links.connect(roster.group.message_group, roster.nodes, self._queues)
+
+    def state_dict(self) -> GNodeState:
+        return {**super().state_dict(), "joining": self.forward_passes.state_dict()}
+
+    def load_state_dict(self, state: ModelState) -> None:
+        super().load_state_dict(state)
+        self.forward_passes.load_state_dict(cast(GNodeState, state).get("joining"))
 
     def stats(self) -> RankStats:
         return self._links.stats(nodes=(MAIN_RANK, *self._queues))

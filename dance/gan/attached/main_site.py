@@ -9,20 +9,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from dance.distributed.recovery import Roster
 from dance.gan.attached.arguments import Options
-from dance.gan.attached.g_node import GNode
+from dance.gan.attached.g_node import GNode, GNodeState
 from dance.gan.attached.hosted import HostedGenerator
 from dance.gan.attached.links import Links
-from dance.gan.attached.model_set import ModelSet
+from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster, MainStatus
 from dance.gan.attached.protocol import Envelope, Header
 from dance.gan.attached.role import Progress
-from dance.gan.attached.site import Site
+from dance.gan.attached.site import Site, SiteState
 
 _T = TypeVar("_T")
+
+
+class MainSiteState(SiteState, GNodeState):
+    """The saved state of a `MainSite`."""
 
 
 class MainSite(Site):
@@ -76,6 +80,13 @@ class MainSite(Site):
     def _connect(self, roster: Roster, neighbours: Sequence[int]) -> None:
         """Lets the G-Node connect to all sites of a new group, which include this site's ``neighbours``."""
         self._g_node.rebuild(roster)
+
+    def state_dict(self) -> MainSiteState:
+        return {**super().state_dict(), "joining": self._g_node.forward_passes.state_dict()}
+
+    def load_state_dict(self, state: ModelState) -> None:
+        super().load_state_dict(state)
+        self._g_node.forward_passes.load_state_dict(cast(MainSiteState, state).get("joining"))
 
     def close(self, *, failed: bool) -> None:
         """Restores the plain generator, and lets the G-Node serve the last requests and leave the run."""

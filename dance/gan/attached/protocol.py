@@ -217,6 +217,7 @@ class Receipt:
     failure: Failure | None  # the first one since the last reply
     others_train: bool  # after a failure, whether a site with data is left that has none
     means: list[Tensor]  # of the discriminators' changes, as the bytes of packets
+    is_excused: bool  # from its remaining batches in this epoch
 
 
 Answer: TypeAlias = EpochPlan | CallResult | list[float] | bool | None

@@ -2,13 +2,14 @@
 
 A site is late once the others have gone on without it. Its feedback then goes into their next step, and it
 does not step the optimizer itself. Its next call runs together with theirs, which moves it to their step.
+It does not make up for skipped batches after the others have finished, because it would train alone.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from dance.gan.attached.paces import Paces
@@ -42,6 +43,7 @@ class _Batch:
     first_step: int = OUTSIDE_LOOP
     last_step: int = OUTSIDE_LOOP
     number: int = 0  # counts the batches of the site in this epoch
+    final_number: int | None = None  # that count when the site first needed no more batches
 
 
 class Schedule:
@@ -51,6 +53,8 @@ class Schedule:
         self.extra_steps = extra_steps
         self.paces = Paces()
         self.late_sites: set[int] = set()
+        self.excused_sites: set[int] = set()
+        """The sites that are to end their epoch, although they have batches left."""
         self._batches: dict[int, _Batch] = defaultdict(_Batch)
         self._starting_sites: set[int] = set()  # that have made no call in this epoch
         self._deadline_s = math.inf
@@ -59,6 +63,7 @@ class Schedule:
         self._batches[site] = _Batch()
         self._starting_sites.add(site)
         self.late_sites.discard(site)
+        self.excused_sites.discard(site)
 
     def get_step(self, site: int) -> int:
         """Returns the step of the run that the current batch of ``site`` has reached."""
@@ -80,12 +85,29 @@ class Schedule:
 
         None asks for the common order of all sites, because one of them begins an epoch or has ended.
         """
+        self._excuse_sites(heads, silent_sites)
         for site, head in heads.items():
             if self._is_independent(site, head, step):
                 return Turn([site], step, is_aside=True)
         if any(head.step == OUTSIDE_LOOP for head in heads.values()):
             return Pause() if silent_sites else None
         return self._choose_in_order(heads, silent_sites, step, now_s)
+
+    def count_batches(self, sites: Iterable[int]) -> int:
+        """Returns the most batches that one of ``sites`` has needed to finish this epoch; 0 if none has."""
+        return max((self._batches[site].final_number or 0 for site in sites), default=0)
+
+    def _excuse_sites(self, heads: Mapping[int, Envelope], silent_sites: Collection[int]) -> None:
+        """Excuses the unfinished sites if all of them have had fewer batches than a finished one."""
+        for site, head in heads.items():
+            batch = self._batches[site]
+            if batch.final_number is None and _is_finished(head):
+                batch.final_number = batch.number
+        sites = [*heads, *silent_sites]
+        num_batches = self.count_batches(sites)
+        unfinished_sites = {site for site in sites if self._batches[site].final_number is None}
+        if all(self._batches[site].number < num_batches for site in unfinished_sites):
+            self.excused_sites.update(unfinished_sites)
 
     def _choose_in_order(
         self, heads: Mapping[int, Envelope], silent_sites: Collection[int], step: int, now_s: float
@@ -132,6 +154,9 @@ class Schedule:
         """Returns whether a request needs no other site: validation, or the end of a late batch."""
         if head.step == OUTSIDE_LOOP or head.is_evaluation:
             return isinstance(head.request, Call)
+        if site in self.excused_sites and self._batches[site].final_number is None:
+            self.late_sites.add(site)
+            return not isinstance(head.request, Done)
         if max(head.step, self.get_step(site)) < step:  # as after a regrouping
             self.late_sites.add(site)
         return site in self.late_sites and not isinstance(head.request, (Call, Done))

@@ -37,9 +37,9 @@ class ServedGenerator:
         self._keeps_graphs = extra_steps > 0
         self._parameters = list(generator.parameters())
         self._outputs: dict[int, dict[int, CallTree]] = defaultdict(dict)  # by site and call
-        self._forward = ForwardPasses(generator, failures, keeps_weights=self._keeps_graphs)
+        self.forward_passes = ForwardPasses(generator, failures, keeps_weights=self._keeps_graphs)
         # A slow site may miss the last steps of one epoch, and the first ones of the next.
-        self._backward = BackwardPasses(self._parameters, self._forward, failures, 2 * extra_steps + 1)
+        self._backward = BackwardPasses(self._parameters, self.forward_passes, failures, 2 * extra_steps + 1)
         self.device = self._parameters[0].device
         self.size = GeneratorSize(len(list(generator.modules())), len(self._parameters))
 
@@ -51,7 +51,7 @@ class ServedGenerator:
     def forward(self, calls: Mapping[int, Call], slow_sites: Collection[int]) -> dict[int, CallResult | None]:
         """Runs one call per site, and returns the results by site; None for a call that has failed."""
         with keep_script_rng(calls.values(), self.device):
-            outputs = self._forward.run(calls, slow_sites)
+            outputs = self.forward_passes.run(calls, slow_sites)
             return {site: self._record_output(site, outputs.get(site)) for site in calls}
 
     def forward_on_copy(self, site: int, call: Call) -> CallResult | None:

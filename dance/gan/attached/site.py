@@ -113,6 +113,7 @@ class Site(Role):
         self._is_following = False
         self._run_step = OUTSIDE_LOOP  # that the current batch has reached, if this site has skipped steps
         self._next_step = 0
+        self._is_excused = False  # from the batches that it has left when the faster sites are done
         self.skips_steps = options.extra_steps > 0
 
     @property
@@ -198,6 +199,7 @@ class Site(Role):
         self.sharing.receive_means(receipt.means)
         self._run_step = receipt.step
         self._next_step = receipt.next_step
+        self._is_excused = receipt.is_excused
         if receipt.failure is not None:
             self._failure = receipt.failure
             is_needed = self._links.node == MAIN_RANK or self._cluster.recovery is None
@@ -308,7 +310,7 @@ class Site(Role):
 
     def _prepare_batch(self, is_done: bool) -> bool:
         """Gossips before the next batch, or ends the epoch; returns whether it has ended."""
-        if self._ask_if_over(is_done):
+        if self._ask_if_over(is_done or self._is_excused):
             self.run_epoch = max(self.run_epoch, self.progress.epoch + 1)
             self.sharing.end_epoch()
             self._end_loop()
