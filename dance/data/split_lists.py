@@ -44,7 +44,7 @@ def are_split_codes(path: str, values: Collection[str]) -> bool:
         return False
     if re.search("label|class", stem.lower()) or _NUMBERED_DIVISION.search(stem):
         return False
-    words = [word.lower() for word in _WORD.findall(stem)]
+    words: list[str] = [word.lower() for word in _WORD.findall(stem)]
     splits = [word for word in words if re.fullmatch(_SPLIT, word) and not word.startswith("eval")]
     if len(splits) == 1:
         return words[0] == "is"

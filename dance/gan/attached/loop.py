@@ -85,7 +85,7 @@ class Loop:
 
     def _continue_loader(self, loader: Iterable[_T], length: int | None) -> Iterable[_T]:
         """Returns ``loader``, from where the last epoch has left it if this rank may skip steps."""
-        if not self._role.skips_steps or not length:
+        if not self._role.skips_steps or length == 0:
             return loader
         self._continued_loader.set_loader(loader, length)
         return cast(Iterable[_T], self._continued_loader)

@@ -42,8 +42,9 @@ def run_with_private_rng(
     """
     lent_state = dict(call.random_state or {})
     rng = torch.Generator("cpu")
-    if "cpu" in lent_state:
-        rng.set_state(lent_state.pop("cpu").cpu())
+    cpu_state = lent_state.pop("cpu", None)
+    if isinstance(cpu_state, Tensor):
+        rng.set_state(cpu_state.cpu())
     else:
         rng.manual_seed(derive_seed(0, step=call.number, sender=site, key="noise", phase="validation"))
     script_state = {name: state for name, state in get_random_state(device).items() if name in lent_state}

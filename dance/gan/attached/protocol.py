@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import cached_property
-from typing import NamedTuple, Protocol, TypeAlias, TypeVar, cast
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 from torch import Tensor
 
@@ -309,7 +309,7 @@ def _decode_envelope(description: object, payload: object) -> Envelope:
             if payload is not None:
                 values.append(payload)
             request = decode(_REQUEST_TYPES[name], values)
-            return Envelope(epoch, step, cast(Request, request))
+            return Envelope(epoch, step, request)
         case _:
             raise ValueError("an unknown request")
 
