@@ -57,7 +57,9 @@ class Channels:
         self._inboxes = {peer: Inbox(endpoint, 2 * timeout) for peer, endpoint in self._endpoints.items()}
         self._outboxes = {peer: Outbox(endpoint) for peer, endpoint in self._endpoints.items()}
         self._probers = {peer: Prober(endpoint) for peer, endpoint in self._endpoints.items()}
-        self._stopwatches = {peer: Stopwatch(endpoint) for peer, endpoint in self._endpoints.items()}
+        self._stopwatches = {
+            peer: Stopwatch(endpoint, len(nodes)) for peer, endpoint in self._endpoints.items()
+        }
         self._next_checks_s = dict.fromkeys(self._endpoints, 0.0)  # whether a silent peer is connected
         self._closed = threading.Event()
         self._sends: SimpleQueue[dict[int, list[Transfer]] | None] = SimpleQueue()

@@ -23,6 +23,11 @@ _MAX_SKIPPED = 4  # messages unfit for timing, after which the sender frees the 
 _FIRST_TIMINGS = 6
 _PERIOD_MESSAGES = 31  # a prime, so that each message of a repeating step gets its turn
 _MIN_PERIOD_S = 2.0
+_SMALL_GROUP = 8  # nodes, which can afford to time all messages
+# A message that is this many times slower than the last timed one starts the first timings anew, because a
+# meter needs several to believe a change.
+_COLLAPSE_FACTOR = 4
+_MIN_COLLAPSE_S = 0.05  # shorter delays come from the scheduler too
 
 
 @dataclass(frozen=True)
@@ -69,8 +74,10 @@ class Prober:
 class Stopwatch:
     """The receiver's side."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: Endpoint, num_nodes: int) -> None:
         self.timings: deque[Timing] = deque()
+        self._period = 1 if num_nodes <= _SMALL_GROUP else _PERIOD_MESSAGES
+        self._seconds_per_byte = 0.0
         self._endpoint = endpoint
         self._is_busy = False
         self._num_timings = 0
@@ -84,7 +91,7 @@ class Stopwatch:
             return False
         self._num_untimed += 1
         is_new_link = self._num_timings < _FIRST_TIMINGS
-        self._is_busy = is_new_link or self._num_untimed >= _PERIOD_MESSAGES or time.monotonic() > self._due_s
+        self._is_busy = is_new_link or self._num_untimed >= self._period or time.monotonic() > self._due_s
         return self._is_busy
 
     def measure(self) -> None:
@@ -98,9 +105,17 @@ class Stopwatch:
             start_s = time.monotonic()
             self._endpoint.finish(second_probe)
             end_s = time.monotonic()
-            self.timings.append(Timing(int.from_bytes(slot.memory, "little"), end_s - start_s))
-            self._num_timings += 1
+            self._record(Timing(int.from_bytes(slot.memory, "little"), end_s - start_s))
             self._num_untimed = 0
             self._due_s = end_s + max(_MIN_PERIOD_S, 2 * (end_s - self._last_timing_s))
             self._last_timing_s = end_s
             self._is_busy = False
+
+    def _record(self, timing: Timing) -> None:
+        self.timings.append(timing)
+        self._num_timings += 1
+        if timing.num_bytes:
+            expected_s = self._seconds_per_byte * timing.num_bytes
+            if timing.seconds > max(_MIN_COLLAPSE_S, _COLLAPSE_FACTOR * expected_s):
+                self._num_timings = 1
+            self._seconds_per_byte = timing.seconds / timing.num_bytes
