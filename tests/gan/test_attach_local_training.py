@@ -209,6 +209,12 @@ def test_only_batch_norm_in_a_discriminator_of_unequal_data_gets_a_warning():
     assert 'layout="model-parallel"' in message
 
 
+@pytest.mark.slow
+def test_four_sites_with_sectors_are_told_of_the_other_layout():
+    (message,) = [text for _, texts in run_ranks(record_warnings, 1 + 4, "unequal data") for text in texts]
+    assert '4 generators blurs their sectors; layout="model-parallel"' in message
+
+
 def test_padding_and_corrections_on_simulated_gpus():
     simulated_gpu.require()
     job = partial(normalize, form="numbers", steps=21)

@@ -385,6 +385,7 @@ class Worker(Role):
             warn_about_skew(
                 skew,
                 self._discriminators,
+                num_sectors=len(sites) if self.sectors.is_used else 0,
                 has_plain_noise=has_plain_noise,
                 lacks_padding=self._training.lacks_padding,
             )

@@ -12,6 +12,8 @@ from torch import Tensor, nn
 from dance.gan import skew
 from dance.gan.attached.model_set import ModelSet
 
+_MANY_SECTORS = 4  # from which MLPs stay above 1.25 times the distance of central training
+
 
 class SkewMeter:
     """Measures the skew: how much each site keeps pulling the networks in a direction of its own.
@@ -69,7 +71,12 @@ class SkewMeter:
 
 
 def warn_about_skew(
-    measured_skew: float, discriminators: ModelSet, *, has_plain_noise: bool, lacks_padding: bool
+    measured_skew: float,
+    discriminators: ModelSet,
+    *,
+    num_sectors: int,
+    has_plain_noise: bool,
+    lacks_padding: bool,
 ) -> None:
     """Warns and names remedies if the run will fall short of central training because its data differ."""
     remedies = []
@@ -87,6 +94,10 @@ def warn_about_skew(
         remedies.append(
             "The discriminator's BatchNorm1d hides what sets a site's data apart. Leave it out; if it must "
             'stay, layout="model-parallel" with gan.randn comes closest'
+        )
+    if num_sectors >= _MANY_SECTORS and not remedies:
+        remedies.append(
+            f'The mean of {num_sectors} generators blurs their sectors; layout="model-parallel" trains one'
         )
     if remedies:
         warnings.warn(
