@@ -34,7 +34,7 @@ def advance_scheduler(scheduler: LRScheduler, count: int) -> None:
 
 
 def has_new_function(scheduler: LRScheduler, saved_state: Mapping[str, Any]) -> bool:
-    """Returns whether the function of a `LambdaLR`, which is not saved, no longer gives the saved rates."""
+    """Returns whether the function of a `LambdaLR`, which is not saved, differs from the saved rates."""
     if not isinstance(scheduler, LambdaLR) or "lr_lambdas" not in saved_state:
         return False
     if any(saved_state["lr_lambdas"]):  # objects with a state, which a call might advance
