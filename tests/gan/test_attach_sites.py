@@ -272,9 +272,12 @@ def test_bytes_are_those_of_the_codecs_and_of_the_kernel():
     assert site[2]["links"][2]["codecs"] == {"discriminator": "eden:bits=1"}
     sent = main[2]["bytes_sent"] - main[1]["bytes_sent"]
     assert 1.0 < sent / (30 * len(SITES) * 64 * 1024 * 4.125 / 8) < 1.02
-    for _, before, after in ranks:  # gloo adds 6 frames of 48 bytes to a message, in both directions
+    # A timed message is four transfers: itself, two probes of 12 bytes, and their invitation of 1. gloo adds
+    # up to three frames of 48 bytes to each, dance 9 bytes to the message, and a rank receives as many.
+    overhead = 4 * 3 * 48 + 2 * 12 + 1 + 9
+    for _, before, after in ranks:
         counted, messages = (after[name] - before[name] for name in ("bytes_sent", "messages_sent"))
-        assert counted < after["tcp"] - before["tcp"] < counted + 400 * messages + 2000
+        assert counted < after["tcp"] - before["tcp"] < counted + overhead * messages + 2000
 
 
 def test_one_line_compares_the_layouts():
