@@ -23,6 +23,9 @@ find_package(pybind11 3 CONFIG REQUIRED)
 # All that does not know Python, so that wheels for several versions of Python share it.
 add_library(
   dance_core STATIC
+  csrc/bandwidth/changes.cpp
+  csrc/bandwidth/line.cpp
+  csrc/bandwidth/meter.cpp
   csrc/codec_api.cpp
   csrc/cpu/backend.cpp
   csrc/cpu/dense.cpp
@@ -48,6 +51,7 @@ dance_add_cuda(dance_core)
 pybind11_add_module(
   _core NO_EXTRAS
   csrc/bindings/module.cpp
+  csrc/bindings/bind_bandwidth.cpp
   csrc/bindings/bind_calls.cpp
   csrc/bindings/bind_codec.cpp
   csrc/bindings/bind_header.cpp

@@ -1,6 +1,6 @@
 """The typed face of the C++ extension (csrc/bindings); import dance.codecs._native instead."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, TypeAlias, TypedDict
 
 from numpy.typing import NDArray
@@ -41,6 +41,22 @@ class Spec:
     def argument(self) -> float: ...
     def with_count(self, count: int) -> Spec: ...
     def decodes_like(self, other: Spec) -> bool: ...
+
+class Meter:
+    """The arithmetic of `dance.bandwidth.LinkMeter`, with its state in the form of that class."""
+
+    def __init__(self, window: int) -> None: ...
+    def observe(self, num_bytes: int, seconds: float) -> None: ...
+    def estimate(self, min_intercept_s: float) -> list[float] | None:
+        """Returns the fields of `Line` and then of `Uncertainty` in csrc/bandwidth/line.h."""
+
+    def get_counts(self) -> tuple[int, int, int]:
+        """Returns the numbers of observations and of changes, and the index of the last change."""
+
+    def is_lower_bound(self) -> bool: ...
+    def is_provisional(self) -> bool: ...
+    def state_dict(self) -> dict[str, Any]: ...
+    def load_state_dict(self, snapshot: Mapping[str, Any]) -> None: ...
 
 class Reduction:
     """A reduce: its packets, then where the sum goes, then run."""

@@ -26,6 +26,7 @@ inline uint32_t* count_of(uintptr_t flags) {
 // Sets the Python error for an exception of the core.
 void set_error(const std::exception_ptr& pointer);
 
+void bind_bandwidth(pybind11::module_& module);
 void bind_calls(pybind11::module_& module);
 void bind_outer_step(pybind11::module_& module);
 void bind_codec(pybind11::module_& module);

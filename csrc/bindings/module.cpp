@@ -41,6 +41,7 @@ PYBIND11_MODULE(_core, module, py::mod_gil_not_used()) {
   module.doc() = "The compression core of dance; use the package dance instead.";
   // NOLINTNEXTLINE(performance-unnecessary-value-param): the signature is pybind11's
   py::register_local_exception_translator([](std::exception_ptr pointer) { dance::set_error(pointer); });
+  dance::bind_bandwidth(module);
   dance::bind_calls(module);
   dance::bind_outer_step(module);
   dance::bind_codec(module);

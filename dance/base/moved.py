@@ -16,8 +16,10 @@ from types import ModuleType
 MOVED_MODULES = {
     "dance._native": "dance.codecs._native",
     "dance.arrays": "dance.codecs.arrays",
+    "dance.bandwidth.changes": "dance.bandwidth.old_pickles",
     "dance.bandwidth.generators": "dance.bandwidth.trace",
     "dance.bandwidth.groups": "dance.bandwidth.link",
+    "dance.bandwidth.line": "dance.bandwidth.old_pickles",
     "dance.bench": "dance.cli.bench",
     "dance.calibrate": "dance.cli.calibrate",
     "dance.calibrate_gan": "dance.cli.calibrate_gan",

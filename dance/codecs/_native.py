@@ -23,6 +23,7 @@ except ImportError as error:
 
 Spec = _core.Spec
 Reduction = _core.Reduction
+Meter = _core.Meter
 codecs = _core.codecs
 address = _core.address
 new_bytes = _core.new_bytes

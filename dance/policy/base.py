@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from dance.bandwidth import LinkInfo
+from dance.bandwidth import LinkInfo, LinkMeter
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Lossless
 from dance.codecs import codec as to_codec
@@ -161,6 +161,11 @@ class Cost:
     total_s: float
 
 
+def is_provisional(link: LinkInfo) -> bool:
+    """Returns whether ``link`` is a meter that counts as not measured yet, although it has a delivery."""
+    return isinstance(link, LinkMeter) and link.is_provisional
+
+
 def link_cost(send: Send, codec: Codec, speed: Speed | None = None) -> Cost | None:
     """Returns the cost of a packet on its slowest link, None if one of its links is not measured yet.
 
@@ -172,7 +177,7 @@ def link_cost(send: Send, codec: Codec, speed: Speed | None = None) -> Cost | No
     link_times_s = []
     for link in send.links:
         link_s = link.predict_s(num_bytes)
-        if link_s is None:
+        if link_s is None or is_provisional(link):
             return None
         link_times_s.append(link_s)
     wire_s = max(link_times_s)

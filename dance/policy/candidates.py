@@ -20,7 +20,15 @@ from dance.codecs import codec as to_codec
 from dance.codecs.coding import decode, encode
 from dance.codecs.speed import Speed
 from dance.plan import Plan
-from dance.policy.base import CandidateCost, Cost, Explanation, Send, packet_nbytes, sent_nbytes
+from dance.policy.base import (
+    CandidateCost,
+    Cost,
+    Explanation,
+    Send,
+    is_provisional,
+    packet_nbytes,
+    sent_nbytes,
+)
 
 # Least lossy first. Codec none is always a candidate.
 CANDIDATES = ("none", "fp16", "int8:block=256", "sign:block=256", "topk:ratio=0.01")
@@ -152,7 +160,7 @@ def call_cost(call_plan: Plan, speed: Speed, wire_s: float) -> Cost:
 
 def estimate_links(send: Send) -> list[LinkEstimate]:
     """Returns the estimates of those links of a packet that are measured."""
-    estimates = [link.estimate() for link in send.links]
+    estimates = [link.estimate() for link in send.links if not is_provisional(link)]
     return [estimate for estimate in estimates if estimate is not None]
 
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import math
+import pickle
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 import pytest
 
 from dance.bandwidth import LinkEstimate, LinkMeter
-from dance.bandwidth.changes import ChangeDetector, drift
+from dance.policy import Auto, Send
 
 LATENCY_S = 0.002
 SIZES = {
@@ -43,6 +45,21 @@ def fed(*args: object, **kwargs: object) -> LinkMeter:
     for num_bytes, seconds in deliveries(*args, **kwargs):  # type: ignore[arg-type]
         meter.observe(num_bytes, seconds)
     return meter
+
+
+def meter_of(log_times):
+    """Returns a meter of deliveries of one size, so long that no delay of the scheduler could matter."""
+    meter = LinkMeter(window=100)
+    for log_time in log_times:
+        meter.observe(125_000_000, 1000.0 * math.exp(log_time))
+    return meter
+
+
+def drift(log_times):
+    """Returns the log ratio of the meter's prediction to the median of its deliveries."""
+    meter = meter_of(log_times)
+    median_s = np.median(meter.state_dict()["seconds"])
+    return round(math.log(meter.predict_s(125_000_000) / median_s), 12)
 
 
 # ---- changes -----------------------------------------------------------------------------------------------
@@ -112,10 +129,11 @@ def test_new_sizes_are_no_change() -> None:
 
 @pytest.mark.parametrize("sizes", ["two sizes", "sizes of codecs"])
 def test_first_bytes_at_line_speed_do_not_spoil_the_rate(sizes: str) -> None:
-    # 64 KB pass at once: all of a delivery of 40 KB, half of one of 130 KB.
+    # 64 KB pass at once: all of a delivery of 40 KB, half of one of 130 KB. At first a late reader could
+    # explain that too, so the meter gets three windows.
     errors, bursts = [], []
     for seed in range(20):
-        meter = fed([10.0] * 24, 0.05, seed, SIZES[sizes], burst=64_000)
+        meter = fed([10.0] * 72, 0.05, seed, SIZES[sizes], burst=64_000)
         rate, estimate = meter.rate_mbps, meter.estimate()
         assert rate is not None
         assert estimate is not None
@@ -127,7 +145,7 @@ def test_first_bytes_at_line_speed_do_not_spoil_the_rate(sizes: str) -> None:
             assert meter.predict_s(num_bytes) == pytest.approx(estimate.predict_s(num_bytes))
         small = min(SIZES[sizes])
         fastest = min(
-            t for b, t in deliveries([10.0] * 24, 0.05, seed, SIZES[sizes], burst=64_000) if b == small
+            t for b, t in deliveries([10.0] * 72, 0.05, seed, SIZES[sizes], burst=64_000) if b == small
         )
         assert estimate.predict_s(small) >= 0.99 * fastest
     assert float(np.mean(errors)) < 0.05  # the deviation of one delivery
@@ -174,12 +192,13 @@ def test_a_drifting_rate_is_followed_and_noise_is_not() -> None:
 
 
 def test_the_drift_of_plain_series() -> None:
-    assert drift([]) == drift([0.1, 0.2, 0.3]) == 0.0
+    assert drift([0.1, 0.2, 0.3]) == 0.0
     assert drift([0.0] * 10) == 0.0
-    level = drift([-0.2] * 10 + [0.2] * 10)
-    assert level == pytest.approx(0.2, abs=0.01)
+    step = [-0.08] * 10 + [0.08] * 10  # too small to be a change
+    level = drift(step)
+    assert level == pytest.approx(0.08, abs=0.004)
     # One outlier moves the level by no more than the gain's share of 0.3.
-    assert abs(drift([-0.2] * 10 + [0.2] * 9 + [3.0]) - level) <= 0.5 * 0.3
+    assert 0.0 < drift([*step[:-1], 3.0]) - level <= 0.5 * 0.3
 
 
 # ---- uncertainty -------------------------------------------------------------------------------------------
@@ -220,6 +239,58 @@ def test_estimates_are_plain_values() -> None:
     assert instant.estimate() is not None
 
 
+# ---- a busy machine ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("num_late", [1, 2, 3, 5])
+@pytest.mark.parametrize("num_before", [2, 24])
+def test_a_late_reader_is_no_fast_link(num_late, num_before):
+    meter = LinkMeter()
+    for seconds in [0.01] * num_before + [2e-5] * num_late + [0.01] * 3:  # 5 kB at 4 Mbit/s
+        meter.observe(5000, seconds)
+        assert meter.rate_mbps == pytest.approx(4.0)
+    assert meter.num_changes == 0
+    assert meter.num_observations == num_before + num_late + 3
+
+
+def test_six_short_deliveries_in_a_row_are_a_faster_link():
+    meter = LinkMeter()
+    for seconds in [0.04] * 10 + [0.02] * 5:
+        meter.observe(20_000, seconds)
+    assert meter.rate_mbps == pytest.approx(4.0)
+    assert meter.is_lower_bound
+    meter.observe(20_000, 0.02)
+    assert meter.rate_mbps == pytest.approx(8.0)
+    assert not meter.is_lower_bound
+    assert meter.changed_at == 10
+
+
+@pytest.mark.parametrize("mbps", [4.0, 40.0])
+@pytest.mark.parametrize("sizes", [(10_000,), (8_000, 10_000), (2_500, 10_000), (40_000, 50_000)])
+def test_delays_of_the_scheduler_never_double_the_rate(mbps, sizes):
+    are_honest = []
+    for seed in range(10):
+        random = np.random.default_rng(seed)
+        meter = LinkMeter()
+        for index in range(300):
+            num_bytes = int(random.choice(sizes))
+            meter.observe(num_bytes, 8e-6 * num_bytes / mbps + random.exponential(0.004))
+            if index >= 2:
+                assert meter.rate_mbps < 2 * mbps
+                is_high_enough = meter.rate_mbps > mbps / 1.5 or meter.is_lower_bound
+                are_honest.append(is_high_enough and meter.rate_mbps < 1.5 * mbps)
+    assert np.mean(are_honest) >= 0.95
+
+
+def test_one_short_delivery_selects_no_codec():
+    meter = LinkMeter()
+    send = Send(kind="sample", round=0, numel=100_000, links=[meter], budget_s=0.05)
+    meter.observe(5000, 2e-5)
+    assert Auto(["none", "int8"]).choose(send).name == "int8"
+    meter.observe(5000, 2e-5)
+    assert Auto(["none", "int8"]).choose(send).name == "none"
+
+
 # ---- state -------------------------------------------------------------------------------------------------
 
 
@@ -241,6 +312,30 @@ def test_a_restored_meter_goes_on_bit_for_bit() -> None:
             assert again.estimate() == reference.estimate()
         whole.observe(num_bytes, seconds)
     assert whole.num_changes >= 1
+
+
+@pytest.mark.parametrize("backlog", [0, 8])
+@pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy, lambda meter: pickle.loads(pickle.dumps(meter))])
+def test_a_copy_keeps_doubtful_deliveries_and_the_backlog(clone, backlog):
+    meter = LinkMeter(window=4, backlog=backlog)
+    for seconds in [0.04] * 3 + [0.01] * 5:
+        meter.observe(20_000, seconds)
+    twin = clone(meter)
+    assert twin.num_observations == 8
+    twin.observe(20_000, 0.01)
+    assert twin.rate_mbps == pytest.approx(16.0)
+    assert len(twin.state_dict()["sizes"]) == 4
+    assert meter.rate_mbps == pytest.approx(4.0)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [{"sizes": [1]}, {"seconds": [0.0, 1.0]}, {"detector": {"runs": [[1.0], [], [], [], []], "length": 1}}],
+)
+def test_a_damaged_state_is_refused(damage):
+    state = meter_of([0.0, 0.1]).state_dict()
+    with pytest.raises(ValueError, match="the state of a meter"):
+        LinkMeter().load_state_dict(state | damage)
 
 
 # ---- the detector alone ------------------------------------------------------------------------------------
@@ -283,19 +378,20 @@ class PlainDetector:
 def test_the_run_length_posterior_is_the_plain_one() -> None:
     random = np.random.default_rng(0)
     values = np.concatenate((random.normal(0.0, 0.2, 15), [3.0], random.normal(0.0, 0.2, 10), [0.5, 0.6]))
-    detector, plain = ChangeDetector(), PlainDetector()
-    for k, value in enumerate(values):
-        assert detector.observe(float(value)) == k + 1
+    values -= values[0]  # the meter takes the first delivery as its reference
+    plain = PlainDetector()
+    for count, value in enumerate(values, start=1):
+        detector = meter_of(values[:count]).state_dict()["detector"]
+        assert detector["length"] == count
         plain.observe(float(value))
-        for length, probability, *statistics in np.array(detector.state_dict()["runs"]).T:
-            assert probability == pytest.approx(plain.runs[int(length)][0], rel=2e-3 * (k + 1), abs=1e-9)
+        for length, probability, *statistics in np.array(detector["runs"]).T:
+            assert probability == pytest.approx(plain.runs[int(length)][0], rel=2e-3 * count, abs=1e-9)
             assert statistics == pytest.approx(plain.runs[int(length)][1:], rel=2e-3, abs=1e-3)
 
 
 def test_two_in_a_row_are_a_change_and_one_or_two_apart_are_not() -> None:
     def lengths(values: Sequence[float]) -> list[int]:
-        detector = ChangeDetector()
-        return [detector.observe(value) for value in values]
+        return [count - meter_of(values[:count]).changed_at for count in range(1, len(values) + 1)]
 
     quiet = [0.02, -0.03, 0.0, 0.05, -0.01] * 4
     assert lengths([*quiet, 2.0, 0.0, 0.01, -2.0, 0.03])[-1] == 25

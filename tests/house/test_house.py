@@ -21,6 +21,7 @@ INCLUDE = re.compile(r'^\s*#\s*include\s*([<"])([^>"]+)[>"]', re.MULTILINE)
 # The folders of csrc/, and cuda/, whose headers each room may include, beside its own.
 ROOMS = {
     "base": set(),
+    "bandwidth": set(),
     "codecs": {"base"},
     "cpu": {"base", "codecs", "codec_api"},
     "patches": {"base", "cpu"},
@@ -29,7 +30,7 @@ ROOMS = {
     "codec_api": {"base", "codecs", "cpu", "cuda"},
     "header": {"base", "codecs", "codec_api", "patches"},
     "messages": {"base", "cpu", "header", "codec_api"},
-    "bindings": {"base", "cpu", "cuda", "header", "codec_api", "patches", "lowrank", "messages"},
+    "bindings": {"base", "cpu", "cuda", "header", "codec_api", "patches", "lowrank", "messages", "bandwidth"},
 }
 SOURCES = [path for top in ("csrc", "cuda") for path in sorted((ROOT / top).rglob("*")) if path.is_file()]
 

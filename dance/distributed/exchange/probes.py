@@ -2,10 +2,14 @@
 
 The receiver invites the sender, which then puts a probe before and after its next long message. All three
 share one TCP stream, so the time between the probes is that of the message on the link.
+
+A busy receiver may see the first probe late, and would time the message too short. So the probes carry the
+sender's clock, and the message counts as begun when the first probe would have arrived without any delay.
 """
 
 from __future__ import annotations
 
+import struct
 import time
 from collections import deque
 from contextlib import suppress
@@ -15,7 +19,8 @@ from dance.distributed.exchange.endpoint import Endpoint, Slot, Transfer
 
 _INVITATION_TAG = 16
 _PROBE_TAG = 19
-_PROBE_NBYTES = 4  # the length of the timed message; 0 if the sender had none to time
+_PROBE = struct.Struct("<IQ")  # the length of the timed message (0 if there was none), and the clock in ns
+_OFFSET_PROBES = 16  # one of so many is likely to be on time, and the clocks hardly drift apart meanwhile
 _MIN_TIMED_NBYTES = 1 << 10  # the time of shorter messages says nothing about a link's rate
 _MAX_SKIPPED = 4  # messages unfit for timing, after which the sender frees the receiver's thread
 # After its first timings, a link is timed again after so many long messages. If they take twice as long as
@@ -65,7 +70,7 @@ class Prober:
         self._slot.memory[0] = 0
         self._endpoint.finish(self._invitation)
         self._invitation = self._endpoint.receive(self._slot, _INVITATION_TAG)
-        return bytearray(num_bytes.to_bytes(_PROBE_NBYTES, "little"))
+        return bytearray(_PROBE.pack(num_bytes, time.monotonic_ns()))
 
     def send(self, probe: bytearray) -> Transfer:
         return self._endpoint.send(probe, _PROBE_TAG)
@@ -78,6 +83,7 @@ class Stopwatch:
         self.timings: deque[Timing] = deque()
         self._period = 1 if num_nodes <= _SMALL_GROUP else _PERIOD_MESSAGES
         self._seconds_per_byte = 0.0
+        self._offsets_s: deque[float] = deque(maxlen=_OFFSET_PROBES)  # arrival minus the sender's clock
         self._endpoint = endpoint
         self._is_busy = False
         self._num_timings = 0
@@ -96,16 +102,19 @@ class Stopwatch:
 
     def measure(self) -> None:
         """Waits for a pair of probes, and adds their timing."""
-        slot = Slot(_PROBE_NBYTES)
+        slot = Slot(_PROBE.size)
         with suppress(RuntimeError):  # the inbox reports a lost peer
             first_probe = self._endpoint.receive(slot, _PROBE_TAG)
             second_probe = self._endpoint.receive(slot, _PROBE_TAG)
             self._endpoint.finish(self._endpoint.send(bytearray([1]), _INVITATION_TAG))
             self._endpoint.finish(first_probe)
-            start_s = time.monotonic()
+            seen_s = time.monotonic()
             self._endpoint.finish(second_probe)
             end_s = time.monotonic()
-            self._record(Timing(int.from_bytes(slot.memory, "little"), end_s - start_s))
+            num_bytes, sent_ns = _PROBE.unpack(slot.memory)
+            self._offsets_s.append(seen_s - 1e-9 * sent_ns)
+            lateness_s = self._offsets_s[-1] - min(self._offsets_s)
+            self._record(Timing(num_bytes, end_s - seen_s + lateness_s))
             self._num_untimed = 0
             self._due_s = end_s + max(_MIN_PERIOD_S, 2 * (end_s - self._last_timing_s))
             self._last_timing_s = end_s

@@ -289,10 +289,15 @@ class Receiver:
         if ends_phase:
             self._wire_intervals_s.append((start_s, end_s))
             message.inbox.wire_s = end_s - start_s
-        # In later phases only the first message is metered: the next may wait for a third rank.
-        is_metered = ends_phase if message.phase == 0 else message.is_announced
+        # A later phase may begin while this thread is busy with an earlier one, and would look too fast.
+        # If there is no earlier one, its first message is metered; the next may wait for a third rank.
+        is_metered = ends_phase if message.phase == 0 else message is self._find_first_payload(message.source)
         if is_metered:
             self._wire.deliveries.append((message.source, num_bytes, end_s - start_s))  # for the link meters
+            self._wire.last_delivery_s = end_s - start_s
+
+    def _find_first_payload(self, source: int) -> Incoming:
+        return next(message for message in self._expected[source] if not message.is_empty)
 
     def _open_first_message(self, message: Incoming) -> bool:
         """Checks the header of a source's first message, and posts the receive of the rest if there is one.

@@ -23,6 +23,7 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import HEADER_NBYTES
+from dance.distributed.connections import estimate_path
 from dance.distributed.gloo.checker import Checker
 from dance.distributed.gloo.identity import CallIdentity
 from dance.distributed.gloo.messages import EMPTY_LAYOUT, MARK_NBYTES, WHOLE_NBYTES, Outgoing
@@ -31,6 +32,7 @@ from dance.distributed.work import CallStats
 from dance.errors import PeerError
 
 _ANNOUNCE_EVERY = 16  # repetitions of a small message, so that the link is still measured
+_SLOW_DELIVERY_S = 0.002  # beside this, the round trip of an announcement between near machines costs little
 
 
 class Sender:
@@ -52,7 +54,7 @@ class Sender:
         self._identity = identity
         self._checker = checker
         self._stats = stats
-        self._always_announces = always_announces
+        self._always_announces = always_announces or _is_link_slow(wire)
         self._lock = threading.Lock()
         self._errors: list[PeerError] = []
         self.announced_at_s: dict[int, float] = {}
@@ -176,3 +178,8 @@ class Sender:
                 self._wire.wait_for_message(work, self._identity.collective, "message to", target)
         except PeerError as error:
             self._errors.append(error)
+
+
+def _is_link_slow(wire: Wire) -> bool:
+    """Returns whether the last payload took long, and not only because one machine was busy."""
+    return wire.last_delivery_s >= _SLOW_DELIVERY_S and estimate_path(group=None) is not None

@@ -42,6 +42,7 @@ class Wire:
         self.timeout_s = get_timeout(group).total_seconds()
         self.broken: str | None = None  # why the group cannot be used any more
         self.deliveries: deque[tuple[int, int, float]] = deque(maxlen=_MAX_DELIVERIES)
+        self.last_delivery_s = 0.0
         # An arena is memory for messages that every call reuses. Those in `scratch` are never sent.
         self.send_arena = Arena(Outgoing)
         self.recv_arena = Arena(Inbox)

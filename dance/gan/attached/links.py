@@ -68,6 +68,7 @@ class Links:
         self._progress = progress
         self._meters = Meters()
         self._estimates: dict[int, LinkEstimate] = {}  # of outgoing links, by their receivers
+        self._is_lower_bound: dict[int, bool] = {}  # of those estimates
         self._last_codecs: dict[int, dict[str, Codec]] = defaultdict(dict)
         self._choices: dict[int, dict[tuple[str, int], Codec]] = defaultdict(dict)  # by peer, kind and size
         self._reported_counts: dict[int, int] = {}  # of each meter's observations, at its last report
@@ -241,7 +242,11 @@ class Links:
         for peer, codecs in sorted(self._last_codecs.items()):
             estimate = self._estimates.get(peer)
             mbps = estimate.rate_mbps if estimate else None
-            links[peer] = LinkStats(mbps=mbps, codecs={kind: str(codec) for kind, codec in codecs.items()})
+            links[peer] = LinkStats(
+                mbps=mbps,
+                is_lower_bound=self._is_lower_bound.get(peer, True),
+                codecs={kind: str(codec) for kind, codec in codecs.items()},
+            )
         codec_by_kind = {}
         for codecs in self._last_codecs.values():
             codec_by_kind.update({kind: str(codec) for kind, codec in codecs.items()})
@@ -285,20 +290,25 @@ class Links:
         return choices[kind, numel]
 
     def _make_report(self, peer: int) -> list[float] | None:
-        """Returns the estimate of the link from ``peer``, rounded to three digits, if there is a new one."""
+        """Returns a new estimate of the link from ``peer``: its fields, and 1 if it is a lower bound."""
         meter = self._meters.get((peer, self.node))
-        if meter is None or meter.num_observations == self._reported_counts.get(peer):
+        if meter is None or meter.is_provisional or meter.num_observations == self._reported_counts.get(peer):
             return None
         self._reported_counts[peer] = meter.num_observations
         estimate = meter.estimate()
         if estimate is None:
             return None
-        return [float(f"{value:.3g}") for value in vars(estimate).values()]
+        rounded_fields = [float(f"{value:.3g}") for value in vars(estimate).values()]
+        return [*rounded_fields, int(meter.is_lower_bound)]
 
     def _read_report(self, peer: int, report: Sequence[float]) -> None:
         """Keeps the estimate of the link to ``peer``, if it is plausible."""
-        values = {field.name: float(value) for field, value in zip(fields(LinkEstimate), report, strict=True)}
+        *numbers, is_lower_bound = report
+        values = {
+            field.name: float(value) for field, value in zip(fields(LinkEstimate), numbers, strict=True)
+        }
         estimate = LinkEstimate(**values)
         if min(estimate.rate_mbps, estimate.peak_mbps) > 0 and math.isfinite(estimate.predict_s(1)):
             self._estimates[peer] = estimate
+            self._is_lower_bound[peer] = bool(is_lower_bound)
             self._choices[peer].clear()

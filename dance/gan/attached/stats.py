@@ -9,6 +9,7 @@ class LinkStats(TypedDict):
     """The estimated rate of the link to one peer, and the last codec on it for each kind of tensor."""
 
     mbps: float | None
+    is_lower_bound: bool  # whether the link may be much faster
     codecs: dict[str, str]
 
 

@@ -347,7 +347,7 @@ class Network:
     def _make_link_report(self, source: int, target: int) -> Tensor:
         """Returns the fields of a link's `LinkEstimate` as a vector, or zeros if there is none yet."""
         meter = self.exchange.links.get((source, target))
-        estimate = None if meter is None else meter.estimate()
+        estimate = None if meter is None or meter.is_provisional else meter.estimate()
         if estimate is None:
             return torch.zeros(_LINK_NUMEL)
         return torch.tensor([min(value, _MAX_RATE) for value in astuple(estimate)])
