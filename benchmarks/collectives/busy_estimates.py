@@ -38,6 +38,7 @@ from dance.cli.parsing import parse
 MODULE = "benchmarks.collectives.busy_estimates"
 _STEPS = "40mbit@4s,4mbit@6s"
 _MESSAGE_S = 0.02  # at the link's mean rate; as short as the scheduler's delays
+_MIN_NBYTES = 32_000  # well above what the testbed's token bucket lets through at once
 _FLOOR_SHARE = 0.1  # of the mean rate, to which outages are raised
 _CLOSE_FACTOR = 1.5
 _STEPS_TO_SEE = 8
@@ -154,7 +155,7 @@ def _score(readings: Sequence[Reading], replay: Replay) -> dict[str, float]:
 
 def _measure(method: str, trace: Trace, config: Config) -> dict[str, float]:
     mean_mbps = trace.mean_mbps(0.0, config.seconds)
-    num_bytes = round(_MESSAGE_S * mean_mbps * 1e6 / 8)
+    num_bytes = max(_MIN_NBYTES, round(_MESSAGE_S * mean_mbps * 1e6 / 8))
 
     def run_rank(rank: int, bed: Testbed) -> dict[str, float]:
         dist.init_process_group("gloo")

@@ -1,0 +1,52 @@
+"""The timing of a message between two processes, by a receiver that sees its start late."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+import torch.distributed as dist
+from processes import run_ranks
+
+from dance.distributed.exchange.endpoint import Endpoint
+from dance.distributed.exchange.probes import Prober, Stopwatch
+
+pytestmark = pytest.mark.processes
+MESSAGE_S = 0.4
+NUM_PROMPT = 8
+
+
+class LateEndpoint(Endpoint):
+    """Returns from its second wait, which is that for the first probe, only after the message has ended."""
+
+    num_waits = 0
+
+    def finish(self, transfer):
+        super().finish(transfer)
+        self.num_waits += 1
+        if self.num_waits == 3 * NUM_PROMPT + 2:
+            time.sleep(1.5 * MESSAGE_S)
+
+
+def time_messages(rank):
+    if rank == 0:
+        stopwatch = Stopwatch(LateEndpoint(dist.group.WORLD, 1), num_nodes=2)
+        for _ in range(NUM_PROMPT + 1):
+            stopwatch.measure()
+        dist.barrier()
+        return stopwatch.timings[-1].seconds
+    endpoint = Endpoint(dist.group.WORLD, 0)
+    prober = Prober(endpoint)
+    for seconds in [0.0] * NUM_PROMPT + [MESSAGE_S]:
+        while (probe := prober.make_probe(4096, capacity=4096)) is None:
+            time.sleep(0.001)
+        endpoint.finish(prober.send(probe))
+        time.sleep(seconds)  # stands for the message on a slow link
+        endpoint.finish(prober.send(probe))
+    dist.barrier()
+    return None
+
+
+def test_a_late_receiver_times_no_message_too_short():
+    seconds, _ = run_ranks(time_messages, 2)
+    assert seconds > MESSAGE_S  # a busy machine only lengthens it
