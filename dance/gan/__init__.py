@@ -6,12 +6,16 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from dance.errors import needed_by
-from dance.gan.config import RunConfig
-from dance.gan.config.settings import AcganConfig, ExpertsConfig, FlganConfig, GossipganConfig, MdganConfig
 
 if TYPE_CHECKING:
     from dance.gan.attached import AttachedGan as AttachedGan
     from dance.gan.attached import attach as attach
+    from dance.gan.config import RunConfig as RunConfig
+    from dance.gan.config.settings import AcganConfig as AcganConfig
+    from dance.gan.config.settings import ExpertsConfig as ExpertsConfig
+    from dance.gan.config.settings import FlganConfig as FlganConfig
+    from dance.gan.config.settings import GossipganConfig as GossipganConfig
+    from dance.gan.config.settings import MdganConfig as MdganConfig
     from dance.gan.output.judging import evaluate as evaluate
     from dance.gan.output.trained import TrainedGenerator as TrainedGenerator
     from dance.gan.output.trained import load_generator as load_generator
@@ -35,8 +39,14 @@ __all__ = [
 ]
 # The module below `dance.gan` of each name that is imported on first access.
 _LAZY_MODULES = {
+    "AcganConfig": "config.settings",
     "AttachedGan": "attached",
+    "ExpertsConfig": "config.settings",
+    "FlganConfig": "config.settings",
+    "GossipganConfig": "config.settings",
+    "MdganConfig": "config.settings",
     "Result": "runner.engine",
+    "RunConfig": "config",
     "TrainedGenerator": "output.trained",
     "attach": "attached",
     "evaluate": "output.judging",
@@ -48,7 +58,9 @@ _LAZY_MODULES = {
 if not TYPE_CHECKING:  # a type checker that saw this would accept any attribute name
 
     def __getattr__(name: str) -> object:
-        """Imports the engine, and torch with it, on first access: configs need neither."""
+        """Imports a name on first access: `attach` and `run` stay apart, and configs need no torch."""
+        if name == "config":  # programs use `dance.gan.config` after `import dance.gan`
+            return import_module("dance.gan.config")
         if name in _LAZY_MODULES:
             with needed_by(f"dance.gan.{name}"):
                 return getattr(import_module(f"dance.gan.{_LAZY_MODULES[name]}"), name)

@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from dance.gan.attached.sectors import Sectors
+from dance.gan.noise.sectors import Sectors
 
 
 def sectors_of(rank, weights):

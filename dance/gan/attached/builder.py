@@ -16,6 +16,7 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 from torch import nn
@@ -24,8 +25,6 @@ from dance.distributed.members import Members
 from dance.gan.attached.advice import estimate_averaging_nbytes
 from dance.gan.attached.arguments import Options, describe_settings
 from dance.gan.attached.checkpoint_files import CheckpointFiles
-from dance.gan.attached.checkpoints import Checkpoints
-from dance.gan.attached.data_parallel import Worker
 from dance.gan.attached.discriminator_mean import MeanHub
 from dance.gan.attached.g_node import GNode
 from dance.gan.attached.habits import InputWatch
@@ -37,6 +36,9 @@ from dance.gan.attached.role import LOG, MAIN_RANK, Position, Progress, Role
 from dance.gan.attached.site import Site
 from dance.gan.attached.start import Start, Status, agree_on_start
 from dance.gan.attached.watch import ScriptWatch
+
+if TYPE_CHECKING:
+    from dance.gan.attached.checkpoints import Checkpoints
 
 # The discriminators that a role of this process has trained. A later `attach` may come with new optimizers.
 _TRAINED_DISCRIMINATORS: WeakSet[nn.Module] = WeakSet()
@@ -72,6 +74,8 @@ class RoleBuilder:
 
     def load_checkpoint(self, folder: str | os.PathLike[str]) -> None:
         """Opens ``folder``, and loads this rank's networks from its newest checkpoint, if there is one."""
+        from dance.gan.attached.checkpoints import Checkpoints  # it loads local SGD
+
         files = CheckpointFiles(folder, self.rank)
         models = self._select_trained_models()
         self.checkpoints = Checkpoints(files, models, self._all_models, self._settings, self._cluster)
@@ -130,6 +134,8 @@ class RoleBuilder:
             optimizer.zero_grad()
         if self._options.is_model_parallel:
             return self._make_model_parallel_role(self._cluster)
+        from dance.gan.attached.data_parallel import Worker  # it loads local SGD
+
         return Worker(self._generators, self._discriminators, self._progress, self._cluster, self._options)
 
     def _make_model_parallel_role(self, cluster: Cluster) -> Role:

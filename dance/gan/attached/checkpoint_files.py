@@ -22,7 +22,7 @@ from dance.gan.attached.modes import Hyperparameters
 from dance.gan.attached.rng import RandomState
 from dance.gan.attached.role import LOG, Position
 from dance.gan.attached.script_settings import ScriptSettings
-from dance.gan.attached.sectors import SectorState
+from dance.gan.noise.sectors import SectorState
 
 _STORE = CheckpointStore(folder_prefix="gan-step", manifest_prefix="rank", rank_digits=4)
 _VERSION = 1

@@ -18,8 +18,8 @@ from dance.distributed.recovery import Roster
 from dance.gan.attached import weights
 from dance.gan.attached.links import Links, Part
 from dance.gan.attached.model_set import ModelSet
-from dance.gan.attached.sectors import Sectors
 from dance.gan.attached.weight_packets import pack_packet, unpack_packet
+from dance.gan.noise.sectors import Sectors
 from dance.gossip import GossipNode, GossipOptions, default_step_size
 from dance.topology import ring
 

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Generator, Iterable, Mapping, Sequence, Sized
 from copy import deepcopy
 from functools import partial
-from typing import Any, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, cast
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -26,7 +26,6 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from dance.distributed.connections import link_stats
 from dance.errors import PeerError
 from dance.gan.attached.batches import Batches, LoaderLengths
-from dance.gan.attached.checkpoints import Checkpoints, Stateful
 from dance.gan.attached.habits import (
     warn_about_idle_loop,
     warn_about_repeated_epochs,
@@ -36,10 +35,14 @@ from dance.gan.attached.habits import (
 from dance.gan.attached.loop import Loop
 from dance.gan.attached.model_set import ModelState
 from dance.gan.attached.report import Report
+from dance.gan.attached.resumption import Stateful
 from dance.gan.attached.rng import RandomState, get_random_state, set_random_state
 from dance.gan.attached.role import LOG, MAIN_RANK, Role
-from dance.gan.attached.sectors import SectorState
 from dance.gan.attached.watch import ScriptWatch
+from dance.gan.noise.sectors import SectorState
+
+if TYPE_CHECKING:
+    from dance.gan.attached.checkpoints import Checkpoints
 
 _VERSION = 1
 # The errors of a script whose loop had no batch: an unset variable, len(None), None.dataset, the mean of no

@@ -24,7 +24,7 @@ from dance.gan.attached import trees
 from dance.gan.attached.forward_stub import ForwardStub
 from dance.gan.attached.label_counts import LabelCounts, holds_vectors, to_rows
 from dance.gan.attached.remote import override_attribute
-from dance.gan.attached.sectors import Sectors
+from dance.gan.noise.sectors import Sectors
 
 _FACTOR = 3  # rows of padding for each row of the script
 _REPLICATE = "_replicate_for_data_parallel"  # the method with which `nn.DataParallel` copies a module

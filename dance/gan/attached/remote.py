@@ -37,7 +37,7 @@ from dance.gan.attached.protocol import (
 from dance.gan.attached.remote_gradients import RemoteGradients, RemoteGraph
 from dance.gan.attached.rng import RandomState, find_advanced_generators, get_random_state, set_random_state
 from dance.gan.attached.role import USE_DATA_PARALLEL
-from dance.gan.attached.sectors import Sectors
+from dance.gan.noise.sectors import Sectors
 
 
 @dataclass(frozen=True)

@@ -15,8 +15,8 @@ from typing import NamedTuple
 from torch.optim import Optimizer
 
 from dance.gan.attached.model_set import ModelSet, ModelState
-from dance.gan.attached.sectors import Sectors
 from dance.gan.attached.stats import RankStats
+from dance.gan.noise.sectors import Sectors
 
 LOG = logging.getLogger("dance.gan")
 MAIN_RANK = 0

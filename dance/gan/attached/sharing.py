@@ -20,7 +20,7 @@ from dance.gan.attached.discriminator_mean import MeanSite, MeanState, WeightCha
 from dance.gan.attached.discriminators import KIND, DiscriminatorGossip, GossipState
 from dance.gan.attached.links import Links
 from dance.gan.attached.model_set import ModelSet
-from dance.gan.attached.sectors import Sectors
+from dance.gan.noise.sectors import Sectors
 
 _MEAN_EVERY = 10  # steps
 _TENSOR_OVERHEAD_NBYTES = 4096  # a bound on the name and header of a tensor in a transfer

@@ -32,7 +32,6 @@ from dance.gan.algorithms.acgan.controller import Controller
 from dance.gan.algorithms.acgan.data_parallel import DataParallel
 from dance.gan.algorithms.acgan.discriminators import SyncedDiscriminators
 from dance.gan.algorithms.base import Algorithm
-from dance.gan.attached.sectors import Sectors
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import ABSORB, FEEDBACK, GENERATE
 from dance.gan.models.losses import Weighting, loss_named
@@ -44,6 +43,7 @@ from dance.gan.nodes.node import (
     build_generator,
 )
 from dance.gan.nodes.node_data import NodeData
+from dance.gan.noise.sectors import Sectors
 
 # Replaces the D-Node's id in the noise seed when all D-Nodes get the same batch.
 _SHARED_BATCH = -1

@@ -14,8 +14,8 @@ from torch import Tensor
 
 from dance.codecs.packet import derive_seed
 from dance.distributed.pcie import upload_tensor
-from dance.gan.attached.noise_shapes import NoiseShapes
-from dance.gan.attached.sector_geometry import move_into_halves, move_towards_direction
+from dance.gan.noise.geometry import move_into_halves, move_towards_direction
+from dance.gan.noise.shapes import NoiseShapes
 
 _SEED_LIMIT = 1 << 62
 

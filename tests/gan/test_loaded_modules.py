@@ -1,0 +1,40 @@
+"""`gan.attach` and `gan.run` do not load each other, and load their optional parts only on demand."""
+
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.processes
+
+
+def list_loaded_modules(code):
+    """Runs ``code`` in a new process, and returns the modules that it has loaded."""
+    program = f"import sys, dance.gan\n{code}\nprint(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd="/")
+    assert done.returncode == 0, done.stderr
+    return set(done.stdout.split())
+
+
+def test_attach_loads_neither_the_runner_nor_local_sgd():
+    modules = list_loaded_modules("dance.gan.attach")
+    gan_packages = {name.split(".")[2] for name in modules if name.startswith("dance.gan.")}
+    assert gan_packages == {"attached", "noise"}
+    assert "dance.local_sgd" not in modules
+
+
+def test_run_and_its_algorithms_do_not_load_attach():
+    """The runner imports an algorithm by its name, so all of them are imported here."""
+    modules = list_loaded_modules("""
+import importlib, pkgutil, dance.gan.algorithms
+dance.gan.run
+for module in pkgutil.walk_packages(dance.gan.algorithms.__path__, "dance.gan.algorithms."):
+    importlib.import_module(module.name)
+""")
+    assert {"dance.gan.algorithms.acgan.model_parallel", "dance.gan.noise.sectors"} <= modules
+    assert "dance.gan.attached" not in modules
+
+
+def test_configs_are_found_without_an_import_and_need_no_torch():
+    modules = list_loaded_modules("assert dance.gan.config.RunConfig is dance.gan.RunConfig")
+    assert "torch" not in modules
