@@ -2,6 +2,8 @@
 
 `import dance` needs only NumPy. Submodules such as `dance.gossip`, which may need torch, are imported when
 they are first used.
+
+docs/glossary.md defines the terms that users meet, and each package lists its own in its ``__init__.py``.
 """
 
 from __future__ import annotations

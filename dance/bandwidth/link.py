@@ -1,8 +1,7 @@
 """Access links of nodes, and parsers of their descriptions.
 
-An access link connects one node of a simulation to the network. A clause gives some nodes a value, as in
-``3,5-7: 1mbit``. ``add_error_context(prefix, suffix)`` adds both texts to the message of a ValueError.
-In a simulated GAN, the nodes with a generator (G-Nodes) have the lowest numbers.
+An *access link* connects one node of a simulation to the network. A *clause* gives some nodes a value, as in
+``3,5-7: 1mbit``. In a simulated GAN, the G-Nodes have the lowest numbers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Reads Mahimahi's traces: each line is a millisecond at which the link can deliver one packet.
-
-A file comes as blocks of `Rows`; ``rows.fail(index, expected)`` raises the error for a row. The text of a
-`FileError` starts with a colon, because the caller puts the file's name before it.
-"""
+"""Reads Mahimahi's traces: each line is a millisecond at which the link can deliver one packet."""
 
 from __future__ import annotations
 

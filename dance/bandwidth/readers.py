@@ -1,10 +1,4 @@
-"""Reads a trace file: recognizes its format and its header, and passes it to the reader of that format.
-
-A file comes as blocks of `Rows`, its lines that are not empty; ``rows.fail(index, expected)`` raises the
-error for one. `Columns` says where a table has its times and rates, and in which units.
-
-The message of a `FileError` follows the file's path, so it begins with a colon or a comma.
-"""
+"""Reads a trace file: recognizes its format and its header, and passes it to the reader of that format."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Reads a trace from a table of times and rates, whose `Columns` are already known.
 
-A file comes as blocks of `Rows`; ``rows.fail(index, expected)`` raises the error for a row. `Numbers` parses
-cells with any decimal mark, and `Clock` times such as 12:30:05; both keep state from block to block. The
-message of a `FileError` is written to follow the name of the file.
+`Numbers` parses cells with any decimal mark, and `Clock` times such as 12:30:05; both keep state from block
+to block.
 """
 
 from __future__ import annotations

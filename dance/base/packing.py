@@ -1,8 +1,8 @@
 """Serializes nested states as a safetensors file whose metadata describes their structure.
 
 The file has the length of its JSON header, the header, and the bytes of the tensors "0", "1", ... The
-structure is a JSON tree. Every object in it is a *node* whose keys say which type it stands for, such as
-{"tuple": [...]} or {"tensor": 0}.
+structure is a JSON tree. The keys of each object in it say which type it stands for, such as
+``{"tuple": [...]}`` or ``{"tensor": 0}``.
 
 Reading runs no code, whoever wrote the bytes. torch.load and torch.distributed.checkpoint unpickle.
 """

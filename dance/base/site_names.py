@@ -1,7 +1,6 @@
 """Site names and addresses of a run, for processes started with an invitation (`dance.sites`).
 
-A *site* is a named participant with one or more ranks, which messages also call nodes. Its *invitation* lets
-it open an SSH *tunnel* to the *hub*, the site of rank 0. The *plan* is a file with the site of each rank.
+The names come from a file that lists the site of each rank. Messages to the user may call a rank a node.
 """
 
 from __future__ import annotations

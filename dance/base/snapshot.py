@@ -1,7 +1,6 @@
 """Snapshots, copies and pickles of objects that have per-rank state.
 
-A *snapshot* is the result of ``state_dict()`` at one rank. Ranks differ mostly in their *residuals*, the
-compression errors that they have yet to send. Snapshots stay complete in checkpoint formats that flatten
+Ranks differ mostly in their residuals. Snapshots stay complete in checkpoint formats that flatten
 dictionaries, in a file that only rank 0 writes, and when the world size changes.
 
 This module must import without torch, so functions import it when they need it.

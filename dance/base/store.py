@@ -1,7 +1,7 @@
 """The checkpoint store of `dance.elastic.Checkpoints` and of GAN runs.
 
-A checkpoint is a folder with safetensors files, and a JSON manifest for each rank. The manifest has the
-SHA-256 of the rank's files and is written last, so a rank's part exists exactly if its manifest does.
+A checkpoint is a folder with safetensors files, and a JSON *manifest* for each rank. The manifest has the
+SHA-256 of the rank's files and is written last, so a rank has saved exactly if its manifest exists.
 """
 
 from __future__ import annotations

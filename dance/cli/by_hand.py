@@ -1,6 +1,5 @@
 """The commands `dance by-hand ...`: offline runs, whose nodes exchange files.
 
-A node is a site that holds images. The hub receives the nodes' files, and merges their generators into one.
 `dance.gan.by_hand` does the work. It is imported after parsing, so that `--help` does not load torch.
 """
 

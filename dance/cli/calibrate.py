@@ -2,8 +2,8 @@
 
 For every size, mean rate and deviation, calls are simulated over a seeded synthetic trace
 (dance.bandwidth.cellular) once with each codec, as Oboe does for video (Akhtar et al., SIGCOMM 2018). The
-time of a call is the one that `dance.policy.Auto` predicts from the measured codec speeds. A trace is a
-link's rate over time, and its deviation is the standard deviation of that rate, relative to the mean.
+time of a call is the one that `dance.policy.Auto` predicts from the measured codec speeds. The *deviation* of
+a trace is the standard deviation of its rate, relative to the mean.
 """
 
 from __future__ import annotations

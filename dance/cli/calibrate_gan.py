@@ -6,11 +6,9 @@ for each recipe of dance.gan.algorithms.acgan.recipes, mean rate and deviation: 
 simulated over a seeded synthetic trace, as in dance.cli.calibrate. Computing and codecs are timed here. All
 links have the rate of the row, unless that of the hub is given: it carries the messages of all D-Nodes.
 
-The hub, or G-Node, has the generator, and each D-Node has images and a discriminator. In a round the hub
-sends generated images ("image") and receives their gradients ("feedback"). Once per period of rounds, the
-discriminators' weights go to the hub and back ("gossip"). A recipe is that period and a codec per kind of
-message. `ROUNDS` has the rounds that each recipe needs to reach the target quality, relative to the first
-recipe, which does not compress. A trace is a link's rate over time.
+In a round the hub sends generated images ("image") and receives their gradients ("feedback"). Once per period
+of rounds, the discriminators' weights go to the hub and back ("gossip"). `ROUNDS` has the rounds that each
+recipe needs to reach the target quality, relative to the first recipe, which does not compress.
 """
 
 from __future__ import annotations

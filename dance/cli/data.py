@@ -1,7 +1,6 @@
 """The commands `dance data list`, `fetch` and `spent`.
 
-Differentially private runs record their (epsilon, delta) in a ledger, a file beside the images. An `Account`
-has all ledgers that concern some images, by path. It is imported late, since it needs torch.
+`Account` is imported late, since it needs torch.
 """
 
 from __future__ import annotations

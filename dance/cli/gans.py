@@ -1,6 +1,5 @@
 """The commands for GANs: `dance train`, `sample` and `compare`.
 
-Explicit settings are those that the user gave, by a flag or in a file; the runner may choose the others.
 Modules that need torch are imported after parsing, so that `--help` is fast.
 """
 

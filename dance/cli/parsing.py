@@ -1,6 +1,6 @@
 """Parses the arguments of a command into its dataclass.
 
-Each field of the dataclass is a `Flag`. Its path is its dotted name in nested dataclasses, as acgan.period.
+The path of a flag is its dotted name in nested dataclasses, as acgan.period.
 """
 
 from __future__ import annotations

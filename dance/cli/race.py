@@ -1,8 +1,7 @@
 """`dance race`: communication strategies train the same small model over one modelled link.
 
-A `Strategy` is a short copy of a method, such as DDP or DiLoCo. A curve is the `Point`s (simulated seconds
-and accuracy) of one training; `curves` has one per seed under each strategy's title. An `Outcome` is a
-strategy's row in the final table. `dance.race` is imported late, so that `--help` does not load torch.
+`curves` has the simulated seconds and accuracies of one training per seed, under each strategy's title.
+`dance.race` is imported late, so that `--help` does not load torch.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Prints the lines with which `dance train` ends: quality, traffic, lost nodes and the next commands.
 
 `summary` is the content of the run's summary.json; which keys it has depends on the data and the algorithm.
-`escape_invisible` escapes control characters for the terminal, and `quote_for_shell` quotes a path for a
-command.
 """
 
 from __future__ import annotations

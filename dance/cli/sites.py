@@ -1,8 +1,6 @@
 """The commands for sites behind NAT and firewalls: `dance invite` and `dance join`.
 
-The hub is the one machine with an open port, and sites connect to it. An invitation is the file with the
-address and the key that the hub or one site needs. Rules are the codecs with which `dance run` compresses a
-program. `dance.sites` is imported late, because it needs optional packages.
+`dance.sites` is imported late, because it needs optional packages.
 """
 
 from __future__ import annotations

@@ -1,4 +1,19 @@
-"""Codecs: frozen, hashable values with a string form such as ``int8:block=256``."""
+"""Codecs: frozen, hashable values with a string form such as ``int8:block=256``.
+
+Terms:
+
+- A codec's *spec* holds its options as numbers, for the header of a packet and for the core. ``spec`` makes
+  it, and ``from_spec`` converts it back.
+- The *contraction* of a codec is a w with ||C(x) - x||^2 <= (1 - w) ||x||^2, where C(x) is the decoded array.
+  Error feedback needs one.
+- A codec is *bounded* if its residuals cannot grow without limit.
+- The *key* of a residual is the name under which error feedback keeps it, usually that of a parameter.
+- With momentum, a key also has a *velocity*: a decaying sum of its inputs (Lin et al. 2018).
+- On a GPU an encode only enqueues a kernel, which later writes the *kernel flags*. These are two int64 in GPU
+  memory: the index of the first non-finite element, and the size of the payload.
+
+`Kind` and `Memory`, through which all modules reach arrays, are described in `dance.codecs.arrays`.
+"""
 
 from __future__ import annotations
 

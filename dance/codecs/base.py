@@ -1,7 +1,7 @@
 """The base class of all codecs: a frozen value with a text form and a layout in payloads.
 
-The text form is ``name:option=value,...``, where the options are the fields of the dataclass. A spec
-(`_native.Spec`) holds the same parameters as numbers, for the header of a packet and for the compiled core.
+The text form is ``name:option=value,...``, where the options are the fields of the dataclass. ``main_option``
+is the one that ``str(codec)`` shows even if it has its default.
 """
 
 from __future__ import annotations

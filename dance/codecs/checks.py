@@ -1,7 +1,4 @@
-"""Checks of the arguments of encode, decode, reduce and mix; they raise ValueError with a remedy.
-
-The `Memory` of an array is the tuple (address, number of elements, device, owner, number of the dtype).
-"""
+"""Checks of the arguments of encode, decode, reduce and mix; they raise ValueError with a remedy."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Decodes a packet into an array of any library: checks the arguments, and calls the compiled core.
 
-A `Kind` is the adapter of an array library; it returns an array's memory as (address, number of elements,
-device, owner, dtype). With small arrays most of the time goes into Python, so `decode` reads the cache
-`KINDS` directly, and calls a check only if a cheap test fails.
+With small arrays most of the time goes into Python, so `decode` reads the cache `KINDS` directly, and calls a
+check only if a cheap test fails.
 """
 
 from __future__ import annotations

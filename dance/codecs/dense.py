@@ -3,11 +3,7 @@
 Bounds hold where no scale is below the smallest normal float32 and x is in the range of a cast. The factor
 `_ARITHMETIC` covers the rounding errors of an encoder's float32 arithmetic.
 
-The contraction is a w with ||C(x) - x||^2 <= (1 - w) ||x||^2, where C(x) is the decoded array; error feedback
-needs one. The variance tau of a stochastic codec bounds E ||C(x) - x||^2 / ||x||^2. ``spec`` converts a
-codec's options to the numbers in a packet's header, and ``from_spec`` converts them back.
-
-``main_option`` is the option that ``str(codec)`` shows even if it has its default.
+The variance tau of a stochastic codec bounds E ||C(x) - x||^2 / ||x||^2, where C(x) is the decoded array.
 """
 
 from __future__ import annotations

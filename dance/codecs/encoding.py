@@ -1,8 +1,6 @@
 """Encodes an array of any library into a packet: checks the arguments, and calls the compiled core.
 
-A `Kind` is the adapter of an array library; it returns an array's memory as (address, number of elements,
-device, owner, dtype). A spec holds a codec's parameters for the core. The address 0 stands for no array.
-On a GPU, the flags are two integers in which the kernel reports a non-finite element and the packet's size.
+The core takes the address 0 for no array.
 
 With small arrays most of the time goes into Python, and each call of a function shows. So `_encode` is one
 function, reads caches directly (``cache.get(...) or compute(...)``), and calls a check only if a cheap test

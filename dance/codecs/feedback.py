@@ -2,10 +2,8 @@
 
 Momentum correction, masking and warm-up are those of deep gradient compression (Lin et al. 2018, section 3).
 
-Each key, usually the name of a parameter, has a residual (the error so far), a count of its encodes, and with
-momentum a velocity. The undo log (`Before`) holds these arrays as they were when the training step began, so
-that a skipped step can be taken back. Its ``keys`` are those that the step has changed, ``copies`` says
-whether it keeps their arrays at all, and ``begin()`` empties it. A `Kind` is the adapter of an array library.
+Each key has a residual, a count of its encodes, and with momentum a velocity. The undo log keeps them as they
+were when the training step began, so that a skipped step can be taken back.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """Snapshots of error feedback: their format, their validation, and resharding them for another world size.
 
-Each key, usually the name of a parameter, has a residual, a count of its encodes, and with momentum a
-velocity. `unwrap_snapshot` removes the packing that ``state_dict`` adds for checkpoint libraries.
-
-`kind_of` returns the adapter of an array's library; its second argument is a label for errors.
+A snapshot has, for each key, the residual, the count of encodes, and with momentum the velocity.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""What a kernel on a GPU needs besides its arrays: a stream, scratch memory, and flags for its result.
-
-The flags are two integers that the kernel writes: the first non-finite index, and the size of the result.
-A `Kind` is the adapter of an array library, such as torch or CuPy.
-"""
+"""What a kernel on a GPU needs besides its arrays: a stream, scratch memory, and flags for its result."""
 
 from __future__ import annotations
 

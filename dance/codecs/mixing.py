@@ -1,7 +1,6 @@
 """The gossip update of CHOCO-SGD, in one pass of the compiled core.
 
-A `Kind` is the adapter of an array library; it returns an array's memory as (address, number of elements,
-device, owner, dtype). Reading the cache `KINDS` directly saves a call.
+Reading the cache `KINDS` directly saves a call.
 """
 
 from __future__ import annotations

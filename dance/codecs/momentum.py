@@ -1,7 +1,6 @@
 """Momentum correction and warm-up of deep gradient compression (Lin et al. 2018), for error feedback.
 
-The velocity u = momentum * u + x is added to the residual v instead of the input x. A `Kind` is the adapter
-of an array library.
+The velocity u = momentum * u + x is added to the residual v instead of the input x.
 """
 
 from __future__ import annotations

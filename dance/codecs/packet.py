@@ -1,15 +1,10 @@
 """Packets: one encoded array each, with a header and a payload on the wire (docs/format.md).
 
-A `Kind` is the adapter of an array library (NumPy, torch, CuPy). A spec holds a codec's parameters in the
-form of the header and of the compiled core, `_native`. A device is `CPU` or the ordinal of a GPU, and an
-integer dtype is a position in `DTYPES`. A `Memory` is the tuple (address, number of elements, device, owning
-array, dtype), which ``kind.payload(array, label)`` returns; the label names the array in errors. A `Layout`
-is the tuple (spec, largest payload in bytes, whether that size is fixed).
+`Layout` is the tuple (spec, largest payload in bytes, whether that size is fixed).
 
-On a GPU an encode only enqueues a kernel. That kernel later writes its flags, two integers in GPU memory: the
-index of the first non-finite element, and the size of the result. Reading them waits for the kernel, so a
-packet puts that off until they are needed. If all elements are finite, that index is `NO_INDEX` in the flags,
-and `ALL_FINITE` on the host.
+Reading the kernel flags waits for the kernel, so a packet on a GPU puts that off until they are needed. If
+all elements are finite, the index of the first non-finite one is `NO_INDEX` in the flags, and `ALL_FINITE` on
+the host.
 
 Members of `Packet` with an underscore are shared by the modules of `dance.codecs`; accessors would slow every
 call down. Other packages use the functions at the end of this file.

@@ -2,9 +2,6 @@
 
 On a GPU nothing here waits: the kernel leaves the size of a payload in the packet's flags.
 
-The flags are two int64 in GPU memory: the first non-finite index, and that size. A `Kind` is the adapter of
-an array library, and a job is the description of one array for the compiled core.
-
 The core can also return digests of the arrays, which only `dance.patches` needs.
 """
 

@@ -1,8 +1,7 @@
 """Sums packets into an array or into another packet, in one pass of the compiled core.
 
 The core's `Reduction` is set up in steps: ``add`` each packet, name the destination with ``store`` (an array)
-or ``encode`` (a packet), and ``run``. The address 0 stands for no array. A `Kind` is the adapter of an array
-library; it returns an array's memory as (address, number of elements, device, owner, dtype).
+or ``encode`` (a packet), and ``run``. The address 0 stands for no array.
 """
 
 from __future__ import annotations

@@ -3,10 +3,7 @@
 If a fraction of at least r of ||x||^2 is sent and the ``values`` codec contracts by w, the whole contracts by
 r w: ||C(x) - x||^2 <= ||x||^2 - ||sent||^2 + (1 - w) ||sent||^2.
 
-Here C(x) is the decoded array, and to contract by w means ||C(x) - x||^2 <= (1 - w) ||x||^2. ``spec``
-converts a codec's options to the numbers in a packet's header, and ``from_spec`` converts them back. A codec
-is ``bounded`` if the errors that error feedback carries from step to step cannot grow without limit. Its
-``main_option`` is the one that ``str(codec)`` always shows.
+Here C(x) is the decoded array.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """The undo log of error feedback: residuals and velocities as they were when the training step began.
 
-A key names the residual of one tensor. Collectives keep the residuals of many keys in one flat array, which
-is then copied as a whole. ``name`` is "residual" or "velocity".
-
-`kind_of` returns the adapter of an array's library; its second argument is a label for errors.
+Collectives keep the residuals of many keys in one flat array, which is then copied as a whole. ``name`` is
+"residual" or "velocity".
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Image datasets: known by name, or read from folders, array files and torch Datasets."""
+"""Image datasets: known by name, or read from folders, array files and torch Datasets.
+
+Terms:
+
+- To *fit* an image is to convert it to the size, channels and value range that a `Fit` gives.
+- A *value range* is the pair of values that stand for black and white.
+- A *page* is one image of a file. A TIFF may have several; any other file has one, even an animation.
+- The *origin* of images is the file, array or dataset that error messages name.
+- A *parsing* of a table is its rows under one guess of its format, such as one delimiter.
+"""
 
 from dance.data.dataset import from_dataset
 from dance.data.folder_layout import node_folder

@@ -1,7 +1,6 @@
 """Builds a dataset from arrays, whose names or order tell images, labels and splits apart.
 
-A `StoredArray` is an array in a file or in memory that is read in blocks. An `origin` is the file or dataset
-that error messages name. Unnamed arrays are called arr_0, arr_1, ..., as by `numpy.savez`.
+Unnamed arrays are called arr_0, arr_1, ..., as by `numpy.savez`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Reads datasets of torch, torchvision and Hugging Face, and arrays in memory, into an `ImageData`.
 
 Datasets and their items are recognized by their attributes, so that none of these libraries is required.
-A `Fit` says to which size, channels and value range the images are converted.
 """
 
 from __future__ import annotations

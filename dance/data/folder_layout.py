@@ -2,11 +2,8 @@
 
 PATH/train and PATH/test, or their usual synonyms, are the two splits. Sub-folders are classes; a flat folder
 has no labels. Under `--partition folders` each D-Node has a folder: PATH/node-1, PATH/node-2 and so on.
-A D-Node is a node of a GAN run that holds images.
 
-A `Folder` is a scanned directory: `files` are the names of its images, `folders` its sub-folders by name, and
-`left_out` counts the files that are not read, by description. A wrapper is a folder that only holds one other
-folder, as unpacking an archive often leaves it.
+A *wrapper* is a folder that only holds one other folder, as unpacking an archive often leaves it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Reads the label of each image from one table: from a column of labels, or from one-hot columns.
 
-A `Table` has its rows grouped by image path; `path_column` is the column that names the image. An
-`UnclearTableError` means that the table is skipped with a note, whereas a `DanceError` may end the loading.
+An `UnclearTableError` means that the table is skipped with a note, whereas a `DanceError` may end the
+loading.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 This module finds the tables, and decides between them and the sub-folders, which may be classes too.
 `folder_by_file` maps the path of each image to the name of that sub-folder, or to "" if it has none.
-A `Table` has the rows of a file, grouped by the image that each names; a `PathIndex` finds the path that a
-cell names. `left_out` collects notes for the user on everything that was skipped.
+`left_out` collects notes for the user on everything that was skipped.
 """
 
 from __future__ import annotations

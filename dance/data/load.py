@@ -1,8 +1,4 @@
-"""Loads a dataset into memory, by name or path: detects its format, and calls the reader for it.
-
-A `Fit` says to which size, channels and value range the images are converted. A page is one image of a file;
-only TIFF files have several.
-"""
+"""Loads a dataset into memory, by name or path: detects its format, and calls the reader for it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Decodes image files, no larger than needed and up to `MAX_PIXELS`.
-
-A page is one image of a file. A TIFF may have several; any other file has one, even an animation.
-"""
+"""Decodes image files, no larger than needed and up to `MAX_PIXELS`."""
 
 from __future__ import annotations
 

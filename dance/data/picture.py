@@ -1,7 +1,6 @@
 """Converts one image from a file, a Dataset or an array to resized pixels, as a viewer would show it.
 
-To "fit" an image is to convert it as a `Fit` says. A value range is the pair of values that stand for black
-and white. If the user gives none, images carry their `PixelStats`, from which it is inferred for the whole
+If the user gives no value range, images carry their `PixelStats`, from which it is inferred for the whole
 dataset later.
 """
 

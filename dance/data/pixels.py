@@ -1,8 +1,6 @@
 """Collects all images of a dataset into one tensor, one by one or from arrays of any size.
 
-A `Fit` says to which size, channels and value range (the values of black and white) images are converted, and
-a `FittedImage` is the result. "Deep" images have more than 8 bits, and arrive as float32. An `origin` is the
-file, array or dataset that error messages name.
+*Deep* images have more than 8 bits, and arrive as float32.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Reads a table from delimited text or JSON as rows of strings.
 
 The delimiter of a text file, or the part of a JSON file that is the table, is not known in advance. So a file
-has several "parsings", each an iterable of rows, and the caller chooses the one that names its images.
+has several parsings, and the caller chooses the one that names its images.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Matches the rows of a table to image files or folders: finds its header, and the column that names them.
 
-That column is the "path column". Its cells are "aliases" of paths, such as cats/007.png, 007.png, 007 or 7.
-A "parsing" is the rows of a file under one guess of its format, such as one delimiter.
+That column is the *path column*. Its cells are *aliases* of paths, such as cats/007.png, 007.png, 007 or 7.
 """
 
 from __future__ import annotations

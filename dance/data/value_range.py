@@ -1,4 +1,4 @@
-"""The value range of a dataset: the values of black and white, inferred over all images, not per file.
+"""Infers the value range of a dataset over all of its images, not per file.
 
 Images of 8 bits go from 0 to 255. Deeper ones (16-bit PNG, int32 or float TIFF, arrays) do not state
 their range; an ambiguous range is an error.

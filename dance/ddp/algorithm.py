@@ -1,8 +1,4 @@
-"""Parses and checks the ``codec`` argument of the DDP hook: a codec, a policy, "lowrank" or PowerSGD.
-
-A *policy* chooses a codec for each call. *Error feedback* keeps what compression has lost, the *residual*,
-and adds it to the next gradient. A codec is ``bounded`` if its residuals cannot grow without limit.
-"""
+"""Parses and checks the ``codec`` argument of the DDP hook: a codec, a policy, "lowrank" or PowerSGD."""
 
 from __future__ import annotations
 

@@ -1,11 +1,9 @@
 """The communication hook of DDP: `attach` registers it, `compress_hook` reduces a bucket of gradients.
 
-DDP passes a `GradBucket` without names. A `Bucket` is this package's description of it, with the names and
-places of its gradients, and a `Batch` adds the values of one step. Residuals are the errors of compression,
-which the `CompressionState` keeps for the next step.
+DDP passes a `GradBucket` without names, so the hook first describes it as a `Bucket`.
 
-Results depend on which gradients share a bucket, so ``state.layout`` records that for checkpoints. In the
-first step of a resumed run it *holds* all buckets back, and *regroups* their gradients into the saved ones.
+Results depend on which gradients share a bucket, so ``state.layout`` records that for checkpoints, and the
+first step of a resumed run follows it.
 """
 
 # No `from __future__ import annotations`: DDP compares the annotations of a hook with these types.

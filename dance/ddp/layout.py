@@ -1,7 +1,7 @@
-"""The layout of a step: which parameters share a bucket. A resumed run needs it to get the same bits.
+"""`Layout`: which parameters share a bucket in a step. A resumed run needs it to get the same bits.
 
 In the first step of such a run, DDP's buckets are held back until the last one has arrived. Their gradients
-are then regrouped into the saved buckets. A `Batch` is a set of gradients that are reduced together.
+are then rearranged into the saved buckets.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Gram-Schmidt for PowerSGD's factors, with the same bits on every CPU, so that all ranks stay equal.
 
-Here ``rank`` is the number of rows of a factor, and a stack is a tensor of several factors of one shape.
+Here ``rank`` is the number of rows of a factor.
 """
 
 from __future__ import annotations

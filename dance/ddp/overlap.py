@@ -1,12 +1,7 @@
 """Lets the buckets of a step travel together between distant ranks, instead of one after another.
 
-Ranks are distant if a round trip between them takes long. An `Execution` runs one collective, normally on the
-one thread of its group, so each bucket would wait for the round trips of the one before it. A channel is a
-further thread of the gloo transport, whose messages do not mix with those of other calls.
-
-A *site* is a set of ranks with fast links. A call among sites has two *levels*: within and between them. A
-*policy* chooses codecs from the measured times of calls. A *residual* is the error that compression has left,
-which the next call sends.
+A collective normally runs on the one thread of its group, so each bucket would wait for the round trips of
+the one before it. Here buckets use further channels of the gloo transport.
 """
 
 from __future__ import annotations

@@ -13,11 +13,7 @@ times faster on a CPU. Everything that must be equal at all ranks is computed fr
 elementwise operations, which have the same bits on every CPU.
 
 In the code V is ``value``, P is ``left`` and Q is ``right``; the rows of Q are the directions. k matrices of
-one shape (n, m) are computed together, as a stack. A spike is a gradient far larger than the recent ones; a
-matrix is ordinary if it is finite and no spike. A site is a set of ranks with fast links between them.
-
-`Stacks` keeps one tensor per name. Its ``get`` returns those of several names as a stack, and calls its last
-argument to make any that is missing or has another shape. A `Download` is an asynchronous copy to the host.
+one shape (n, m) are computed together, as a stack. A matrix is *ordinary* if it is finite and no spike.
 """
 
 from __future__ import annotations

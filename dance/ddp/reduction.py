@@ -1,14 +1,9 @@
 """Averages a batch of gradients over all ranks, by compressed collectives, "lowrank" or PowerSGD.
 
-A `Batch` is usually one bucket of DDP. It is divided into parts, one per method: a codec, a policy that
-chooses a codec, or a role in PowerSGD. ``batch.take(part)`` returns a part's gradients, possibly as copies,
-and ``batch.put_back`` stores them. A residual is the error that compression left in earlier steps.
+A batch is divided into parts, one per method: a codec, a policy, or a role in PowerSGD.
 
 PowerSGD sends a matrix as two thin factors. The left ones travel at once, the right ones of all buckets after
 the last bucket (`LowRank.finish`).
-
-``bucket.parts(purpose, settings, choose)`` asks ``choose(name, shape)`` for the method of each parameter,
-which becomes ``part.codec``. Its first two arguments only identify the result in a cache.
 """
 
 from __future__ import annotations

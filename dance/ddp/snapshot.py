@@ -1,6 +1,6 @@
 """Snapshots of a `CompressionState`: their format, the check that they fit a model, and resharding.
 
-Each rank has a snapshot of its own, because its residuals, the errors that compression has left, differ.
+Each rank has a snapshot of its own, because the residuals of the ranks differ.
 """
 
 from __future__ import annotations

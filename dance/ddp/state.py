@@ -1,16 +1,13 @@
 """The state of the DDP hook between steps: residuals and PowerSGD factors by parameter name, and counts.
 
-A residual is the error that compression has left in a parameter's gradient; the next step sends it. The
-factors are the low-rank approximation from which PowerSGD starts its next step. A site is a set of ranks with
-fast links between them, such as a machine.
+PowerSGD starts its next step from the factors that are kept here.
 
 A state is bound to one DDP module. In each backward pass the hook calls `CompressionState.begin` for every
 bucket, and `CompressionState.end_step` after the last. To forget a step is to restore the residuals and
 factors from before it, because the optimizer has skipped it.
 
-A policy, such as `Auto`, is an object that chooses a codec for each call. The `Layout` records which
-parameters each bucket held in the last step. The bits of a result depend on that grouping, and a new DDP
-module begins with another, so ``layout.expect(buckets)`` makes the next step use the given one.
+The bits of a result depend on which parameters share a bucket, and a new DDP module begins with another
+grouping. So the state also records the buckets of the last step.
 """
 
 from __future__ import annotations

@@ -17,6 +17,23 @@ ARCHITECTURE.md follows that call through these modules:
 Training methods pass a `Request` to `execution.submit`, or start an `Execution` with buffers of their own.
 
 CONTRIBUTING.md says what a new collective needs.
+
+Terms:
+
+- The *executor* runs a request: it chooses the codecs and the transport, and makes the buffers.
+- A *bundle* is a set of input tensors that share a codec, and are encoded as one vector.
+- A *buffer* supplies such a vector to a transport, with its codec and residual, and takes the result.
+- A *span* is a range (start, stop) of a vector's elements, and a *chunk* is a span that is sent as one
+  packet.
+- A *shard* is one rank's part of a vector.
+- A call has one or two *phases*, in each of which every rank waits for its peers once.
+- A call is *direct* if torch's own collective executes it, uncompressed.
+- A call is *enqueued* if the host does not wait for the GPU, as with NCCL.
+- A request is *compressible* unless it reduces by another operation than SUM or AVG.
+- If the ranks form sites, a call has *two levels*: within each site, and between the sites.
+- *Lane* j is the group of the j-th ranks of all sites. The lanes divide the traffic between sites.
+- In a *star* network all traffic passes through rank 0's machine.
+- A *spike* is an input that is far larger than the recent ones.
 """
 
 from typing import TYPE_CHECKING

@@ -1,9 +1,4 @@
-"""Buffers: they supply the spans of a call's input, encode them with their residuals, and take the sums.
-
-A *span* is a range (start, stop) of a vector's elements, and a *packet* is an encoded span. With error
-feedback, the *residual* holds the error of earlier encodes, and is added to the next input. With momentum it
-also has a *velocity*, a decaying sum of the inputs (Lin et al. 2018).
-"""
+"""Buffers: they supply the spans of a call's input, encode them with their residuals, and take the sums."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """Groups the inputs of a call by codec, and decides whether compressing them is possible and worthwhile.
 
-A *bundle* is a set of input tensors that are encoded as one vector. Its codec may be a *policy*: an object
-that chooses a codec for each call. The ``keys`` of a bundle are the caller's names for its tensors. A request
-is ``compressible`` unless it reduces by another operation than SUM or AVG. It ``allows_direct`` if torch's
+A bundle's codec may be a policy, which is then asked for each call. A request ``allows_direct`` if torch's
 own collective may send it uncompressed.
 """
 

@@ -1,7 +1,4 @@
-"""The public reductions. Each checks its shapes, and passes a `Request` to `submit`.
-
-The inputs of a request are bundles: tensors with their codec and the keys of their residuals.
-"""
+"""The public reductions. Each checks its shapes, and passes a `Request` to `submit`."""
 
 from __future__ import annotations
 

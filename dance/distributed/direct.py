@@ -1,7 +1,6 @@
 """The direct transport: torch's own collectives, uncompressed. Distant ranks avoid gloo's rings.
 
-Ranks are *distant* if their round trip is long, and a ring takes one round trip per hop. The *wire* is
-dance's own point-to-point connection over the gloo group.
+A ring takes one round trip per hop, so such ranks send point to point instead.
 """
 
 from __future__ import annotations

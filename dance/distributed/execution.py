@@ -3,14 +3,7 @@
 It chooses the codecs and the transport, makes the buffers, runs the transport in the right thread or CUDA
 stream, and completes the statistics and the `Work`.
 
-A *bundle* is a set of input tensors that share a codec. A call is *direct* if torch's own collective executes
-it, uncompressed. It is *enqueued* if the host does not wait for the GPU, as with NCCL. If the ranks form
-sites, it has two *levels*: within each site, and between sites. Tensors of accelerators other than CUDA are
-*staged* through the host.
-
-A *policy* chooses codecs from the costs of earlier calls. With error *feedback*, what a codec has lost of a
-tensor is kept as a *residual* under the tensor's *key*, and added in the next call. A `FlatBuffer` presents
-tensors as one vector, by a copy if necessary; with ``read=False`` that copy starts uninitialized.
+Tensors of accelerators other than CUDA are staged through the host.
 """
 
 from __future__ import annotations

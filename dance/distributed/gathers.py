@@ -1,7 +1,6 @@
 """The public collectives of all ranks that add nothing up: the gathers and broadcast (see `collectives`).
 
-Each describes its call as a `Request`, which `submit` executes. A bundle is an input with its codec and the
-``key`` under which error feedback keeps its encoding error.
+Each describes its call as a `Request`, which `submit` executes.
 """
 
 from __future__ import annotations

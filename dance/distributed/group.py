@@ -1,11 +1,6 @@
 """State that this process keeps per process group, from the first collective on.
 
-The *wire* sends and receives dance's packets over gloo. The *worker* is the thread that executes the group's
-asynchronous calls in order.
-
-A *policy* chooses the codec of each call. A *residual* is the error that compression has left in a tensor; an
-`ErrorFeedback` keeps it under a key, and adds it to the next input. A *site* is a set of ranks with fast
-links between them.
+It includes the group's wire and residuals, and the thread that executes its asynchronous calls in order.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`Hierarchy`: which ranks of a group share a site, and the process groups within and between sites.
 
-A site is a set of ranks with fast links, usually one machine. Lane j joins the j-th ranks of all sites. There
-are as many lanes as the largest site has ranks, so ranks of a smaller site serve several, one after another.
+There are as many lanes as the largest site has ranks, so ranks of a smaller site serve several, one after
+another.
 """
 
 from __future__ import annotations

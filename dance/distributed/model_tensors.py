@@ -1,8 +1,6 @@
 """The tensors of a model that ranks train independently, synchronized across ranks before the first step.
 
-`Pieces` treats several tensors as one vector, whose *spans* (start, stop) it reads with ``gather`` and writes
-with ``scatter``. A *site* is a set of ranks with fast links. Traffic between sites is divided into *lanes*,
-each of which one rank per site serves.
+Traffic between sites is divided among the lanes.
 """
 
 from __future__ import annotations

@@ -5,15 +5,8 @@ and no checksums: all ranks know the sizes beforehand, and the kernels check ind
 packet's seed from its sender. If the CUDA kernels are unusable, the same code encodes on the CPU.
 Only for ``lossless`` does the host wait, once per hop: NCCL must be told the sizes, which are sent first.
 
-A *buffer* holds one input vector with its codec and residual; one that *streams* produces its elements on
-demand. A *span* is a range of its elements. On a GPU, an encode leaves two *kernel flags*: the index of the
-first non-finite element, and the size of the payload.
-
-The *residual* is the error of earlier encodes, which is added to the next one. If it has a momentum,
-``buffer.correct_momentum()`` advances the velocity and adds its share to the residual, once before a call's
-first encode. ``buffer.add`` decodes packets, and writes their sum or mean to an output. A buffer *keeps all
-bits* if its packets decode to exactly its input. ``buffer.packet_seed(label, index, rank=sender)`` gives the
-same seed at both ends; label and index only distinguish the packets of one sender.
+With momentum, the velocity advances once before a call's first encode. A buffer *keeps all bits* if its
+packets decode to exactly its input.
 """
 
 from __future__ import annotations

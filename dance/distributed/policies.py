@@ -1,8 +1,4 @@
-"""Policies in a collective: asks them for a codec, tells them its cost, and keeps all ranks in agreement.
-
-A *policy* chooses a codec from measurements of earlier calls. A *bundle* is a set of input tensors that are
-encoded together. A *direct* call uses torch's own collective, uncompressed.
-"""
+"""Policies in a collective: asks them for a codec, tells them its cost, and keeps all ranks in agreement."""
 
 from __future__ import annotations
 

@@ -2,9 +2,7 @@
 
 Checking a call and choosing its codec and transport take as long as all-reducing 64 KiB on a fast link.
 
-A *direct* call is torch's own uncompressed collective; any other sends encoded packets. A request is
-*compressible* if its op is SUM or AVG. Calls whose codec a policy chooses, and calls with a *hierarchy* (one
-level within sites, and one between them), are not remembered.
+Calls whose codec a policy chooses, and calls in two levels, are not remembered.
 """
 
 from __future__ import annotations

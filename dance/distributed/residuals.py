@@ -5,10 +5,9 @@ residual is the encoding error (Seide et al. 2014). For the shard that it owns, 
 send, it is the error of re-encoding the sum. So the sum of all residuals is exactly the part of the inputs'
 sum that is still unsent, and another algorithm, codec, grouping or world size does not change that.
 
-The `ErrorFeedback` stores a *residual* for each key, and with momentum also a *velocity*. It saves their
-values before a step, so that the step can be undone if it was a *spike*: far larger than usual. If ``drops``
-is true, it saves nothing, and undoes a step by clearing the residuals. A key is marked *empty* while its
-residual is known to be zero. A `Bundle` is the tensors of a call that share a codec, with their keys.
+Residuals and velocities are saved before a step, so that it can be undone if it was a spike. If the feedback
+``drops``, nothing is saved, and a step is undone by clearing the residuals. A key is marked as empty while
+its residual is known to be zero.
 """
 
 from __future__ import annotations

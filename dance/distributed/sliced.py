@@ -1,12 +1,6 @@
 """`Sliced` bounds the memory of a transport that copies whole vectors, by giving it one slice at a time.
 
-A transport moves the data of one collective. It ``works_in_spans`` if it bounds its memory itself, and it
-``is_enqueued`` if the host only enqueues its work on a GPU. A span is a range (start, stop) of elements, and
-a shard is one rank's part of a vector.
-
-An `EncodeBuffer` is a vector with its codec. Its ``read`` returns the input of a span, and ``get_output`` the
-memory for the result. Either may be a temporary, which ``store`` writes back. Its ``nonfinite_at`` is the
-index of a non-finite element, or -1.
+A transport that ``works_in_spans`` bounds its memory itself, and needs no slices.
 """
 
 from __future__ import annotations

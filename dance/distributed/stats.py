@@ -1,7 +1,4 @@
-"""The public functions that report a group's traffic and link measurements.
-
-A group's `Wire` carries its packets over gloo, and logs the size and duration of each delivery.
-"""
+"""The public functions that report a group's traffic and link measurements."""
 
 from __future__ import annotations
 

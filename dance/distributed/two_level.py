@@ -1,6 +1,5 @@
 """`TwoLevel` wraps a transport: uncompressed collectives within a site, and that transport along the lanes.
 
-A site is a set of ranks with fast links, and lane j joins the j-th ranks of all sites (`Hierarchy`).
 A reduction adds up the tensors of a site. Each lane reduces one share of that sum between the sites, and its
 ranks broadcast the result within their sites. So every element crosses the slow link once.
 
@@ -8,13 +7,9 @@ This rank is number ``levels.index`` of the ``levels.size`` ranks of its site, a
 site with fewer ranks than lanes deals the lanes out in turn; ``levels.lanes`` maps those that this rank
 serves to their process groups.
 
-A transport moves the data of one collective. It either ``encodes`` its buffers, which are vectors with a
-codec, or is *direct* and uses torch's uncompressed collective. It ``is_enqueued`` if the host only enqueues
-its work on a GPU.
-
-A residual is the encoding error that the next call sends. Residuals keep the shape and units that they have
-in one level, so that snapshots fit both. A rank keeps the errors of its own shares. Any residual outside of
-them, left after a snapshot was loaded or tensors were grouped differently, goes into the sum of the site.
+Residuals keep the shape and units that they have in one level, so that snapshots fit both. A rank keeps the
+errors of its own shares. Any residual outside of them, left after a snapshot was loaded or tensors were
+grouped differently, goes into the sum of the site.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Checkpoints for any world size, and local SGD that survives lost nodes (docs/elastic.md)."""
+"""Checkpoints for any world size, and local SGD that survives lost nodes (docs/elastic.md).
+
+A checkpoint consists of *parts*: objects whose state is saved, such as the model.
+"""
 
 from dance.errors import needed_by
 

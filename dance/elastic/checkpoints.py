@@ -1,9 +1,8 @@
 """`Checkpoints`: saves the state of a training run, and resumes it with any world size.
 
-A *part* is an object whose state is saved, such as the model. For each checkpoint, every rank writes a
-*manifest* that names the file of each part's state by its digest. A part of the class `HasRankState` has a
-different state at each rank, such as the *residuals* (pending compression errors) of error feedback. An
-*elastic* part has ``members``: nodes that may leave and join, and therefore save without collectives.
+For each checkpoint, every rank writes a manifest that names the file of each part's state by its digest. A
+part of the class `HasRankState` has a different state at each rank, such as its residuals. The nodes of a
+part with ``members`` may leave and join, and therefore save without collectives.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The files of `Checkpoints`, and their exchange between ranks that do not share a folder.
 
     FOLDER/step-00000120/model-0123456789abcdef.safetensors   a state, named after its SHA-256
-    FOLDER/step-00000120/rank-0002.json                       the *manifest*: which states are rank 2's
+    FOLDER/step-00000120/rank-0002.json                       the manifest: which states are rank 2's
 
-Ranks with equal states share a file. A *part* is an object whose state is saved, such as the model.
+Ranks with equal states share a file.
 """
 
 from __future__ import annotations

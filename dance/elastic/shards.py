@@ -1,7 +1,7 @@
 """Sharded tensors (FSDP2): extracts a rank's shards, and reshards them for another world size.
 
-A *state* is any nest of mappings, lists and tuples. In a saved state, each DTensor is replaced by a `Piece`:
-the local shard, its offset, and the shape of the whole tensor.
+A state may be any nest of mappings, lists and tuples. In a saved state, each DTensor is replaced by a
+`Piece`: the local shard, its offset, and the shape of the whole tensor.
 """
 
 from __future__ import annotations

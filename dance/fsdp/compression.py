@@ -1,9 +1,4 @@
-"""`Compression`: the state of a sharded model whose communication is compressed.
-
-A *codec* says how to compress, and a *policy* chooses a codec for each call. A *message* is the flat tensor
-of gradients that FSDP reduce-scatters at once. With *error feedback*, the compression error of a message is
-kept as its *residual*, and added to the next one. A *site* is a set of ranks with fast links between them.
-"""
+"""`Compression`: the state of a sharded model whose communication is compressed."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The layout of the gradients that FSDP reduce-scatters in one *message*.
+"""The layout of the gradients that FSDP reduce-scatters in one message.
 
-FSDP splits each gradient of a module into one shard per rank, and pads the shards to equal sizes. The message
-is a flat tensor with a row per rank, which holds that rank's shard of every gradient. FSDP's own records are
-private classes, so they have the type Any here.
+FSDP splits each gradient of a module into one shard per rank, and pads the shards to equal sizes. It sends
+them as one flat tensor with a row per rank, which holds that rank's shard of every gradient. FSDP's own
+records are private classes, so they have the type Any here.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Gradients on a replicated mesh (HSDP): exact within a replica, compressed between replicas.
+"""Gradients on a replicated mesh (HSDP): exact within a model group, compressed between the groups.
 
-A *message* is the flat tensor of gradients that FSDP reduce-scatters at once, with a row per shard. Its
-*residual* is the compression error that is added to the next message. Each rank compresses only its shard,
-and so keeps only that row of the residual.
+FSDP's message has a row per shard. Each rank compresses only its shard, and so keeps only that row of the
+residual.
 """
 
 from __future__ import annotations

@@ -1,4 +1,22 @@
-"""Training GANs over edge nodes: your own with `attach`, or the built-in algorithms with `run`."""
+"""Training GANs over edge nodes: your own with `attach`, or the built-in algorithms with `run`.
+
+G is a generator and D a discriminator. ``theta`` is the flat vector of a network's weights, and ``w`` that of
+a generator.
+
+Terms:
+
+- *Worker* is another word for a D-Node, used in MD-GAN and where each one trains a whole GAN.
+- The *skew* says how much of the differences between the nodes' updates persists, which is a sign of non-IID
+  data.
+- A *count sketch* is the short random projection of a vector from which the skew is computed.
+- An *explicit* setting is one that the user has named, or that differs from its default. Nested settings have
+  dotted names, such as "acgan.period".
+- A *custom* network is one that the user has written.
+- *Block Adam* is an Adam with one second moment per tensor, which nodes can share cheaply.
+- Each evaluation adds a *line* to metrics.jsonl.
+- A *session* is one launch of a run. All of its processes share its id.
+- An *offline* run exchanges files instead of messages.
+"""
 
 from __future__ import annotations
 

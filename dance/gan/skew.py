@@ -1,9 +1,9 @@
-"""Persistent differences between workers' vectors, measured by short sketches.
+"""Measures the skew between workers' vectors by count sketches.
 
-A sketch sums the vector's elements, each with a random sign, into `SIZE` random buckets. It is linear and
-preserves squared norms in expectation: E |sketch(x)|^2 = |x|^2, with a relative standard deviation of at most
-sqrt(2 / SIZE), 4 % (Charikar, Chen, Farach-Colton 2002). The packets of a coarse codec cannot replace it, as
-their rounding errors look like differences.
+A count sketch sums the vector's elements, each with a random sign, into `SIZE` random buckets. It is linear
+and preserves squared norms in expectation: E |sketch(x)|^2 = |x|^2, with a relative standard deviation of at
+most sqrt(2 / SIZE), 4 % (Charikar, Chen, Farach-Colton 2002). The packets of a coarse codec cannot replace
+it, as their rounding errors look like differences.
 """
 
 from __future__ import annotations

@@ -1,4 +1,16 @@
-"""Compressed gossip (CHOCO, Koloskova et al. 2019): nodes average parameters in compressed packets."""
+"""Compressed gossip (CHOCO, Koloskova et al. 2019): nodes average parameters in compressed packets.
+
+Terms:
+
+- ``theta`` is a node's weights as one flat vector.
+- Its *public copy* ``theta_hat`` (the ``reference``) is all that the neighbours know of them. Each round adds
+  one packet to it.
+- To *mix* is to move theta towards the neighbours' public copies.
+- A node has a *position*, its index in the graph, and an id, its address in messages. A ``neighbor`` is given
+  by its position, and a ``peer`` by its id. The edge between positions i and j has the weight w_ij.
+- A graph with ``period == 1`` is *fixed*: it is the same in all rounds.
+- A *guard* watches a public copy, and raises an alarm if the step size is too large.
+"""
 
 from dance.errors import needed_by
 

@@ -1,9 +1,7 @@
 """Compressed gossip of a model's parameters over a process group: one line in a training loop.
 
-A `GossipNode` does the arithmetic on theta, a flat copy of the parameters. It keeps public copies, the
-approximations of theta that neighbours have of each other, and guards, which detect divergence. The exchange
-carries its packets. If the run can survive lost ranks, a `GossipReplica` runs the rounds, and replaces the
-node and the exchange whenever the ranks change.
+A `GossipNode` does the arithmetic, and an exchange carries its packets. If the run can survive lost ranks, a
+`GossipReplica` runs the rounds, and replaces the node and the exchange whenever the ranks change.
 """
 
 from __future__ import annotations

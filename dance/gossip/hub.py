@@ -4,8 +4,8 @@
     relay:  m = mean of theta_hat_i;  p = C(m - m_hat);  m_hat += p;  send p to all nodes
     node:   m_hat += p;  theta_i += step_size (m_hat - theta_hat_i)
 
-Here theta_i are the weights of node i, and C compresses a vector into a packet. The relay knows only the
-node's public copy theta_hat_i (``reference``), and the nodes know only m_hat (``relayed``) of the mean m.
+Here C compresses a vector into a packet. The relay knows only the public copy theta_hat_i of node i, and the
+nodes know only m_hat (``relayed``) of the mean m.
 
 A node's own weights never take a quantised value, they are only pulled towards the consensus. The mean of
 theta moves by step_size (m_hat - m) per round and is preserved otherwise. For that the relay keeps the public

@@ -1,19 +1,15 @@
 """Nodes of compressed gossip: their base class, and a node on a graph (Koloskova et al. 2019).
 
-A node's weights are the vector theta. Its neighbours know only its public copy theta_hat (the ``reference``).
-With a codec C, which compresses a vector into a packet, and the graph's edge weights w_ij, a round is:
+With a codec C, which compresses a vector into a packet, a round is:
 
     encode:  q = C(theta - theta_hat);  theta_hat += q;  send q to the neighbours
     mix:     theta += step_size sum_j w_ij (theta_hat_j - theta_hat)
 
-A node has a position, its index in the graph, and an id, its address in messages. Here a ``neighbor`` is a
-position and a ``peer`` is an id. On a fixed graph a node has one public copy, whose key is its own position.
-On a periodic sequence of graphs (matchings) it has one per edge, whose key is the neighbour's position, and a
-packet goes to one peer.
+On a fixed graph a node has one public copy, whose key is its own position. On a periodic sequence of graphs
+(matchings) it has one per edge, whose key is the neighbour's position, and a packet goes to one peer.
 
 A node keeps either the `Copies` of all neighbours or, to save memory, their weighted sum (`Sums`). That sum
-gathers rounding errors, so a rebuild round now and then computes it anew from uncompressed copies. A guard
-watches a public copy, and raises an alarm if the step size is too large.
+gathers rounding errors, so a rebuild round now and then computes it anew from uncompressed copies.
 
 Nodes are pickled, so the names of their attributes are part of a stored format.
 """

@@ -1,13 +1,11 @@
 """Repairs the public copies of gossip after nodes were lost or have joined.
 
-A node's weights are the vector theta. Its neighbours keep a public copy of it, to which they add one packet
-per round. On a fixed graph (``period == 1``) all get the same packets; on a sequence of graphs every edge has
-its own. A node may keep the weighted sum of its neighbours' copies in place of each.
+On a fixed graph all neighbours get the same packets; on a sequence of graphs every edge has its own. A node
+may keep the weighted sum of its neighbours' copies in place of each.
 
 Both ends of an edge count its packets. Packets that one end has missed are resent if their sender has kept
-them; otherwise the whole public copy is. So an interrupted round loses nothing. A newcomer is a node without
-the current model, and its donor is the node whose theta it copies. The `Roster` lists the nodes of the new
-group, with the `GossipStatus` that each has reported.
+them; otherwise the whole public copy is. So an interrupted round loses nothing. A node without the current
+model copies theta from a donor.
 """
 
 from __future__ import annotations

@@ -1,12 +1,9 @@
 """Gossip that continues when nodes are lost, return or join.
 
-A `GossipNode` has this node's weights as the vector theta, and a public copy of each neighbour's, which one
-compressed packet per round keeps up to date. A graph with ``period == 1`` is fixed: it is the same in all
-rounds. The payload time of a round is the time that its packets took to travel.
+After a change of the nodes, `Recovery` calls `GossipReplica.rebuild`, and repeats the round. A node keeps its
+id throughout, while its rank in the group may change.
 
-`Members` tracks the live nodes by heartbeats. After a change, `Recovery` forms a new process group, collects
-each node's `GossipReplica.status` in a `Roster`, calls `GossipReplica.rebuild`, and repeats the round. A node
-keeps its id throughout, while its rank in the group may change.
+The *payload time* of a round is the time that its packets took to travel.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """The step size of gossip: options, defaults by codec and graph, and the guard that asks to halve it.
 
-In each round of gossip a node sends a compressed packet that brings its public copy, which is all that its
-neighbours know of it, closer to its weights theta. It then mixes: it moves theta towards their public copies,
-scaled by the step size and the graph's weights w_ij. A codec's contraction bounds the share of the squared
+The step size scales how far a node moves when it mixes. A codec's contraction bounds the share of the squared
 norm that one packet conveys. The smaller it is, the more the copies lag, and the smaller the step must be.
 """
 

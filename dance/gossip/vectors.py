@@ -1,10 +1,4 @@
-"""The flat vectors of gossip: checks, encoding, and two ways to store the neighbours' public copies.
-
-In gossip every node of a graph moves its weights, the vector theta, towards those of its neighbours. They
-know only its public copy theta_hat (the ``reference``), to which it adds one compressed packet per round. To
-mix is to move theta; ``mix(x, a, b, s)`` computes ``x += s * (a - b)``. A position is an index in the graph,
-and w_ij is the weight of the edge between positions i and j.
-"""
+"""The flat vectors of gossip: checks, encoding, and two ways to store the neighbours' public copies."""
 
 from __future__ import annotations
 

@@ -1,5 +1,15 @@
 """Compressed communication in one line: `attach` for the trainers of transformers, Accelerate and Lightning,
 and `compress_all` for any torch.distributed program.
+
+Terms:
+
+- An *adapter* connects one kind of trainer to a `Run`, which holds the state of one call of `attach`.
+- A run ``is_local`` if it uses local SGD instead of compressed gradients. Its ``states`` hold the object that
+  does either, for each model.
+- To *sync* is to average the ranks' models now, outside of the schedule.
+- Ranks have *own data* if their datasets differ. Each then reads all of its dataset instead of a part.
+
+With ``members`` the trainer is a single process at each node, and only local SGD connects the nodes.
 """
 
 from __future__ import annotations

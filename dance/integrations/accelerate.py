@@ -1,14 +1,7 @@
 """The adapter for `accelerate.Accelerator`.
 
-The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
-compressed gradients. With ``members``, independently started processes (*nodes*) train together, and may
-leave or join. *Extra steps* are uncounted optimizer steps that a rank takes while an average of local SGD is
-late. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its first
-argument.
-
-``run.states`` has an entry for each attached model. To *sync* is to average the ranks' models now.
 ``sync_if_all`` first finds out whether all ranks make the same call, whereas ``sync_unless_emergency`` relies
-on that. In an *emergency*, after an exception or a signal, the other ranks may be at other steps or gone.
+on that.
 """
 
 from __future__ import annotations

@@ -1,13 +1,7 @@
 """`StepTracker`: finds the ends of training steps in a loop under Accelerate.
 
-The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
-compressed gradients. ``around(owner, name)`` replaces a method by a function that gets the ``original``
-method as its first argument. Each model has its own `LocalSGD`. ``averaging.moved`` holds those whose model
-an optimizer has changed within a step that has not ended.
-
-``run.states`` holds the `LocalSGD` or the gradient compression of each prepared model. *Extra steps* are
-those that a rank takes while an average is late. With ``run.members`` nodes may come and go, and Accelerate
-sees a single process.
+Each model has its own `LocalSGD`. ``averaging.moved`` holds those whose model an optimizer has changed within
+a step that has not ended.
 """
 
 from __future__ import annotations

@@ -1,14 +1,9 @@
 """`Averaging`: when the ranks of a trainer average their models outside of the schedule of local SGD.
 
-They do so before they evaluate or save, with two exceptions. Weights that the program has *swapped* in, such
-as a moving average, are used as they are. And in an *emergency*, after an exception or a signal, the peers
-may be at other steps or gone, so a rank uses its own model.
+They do so before they evaluate or save, with two exceptions. Swapped weights are used as they are. And in an
+emergency a rank uses its own model.
 
-*Extra steps* are uncounted optimizer steps that a rank takes while an average of local SGD is late. With
-``members``, independently started processes (*nodes*) train together, and may leave or join. The argument
-``call`` names a call of the program, such as "save_model", for notices.
-
-A *state* is the `LocalSGD` object of one model.
+The argument ``call`` names a call of the program, such as "save_model", for notices.
 """
 
 from __future__ import annotations

@@ -1,16 +1,7 @@
 """The callbacks through which a `transformers.Trainer` drives a `Run`.
 
-The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
-compressed gradients. A *round* is the ``every`` optimizer steps between two averages of the model. With
-``members``, independently started processes (*nodes*) train together, and may leave or join. *Extra steps*
-are uncounted optimizer steps that a rank takes while an average of local SGD is late. An *action* is a flag
-of `TrainerControl`, such as ``should_save``. A run is *steered* if the program's own callbacks may set such
-flags, possibly at some ranks only.
-
-Under local SGD ``run.states[0]`` is the model's `LocalSGD`. To *sync* is to average the ranks' models now;
-that is skipped in an *emergency*, after an exception or a signal. Once all ranks have called
-``run.listen()``, ``run.interrupt(reason)`` at any rank makes ``run.poll_interruption()`` return that reason
-at all ranks after the same step.
+An *action* is a flag of `TrainerControl`, such as ``should_save``. A run is *steered* if the program's own
+callbacks may set such flags, possibly at some ranks only.
 """
 
 from __future__ import annotations

@@ -1,12 +1,4 @@
-"""Each rank's own file in a checkpoint: the state that differs between ranks, which the trainer's lacks.
-
-The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
-compressed gradients. Weights are *swapped* if the program has replaced the trained ones, for example by a
-moving average. ``run.states`` holds the `LocalSGD` or the gradient compression of each model.
-
-With ``run.members`` nodes may come and go, and the trainer is a single process at each of them.
-`unwrap_snapshot` removes the packing that a ``state_dict`` has for checkpoint libraries.
-"""
+"""The *rank file* in a checkpoint: the state that differs between ranks, which the trainer's files lack."""
 
 from __future__ import annotations
 

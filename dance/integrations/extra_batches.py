@@ -1,7 +1,4 @@
-"""The batches of extra steps. They come from a second pass, so that epochs stay equal at all ranks.
-
-*Extra steps* are uncounted optimizer steps that a rank takes while an average of local SGD is late.
-"""
+"""The batches of extra steps. They come from a second pass, so that epochs stay equal at all ranks."""
 
 from __future__ import annotations
 

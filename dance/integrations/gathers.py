@@ -1,8 +1,7 @@
 """The collectives of an Accelerator under local SGD, where each would wait for the slow link.
 
-A gather with which a library only counts tokens or logs a metric is *bookkeeping*, and is answered without
-the other sites. All other collectives are *real*: they run over all ranks, with a warning. A *site* is the
-ranks over which one model is sharded, or else a single rank.
+A gather with which a library only counts tokens or logs a metric is *bookkeeping*, and is answered within the
+rank's model group, or by the rank alone. All other collectives run over all ranks, with a warning.
 """
 
 from __future__ import annotations

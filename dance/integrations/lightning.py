@@ -1,18 +1,4 @@
-"""The adapter for Lightning's `Trainer`, of the package `lightning` or `pytorch_lightning`.
-
-The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
-compressed gradients. Ranks have *own data* if their datasets differ; each then reads all of its dataset
-instead of a part. *Extra steps* are uncounted optimizer steps that a rank takes while an average of local SGD
-is late. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its
-first argument. ``run.restart_watch()`` excuses the collectives so far from the warning about collectives in
-every step.
-
-``run.averaging.sync(call)`` averages the ranks' models now; ``call`` names the occasion in notices.
-``sync_learned`` does so too, but skips models into which the program has *swapped* other weights, such as a
-moving average, and does nothing if the peers may be gone. ``run.interrupt(reason)`` makes
-``run.poll_interruption()`` return that reason at all ranks after the same step; it returns False unless the
-run is listening.
-"""
+"""The adapter for Lightning's `Trainer`, of the package `lightning` or `pytorch_lightning`."""
 
 from __future__ import annotations
 

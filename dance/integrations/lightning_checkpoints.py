@@ -1,10 +1,4 @@
-"""`Checkpointing`: writes, loads and removes each rank's own file beside a Lightning checkpoint.
-
-The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
-compressed gradients. ``around(owner, name)`` replaces a method by a function that gets the ``original``
-method as its first argument. The *rank file* holds the state that differs between ranks, such as residuals. A
-save after an exception or in a signal handler is an *emergency*.
-"""
+"""`Checkpointing`: writes, loads and removes each rank's own file beside a Lightning checkpoint."""
 
 from __future__ import annotations
 

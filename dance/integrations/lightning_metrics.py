@@ -1,8 +1,4 @@
-"""`StepMetrics`: the values that a Lightning module logs with ``sync_dist=True`` under local SGD.
-
-``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its first
-argument.
-"""
+"""`StepMetrics`: the values that a Lightning module logs with ``sync_dist=True`` under local SGD."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""`ExtraSteps`: optimizer steps of a Lightning trainer that its counters and schedulers do not see.
-
-*Extra steps* are uncounted optimizer steps that a rank takes while an average of local SGD is late.
-"""
+"""`ExtraSteps`: optimizer steps of a Lightning trainer that its counters and schedulers do not see."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Trainers with ``members``: each node's trainer is a single process, and only local SGD connects them.
-
-With ``members``, independently started processes (*nodes*) train together, and may leave or join.
-"""
+"""Trainers with ``members``: each node's trainer is a single process, and only local SGD connects them."""
 
 from __future__ import annotations
 

@@ -1,10 +1,4 @@
-"""How an `accelerate.Accelerator` prepares models under `attach`, for its own adapter and the Trainer's.
-
-The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
-compressed gradients. With ``members``, independently started processes (*nodes*) train together, and may
-leave or join. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as
-its first argument. A *site* is the ranks over which one copy of the model is sharded.
-"""
+"""How an `accelerate.Accelerator` prepares models under `attach`, for its own adapter and the Trainer's."""
 
 from __future__ import annotations
 

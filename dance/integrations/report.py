@@ -1,4 +1,4 @@
-"""The output of a run: statistics (*figures*) for the trainer's log, and a line at its start and end."""
+"""The output of a run: statistics for the trainer's log, and a line at its start and end."""
 
 from __future__ import annotations
 

@@ -1,15 +1,8 @@
 """`Run`: the logic that all adapters share, from adding a model to the line at the end of training.
 
-With ``members``, independently started processes (*nodes*) train together, and may leave or join. *Extra
-steps* are uncounted optimizer steps that a rank takes while an average of local SGD is late. An *adapter*
-connects one kind of trainer to a run. ``is_local`` says that the run uses local SGD instead of compressed
-gradients, and ``states`` holds the object that does either for each model. The *watch* looks for collectives
-that the program calls in every step, which would undo local SGD.
-
-A *site* is a set of ranks that share one sharded model. ``averaging.moved`` holds the states whose weights
-have changed outside of a step, and so need an average; ``averaging.forget_changes`` takes a state out again.
-The `SocketCounter` counts all bytes on the default group's connections, so that the last line can show the
-program's other traffic.
+The run watches for collectives that the program calls in every step, which would undo local SGD. It also
+counts all bytes on the default group's connections, so that the last line can show the program's other
+traffic.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Models under FSDP2 in a trainer: their sites, and checkpoints of those that the trainer did not shard.
+"""Models under FSDP2 in a trainer: their model groups, and checkpoints where the trainer did not shard them.
 
-Under local SGD a *site* is the ranks over which one copy of the model is sharded.
+Local SGD treats each model group as a site.
 """
 
 from __future__ import annotations

@@ -1,15 +1,4 @@
-"""The adapter for `transformers.Trainer` and its subclasses.
-
-The `Run` holds the state of one call of `attach`; its ``is_local`` says that it uses local SGD instead of
-compressed gradients. With ``members``, independently started processes (*nodes*) train together, and may
-leave or join. Ranks have *own data* if their datasets differ; each then reads all of its dataset instead of a
-part. ``around(owner, name)`` replaces a method by a function that gets the ``original`` method as its first
-argument. The *site* of a rank is the ranks over which its model is sharded.
-
-The ``callback`` reports the trainer's steps to the run. To *sync* is to average the ranks' models now;
-``sync_if_all`` does so only if all ranks make the same call. ``prepare_if_sharded`` lets a sharded model load
-whole tensors, and under local SGD makes each of its replicas a site.
-"""
+"""The adapter for `transformers.Trainer` and its subclasses."""
 
 from __future__ import annotations
 

@@ -19,6 +19,21 @@ snapshot      the typed form of `LocalSGD.state_dict`, with `message_state` and 
 emergency     recognizes a save that must not wait for a peer
 stats         the figures of `LocalSGD.stats`
 waiting       the warning about waiting, and its cause
+
+``PlainLocalSGD`` in docs/local_sgd.md is the algorithm alone, in a few lines. Read it first.
+
+Terms:
+
+- A rank's *update* is its pseudo-gradient. One all-reduce of the updates makes a `Message`.
+- With a ``delay`` a message is *pending* while the ranks train on, and *late* if it has not arrived when the
+  delay is over. A delay also divides the model into ``parts``, which are sent one after another.
+- Before a message the ranks compare a *note*, a number that describes it. If the notes differ, the message is
+  refused and changes nothing.
+- A parameter is *trained* if it is averaged, and otherwise *frozen*. It is *touched* if a step may have
+  changed it since it was last sent.
+- With ``low_memory`` there are no residuals; encoding errors are *folded* into the rank's own weights.
+- In an *emergency*, after an exception or a signal, the peers may be at other steps or gone.
+- ``start`` in the code means the shared weights.
 """
 
 from dance.errors import needed_by

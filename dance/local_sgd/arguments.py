@@ -1,7 +1,7 @@
 """Checks of `LocalSGD`'s arguments.
 
 The ranks average their models at an interval of ``every`` steps, and apply the mean ``delay`` steps after
-sending. A *policy* is an object that chooses codecs.
+sending.
 """
 
 from __future__ import annotations

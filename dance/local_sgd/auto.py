@@ -1,16 +1,9 @@
 """`TunedRounds`: rounds that feed a `Tuner` with measurements and follow its choices (``every="auto"``).
 
-A *row* is a vector of one rank's measurements. The rows of all ranks are gathered beside some messages.
+Each rank's measurements form a row, and the rows of all ranks are gathered beside some messages. A row
+includes a few sums of the rank's update, from which the tuner estimates how far the ranks diverge.
 
-A *message* is one all-reduce of the ranks' updates; with a ``delay`` it travels while they train on. `Spans`
-map the names of parameters to ranges of their elements. The *start* holds the weights that all ranks shared
-after the last outer step. A *site* is a set of ranks that train one model together, or that share fast links.
-With a delay the model is sent in several *parts* per round. A *sketch* is a few sums of a rank's update, from
-which the tuner estimates how far the ranks diverge.
-
-The *limits* are the run's number of steps, deadline and byte budget. ``shared.placement`` knows the ranks and
-their sites, and counts the bytes sent. Its ``sent_fraction`` is the part of the model that the busiest rank
-sends, because the ranks of a site divide a message among them.
+The ranks of a site divide a message among them, so bytes are counted for the busiest rank.
 """
 
 from __future__ import annotations

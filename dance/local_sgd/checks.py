@@ -1,12 +1,6 @@
 """Warnings about uses of `LocalSGD` that run without an error, but do not do what the user expects.
 
-The *start* holds the weights that all ranks shared after the last outer step. A *residual* is the part of an
-update that a codec has not sent yet; it is added to the next update. A *site* is a set of ranks that train
-one model together, or that share fast links. A *sample* is a few thousand elements of the model, always at
-the same positions.
-
-``shared.tensors`` is the start by parameter name, and ``shared.initial_sample`` a sample of the first start.
-``model.loaded`` holds the weights that ``load_state_dict`` has loaded since the ranks last compared theirs.
+Some checks compare a sample of the model: a few thousand elements, always at the same positions.
 """
 
 from __future__ import annotations

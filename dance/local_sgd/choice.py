@@ -4,14 +4,10 @@ A step costs its compute time plus the time that ranks wait for messages. With l
 codecs, updates reach other ranks later and training needs more steps, far more if the ranks diverge. The
 choice minimizes the product of the time per step and the number of steps.
 
-A *round* is the ``every`` optimizer steps between two averages of the model. A *message* is one all-reduce of
-the ranks' updates; with a ``delay`` it travels while they train on. A *residual* is the part of an update
-that a codec has not sent yet; it is added to the next update. The *staleness* of an update is the number of
-steps until the other ranks have it.
+The *staleness* of an update is the number of steps until the other ranks have it.
 
-`plan` counts the traffic of the busiest rank: its bytes, the elements that it encodes and decodes, the
-*phases* in which it waits for its peers, and the *chunks* of a phase. With ``two_hops``, each rank adds up
-one shard of the updates, and encodes that sum again for its way back.
+Traffic is predicted for the busiest rank. With ``two_hops``, each rank adds up one shard of the updates, and
+encodes that sum again for its way back.
 """
 
 from __future__ import annotations

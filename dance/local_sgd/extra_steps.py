@@ -3,13 +3,6 @@
 The schedule does not count those steps, so all ranks still send the same parts in the same order. A row of
 four numbers travels beside each message. It tells the rank's pace, from which the weights of the mean follow,
 and whether the rank has called `sync`.
-
-A *round* is the ``every`` optimizer steps between two averages of the model. A *message* is one all-reduce of
-the ranks' updates; with a ``delay`` it travels while they train on. A *site* is a set of ranks that train one
-model together, or that share fast links. A message is *late* if it has not arrived when its delay is over.
-
-The base class has the ``pending`` message, which ``receive`` awaits and applies. The ``placement`` holds this
-rank's process groups and its count of bytes; its ``levels()`` are None without sites.
 """
 
 from __future__ import annotations

@@ -4,15 +4,8 @@ After H inner steps each rank sends its pseudo-gradient theta_start - theta, com
 ranks is the gradient of an outer optimizer, whose step every rank takes from theta_start. That is one
 message per H steps instead of one per step, and a codec makes it smaller.
 
-A *residual* is the part of an update that a codec has not sent yet; it is added to the next update. A *site*
-is a set of ranks that train one model together, or that share fast links. `Rounds` runs the loop. With
-``members`` a `LocalReplica` wraps it, and recovers from lost nodes.
-
-Among the parts of `Rounds`, ``shared`` holds theta_start and the outer optimizer, and its ``placement`` knows
-the process groups and sites. ``swaps`` detects weights that the program has swapped in, such as a moving
-average. ``emergencies`` detects a save after an exception or a signal, which must not wait for a peer; it
-notes if a ``communicating()`` block is left unfinished. The loop is *idle* if a round has just ended and no
-message is pending. Encoding errors are *folded* if they stay in a rank's weights instead of a residual.
+`Rounds` runs the loop. With ``members`` a `LocalReplica` wraps it, and recovers from lost nodes. The loop is
+*idle* if a round has just ended and no message is pending.
 """
 
 from __future__ import annotations

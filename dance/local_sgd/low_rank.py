@@ -2,13 +2,6 @@
 
 Over a few steps, a layer's update lies mostly in a few directions. Each rank finds those of its own update by
 a randomised SVD (Halko et al. 2011) and sends the factors to all others; the rest is its residual.
-
-`Spans` map the names of parameters to ranges of their elements. A *site* is a set of ranks that train one
-model together, or that share fast links. A *buffer* supplies a vector to the all-reduce (`read`), and takes
-the result. A `Segment` is the buffer of some spans of the update; `Factors` wraps one.
-
-The *pseudo-gradient* is the change of the weights since they were last averaged. ``update.computing()`` times
-a block, and runs it in the update's CUDA stream and inference mode.
 """
 
 from __future__ import annotations

@@ -1,11 +1,4 @@
-"""`Message`: one all-reduce of the ranks' updates, from its start until it is applied, and its cost.
-
-Before a message the ranks compare a *note*, a number that describes it. If the notes differ, the message is
-*refused* and changes nothing.
-
-The *start* holds the weights that all ranks shared after the last outer step. `Spans` map the names of
-parameters to ranges of their elements. A pseudo-gradient is the start minus a rank's weights.
-"""
+"""`Message`: one all-reduce of the ranks' updates, from its start until it is applied, and its cost."""
 
 from __future__ import annotations
 

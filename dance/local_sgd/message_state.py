@@ -1,7 +1,6 @@
 """Saves and loads the delayed message that is pending when a snapshot is taken.
 
-A *message* is one all-reduce of the ranks' updates. It is saved after it has arrived, but before the rank's
-weights have followed it. Its *spans* map the names of parameters to the ranges of elements that it holds.
+It is saved after it has arrived, but before the rank's weights have followed it.
 """
 
 from __future__ import annotations

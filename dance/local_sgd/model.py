@@ -3,14 +3,11 @@
 Models change under a running `LocalSGD`: layers are frozen, unfrozen, replaced and wrapped, buffers are
 reassigned, and weights are loaded. So the model is inspected before every message.
 
-A parameter is *trained* if it is averaged; it then has a *start*, its value after the last outer step. The
-others are *frozen*, and are only watched for changes. A complex number counts as two real ones.
+Only trained parameters have shared weights; frozen ones are just watched for changes. A complex number counts
+as two real ones.
 
-Three values show such a change, at rising cost: the *stamp* (address and version counter), the *probes* (a
-few elements) and the *digest* (a hash of all elements). Together they are the parameter's *mark*.
-
-`get_real_values` returns a detached, real view of a tensor or of this rank's shard. `drop_tied` sorts tensors
-by name, and keeps one of those that are tied. `is_frozen` is True for a Parameter without ``requires_grad``.
+Three values show whether a frozen parameter has changed, at rising cost: the stamp, the probes and a digest
+of all elements. Together they are the parameter's *mark*.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Averages a model's buffers, such as the statistics of BatchNorm, uncompressed beside its parameters.
-
-A `Message` is one all-reduce of the ranks' updates. If it is *delayed*, the ranks train on while it travels.
-"""
+"""Averages a model's buffers, such as the statistics of BatchNorm, uncompressed beside its parameters."""
 
 from __future__ import annotations
 

@@ -1,11 +1,10 @@
-"""The outer step, whose gradient is the mean of the ranks' pseudo-gradients (start minus weights).
+"""The outer step, whose gradient is the mean of the ranks' pseudo-gradients.
 
 By default it depends on the codec. A sparse codec sends a small part of an update and leaves the rest in the
 residual. On non-IID data a stale residual pulls the model back towards an old update of one rank, so
 residuals decay. The decayed part would be missing from the outer steps, so their learning rate is raised.
 
-The *start* holds the weights that all ranks shared after the last outer step. The *ratio* of a sparse codec
-is the share of the elements that it sends.
+The *ratio* of a sparse codec is the share of the elements that it sends.
 """
 
 from __future__ import annotations

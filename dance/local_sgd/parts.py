@@ -1,7 +1,4 @@
-"""The division of a model into the parts that are sent one after another with a delay.
-
-`Spans` map the names of parameters to ranges of their elements.
-"""
+"""The division of a model into the parts that are sent one after another with a delay."""
 
 from __future__ import annotations
 

@@ -1,11 +1,7 @@
 """Copies and pickles of `LocalSGD`: one flat dictionary, with the same keys in all versions.
 
-The *start* holds the weights that all ranks shared after the last outer step. The *parts* are the objects
-that hold the state: the schedule, the placement, the options, the shared model and the checks.
-
-`Rounds` runs the parts, and holds the delayed message (all-reduce) that is ``pending``. With ``every="auto"``
-it has a *tuner*, which chooses the interval. ``model.touched`` names the parameters that a step may have
-changed since they were last sent.
+The dictionary has the state of the schedule, the placement, the options, the shared model and the checks, and
+also the pending message and the tuner, if there are any.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""`Placement`: the process groups in which a rank of local SGD sends, and the bytes that it has sent.
-
-A *lane* is a group with one rank of each site. The lanes divide the traffic between sites among the ranks of
-a site. In a `Hierarchy`, ``size`` is the number of ranks in this rank's site, and ``index`` its place there.
-"""
+"""`Placement`: the process groups in which a rank of local SGD sends, and the bytes that it has sent."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Detects changes of frozen parameters without reading all of them.
 
-The *stamp* of a tensor shows ordinary changes in place. Its *probes*, a few scattered elements, show those
-that bypass its version counter, such as writes to ``.data``.
+The *stamp* of a tensor, its address and version counter, shows ordinary changes in place. Its *probes*, a few
+scattered elements, show those that bypass its version counter, such as writes to ``.data``.
 """
 
 from __future__ import annotations

@@ -1,17 +1,10 @@
 """Finds out how the ranks' models differ, and makes them agree on one model again.
 
-A message is *refused* if the ranks were about to send different tensors, as after a layer was replaced. This
-is rare, so the repair blocks on the other ranks and sends descriptions as JSON.
+A message is refused if the ranks were about to send different tensors, as after a layer was replaced. This is
+rare, so the repair blocks on the other ranks and sends descriptions as JSON.
 
-The *start* holds the weights that all ranks shared after the last outer step. A parameter is *touched* if a
-step may have changed it since it was last sent. A *residual* is the part of an update that a codec has not
-sent yet; it is added to the next update. A parameter's *former name* is the one that it had when the ranks
-last agreed.
-
-A `Survey` lists the model's present parameters, the buffers that have changed, and in ``changed_digests`` the
-frozen parameters that have changed. ``model.trained`` and ``model.loaded`` (the weights that the program has
-loaded) go by former names. `get_real_values` returns a detached view of this rank's part of a tensor, with
-complex numbers as pairs of reals.
+A parameter's *former name* is the one that it had when the ranks last agreed. ``model.trained`` and
+``model.loaded`` go by former names.
 """
 
 from __future__ import annotations

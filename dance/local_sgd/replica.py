@@ -1,16 +1,9 @@
 """`LocalSGD` with ``members``: the replica that `Recovery` rebuilds when nodes are lost, return or join.
 
 A message changes nothing until all of it has arrived. So after a failure a node either has the newest shared
-start, or copies it from a node that has. If no node received the message, the residuals are reverted.
+weights, or copies them from a donor. If no node received the message, the residuals are reverted.
 
-The *start* holds the shared weights after the last outer step. A *node* is an independently started process.
-Nodes *regroup* by making a new process group, whose `Roster` has the `_Status` of every node that has begun
-to train. A *donor* is the node from which another one copies its state.
-
-A *message* is one all-reduce of the nodes' updates, and the *outer step* applies it to the start. With a
-delay it is *pending* while training goes on. It is *refused* if the nodes disagree on what it holds. The
-*residuals* of error feedback keep what compression has lost. Sending changes them, so they are provisional
-while ``has_unapplied`` is set.
+Sending changes the residuals, so they are provisional while ``has_unapplied`` is set.
 """
 
 from __future__ import annotations

@@ -1,16 +1,8 @@
 """`Rounds`: the loop of local SGD, which sends and applies the messages that the schedule says are due.
 
 Without a delay a round ends with one message that holds the whole model. With a delay it is divided into
-slots; each sends one part of the model, whose mean is applied ``delay`` steps later. A message is *refused*,
-at all ranks, if they were about to send different tensors; they then compare their models (`realign`).
-
-`Spans` map the names of parameters to ranges of their elements. A *residual* is the part of an update that a
-codec has not sent yet; it is added to the next update. A parameter is *touched* if a step may have changed it
-since it was last sent. `SharedModel` holds the weights that all ranks share, and does the arithmetic. With
-``low_memory`` there are no residuals; encoding errors are *folded* into the rank's own weights instead.
-
-An *inner step* is a step of the rank's own optimizer. An *outer step* applies the mean of the ranks' updates
-to the shared weights (``shared.start``).
+slots; each sends one part of the model, whose mean is applied ``delay`` steps later. After a refused message
+the ranks compare their models (`realign`).
 """
 
 from __future__ import annotations

@@ -4,10 +4,8 @@ NCCL needs collectives of equal sizes at all ranks, but comparing the next messa
 ranks remember which kind of message followed which, and only the predicted kind is sent without waiting. A
 rank with another kind waits, learns whether any peer went ahead, and if so sends zeros of the predicted size.
 
-A *note* is the number with which a rank describes its next message; those of all peers must be equal.
-
-A rank *goes ahead* if it sends without waiting for the notes. Messages are of the same *kind* if their
-collectives have the same sizes. A `Download` is an asynchronous copy of a tensor to the host.
+A rank *goes ahead* if it sends without waiting for the notes. Messages are of the same kind if their
+collectives have the same sizes.
 """
 
 from __future__ import annotations

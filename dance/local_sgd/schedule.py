@@ -1,7 +1,4 @@
-"""`Schedule`: counts steps and rounds, and says which part of the model is due. It sends nothing.
-
-`Spans` map the names of parameters to ranges of their elements.
-"""
+"""`Schedule`: counts steps and rounds, and says which part of the model is due. It sends nothing."""
 
 from __future__ import annotations
 

@@ -1,18 +1,6 @@
 """`SharedModel`: the weights that all ranks share. It sends a rank's update, and applies the mean of all.
 
-The *start* holds the shared weights after the last outer step, and a rank sends the start minus its weights.
-`Spans` name a range of elements in each of some parameters. Before a message the ranks compare a *note* that
-describes it; if the notes differ, the message is refused and changes nothing.
-
-A *residual* is the part of an update that a codec has not sent yet; it is added to the next update. A
-parameter is *touched* if a step may have changed it since it was last sent. A `Segment` supplies some spans
-to the all-reduce, and applies their mean. A message *flushes* if it sends the residuals in full, as
-`LocalSGD.sync` does with a ``sync_codec``.
-
-The *outer step* moves the start, with the mean of the updates as its gradient. A `Vector` stores spans in one
-flat tensor. A `Survey` lists what has changed in the model since the ranks last agreed on it: its set of
-parameters (unless ``is_settled``), its ``buffers``, and its frozen parameters (``changed_digests``).
-`select_flagged` takes boolean tensors by name, and returns the names of the true ones.
+A message *flushes* if it sends the residuals in full, as `LocalSGD.sync` does with a ``sync_codec``.
 """
 
 from __future__ import annotations

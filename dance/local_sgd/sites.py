@@ -1,8 +1,6 @@
-"""Finds the sites of local SGD: the ranks over which one model is sharded or wrapped in DDP.
+"""Finds the model groups of the ranks, and makes them the sites of local SGD.
 
 Each site then sends one model's bytes to the others, divided among its ranks.
-
-A `Placement` holds a rank's sites, the group that averages its tensors, and its count of bytes sent.
 """
 
 from __future__ import annotations

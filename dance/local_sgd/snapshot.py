@@ -1,12 +1,4 @@
-"""Snapshots of local SGD: saves and loads them, also for other numbers of ranks and from earlier versions.
-
-The *start* holds the weights that all ranks shared after the last outer step. A *residual* is the part of an
-update that a codec has not sent yet; it is added to the next update. A *message* is one all-reduce of the
-ranks' updates; with a ``delay`` it travels while they train on. Weights are *swapped* if the program has
-replaced the trained ones, for example by a moving average. `wrap_snapshot` adds a copy of a snapshot that
-survives torch.distributed.checkpoint, and `unwrap_snapshot` reverses that. ``shared.tensors`` is the start,
-by the names of its parameters. A *sample* is a few elements of a vector.
-"""
+"""Snapshots of local SGD: saves and loads them, also for other numbers of ranks and from earlier versions."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """The figures of `LocalSGD.stats`. Nothing here communicates.
 
-A *message* is one all-reduce of the ranks' updates; with a ``delay`` it travels while they train on. The
-*start* holds the weights that all ranks shared after the last outer step. The *kernel's figures* are those
-that the operating system reports for the group's TCP connections.
+The figures of the link are those that the operating system reports for the group's TCP connections.
 """
 
 from __future__ import annotations

@@ -6,12 +6,7 @@ adds and stores the vectors span by span. Uncompressed vectors are sent in packe
 `DeviceCall` runs both stages. If earlier messages predict this one, it is sent without waiting for the notes,
 and is rolled back if they differ.
 
-If the ranks form sites, a *lane* is a group with one rank of each site, and carries part of the message. In
-a *star* all traffic passes through rank 0, which therefore adds up everything.
-
-A *site* is a set of ranks that train one model together, or that share fast links. A *buffer* supplies the
-spans of one vector, and takes their means. The *executor* (`Execution`) chooses the codecs and the transport
-of a collective, and runs it.
+If the ranks form sites, each lane carries part of the message. In a star network rank 0 adds up everything.
 """
 
 from __future__ import annotations

@@ -1,12 +1,9 @@
 """`SwapWatcher`: tells weights that a program has put into its model from those that it has learned.
 
 Programs swap in a moving average to evaluate it, and often write through ``.data``, which no version counter
-shows. So a few elements, the *probes*, are copied after each step, and compared before an average outside of
-the schedule. Swapped weights are far from the shared ones, and a codec would spoil them. The watcher then
-sets `TrackedModel.is_replaced`, and `realign` averages them uncompressed.
-
-`TrackedModel.loaded` holds the weights that ``load_state_dict`` has loaded since the ranks last compared
-them.
+shows. So the probes are copied after each step, and compared before an average outside of the schedule.
+Swapped weights are far from the shared ones, and a codec would spoil them. The watcher then sets
+`TrackedModel.is_replaced`, and `realign` averages them uncompressed.
 """
 
 from __future__ import annotations

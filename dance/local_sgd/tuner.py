@@ -3,13 +3,7 @@
 From time to time each rank sends a row of its measurements with a message. Every rank then holds all rows and
 derives the same choice from them. The *spread* says how much the ranks' updates differ: 1 by noise only.
 
-A *round* is the ``every`` optimizer steps between two averages of the model. A *message* is one all-reduce of
-the ranks' updates; with a ``delay`` it travels while they train on. An all-reduce has one or two *phases*,
-each of which pays the link's latency. A *choice* is a codec, an interval and a delay.
-
-The `Limits` of a run are all optional: its ``steps``, its deadline ``end_s``, and a *budget* of ``nbytes``
-that a rank may send per ``period_s`` or, without a period, in the whole run. `plan` predicts a collective's
-phases, and the bytes that a rank sends and the elements that it encodes and decodes.
+Each phase of an all-reduce pays the link's latency. A *choice* is a codec, an interval and a delay.
 """
 
 from __future__ import annotations

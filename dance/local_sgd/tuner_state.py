@@ -1,7 +1,4 @@
-"""The stored form of a `Tuner`, which chooses the settings for ``every="auto"``. All values are JSON.
-
-A *row* holds one rank's measurements; the rows of all ranks are merged from time to time.
-"""
+"""The stored form of a `Tuner`, which chooses the settings for ``every="auto"``. All values are JSON."""
 
 from __future__ import annotations
 

@@ -1,13 +1,10 @@
 """The messages of a `StreamedMean` between sites.
 
 Whole buffers are read and reduced in two levels. Their errors are then divided equally among the ranks of the
-site, so that replicas within a site keep equal states. A *lane* is a group with one rank of each site.
+site, so that they keep equal states.
 
-A *site* is a set of ranks that train one model together, or that share fast links. A *buffer* supplies a
-vector to the all-reduce, and takes the result. A `TwoLevelCall` adds the vectors within each site, and lets
-each lane send a *share* of that sum to the other sites. A `DerivedBuffer` sends a function of its
-``source``, such as low-rank factors. It ``gathers``: it needs every sender's whole vector instead of a sum.
-A *pseudo-gradient* is the shared weights minus those of this rank.
+A `DerivedBuffer` sends a function of its source, such as low-rank factors. It needs every sender's whole
+vector instead of a sum.
 """
 
 from __future__ import annotations

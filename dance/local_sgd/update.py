@@ -1,16 +1,9 @@
 """The arithmetic of a round, span by span: pseudo-gradient, residual, outer step and new weights.
 
-Each span is subtracted, encoded, and later added up and applied on its own, so that no
-vector of the model's size exists beside the start and the residuals.
+Each span is subtracted, encoded, and later added up and applied on its own, so that no vector of the model's
+size exists beside the shared weights and the residuals.
 
-The *start* holds the weights that all ranks shared after the last outer step, and the pseudo-gradient is the
-start minus a rank's weights. `Pieces` presents several tensors as one vector: ``gather`` returns a view or
-a copy of a span, and ``scatter`` writes that back.
-
-`Spans` map the names of parameters to ranges of their elements. A *residual* is the part of an update that a
-codec has not sent yet; it is added to the next update. With ``low_memory`` that error is *folded* into the
-rank's own weights instead. A *fused* pass is one kernel of the C++ core that does the work of several torch
-operations. Error feedback with a momentum also keeps a *velocity*, the running sum of the decayed updates.
+A *fused* pass is one kernel of the core that does the work of several torch operations.
 """
 
 from __future__ import annotations

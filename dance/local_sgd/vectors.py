@@ -1,8 +1,4 @@
-"""Vectors that hold spans of named tensors, and the division of tensors into spans.
-
-A *span* is a range (start, stop) of elements. `Pieces` presents several tensors as one vector, without
-copying them.
-"""
+"""Vectors that hold spans of named tensors, and the division of tensors into spans."""
 
 from __future__ import annotations
 

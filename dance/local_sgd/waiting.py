@@ -1,11 +1,7 @@
 """The warning that a rank mostly waits: its measured cause, and the settings that help.
 
-A *round* is the ``every`` optimizer steps between two averages of the model. A *message* is one all-reduce of
-the ranks' updates; with a ``delay`` it travels while they train on. The *path* is the operating system's
-estimate of the TCP connections to other machines, if there are any.
-
-A path is *distant* if its round trip is long, and its rate is a *lower bound* if the traffic has not filled
-the link. A *site* is a set of ranks that send as one.
+``path`` is the operating system's estimate of the TCP connections to other machines, if there are any. Its
+rate is only a lower bound if the traffic has not filled the link.
 """
 
 from __future__ import annotations

@@ -1,4 +1,24 @@
-"""Lossless patches between two states of a model, for tensors of PyTorch or NumPy (docs/patches.md)."""
+"""Lossless patches between two states of a model, for tensors of PyTorch or NumPy (docs/patches.md).
+
+Terms:
+
+- A patch turns one mapping of tensors, its *base*, into another, its *result*.
+- A tensor is coded in *pieces* of `PIECE` elements, which the core reads as *words* of 1, 2 or 4 bytes. Each
+  piece gives one payload.
+- Tensors are *tied* if they are the same memory.
+- A *segment* of a file is the header or a tensor of a safetensors file, or all bytes of another file.
+
+A publisher sends a series of versions to its followers:
+
+- Its `Layout` describes the tensors, and divides them into *batches* of bounded size. A batch lists (tensor
+  name, box), where a *box* is a rectangular part of the whole, unsharded tensor.
+- A version has up to two *forms*: "patch", against the version before, and "full", which needs no earlier
+  one.
+- A form has one *record*, a serialized patch, per batch.
+- The *version index* lists the versions that the publisher keeps.
+- A *version route* lists the forms that lead from a follower's weights to the newest version.
+- A *fingerprint* identifies weights by their layout and their digest.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """Finds the old tensor that each tensor of a new checkpoint is coded against, and says why a patch is large.
 
-A `Segment` is a range of bytes in a checkpoint: a tensor, a header, or a whole other file. The *base* of a
-new segment is the old one that it is coded against. A wrong choice only makes the patch larger, so renamed
-tensors are recognised by their values.
+A wrong base only makes the patch larger, so renamed tensors are recognised by their values.
 """
 
 from __future__ import annotations

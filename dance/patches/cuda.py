@@ -1,8 +1,7 @@
 """Encodes and decodes torch tensors on their GPU, so that only encoded bytes cross the bus (cuda/patches.h).
 
-A `Job` describes an old and a new array by address, and its *payload* encodes their difference. The kernels
-work in *chunks*, and write a `Report` with sizes and digests for each. They run in the current stream, and
-the host waits for the reports of each launch.
+The kernels divide an array, and write a `Report` with sizes and digests for each part. They run in the
+current stream, and the host waits for the reports of each launch.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
-"""`apply` and `changes`: decode a patch against its *base*, the tensors that it was made from.
+"""`apply` and `changes`: decode a patch against its base.
 
-A patch has an `Entry` for each name. It describes the ``old`` and the ``new`` tensor, and has the encoded
-bytes (a *payload*) of each piece of `PIECE` elements. An entry is *relative* if decoding needs the old
-values. A `View` wraps a torch or NumPy tensor; its ``address`` is 0 unless the C++ core can use it in place.
+An entry of a patch is *relative* if decoding needs the old values.
 """
 
 from __future__ import annotations

@@ -1,11 +1,6 @@
 """Downloads versions in a background thread, into temporary files, and resumes where it was interrupted.
 
-The publisher's *index* lists its versions, each in up to two *forms*: "patch" and "full". A *route* is a list
-of steps, one per form, from the follower's weights to the newest version. The *layout* divides the weights
-into batches, and a form has one *record*, a serialized patch, per batch. A *fingerprint* identifies weights
-by their layout and their digest.
-
-An *attempt* is one run of the thread: it reads the index and downloads a route.
+An *attempt* is one run of the thread: it reads the version index, and downloads a version route.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The dtypes of patches, and `View`, which gives torch and NumPy tensors one interface.
 
-The *core* is dance's C++ extension. It takes tensors by address, and codes them as *words* of 1, 2 or 4
-bytes. This package works without PyTorch, so it looks torch up in ``sys.modules`` instead of importing it.
+The core takes tensors by address. This package works without PyTorch, so it looks torch up in ``sys.modules``
+instead of importing it.
 """
 
 from __future__ import annotations

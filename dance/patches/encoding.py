@@ -1,8 +1,6 @@
 """`diff` and `digest` for mappings of names to tensors.
 
-A `View` wraps a torch or NumPy tensor; its ``address`` is 0 unless it is contiguous in CPU memory. Each piece
-of `PIECE` elements is a `Job` for the C++ core, which returns the encoded bytes (a `Payload`) and a `Report`
-with digests. A patch has an `Entry` for each name. Tensors are *tied* if they are the same memory.
+Each piece of a tensor becomes a `Job` for the core, which returns its payload and its digests.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Patches between safetensors files or folders of them, streamed piece by piece.
 
-A file is a sequence of *segments*: the header and tensors of a safetensors file, or all bytes of another
-file. Each new segment is an entry of the patch, coded against its *base*, a segment of the old files. The
-*manifest* in the patch's metadata lists the entries of each file by their bases: [file, offset], or null.
+Each new segment becomes an entry of the patch, coded against a segment of the old files. The ``manifest`` in
+the patch's metadata lists the entries of each file by their bases: [file, offset], or null.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """`Follower`: keeps a model's weights equal to those of a `Publisher`.
 
 Versions come from a `Downloader` (a folder or URL) or from the `Peers` of a process group, and `Target`
-writes them into the weights. A *route* is a list of steps, each a patch or a full version, that leads to the
-newest version. The publisher's *layout* divides the weights into batches, and a *record* is the serialized
-patch of one batch. A *fingerprint* identifies weights by their layout and their digest.
+writes them into the weights.
 
 torch is optional, so `peers` and `shards` are imported only where they are used.
 """

@@ -1,9 +1,4 @@
-"""The index of published versions: its format, what it keeps, and the cheapest way through it.
-
-A version of the weights is stored in up to two *forms*: as a patch against the version before, and in full.
-A *route* is a list of forms that takes a follower's weights to the newest version. A *layout* is the file
-that describes the tensors.
-"""
+"""The index of published versions: its format, what it keeps, and the cheapest way through it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """The arguments and results of the C++ core's lossless coder (csrc/bindings/bind_patches.cpp).
 
-A tensor is coded in *pieces* of `PIECE` elements, which the core reads as *words* of 1, 2 or 4 bytes. The
-encoded bytes of a piece are its *payload*. A tensor's 64-bit *digest* is the sum of those of its pieces.
+A tensor's 64-bit digest is the sum of those of its pieces.
 """
 
 from __future__ import annotations

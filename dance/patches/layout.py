@@ -1,7 +1,6 @@
 """Splits published weights into batches of one patch each, so memory use does not grow with the model.
 
-A `Box` is a rectangular part of a tensor: [start, stop] for each dimension. A `Batch` is a list of
-(tensor name, box) with at most `BATCH_NUMEL` elements in all.
+A batch has at most `BATCH_NUMEL` elements.
 """
 
 from __future__ import annotations

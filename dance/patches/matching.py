@@ -1,7 +1,7 @@
 """Matches a follower's tensors with the published ones, and explains where they do not fit.
 
 The publisher's `Layout` has the dtype and shape of each tensor as a text, such as "bfloat16[768, 3]".
-Tensors are *tied* if they are the same memory; ``ties`` and ``layout.tied`` map their names to the first one.
+``ties`` and ``layout.tied`` map the names of tied tensors to the first one.
 """
 
 from __future__ import annotations

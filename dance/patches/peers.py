@@ -2,8 +2,8 @@
 
 For each version, the first publishing rank sends an *announcement*: the publishing ranks, a line break, and
 the index of versions. A follower then sends requests, [kind, batch number] as JSON, for the "layout" of the
-tensors, the "patch", or one batch of the "full" version. Each is answered by *records*, the serialized
-patches of batches. An empty message ends an answer, and also a follower's requests.
+tensors, the "patch", or one batch of the "full" version. Each is answered by records. An empty message ends
+an answer, and also a follower's requests.
 
 Messages are point to point, so a follower that needs a full version, or has died, affects no other.
 """

@@ -1,9 +1,7 @@
 """`Publisher`: sends each new version of a model's weights as a patch against the last.
 
-The *layout* divides the weights into *batches* of bounded size, and assigns a *part* of them to each
-publishing rank. A *record* is the serialized patch of one batch. A *full* version needs no earlier one.
-Versions go to a `Store` (a folder or URL), or to the `Peers` of a process group. torch is optional, so
-`peers` is imported only where it is used.
+Each publishing rank sends some of the batches. Versions go to a `Store` (a folder or URL), or to the `Peers`
+of a process group. torch is optional, so `peers` is imported only where it is used.
 """
 
 from __future__ import annotations

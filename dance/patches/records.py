@@ -1,7 +1,7 @@
 """The names and contents of published files.
 
-A *record* is the serialized patch of one batch of the weights. A version's file has the records of one
-publishing rank, each behind its length. The *layout* file, which describes the batches, is compressed JSON.
+A version's file has the records of one publishing rank, each behind its length. The file of the layout is
+compressed JSON.
 """
 
 from __future__ import annotations

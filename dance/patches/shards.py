@@ -1,7 +1,7 @@
 """Collectives of a sharded follower: the first rank reads for all, and batches are gathered one at a time.
 
-A *batch* is a list of (tensor name, box), where a *box* is a rectangular part of the unsharded tensor. Its
-patch is decoded with the old values of the whole batch, however the publisher or the follower is sharded.
+The patch of a batch is decoded with the old values of the whole batch, however the publisher or the follower
+is sharded.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Holds the downloaded bytes of a version until a follower applies them.
-
-A version has a file per publishing rank. Each file is a sequence of *records*: the serialized patches of
-batches of the weights, each behind its length.
-"""
+"""Holds the downloaded bytes of a version until a follower applies them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """A publisher's versions in a folder or at a URL: adding one, deleting old ones, and noticing lost ones.
 
-A version is stored in up to two *forms*, "patch" and "full". Each form has a file per publishing rank, whose
-position is called ``part``. The *layout* file describes the tensors, and the *index* lists the versions.
+Each form has a file per publishing rank, whose position is called ``part``.
 
 A version exists once the index names it. The index is replaced atomically, after the files of the version
 are complete. Followers never list the folder, so a plain web server will do.

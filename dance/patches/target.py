@@ -1,9 +1,6 @@
 """`Target`: writes published versions into a follower's weights.
 
-The publisher's *layout* divides the weights into *batches*: lists of (published name, box), where a *box* is
-a rectangular part of a tensor. The patch of a batch names the boxes "0", "1", ... A *route* is a list of
-steps, each a patch or a full version. A `Match` has the local tensors for a published one: the ``base`` that
-is patched, and the ``mirrors`` into which the result is copied.
+The patch of a batch names the boxes "0", "1", ...
 """
 
 from __future__ import annotations

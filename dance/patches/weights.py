@@ -1,7 +1,6 @@
 """Inspects the weights of a model: their names, their shards, and which of them are tied.
 
-A *box* is a rectangular part of a tensor, in the indices of the whole, unsharded tensor. A *batch* is a list
-of boxes that travel in one patch. Tensors are recognised by their attributes, since torch is optional here.
+Tensors are recognised by their attributes, since torch is optional here.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`Writer`: streams a patch into a file, for tensors that need not fit in memory.
 
-Tensors come in *pieces* of `PIECE` elements. The C++ core encodes each new piece as a *payload*, against the
-old piece if both tensors have the same dtype and size. An index of all tensors ends the file.
+The core encodes each new piece against the old piece if both tensors have the same dtype and size. A list of
+all tensors ends the file.
 """
 
 from __future__ import annotations

@@ -4,17 +4,9 @@ Its rules depend only on predictions and earlier decisions, so ranks that agree 
 The wait before switching to a more precise codec grows each time such a switch had to be undone, as in
 Adaptive ARF (Lacage et al. 2004).
 
-Terms:
-
-- A send is a packet to a peer or one call of a collective. Calls of one shape (the same collective, of a
-  similar size) share a `DecisionState`, and so do packets of one kind and target.
-- A call is agreed once all ranks have exchanged their measurements of it. The base class does that, and feeds
-  ``_model``, which predicts the time of calls.
-- A direct call is torch's own collective, which codec none uses. The first call with a codec is cold: slower
-  than later ones.
-- A trial uses another codec for one call, to measure it. The dwell time is the wait after a change of codec.
-- The regime is the number of changes of the link so far. Ranks are distant if their round trips are long.
-- A send is alone if it is a collective of a single rank.
+Calls of one shape share a `DecisionState`, and so do packets of one kind and target. A *trial* uses another
+codec for one call, to measure it. The *dwell time* is the wait after a change of codec. A send is *alone* if
+it is a collective of a single rank.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Base class of all policies, and the values they work with: a send, its predicted cost, and its outcome.
-
-A send is a packet to a peer or one call of a collective. A collective's `Plan` counts its bytes, messages and
-coded elements. Figures are the measurements that ranks exchange, as one vector. Names that end in ``_s`` are
-seconds.
-"""
+"""Base class of all policies, and the values they work with: a send, its predicted cost, and its outcome."""
 
 from __future__ import annotations
 

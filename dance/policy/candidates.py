@@ -1,9 +1,4 @@
-"""Candidate codecs of a policy: which ones a send may use, and the cost of each.
-
-A send is a packet to a peer or one call of a collective. Its kind is what the packet carries, or the
-collective's name. A collective's `Plan` counts its bytes, its chunks, and the elements that it encodes and
-decodes; it is "direct" if torch's own uncompressed collective is called.
-"""
+"""Candidate codecs of a policy: which ones a send may use, and the cost of each."""
 
 from __future__ import annotations
 

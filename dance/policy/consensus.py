@@ -11,12 +11,7 @@ start, which waits for no one. It shows the speed of the link, but understates t
 the others' messages have already arrived at that rank, while the others still wait for its message. So the
 cost is the mean over many calls, at the rank where that mean is lowest.
 
-That vector is called the figures, and a call is agreed once it has been part of an exchange. A `Send`
-describes a call, whose number is ``send.round``; its shape is the class of similar calls. A direct call is
-torch's own uncompressed collective. The path is the kernel's estimate of the TCP connections.
-
-A path is distant if its round trip is long. ``feedback`` says whether a call uses error feedback, which
-changes the speed of a codec. The `GroupModel` learns the link and the costs of calls from agreed figures.
+The number of a call is ``send.round``. Speeds are kept with and without error feedback, which changes them.
 """
 
 from __future__ import annotations

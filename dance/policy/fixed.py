@@ -1,10 +1,4 @@
-"""Policies that measure nothing: always the same codec, or a replayed log.
-
-A `Send` is a packet or collective that needs a codec. Its kind is what it carries or the collective's name,
-and its target is the receiver or the tensor's name.
-
-`Policy.choose` calls ``_decide``. `link_cost` predicts the time of a send, or None if a link is not measured.
-"""
+"""Policies that measure nothing: always the same codec, or a replayed log."""
 
 from __future__ import annotations
 

@@ -4,14 +4,10 @@ A call's time is coding plus transfer, corrected by measured calls. The transfer
 separately. Torch's uncompressed (direct) collectives are timed as a whole, so they have their own meter. Both
 use one link: a meter without recent measurements is scaled by the change that the other saw meanwhile.
 
-A call consists of phases, in each of which every rank waits for the others once; the meters time phases.
+The meters time phases, not whole calls.
 
 Between distant ranks the kernel knows the round trip. A call's round trips are taken off all measurements,
 and added to all predictions, so that they do not count as a low rate.
-
-A `Send` describes a call, and its shape is the class of similar calls. Its `Plan` counts its bytes, phases
-and coded elements. A `LinkMeter` fits seconds to bytes, and detects changes of the link; the regime is the
-number of those changes. A first call is cold: page faults make it slower than later ones.
 """
 
 from __future__ import annotations

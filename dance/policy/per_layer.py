@@ -1,8 +1,4 @@
-"""Policy with rules by tensor name, such as bf16 for biases and `Auto` for the rest.
-
-A `Send` describes a call, and its ``target`` is the tensor's name. Figures are a policy's measurements as a
-vector; the ranks reduce them, and pass the result to ``agree``.
-"""
+"""Policy with rules by tensor name, such as bf16 for biases and `Auto` for the rest."""
 
 from __future__ import annotations
 

@@ -3,9 +3,9 @@
 `dance calibrate` computes it offline for links of several rates and deviations, as Oboe does (Akhtar et al.,
 SIGCOMM 2018). The file is JSON.
 
-A `Send` is a packet to a peer or one call of a collective. For collectives the base class of `Table` makes
-the ranks agree on one estimate of the link, and clears the cache ``_settled`` when that changes. The
-functions that read and write tables also serve the calibration of GAN recipes.
+For collectives the base class of `Table` makes the ranks agree on one estimate of the link, and clears the
+cache ``_settled`` when that changes. The functions that read and write tables also serve the calibration of
+GAN recipes.
 """
 
 from __future__ import annotations

@@ -1,13 +1,21 @@
 """Runs over sites behind NAT and firewalls: gloo through SSH port forwarding to one open port.
 
-invitation   the files that authenticate the hub and the sites
+invitation   the files that authenticate the parties
 plan         the ranks of each site, and the program that they run
-tunnel       connection forwarding, shared by the hub and the sites
-hub          the SSH server, which admits sites and relays between them
-dialing      the TCP connection of a site: any address of the hub, or a proxy
+tunnel       connection forwarding, shared by all parties
+hub          the SSH server, which admits the other parties and relays between them
+dialing      the TCP connection of a party: any address of the hub, or a proxy
 site         the SSH client, which reconnects
 running      starts the ranks of one site and follows the plan
 inside       installed in each rank when it imports torch: makes gloo use the tunnel
 
 The commands are `dance invite`, `dance join` and `dance train --invitation` (docs/sites.md).
+
+Terms:
+
+- A *tunnel* joins the hub and another party. It has two SSH connections, one for control and one for data,
+  which the code tells apart by ``lane``.
+- The *run plan* is the hub's description of the run: its ranks and settings.
+
+Each party runs one site, so the code names a party after its site.
 """

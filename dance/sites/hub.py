@@ -1,7 +1,6 @@
-"""The hub: an SSH server that admits invited sites, sends them the plan, and relays between them.
+"""The hub: an SSH server that admits the invited parties, sends them the run plan, and relays between them.
 
-The *plan* describes the run: its ranks and settings. Each site has two SSH connections, or *lanes*: one for
-control and one for data. A `Door` is the hub's side of one of them.
+A `Door` is the hub's side of one SSH connection.
 """
 
 from __future__ import annotations

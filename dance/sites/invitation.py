@@ -1,4 +1,4 @@
-"""Invitations: one JSON file for the hub and one for each site, with its private key and the public ones."""
+"""Invitations: one JSON file for each party, with its private key and the public ones."""
 
 from __future__ import annotations
 

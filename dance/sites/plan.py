@@ -1,4 +1,4 @@
-"""The plan that the hub sends to all sites, and the job that turns it into processes."""
+"""The run plan that the hub sends to the other parties, and the job that turns it into processes."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Runs the ranks of one site behind its end of the tunnel, which runs in a background thread.
-
-The *hub* has the only open port, and the other *sites* connect to it. The *plan* is the hub's description of
-the run: its ranks and settings.
-"""
+"""Runs the ranks of one site behind its end of the tunnel, which runs in a background thread."""
 
 from __future__ import annotations
 

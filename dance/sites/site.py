@@ -1,8 +1,4 @@
-"""A site: an SSH client that only makes outbound connections, and reconnects whenever it loses the hub.
-
-The *hub* has the only open port, and the other *sites* connect to it. The *plan* is the hub's description of
-the run: its ranks and settings. A site has two SSH connections, or *lanes*: one for control and one for data.
-"""
+"""`Site`: an SSH client that only makes outbound connections, and reconnects whenever it loses the hub."""
 
 from __future__ import annotations
 

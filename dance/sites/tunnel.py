@@ -1,4 +1,4 @@
-"""Shared by the hub and the sites: TCP connections of gloo and the store, forwarded over SSH channels.
+"""Shared by all parties: TCP connections of gloo and the store, forwarded over SSH channels.
 
 Each rank has its own loopback address, on which gloo listens. While a group is formed, a rank tells its
 `End` its own port, which others may then reach, and the ports of the others, which the `End` mirrors on this

@@ -1,4 +1,11 @@
-"""`dance bench`: the speed of the codecs, relative to a bare pass over the same arrays."""
+"""`dance bench`: the speed of the codecs, relative to a bare pass over the same arrays.
+
+Terms:
+
+- A *case* is a codec, an operation and a size.
+- Its baseline is a *bare pass*, which reads and writes as much memory but computes nothing.
+- Another library's version of an operation is called a ``peer`` here, after the folder benchmarks/peers.
+"""
 
 from dance.cli.bench.bed import Bed
 from dance.cli.bench.config import (

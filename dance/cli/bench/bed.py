@@ -1,8 +1,4 @@
-"""The test bed of `dance bench`: its arrays, and the calls that it times on them.
-
-A `Case` is a codec, an operation and a size. Its baseline is a bare pass, which reads and writes as much
-memory but computes nothing. A `Machine` makes arrays on the CPU or the GPU. A packet is an encoded array.
-"""
+"""The test bed of `dance bench`: its arrays, and the calls that it times on them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Formats the output of `dance bench` as tables or JSON.
 
-A bare pass moves as much memory as a codec but computes nothing; the "roof" of a size is the speed of its
-fastest bare pass. A peer is another library's version of an operation.
+The *roof* of a size is the speed of its fastest bare pass.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The results of `dance bench`.
-
-A case is a codec, an operation and a size. Its bare pass moves as much memory, but computes nothing.
-"""
+"""The results of `dance bench`."""
 
 from __future__ import annotations
 

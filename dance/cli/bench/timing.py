@@ -1,8 +1,7 @@
 """Times the cases of `dance bench`, each beside its bare pass and its peers.
 
-A `Case` is a codec, an operation and a size, and a `Bed` holds the arrays for it. The bare pass moves as much
-memory but computes nothing. A peer is another library's version of the operation; `peers` is the package
-benchmarks/peers, or None. On a GPU the calls cycle through several beds, one turn each, to defeat the cache.
+`peers` is the package benchmarks/peers, or None. On a GPU the calls cycle through several beds, one turn
+each, to defeat the cache.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
 """Memory of NumPy, torch, CuPy and DLPack arrays as the core needs it: address, size, device, dtype, stream.
 
-There is one `Kind` per library. Dtypes are float32, float16 and bfloat16; float64 inputs are converted to
-float32. Only NumPy is imported here: torch, CuPy and ml_dtypes (bfloat16 for NumPy) are used when one of
-their arrays is passed.
+There is one adapter, a subclass of `Kind`, per library. It returns an array's `Memory`: the tuple (address,
+number of elements, device, owning array, dtype). The device is `CPU` or the ordinal of a GPU, and the dtype
+is a position in `DTYPES`. An argument ``label`` names the array in errors.
+
+Dtypes are float32, float16 and bfloat16; float64 inputs are converted to float32. Only NumPy is imported
+here: torch, CuPy and ml_dtypes (bfloat16 for NumPy) are used when one of their arrays is passed.
 """
 
 from __future__ import annotations

@@ -1,10 +1,4 @@
-"""CuPy arrays, and others with the CUDA array interface.
-
-The adapter gives the compiled core an array's `Memory`: address, number of elements, ordinal of the GPU,
-owner, and the number of its dtype. A payload is the uint8 array of a packet, and ``label`` names the argument
-in errors. `check_cuda` raises if this build or machine cannot use CUDA, and `saturate` clips an array in
-place to the finite range of its dtype.
-"""
+"""CuPy arrays, and others with the CUDA array interface."""
 
 from __future__ import annotations
 

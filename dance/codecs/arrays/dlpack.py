@@ -2,10 +2,6 @@
 
 Each method views its arguments as NumPy arrays, and leaves the work to NumPy's adapter. NumPy has no
 bfloat16, so such a view has the placeholder dtype `BITS`.
-
-`read`, `write` and `payload` return the `Memory` of an input, of an array to update in place, and of the
-bytes of a packet: (address, number of elements, device, owning array, number of the dtype). A ``label`` names
-the array in errors.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`Kind`, the base class of adapters for array libraries.
 
-An adapter gives the compiled core the addresses of a library's arrays. It also allocates payloads (the bytes
-of packets), and does the little arithmetic that error feedback needs outside the core.
+An adapter gives the compiled core the addresses of a library's arrays. It also allocates payloads, and does
+the little arithmetic that error feedback needs outside the core.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""NumPy arrays; bfloat16 is that of ml_dtypes, which is imported only to create such arrays.
-
-The adapter gives the compiled core an array's `Memory`: address, number of elements, device, owner, and the
-number of its dtype. A payload is the uint8 array of a packet, and ``label`` names the argument in errors.
-"""
+"""NumPy arrays; bfloat16 is that of ml_dtypes, which is imported only to create such arrays."""
 
 from __future__ import annotations
 

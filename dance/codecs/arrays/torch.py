@@ -1,9 +1,4 @@
-"""torch tensors; the module torch is an argument, so that it is not imported here.
-
-The adapter gives the compiled core a tensor's `Memory`: address, number of elements, device (`CPU` or the
-ordinal of a GPU), owner, and the number of its dtype. A payload is the uint8 array of a packet, and ``label``
-names the argument in errors.
-"""
+"""torch tensors; the module torch is an argument, so that it is not imported here."""
 
 from __future__ import annotations
 

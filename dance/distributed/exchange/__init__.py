@@ -5,6 +5,8 @@ together, and run the same code on a simulated network. The collectives in `danc
 transport (`gloo/`): there all ranks make one call, large tensors stream in chunks while they are
 encoded, and several calls run at once. Neither needs the other's features, so neither is built on the other;
 both count bytes and measure links in the same way (`traffic.py`).
+
+The ``kind`` of a message names its purpose. One process may simulate several nodes.
 """
 
 from dance.errors import needed_by

@@ -1,14 +1,14 @@
 """Messages between nodes in different processes, over torch.distributed point to point.
 
-A message is a header of fixed size and a payload. Measured with torch 2.13, gloo aborts the receiving process
-if a message is longer than its receive, so the payload is received into exactly the size in the checked
-header. One operation that times out closes all connections of the group, so a timeout is final and cannot be
-used to poll. A send does not complete before its receive is posted, and ``is_completed`` stays False until
-``wait``. Every message of a group has its own tags, so a message that a faulty peer left unreceived is never
-taken for a later one.
+A message consists of a header of fixed size and a payload. Measured with torch 2.13, gloo aborts the
+receiving process if a message is longer than its receive, so the payload is received into exactly the size in
+the checked header. One operation that times out closes all connections of the group, so a timeout is final
+and cannot be used to poll. A send does not complete before its receive is posted, and ``is_completed`` stays
+False until ``wait``. Every message of a group has its own tags, so a message that a faulty peer left
+unreceived is never taken for a later one.
 
-A *phase* is one call of `deliver` or `any`, which all nodes make together. *Raw* bytes are those that a
-message would have uncompressed. The *twin* of a group with NCCL alone is a gloo group of the same ranks.
+All nodes make each call of `deliver` or `any` together, as one phase. The *twin* of a group with NCCL alone
+is a gloo group of the same ranks.
 """
 
 from __future__ import annotations

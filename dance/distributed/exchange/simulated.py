@@ -4,9 +4,6 @@ The model is deterministic. A message starts when both ends are ready (gloo's re
 sender's access link after earlier messages, takes the delays of both links, and arrives over the receiver's
 link after messages that began to arrive earlier. Both links work at once: a message is passed on before it is
 complete.
-
-A link's ``sent_s`` and ``received_s`` return the time at which a transfer ends, given its start and its
-bytes. A *meter* estimates the rate between two nodes from the sizes and durations of their payloads.
 """
 
 from __future__ import annotations

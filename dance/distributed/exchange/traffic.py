@@ -1,8 +1,4 @@
-"""Counts of the bytes and messages that nodes send and receive, and meters of their links.
-
-A *node* is a participant in gossip or in a GAN; one process may simulate several. The *kind* of a message
-names its purpose.
-"""
+"""Counts of the bytes and messages that nodes send and receive, and meters of their links."""
 
 from __future__ import annotations
 

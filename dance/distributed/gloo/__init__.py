@@ -13,4 +13,14 @@ watchdog     fails the waits for a lost peer, with the help of `waking`
 broadcasts   long uncompressed broadcasts within a site
 distance     whether a group is distant, so that its calls save round trips
 exact        the uncompressed reduction of a distant group, in place of gloo's ring
+
+Terms:
+
+- The *wire* is this rank's end of the group. A *channel* is a further wire over the same connections, with
+  its own memory and thread, whose messages do not mix with those of other calls.
+- A large call is sent in *windows*, one after another. They reuse the same memory, the wire's *arenas*.
+- A message is *announced* if its first header travels alone, and is checked before the rest is received.
+  Otherwise it is sent *whole*.
+- In an *eager* call payloads do not wait for that check. The reductions of a distant group are eager.
+- A received packet that fails its checks is *refused*.
 """

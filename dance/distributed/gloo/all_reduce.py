@@ -1,21 +1,18 @@
 """All-reduce and reduce-scatter in packets, one-shot or two-shot (`dance.plan`).
 
-One-shot: every rank sends its packets to every other, and adds up those of all in order of rank. Two-shot:
-rank r receives the packets of shard r, adds its own part exactly, encodes the sum and sends that to all. Its
-residual of that shard holds the error of encoding the sum; it sends no part of its own there, so nothing else
-needs that place.
+In two-shot a rank adds its own part of its shard exactly. Its residual of that shard holds the error of
+encoding the sum; it sends no part of its own there, so nothing else needs that place.
 
 Both work in chunks (`dance.plan.chunks`): while one is on the wire the next is encoded, and a chunk that has
-arrived from all ranks is added up while others still arrive. A large call is divided into windows that
-reuse one piece of memory for their packets, at the cost of two round trips each.
+arrived from all ranks is added up while others still arrive. Each window of a large call costs two round
+trips.
 
-A window consists of *rows*. A row has a *part* for each rank: the chunks that this rank adds up, which reach
-it in one message from each peer. The parts of a *sharded* (two-shot) row differ; otherwise all are the same.
-The *stager* moves packets between a GPU and the messages, whose reusable memory comes from an *arena*.
+A window consists of rows, and a `Row` has a part for each rank: the chunks that this rank adds up, which
+reach it in one message from each peer. The parts of a two-shot row differ; otherwise all are the same.
 
-A *buffer* is a vector with its codec and residual. One that ``gathers`` gets the vectors of all ranks instead
-of their sum. A received packet that fails its checks is *refused*, and appears as None. A message that
-``is_only`` has no others in its phase, so the sender may save the round trip of a separate header.
+A buffer that ``gathers`` gets the vectors of all ranks instead of their sum. A refused packet appears as
+None. A message that ``is_only`` has no others in its phase, so the sender may save the round trip of a
+separate header.
 """
 
 from __future__ import annotations

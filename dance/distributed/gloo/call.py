@@ -19,9 +19,6 @@ follows its header at once. Its tag depends on the sizes of the call, so a misma
 
 A rank that has no data for a peer sends it an empty header instead. So of any two ranks that make different
 calls both notice it at once.
-
-A group is *distant* if its round trips are long. A large call is sent in *windows*, one after another, which
-reuse the same memory. The `Checker` validates what arrives, and collects the errors and the headers' flags.
 """
 
 from __future__ import annotations

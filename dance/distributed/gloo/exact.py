@@ -4,8 +4,8 @@ That ring takes 2 (N - 1) round trips. Here each rank sends every shard straight
 the parts in the order of the ring and sends the result to all. That takes one and a half round trips. Two
 ranks exchange their whole tensors, in one.
 
-Phase 0 sends the parts and phase 1 the results; each call has a tag for either. The `Wire` sends and receives
-for this rank. Its ``reducer`` and ``collector`` are the threads that wait for the two phases.
+Phase 0 sends the parts and phase 1 the results. Each call has a tag for either, and the wire's threads
+``reducer`` and ``collector`` wait for them.
 """
 
 from __future__ import annotations

@@ -1,15 +1,11 @@
 """Packet collectives without a reduction: all-gather, broadcast, all-to-all, exchange with neighbours.
 
-A large call is divided into windows that reuse their memory. Window w holds the same numbers of chunks for
-every pair of ranks, so that a rank need not know how much the others send to each other.
-
-A *span* is a range of elements, and a *chunk* is a span that is sent as one packet. The *stager* moves
-packets between a GPU and the messages.
+Window w holds the same numbers of chunks for every pair of ranks, so that a rank need not know how much the
+others send to each other.
 
 A request has a ``source`` only in a broadcast, and ``send_spans`` and ``recv_spans``, by rank, only in an
-all-to-all or an exchange with neighbours. ``call.wire`` is this rank's end of the group, and its *arena* is
-the reused memory of messages. Once ``call.flag_nonfinite`` sees that the buffer has met a NaN or infinity,
-all further headers tell the peers so.
+all-to-all or an exchange with neighbours. Once a buffer has met a NaN or infinity, all further headers tell
+the peers so.
 """
 
 from __future__ import annotations

@@ -4,9 +4,8 @@ The `round` field of every packet's header holds a `CallId` and two flags, so th
 refuse each other's packets. Tags follow from the number of the call, so that a later call never receives the
 stray messages of a faulty peer. The first message of a phase has the same tag in every collective.
 
-A call sends in one or two *phases*. The first message of each is *announced*: its header travels alone, and
-is checked before the rest is received. An *eager* call does not wait for that check. Its payload tags depend
-on its identity instead, so that the payload of a different call finds no receive.
+The payload tags of an eager call depend on its identity, so that the payload of a different call finds no
+receive.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""The memory layout of messages. A message is one or more packets, back to back.
-
-A message is usually *announced*: its first header is sent alone, so that the receiver can check it before the
-rest follows. A small one may be sent *whole* instead. A large call is sent in *windows*, which reuse the same
-memory. The *core* is the compiled module `_native`.
-"""
+"""The memory layout of messages, each of which holds one or more packets, back to back."""
 
 from __future__ import annotations
 

@@ -1,18 +1,8 @@
 """`Receiver`: receives and times the messages of one call. The module `call` describes the protocol.
 
-A call has one or two *phases*, and a large one is divided into *windows* that reuse their memory. The first
-message of a phase is *announced*: its header is sent alone, so that the receiver can check it before it
-accepts the rest. A small message that repeats an earlier one may be sent *whole* instead. In an *eager* call,
-between distant ranks, payloads do not wait for that check. A rank without data for a peer sends an *empty*
-header.
-
-The *wire* is the group's connection over gloo. Its ``recv_arena`` is the reused memory, and its ``waiters``
-are the receiving threads. These are *interruptible* if the group may be destroyed while the process lives on;
-the calling thread then polls for that. gloo may still write into the buffers of a failed call, so they are
-taken out of the arena and passed to ``keep_forever``.
-
-A `Layout` lists the packets of a message; it is *fixed* if their sizes do not depend on their values. An
-`Inbox` is the memory of a message, and its ``rest`` is the part after the first header.
+If the group may be destroyed while the process lives on, the receiving threads are *interruptible*, and the
+calling thread polls for that. gloo may still write into the buffers of a failed call, so they are taken out
+of the arena and passed to ``keep_forever``.
 """
 
 from __future__ import annotations

@@ -2,9 +2,7 @@
 
 It depends only on codecs and sizes, so it is the same at all ranks, and a repeated call finds it in a cache.
 
-A *span* is a range of elements. A large call runs in *windows*, each of which fits into the *arenas*, the
-memory that is reused for messages. In a *two-shot* all-reduce each rank adds up one shard and sends the sum
-to all; in a *star*, rank 0 owns the only shard.
+Each window fits into the arenas. In a star network rank 0 owns the only shard.
 """
 
 from __future__ import annotations

@@ -1,15 +1,7 @@
 """`Sender`: sends the messages of one call without waiting. `call` describes the protocol.
 
-A call has one or two *phases*, and a large one is divided into *windows* that reuse their memory. The first
-message of a phase is *announced*: its header is sent alone, so that the receiver can check it before it
-accepts the rest. A small message that repeats an earlier one may be sent *whole* instead. In an *eager* call,
-between distant ranks, payloads do not wait for that check. A rank without data for a peer sends an *empty*
-header.
-
-The `Wire` sends and receives for this rank, and its ``send_arena`` is the memory of a window's messages. The
-`CallIdentity` has the call's tags, and the ``bits`` that identify it in a header. The `Checker` checks
-incoming packets; its ``flags`` tell peers that an input was not finite or that a packet was refused.
-*Framing* is the bytes that are sent around the packets.
+The flags in a header tell peers that an input was not finite or that a packet was refused. *Framing* is the
+bytes that are sent around the packets.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""`Gloo`: executes a request in packets.
-
-The *wire* is this rank's end of the gloo group. A *channel* is another wire over the same connections, with
-its own memory and thread. Between *distant* ranks, whose round trips are long, reductions are *eager*:
-payloads do not wait until their headers were checked.
-"""
+"""`Gloo`: executes a request in packets."""
 
 from __future__ import annotations
 

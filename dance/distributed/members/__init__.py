@@ -13,6 +13,11 @@ proposal       whom the next generation waits for, and whom it leaves out
 connection     separate connections to the store
 interface      the network interface on which groups listen
 spares         stores that replace a lost one
+
+Terms:
+
+- A *generation* lists the processes that train together.
+- Nodes *regroup* by deciding on the next generation, and forming its process groups.
 """
 
 from dance.errors import needed_by

@@ -2,6 +2,12 @@
 
 recovery   `Recovery`: regroups, compares settings, lets a `Replica` repair its state, and retries the round
 transfer   `send_state` and `receive_state`: a checksummed state from one node to another, never a pickle
+
+Terms:
+
+- A *replica* is the state of a training method at one node, with the means to repair it.
+- The *roster* of a new group lists its nodes, with the status that each has reported.
+- A *donor* is the node from which another one copies its state.
 """
 
 from dance.errors import needed_by

@@ -1,9 +1,4 @@
-"""`Recovery`: the one loop that continues training after nodes were lost, have returned or have joined.
-
-A *node* is an independently started process. `Members` tracks the nodes by heartbeats in a store, and
-*regroups* them: it makes a new process group of the live ones. Its ``joins`` says that this node lacks the
-current model, and ``waiting()`` lists the nodes that ask to join.
-"""
+"""`Recovery`: the one loop that continues training after nodes were lost, have returned or have joined."""
 
 from __future__ import annotations
 

@@ -1,10 +1,6 @@
 """The base class of all training algorithms: a subclass builds its nodes and writes one round of messages.
 
-A G-Node holds a generator. A D-Node, or worker, holds private images and a discriminator. Node 0 is the hub,
-or server, whose generator is evaluated. A process holds one node, or all of them in a simulation. A round is
-one step of the generator. A painter is a generator that refines sketches, which are samples from Gaussians
-that each D-Node fits to its images. `theta` is the flat vector of a network's weights, and `w` is that of a
-generator.
+A process holds one node, or all of them in a simulation.
 """
 
 from __future__ import annotations

@@ -9,8 +9,7 @@ back to all; the states of the optimizers stay at the workers. The server's gene
     deltas          models travel as in AC-GAN's data-parallel phase: as differences to the last average, with
                     error feedback both ways, which tolerate coarse codecs (acgan/average.py)
 
-A period is the rounds between two averages. `w` and `theta` are the flat weights of generator and
-discriminator.
+``period`` counts the rounds between two averages.
 """
 
 from __future__ import annotations

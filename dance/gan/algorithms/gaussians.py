@@ -2,9 +2,8 @@
 
 Nothing is trained. The hub samples from the clusters of all nodes, and denoises the samples.
 
-A node's message is called its fit. It has three tensors with a row per cluster: "clusters" (number of images
-and class), "means" and "directions" (the principal directions; their number is the rank). A `Layout` gives
-their sizes.
+A node's message has three tensors with a row per cluster: "clusters" (number of images and class), "means"
+and "directions" (the principal directions; their number is the rank). A `Layout` gives their sizes.
 """
 
 from __future__ import annotations

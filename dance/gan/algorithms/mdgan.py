@@ -4,8 +4,7 @@ Every round the server makes k batches; worker n trains against batch (n + 1) mo
 gradient of the generator's loss at batch n mod k. Every E epochs the discriminators swap places in random
 disjoint pairs; the state of their optimizers stays behind and is reset.
 
-Those gradients are called feedback. Every process runs the same code for the nodes that it holds, and
-`network.charge_time` charges the time of a block to a node's simulated clock.
+Every process runs the same code for the nodes that it holds.
 """
 
 from __future__ import annotations

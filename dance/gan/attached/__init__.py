@@ -1,6 +1,18 @@
-"""`attach` trains the GAN of an ordinary PyTorch script over sites, which are ranks that keep their data.
+"""`attach` trains the GAN of an ordinary PyTorch script over sites that keep their data.
 
-A layout is a way to distribute the GAN, and a role is the job of one rank in it. The modules, in order:
+Each rank with data counts as a site of its own, and rank 0 is the G-Node of the model parallel layout.
+
+Terms:
+
+- A *role* is the job of one rank in a layout, and the object that does its communication.
+- An *epoch* is one loop over `AttachedGan.batches`, and the *body* is the script's code inside that loop.
+- A *site weight* is a site's share in the result, and in the noise of `AttachedGan.randn`.
+- A checkpoint is *exact* if the run resumes from it bit for bit.
+- A *stand-in* is a tensor without values, which passes operations on to the G-Node.
+- The *modes* of a request are the script's settings of the generator and its optimizer, such as ``eval()``.
+- A site's *pace* is the number of batches that it trains on per counted step.
+
+The modules, in order:
 
 Both layouts
     arguments, builder, start      check the arguments, build the role, and agree where the run resumes
@@ -12,7 +24,6 @@ Both layouts
     loaders, stages                the true length of a loader, and a second `attach` of the same networks
     resumption                     keeps the settings that a script has changed since its checkpoint
     network, recovery, codecs      process groups, and the codec for each kind of tensor
-    sectors, sector_geometry       the noise of `AttachedGan.randn`; noise_shapes finds its samples
     watch, habits, stalls          warnings about scripts that would go wrong in silence
     advice, report                 measurements and progress lines for the log
 

@@ -1,8 +1,4 @@
-"""Checks the arguments of `attach`, and describes them so that ranks and checkpoints can be compared.
-
-In the model parallel layout, rank 0 (the G-Node) runs the only generator for the ranks with data (the sites).
-In the data parallel layout, every site trains a whole GAN.
-"""
+"""Checks the arguments of `attach`, and describes them so that ranks and checkpoints can be compared."""
 
 from __future__ import annotations
 

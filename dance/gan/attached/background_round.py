@@ -1,7 +1,7 @@
 """A round of averaging that runs in a thread, while the script takes extra steps instead of waiting.
 
-The thread averages a flat copy of the weights (the shared state), so the networks themselves can train on.
-When the round has ended, the change from the extra steps is added on top of the average.
+The thread averages the shared state, so the networks themselves can train on. When the round has ended, the
+change from the extra steps is added on top of the average.
 """
 
 from __future__ import annotations

@@ -1,12 +1,10 @@
 """Builds the role of this rank for `attach`, and moves it to the point at which the run continues.
 
-A role is the job of a rank. In the model parallel layout, rank 0 is the `GNode`, which runs the generator,
-and every other rank is a `Site` with data and a discriminator; a `MainSite` is a rank 0 that is both. In the
-data parallel layout every rank is a `Worker`. A process that runs alone has the plain `Role`.
+In the model parallel layout, rank 0 is the `GNode`, which runs the generator, and every other rank is a
+`Site` with data and a discriminator; a `MainSite` is a rank 0 that is both. In the data parallel layout every
+rank is a `Worker`. A process that runs alone has the plain `Role`.
 
-`Members` tracks the live ranks of a fault-tolerant run. With it, a restarted rank can join a run in progress.
-A resume is *exact* if it continues bit for bit; a checkpoint's ``exact_nodes`` are the ranks with which it
-does. The `Cluster` forms the process groups, and `Links` carries the messages in them.
+In a fault-tolerant run a restarted rank can join a run in progress.
 """
 
 from __future__ import annotations

@@ -1,15 +1,11 @@
 """Saves and resumes one rank, for ``attach(checkpoints=FOLDER)``.
 
-A role is the object that does a rank's communication. Between two epochs a rank saves the whole state of its
-role. Such a checkpoint is exact: it resumes bit for bit if all ranks have it. At other times a rank saves
-only its networks and optimizers, so it needs no message from a peer. Both kinds include the script's state:
-hyperparameters, random generators, and registered objects such as schedulers.
+Between two epochs a rank saves the whole state of its role. Such a checkpoint is exact if all ranks have it.
+At other times a rank saves only its networks and optimizers, so it needs no message from a peer. Both kinds
+include the script's state: hyperparameters, random generators, and registered objects such as schedulers.
 
 A checkpoint is loaded in four stages, as the things to load come to exist: the constructor of `Checkpoints`,
-`load_role`, `register` and `begin_training`. A `Position` is the epoch, step and batch of a checkpoint; its
-``started_steps`` also counts a step that was interrupted.
-
-The *sectors* divide the generator's noise among the ranks with data, if the script draws it with `gan.randn`.
+`load_role`, `register` and `begin_training`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The codecs that are safe for each kind of tensor, and the choice among them for a link.
 
-A codec is a compression format; a coarser one sends fewer bits. The kinds of tensors are the generator's
-"input", its output ("sample" or "image"), the gradient at that output ("feedback"), the weights of the
-"discriminator", and those of the whole "model" in the data parallel layout.
+The kinds of tensors are the generator's "input", its output ("sample" or "image"), the gradient at that
+output ("feedback"), the weights of the "discriminator", and those of the whole "model" in the data parallel
+layout. A coarser codec sends fewer bits.
 """
 
 from __future__ import annotations

@@ -1,20 +1,17 @@
 """The data parallel layout: every site trains a whole GAN, and all ranks average theirs every few steps.
 
-A site is a rank with data, and its weight is its share in the average. A rank without data has weight 0, and
-only receives the result. One averaging is a round. This module decides when rounds happen; `Averager` runs
-them on the shared state, a flat copy of the networks. In each round every rank also sends a `Row` with its
-progress, from which all ranks draw the same conclusions, such as that the epoch is over.
+A rank without data has weight 0, and only receives the result. This module decides when rounds happen;
+`Averager` runs them on the shared state, a flat copy of the networks. In each round every rank also sends a
+`Row` with its progress, from which all ranks draw the same conclusions, such as that the epoch is over.
 
 With ``extra_steps`` a round runs in the background, while the site trains on batches that do not count as
-steps of the epoch. A site's pace is the number of batches that it trains on per counted step.
+steps of the epoch.
 
-The first rounds also take two measurements for the log: the skew, which says how much the sites' data differ,
-and the traffic that the model parallel layout would have. The skew is computed from sketches, which are short
-summaries of the change of each site's networks.
+The first rounds also take two measurements for the log: the skew, and the traffic that the model parallel
+layout would have.
 
-``sectors`` divides the generator's noise among the sites in proportion to their weights; a script draws from
-its site's sector with ``gan.randn``. A row's ``digest_or_wait_ms`` is a hash of the rank's random state in
-the first round of an epoch, and later the total time that it has waited.
+A row's ``digest_or_wait_ms`` is a hash of the rank's random state in the first round of an epoch, and later
+the total time that it has waited.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Keeps the discriminators of the sites (the ranks with data) close to each other, by gossip on a ring.
+"""Keeps the discriminators of the sites close to each other, by gossip on a ring.
 
-A `GossipNode` has the site's weights as a flat vector, ``theta``, and an approximate copy of each
-neighbour's. In a round it sends both neighbours a compressed packet that updates their copies, and mixes: it
-moves theta towards its own copies of them. The packets travel while the sites train on the next batch.
+In a round a site sends both neighbours a compressed packet, and mixes. The packets travel while the sites
+train on the next batch.
 """
 
 from __future__ import annotations

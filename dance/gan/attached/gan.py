@@ -1,13 +1,7 @@
 """`AttachedGan`, the object through which a script takes part in a run.
 
-A site is a rank with data. In the model parallel layout rank 0, the G-Node, runs the generator for the sites;
-in the data parallel layout every site trains a whole GAN. `AttachedGan` delegates to a `Role`, which does
-this rank's communication, a `Loop`, which yields the batches, and a `ScriptWatch`, which warns about
-mistakes.
-
-The ranks share the lengths of their loaders through `LoaderLengths`, which a single process does not have.
-The role's ``sectors`` divide the noise of `AttachedGan.randn` among the sites. Its ``takes_data`` is False
-only at a G-Node that ignores its loader. The loop is ``in_body`` while the script works on a batch.
+It delegates to a `Role`, which does this rank's communication, a `Loop`, which yields the batches, and a
+`ScriptWatch`, which warns about mistakes.
 """
 
 from __future__ import annotations

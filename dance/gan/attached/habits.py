@@ -1,7 +1,7 @@
 """Warnings about habits of training scripts that would go wrong in silence over sites.
 
-A site is a rank with private data. In the model parallel layout its calls of the generator travel to rank 0,
-the G-Node. A rank without data gets no batches, so it never runs the body of the script's training loop.
+Calls of the generator travel to rank 0 in the model parallel layout. A rank without data gets no batches, so
+it never runs the body of the script's training loop.
 """
 
 from __future__ import annotations

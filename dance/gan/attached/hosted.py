@@ -1,10 +1,9 @@
 """The generator of a rank 0 that is both the G-Node and a site.
 
-As the G-Node, rank 0 runs the generator for all ranks with data (the sites). Its weights are therefore real,
-and the script can save, copy and average them. But its own training must be merged with that of the other
-sites. So during an epoch, stubs replace ``generator.forward``, ``optimizer.step`` and each parameter's
-``grad``, and turn them into requests like those of any site. The stubs are taken off while the G-Node
-executes requests. A stand-in is a tensor without values that passes operations on to the G-Node.
+As the G-Node, rank 0 runs the generator for all sites. Its weights are therefore real, and the script can
+save, copy and average them. But its own training must be merged with that of the other sites. So during an
+epoch, stubs replace ``generator.forward``, ``optimizer.step`` and each parameter's ``grad``, and turn them
+into requests like those of any site. The stubs are taken off while the G-Node executes requests.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Sends and receives the messages of the model parallel layout, compressed to suit the speed of each link.
 
-Requests and replies pass between the sites (the ranks with data) and the G-Node (rank 0, with the generator).
-Gossip, the exchange of discriminators, passes between sites. Both share one link if rank 0 is also a site.
+Requests and replies pass between the sites and the G-Node, and the gossip of discriminators between sites.
+Both share one link if rank 0 is also a site.
 """
 
 from __future__ import annotations

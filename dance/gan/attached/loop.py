@@ -1,12 +1,9 @@
 """The loop over batches, which keeps all ranks in step and decides when a rank saves.
 
 The `Role` does the communication: it agrees with the other ranks on the length of an epoch, and says before
-each batch whether the epoch is over. A site is a rank with data; one with a short loader reads it again until
-all sites are done. The body is the script's code inside ``for batch in gan.batches(loader)``. If the script
-leaves the loop early, by ``break`` or an exception, its rank must still follow the others to the epoch's end.
-
-A `Position` is the epoch, step and batch of a checkpoint. The `ScriptWatch` detects mistakes of the
-script. Within its `announce_leaving`, peers can see that this rank will join no collective of their bodies.
+each batch whether the epoch is over. A site with a short loader reads it again until all sites are done. If
+the script leaves the loop early, by ``break`` or an exception, its rank must still follow the others to the
+epoch's end.
 """
 
 from __future__ import annotations

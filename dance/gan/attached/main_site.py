@@ -1,8 +1,8 @@
 """Rank 0 of the model parallel layout with ``main_has_data``: a site whose requests drive the G-Node.
 
-A site is a rank with data, which sends requests for the generator's calls and steps. The G-Node executes the
-requests of all sites in a fixed order. Here both are in one process, so the script's thread does the G-Node's
-work whenever it makes a request. In between, the G-Node's standby thread answers validation calls.
+The G-Node executes the requests of all sites in a fixed order. Here both are in one process, so the script's
+thread does the G-Node's work whenever it makes a request. In between, the G-Node's standby thread answers
+validation calls.
 """
 
 from __future__ import annotations

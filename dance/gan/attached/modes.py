@@ -1,8 +1,7 @@
 """Carries a script's settings of the generator and its optimizer to the rank that runs them.
 
-The script runs at a site, a rank with data, and calls ``generator.eval()`` or changes a learning rate there.
-The real generator is at the G-Node, rank 0. So each request includes these settings, here called modes. Only
-plain values can travel: numbers, strings, booleans and None.
+A script calls ``generator.eval()`` or changes a learning rate at its site, but the real generator is at the
+G-Node. So each request includes the modes. Only plain values can travel: numbers, strings, booleans and None.
 """
 
 from __future__ import annotations

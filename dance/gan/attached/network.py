@@ -1,8 +1,7 @@
 """The process groups of `attach`: a fixed one, or one that is formed anew when ranks are lost or return.
 
-A run is fault tolerant if it has `Members`, which tracks the live ranks (nodes) by heartbeats. After a change
-`Recovery` forms a new group, and passes its `Roster` (the nodes and their progress) to the ``rebuild`` method
-of a `Replica`. Here that replica is the G-Node (rank 0 with the generator), a site, or `LocalSGD`.
+A run is fault tolerant if it has `Members`. After a change `Recovery` rebuilds a replica, which here is the
+G-Node, a site, or `LocalSGD`.
 """
 
 from __future__ import annotations

@@ -2,12 +2,9 @@
 
 A site's message is a `Header`, and then two parts per request: its position, name and fields, which travel
 exactly, and the tensors that may be compressed. The G-Node's reply has one part per request, and a `Receipt`.
-A dataclass
-travels as the list of its fields, and the receiver checks them against their annotations.
+A dataclass travels as the list of its fields, and the receiver checks them against their annotations.
 
-A site is a rank with data, and the G-Node is rank 0, which runs the generator for all sites. Feedback is the
-gradient of a site's loss at the generator's outputs. Parameters and modules are named by their index in
-``generator.parameters()`` and ``generator.modules()``.
+Parameters and modules are named by their index in ``generator.parameters()`` and ``generator.modules()``.
 """
 
 from __future__ import annotations

@@ -1,14 +1,10 @@
 """The generator as a site sees it: calls and optimizer steps become requests to the G-Node.
 
-A site is a rank with data, and the G-Node is rank 0, which runs the real generator. At a site the weights are
-stand-ins, tensors without values. The modes of a call are settings such as ``eval()`` and autocast.
-
-Only a call waits for an answer. The gradients at its outputs (the feedback) collect in `RemoteGradients`, and
-leave together with the step and the next call. A step therefore costs one round trip. With ``noise_only``,
-the script promises that any noise will do as input, so all calls of a batch can share that round trip.
+Only a call waits for an answer. The feedback collects in `RemoteGradients`, and leaves together with the step
+and the next call. A step therefore costs one round trip. With ``noise_only``, the script promises that any
+noise will do as input, so all calls of a batch can share that round trip.
 
 A run ``is_exact`` if it has one site and no compression; it must then give the results of the plain script.
-`trees.split` separates a nested value into its structure and its tensors, and `trees.join` reverses that.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """The gradients of the generator as a site sees them.
 
-A site is a rank with data; the generator and its gradients are at the G-Node, rank 0. A backward pass at a
-site ends at the generator's outputs. The gradients there are the feedback, from which the G-Node continues
-the pass. Feedback collects here, so that ``zero_grad`` can still discard it. It is queued as a request only
-when the script steps the optimizer, or reads or changes the gradients.
+A backward pass at a site ends at the generator's outputs, and the G-Node continues it from the feedback.
+Feedback collects here, so that ``zero_grad`` can still discard it. It is queued as a request only when the
+script steps the optimizer, or reads or changes the gradients.
 
 Parameters are named by their index in ``generator.parameters()``. ``ask(answer_type, request)`` sends all
 queued requests and then this one, and returns its answer in a list.

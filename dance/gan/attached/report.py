@@ -1,7 +1,4 @@
-"""The progress lines of rank 0: one at intervals, and a total at the end.
-
-The counters come from the `Role`, the object that does this rank's communication. A site is a rank with data.
-"""
+"""The progress lines of rank 0: one at intervals, and a total at the end."""
 
 from __future__ import annotations
 

@@ -1,10 +1,4 @@
-"""The interface between the training loop and a layout, and the counters of a run's progress.
-
-A layout is a way to distribute the GAN, and a role is the job of one rank in it. In the model parallel layout
-the G-Node (rank 0) runs the generator for the sites, which are the ranks with data. In the data parallel
-layout every rank trains a whole GAN. An epoch is one loop over `AttachedGan.batches`, and a step is one
-batch.
-"""
+"""The interface between the training loop and a layout, and the counters of a run's progress."""
 
 from __future__ import annotations
 

@@ -6,8 +6,6 @@ So all that the ranks must agree on arrives with the round or not at all, and a 
 
 A rank fills its own row and leaves the others zero, so the mean of the tables has all rows, each divided by
 the number of ranks. Every row includes a marker of 1, whose mean tells that divisor.
-
-A site is a rank with data. Its weight is its share in the average, and in the noise of `AttachedGan.randn`.
 """
 
 from __future__ import annotations

@@ -1,14 +1,12 @@
-"""A site of the model parallel layout: it has data and a discriminator, and asks the G-Node for samples.
+"""`Site`: the role that has data and a discriminator in the model parallel layout, and asks for samples.
 
-The G-Node is rank 0, which runs the generator. The script's calls and steps of the generator become requests,
-each in an `Envelope` with its epoch and step. They wait in a queue until one of them needs an answer. Between
-batches the sites share their discriminators.
+The script's calls and steps of the generator become requests, each in an `Envelope` with its epoch and step.
+They wait in a queue until one of them needs an answer. Between batches the sites share their discriminators.
 
 When a rank is lost or joins, `Cluster` forms a new process group, calls `Site.rebuild`, and repeats the
 interrupted work. A site that has joined skips its epochs up to ``run_epoch``, the epoch of the others.
 
-A site *is done* when it needs no more batches in this epoch. `Links` carries its messages. `RemoteGenerator`
-stands in for the generator, numbers its calls, and counts its optimizer's steps in ``gradients.steps``.
+A site is *done* when it needs no more batches in this epoch.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 A rank without data never runs the loop's body. A rank that has left the loop, perhaps by an exception, waits
 for the last round of the data parallel layout before it goes on.
 
-The body is the script's code inside that loop. Torch counts the operations of the default process group, so a
-count that has grown during the body shows that the script has begun a collective.
+Torch counts the operations of the default process group, so a count that has grown during the body shows that
+the script has begun a collective.
 """
 
 from __future__ import annotations

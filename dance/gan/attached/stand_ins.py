@@ -3,8 +3,7 @@
 The script's own tensors are converted in place, because its optimizer and its lists refer to them. Zeroing,
 clipping and unscaling the gradients is passed on to the G-Node. Any other use of values is refused.
 
-A site is a rank with data. The G-Node is rank 0, which has the real generator. Stand-ins are subclasses of
-Tensor, so torch passes every operation on them to `_StandIn.__torch_function__`.
+Stand-ins are subclasses of Tensor, so torch passes every operation on them to `_StandIn.__torch_function__`.
 """
 
 from __future__ import annotations

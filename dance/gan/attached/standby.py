@@ -1,8 +1,8 @@
 """A thread that answers the sites while the script of rank 0 is elsewhere, for example in a collective.
 
-Rank 0, the G-Node, runs the generator for the sites, which are the ranks with data. Normally the script's own
-thread does that. But a site may call the generator for validation while rank 0 already waits for that site in
-a barrier, which would be a deadlock without this thread.
+Normally the script's own thread runs the generator for the sites. But a site may call the generator for
+validation while rank 0 already waits for that site in a barrier, which would be a deadlock without this
+thread.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Lets all ranks agree before a run where it continues, and whose networks it starts from.
 
-Ranks may have resumed from different checkpoints, those of dance or the script's own, and some from none. A
-site is a rank with data. In the model parallel layout only rank 0 trains the generator, and the sites train
-discriminators; in the data parallel layout all train both.
+Ranks may have resumed from different checkpoints, those of dance or the script's own, and some from none. In
+the model parallel layout only rank 0 trains the generator, and the sites train discriminators; in the data
+parallel layout all train both.
 """
 
 from __future__ import annotations

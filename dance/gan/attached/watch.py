@@ -1,7 +1,6 @@
 """Watches the training loop of a script for habits that go wrong over sites, and warns once about each.
 
-A site is a rank with data. The body is the script's code inside its loop over `AttachedGan.batches`. An epoch
-lasts as long as the longest loader of any site, so it may be longer than the script expects.
+An epoch lasts as long as the longest loader of any site, so it may be longer than the script expects.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The bytes of a message of the model parallel layout.
 
-A message is the length of its description, the description as compressed JSON, and the bytes of its tensors.
+A message has the length of its description, the description as compressed JSON, and the bytes of its tensors.
 The description is a list of:
 
 1. the structure of each part, without its tensors;

@@ -1,6 +1,5 @@
 """Messages as files: a short header, JSON metadata, packets and a checksum (docs/format.md).
 
-A packet is one tensor, encoded by a codec, behind a header of its own.
 A file comes from another site: its sizes are checked before anything is allocated, and nothing is unpickled.
 """
 

@@ -1,8 +1,8 @@
 """Gaussians as files: a node fits and writes them without a plan, and the hub merges several.
 
-A node divides its images into clusters, and fits a low-rank Gaussian to each. A fit is a dict of tensors with
-one row per cluster. The tensor "clusters" has two columns: the number of images, which is 0 in an unused row,
-and the label. The file has a packet for each tensor, in the codec that `CODECS` gives.
+A node divides its images into clusters, and fits a low-rank Gaussian to each. The result is a dict of tensors
+with one row per cluster. The tensor "clusters" has two columns: the number of images, which is 0 in an unused
+row, and the label. The file has a packet for each tensor, in the codec that `CODECS` gives.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The hub's last offline step: it merges the nodes' generators, and writes the folder of a run.
 
-There are three kinds of files. A "generator" is a network, or expert, that a node has trained by the hub's
-plan, so the hub knows which nodes are missing. "gaussians" and "private" hold mixtures of Gaussians, without
-and with differential privacy, and need no plan. The folder keeps copies of all files for later joins.
+There are three kinds of files. A "generator" file has an expert that a node has trained by the hub's plan, so
+the hub knows which nodes are missing. "gaussians" and "private" hold mixtures of Gaussians, without and with
+differential privacy, and need no plan. The folder keeps copies of all files for later joins.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A node's two offline steps: summarising its images, and training its generator by the hub's plan.
 
-A summary file holds two packets (encoded tensors): the centres of the clusters of the node's thumbnails, and
+A summary file holds two packets: the centres of the clusters of the node's thumbnails, and
 their numbers of images. A plan file holds a sampling weight per cluster, followed by those two packets. The
 node then trains a GAN alone, its `Expert`. The generator file holds the change of the generator's weights
 since their initialisation, followed by the Gaussians of `--model painter`, if there are any.

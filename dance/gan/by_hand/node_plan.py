@@ -1,8 +1,7 @@
 """The plan that the hub writes for a node of an offline run, and the checks with which it is read.
 
-Each node trains a generator, its expert, by its plan. The generator's file repeats the plan.
-`OFFLINE_PLAN_FIELDS` names the settings that a plan holds. Files come from other sites, so readers raise
-DanceError for invalid content.
+The file of a node's expert repeats the plan. `OFFLINE_PLAN_FIELDS` names the settings that a plan holds.
+Files come from other sites, so readers raise DanceError for invalid content.
 """
 
 from __future__ import annotations

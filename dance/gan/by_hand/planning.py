@@ -1,9 +1,8 @@
 """The hub's first offline step: it turns the nodes' summaries into a plan for each node.
 
-A summary holds the centres and the sizes of the clusters of a node's images. A plan holds the settings of the
-run, a sampling weight for each of the node's clusters, and a copy of its summary. The weights divide the
-kinds of images among the nodes, each of which then trains a generator alone (the algorithm "experts").
-Nodes have numbers from 1, in the order of their names.
+A plan holds the settings of the run, a sampling weight for each of the node's clusters, and a copy of its
+summary. The weights divide the kinds of images among the nodes, each of which then trains a generator alone
+(the algorithm "experts"). Nodes have numbers from 1, in the order of their names.
 """
 
 from __future__ import annotations

@@ -1,13 +1,12 @@
 """Differentially private generators as files: a node fits and writes one alone, and the hub merges several.
 
-A generator is a `Fitted` mixture of Gaussians, with k components (parts) for each of c classes. They live in
-the span of d `directions` (numel, d). A component has a weight in `shares` (c, k), a mean in `centres`
-(c, k, d) and a root of its covariance in `factors` (c, k, d, d). `rests` (c, numel) is the remainder of each
-class mean outside the span. An image is directions @ (centre + factor @ noise) + rest.
+A generator consists of a `Fitted` mixture of Gaussians, with k components (parts) for each of c classes. They
+live in the span of d `directions` (numel, d). A component has a weight in `shares` (c, k), a mean in
+`centres` (c, k, d) and a root of its covariance in `factors` (c, k, d, d). `rests` (c, numel) is the
+remainder of each class mean outside the span. An image is directions @ (centre + factor @ noise) + rest.
 
 A file has six packets: the noisy numbers of images, shares, centres, factors, directions and rests. They have
-rows only for the classes that the node has, whose indices are in the field "held". The ledger, beside the
-images, records the privacy budget that was spent on them.
+rows only for the classes that the node has, whose indices are in the field "held".
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""`show` describes a file in words and as a picture, so that a site can inspect what it sends.
-
-A summary holds the centres and sizes of the clusters of a node's thumbnails. A plan adds a sampling weight
-per cluster, and the settings. A generator holds the change of a network's weights since their seeded
-initialisation. The kinds "gaussians" and "private" hold mixtures of Gaussians.
-"""
+"""`show` describes a file in words and as a picture, so that a site can inspect what it sends."""
 
 from __future__ import annotations
 

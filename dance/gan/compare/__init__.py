@@ -1,4 +1,8 @@
-"""`dance compare`: several methods over several seeds under one budget, and their report."""
+"""`dance compare`: several methods over several seeds under one budget, and their report.
+
+A *method* is an algorithm with its own settings and a label. Runs with the same label are the seeds of one
+method.
+"""
 
 from dance.gan.compare.folder import Finished, read_run
 from dance.gan.compare.plan import Method, PlannedRun, parse_methods

@@ -1,8 +1,7 @@
 """`dance compare`: trains several methods over several seeds, or reads existing runs, and writes a report.
 
-A method is an algorithm with its own settings and a label, and a run is a method with a seed. Rivals are the
-cheap baselines that a comparison adds by itself. `named` lists the settings that the user has given, which
-count even if they have their default values.
+*Rivals* are the cheap baselines that a comparison adds by itself. `named` lists the settings that the user
+has given, which count even if they have their default values.
 
 Modules that need torch are imported within functions, so that --help is fast.
 """

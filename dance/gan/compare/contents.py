@@ -1,7 +1,4 @@
-"""Collects the texts, tables and settings that the HTML, Markdown and terminal reports all show.
-
-Runs with the same label are the seeds of one method.
-"""
+"""Collects the texts, tables and settings that the HTML, Markdown and terminal reports all show."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Training curves over rounds, bytes and seconds: the mean over seeds, with a band from minimum to maximum.
-
-`lines` are the lines of a run's metrics.jsonl, one per evaluation. Runs with the same label are the seeds of
-one method.
-"""
+"""Training curves over rounds, bytes and seconds: the mean of the seeds, with a band for their range."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Plans the runs of a comparison: it parses methods from texts, TOML or JSON, and pairs each with each seed.
 
-Settings have dotted names such as "flgan.epochs"; `setting_types()` maps all valid names to their types. A
-`source` is the text or the place in a file that a method comes from, for error messages.
+A `source` is the text or the place in a file that a method comes from, for error messages.
 """
 
 from __future__ import annotations

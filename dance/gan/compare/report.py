@@ -1,8 +1,7 @@
 """Writes the files of a comparison: report.html, report.md with the same numbers, and compare.json.
 
-Runs with the same label are the seeds of one method. Labels and settings come from the user, so
-`escape_invisible` escapes their control characters and `escape_markdown` their markup. jinja2 and PIL are
-optional, and are imported where they are needed.
+Labels and settings come from the user, so their control characters and their markup are escaped. jinja2 and
+PIL are optional, and are imported where they are needed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The tables of a comparison, with a row per method and a column per metric.
 
-Runs with the same label are the seeds of one method. A cell shows their mean and standard deviation.
+A cell shows the mean and the standard deviation over a method's seeds.
 """
 
 from __future__ import annotations

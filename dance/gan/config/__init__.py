@@ -1,11 +1,6 @@
 """RunConfig: the settings of a training run as one frozen value. Its fields are the flags of `dance train`.
 
-G is a generator and D a discriminator. A D-Node holds a private part of the data and trains a D on it. A
-G-Node trains a G, sends generated images to the D-Nodes, and gets the gradients at those images as feedback.
-Node 0 is the hub, which relays or averages messages, unless it is a D-Node itself. A worker trains both G and
-D. Gossip averages the discriminators of neighbouring nodes. A group is a nested config such as `acgan`.
-
-The docstring of each field is the help text of its flag.
+The docstring of each field is the help text of its flag. Nested configs such as `acgan` form groups of flags.
 """
 
 from __future__ import annotations

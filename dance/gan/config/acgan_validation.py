@@ -1,12 +1,4 @@
-"""Checks of the settings of ac-gan: those that contradict each other, or that would have no effect.
-
-In the model parallel layout a G-Node sends generated images to the D-Nodes, which hold the data and the
-discriminators, and gets gradients as feedback. In the data parallel layout every worker trains a whole GAN.
-The adaptive layout begins data parallel, and may switch. Discriminators either gossip their parameters or
-average their gradients at the hub, node 0, as `config.aggregation` says.
-
-`refusal(name, text)` makes the ValueError for a setting.
-"""
+"""Checks of the settings of ac-gan: those that contradict each other, or that would have no effect."""
 
 from __future__ import annotations
 

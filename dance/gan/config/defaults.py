@@ -1,7 +1,6 @@
 """The defaults that depend on a run's algorithm or model, and how `--help` states them. Needs no torch.
 
-Settings have dotted names, such as "rounds" or "acgan.period". A setting is explicit if the user has named it
-or if it differs from the default of `RunConfig`. Explicit settings are never replaced.
+Explicit settings are never replaced.
 """
 
 from __future__ import annotations

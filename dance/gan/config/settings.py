@@ -1,8 +1,4 @@
-"""Settings that only one algorithm has, nested in RunConfig, and the checks that all settings share.
-
-A D-Node trains a discriminator (D) on private data, and a G-Node a generator (G); a worker trains both. The
-hub is node 0, which relays or averages messages. The docstring of each field is the help text of its flag.
-"""
+"""Settings that only one algorithm has, nested in RunConfig, and the checks that all settings share."""
 
 from __future__ import annotations
 

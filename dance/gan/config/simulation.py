@@ -1,7 +1,6 @@
 """Parses --compute, --stragglers and --lose, which say how fast simulated nodes are and when they fail.
 
-Nodes are numbered from 0: first the G-Nodes, which train generators (G), and then the D-Nodes, which hold the
-data and train discriminators (D).
+Nodes are numbered from 0: first the G-Nodes, and then the D-Nodes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""One record for each algorithm: everything that other packages know about it. Needs no torch.
-
-A D-Node trains a discriminator on private data. A G-Node trains a generator: it sends images to the D-Nodes,
-and gets the gradients at them as feedback. A hub is a node 0 without data, which relays or averages messages.
-"""
+"""One record for each algorithm: everything that other packages know about it. Needs no torch."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """Checks the values of a RunConfig, and settings that contradict each other, before anything starts.
 
-`refusal(name, text)` makes the ValueError for a setting. `config.spec` describes the run's algorithm, and a
-stack computes the discriminators of several simulated nodes in one batch. `acgan_validation.py` has the
-checks that only ac-gan needs.
+`acgan_validation.py` has the checks that only ac-gan needs.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests whether generated images copy training images.
 
-The isolation of an image is its distance from the nearest training image, divided by its mean distance from
+The *isolation* of an image is its distance from the nearest training image, divided by its mean distance from
 the next nine. It is 0 for an exact copy. A blurred image is near to many training images at once, so its
 isolation is close to 1, and it does not count as a copy.
 """

@@ -4,8 +4,7 @@ KID: Binkowski et al. 2018. Recall: Kynkaanniemi et al. 2019. Coverage: Naeem et
 standardised and images are small, so the scores do not compare with published ones.
 
 Generated images are compared with a reference set of real images. A control set of other real images is
-scored in the same way, and shows the best scores to expect. The tests for copies use an image's isolation:
-its distance from the nearest training image, relative to that from the next ones (`copies.py`).
+scored in the same way, and shows the best scores to expect.
 
 transformers and safetensors are optional, and are imported where they are needed.
 """

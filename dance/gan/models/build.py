@@ -1,7 +1,6 @@
 """Builds the networks that a RunConfig describes, and chooses their learning rates.
 
-`generator_of` and `discriminator_of` return a `ModelSpec`, which names the module of a built-in network
-and the settings that it takes. The spec of a custom network, one that the user has written, has no module.
+The spec of a custom network has no module.
 """
 
 from __future__ import annotations

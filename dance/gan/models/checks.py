@@ -1,8 +1,7 @@
 """Checks before training that the networks fit the images, and that custom ones can be trained.
 
-A custom network is one that the user has written. The `_check_*` functions raise ValueError for a network
-that cannot work, and yield a warning for one that may work badly. `FlatModule.state()` holds a network's
-buffers and frozen parameters; nodes exchange only the trained parameters.
+The `_check_*` functions raise ValueError for a network that cannot work, and yield a warning for one that may
+work badly. Nodes exchange only the trained parameters, not buffers or frozen ones.
 """
 
 from __future__ import annotations

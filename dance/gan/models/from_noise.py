@@ -1,7 +1,6 @@
 """Makes generators functions of standard normal noise alone, which gives all of them one interface.
 
-Discrete choices are derived from the noise too: the class of an image, or its expert, which is one of
-several generators in a mixture.
+Discrete choices are derived from the noise too: the class of an image, or its expert in a mixture.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """GAN losses of logits, the penalties R1 and WGAN-GP, and joint objectives of several discriminators.
 
-G is a generator and D a discriminator; a G-Node and a D-Node are the nodes that train them. The feedback that
-a D-Node sends is the gradient of G's loss at the generated images. Slopes are gradients at the logits.
+``slopes`` are gradients at the logits.
 
 Losses of discriminators are means over images. Losses of generators are SUMS over images, so that the
 feedback of an image does not depend on its batch; a G-Node divides by the number of all images of a round.

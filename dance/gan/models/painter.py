@@ -1,8 +1,8 @@
 """The networks of `--model painter`: Gaussians draw a sketch, and a small convolutional network paints it.
 
-A sketch is a small, blurred image, sampled from the mixture of Gaussians that a node has fitted to its own
-images. A painter (`Generator`) enlarges it and adds detail. The discriminator is a small head on each feature
-map of a frozen ResNet-18 (Sauer et al. 2021, Projected GANs). `dance.gan.nodes.painting` trains them.
+Each node fits the Gaussians to its own images. The painter (`Generator`) enlarges a sketch and adds detail.
+The discriminator is a small head on each feature map of a frozen ResNet-18 (Sauer et al. 2021, Projected
+GANs). `dance.gan.nodes.painting` trains them.
 """
 
 from __future__ import annotations

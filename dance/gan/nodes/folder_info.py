@@ -1,7 +1,7 @@
 """The descriptions of their images that nodes exchange under `--partition folders`.
 
-Each D-Node (a node with real images) reads only its own folder: node-1, node-2 and so on. Before training,
-the nodes all-gather a `FolderInfo` each and check that the folders fit together.
+Each D-Node reads only its own folder: node-1, node-2 and so on. Before training, the nodes all-gather a
+`FolderInfo` each and check that the folders fit together.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Reads the data that a caller passes to `run`: one dataset to divide, or one dataset per D-Node.
 
-A D-Node is a node that trains on real images. With the partition "folders" each has its own, under the key
-"node-1", "node-2" and so on. Node 0 may have images for evaluation, under the key "test".
+With the partition "folders" each D-Node has its own dataset, under the key "node-1", "node-2" and so on. Node
+0 may have images for evaluation, under the key "test".
 """
 
 from __future__ import annotations

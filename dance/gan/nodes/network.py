@@ -1,8 +1,7 @@
 """Messages between the nodes of a run: choosing codecs, encoding, delivery, checks and decoding.
 
-A message has a kind, such as "image" or "feedback", and carries a packet: one tensor, encoded by a codec.
-An `Exchange` delivers messages, between processes or over simulated links, and keeps a clock for each node.
-G-Nodes hold generators, D-Nodes hold real images, and the hub is node 0.
+A message has a kind, such as "image" or "feedback", and carries a packet. An `Exchange` delivers messages,
+between processes or over simulated links, and keeps a clock for each node.
 
 Where the config says "auto", a policy at each sender chooses the codecs by the bandwidth of its links. A link
 is measured at its receiving end, so receivers report to senders every `REPORT_EVERY` rounds: eight numbers

@@ -1,12 +1,10 @@
 """The training steps of generators and discriminators. The algorithms do the communication between them.
 
-A G-Node holds a generator. A D-Node holds a discriminator and private real images. In a round the G-Node
-generates images, the D-Node takes its local steps against them, and it answers with feedback: the gradient of
-the generator's loss with respect to those images. The G-Node backpropagates the feedback.
+In a round the G-Node generates images, the D-Node takes its local steps against them and answers with
+feedback, and the G-Node backpropagates that.
 
-A network is a `FlatModule`, whose parameters are views of one vector `theta`, with the gradient in one vector
-`gradient`. Simple networks have a manual backward pass that replaces autograd. `label_args` are the arguments
-of a network after its first: `[labels]` in a conditional run, and an empty list otherwise.
+Simple networks have a manual backward pass that replaces autograd. `label_args` are the arguments of a
+network after its first: `[labels]` in a conditional run, and an empty list otherwise.
 
 Noise, batches, labels and dropout are functions of (run seed, round, node), so no random state is saved.
 """

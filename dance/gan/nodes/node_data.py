@@ -1,9 +1,8 @@
 """Loads the images of each D-Node: its part of a dataset, or the one folder that it alone can read.
 
-D-Nodes are the nodes that train on real images. They have numbers from 1, as in the folder name "node-1".
-Their ids, which are ranks under torchrun, follow those of the G-Nodes, which hold generators and no images.
-A pooled algorithm (`config.spec.pooled`) trains on all images in one place. A private one
-(`config.spec.private`) promises differential privacy, so even the metadata of its images must not leak.
+D-Nodes have numbers from 1, as in the folder name "node-1". Their ids, which are ranks under torchrun, follow
+those of the G-Nodes. A pooled algorithm (`config.spec.pooled`) trains on all images in one place. A private
+one (`config.spec.private`) promises differential privacy, so even the metadata of its images must not leak.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Optimizers over a flat vector `theta` of all parameters, and a moving average of that vector.
-
-A round is the interval in which a node takes one or more local steps before it communicates.
-"""
+"""Optimizers over a flat vector `theta` of all parameters, and a moving average of that vector."""
 
 from __future__ import annotations
 

@@ -1,13 +1,11 @@
-"""The generator's node (G-Node) and the discriminator's node (D-Node) of `--model painter`.
+"""The G-Node and the D-Node of `--model painter`.
 
-A D-Node fits Gaussians to thumbnails of its images; their parameters are a `Fit`. A sketch is a blurry sample
-of these Gaussians, and the generator, the painter, turns it into a detailed image. The discriminator consists
-of heads over the feature maps of a frozen ResNet. It scores paintings of its own node's sketches, so it never
-rejects one for showing content that only other nodes have. If the algorithm sends one batch to several
-D-Nodes (`shares_batches`), the sketches come from the Gaussians of all nodes.
+A D-Node fits Gaussians to thumbnails of its images. The discriminator consists of heads over the feature maps
+of a frozen ResNet. It scores paintings of its own node's sketches, so it never rejects one for showing
+content that only other nodes have. If the algorithm sends one batch to several D-Nodes (`shares_batches`),
+the sketches come from the Gaussians of all nodes.
 
-One pass through ResNet serves the losses of both D and G. Feedback is the gradient of G's loss with respect
-to the generated images. `label_args` is `[labels]` in a conditional run, and an empty list otherwise.
+One pass through ResNet serves the losses of both D and G.
 """
 
 from __future__ import annotations

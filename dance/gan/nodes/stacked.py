@@ -1,8 +1,5 @@
 """The discriminators of one process: computed one by one, or stacked, as one network with a row for each.
 
-A D-Node holds a discriminator and real images. In each round it takes local steps against generated images
-(fakes), and returns feedback: the gradient of the generator's loss with respect to them.
-
 Results of a stack agree with those of `DNode` up to rounding: matrix products of many nodes are summed in
 another order.
 """

@@ -1,7 +1,4 @@
-"""Helpers for the state of a node, which is a flat dict of tensors with dotted names.
-
-A `Fit` is a dict of tensors too. It holds the mixture of Gaussians that a node has fitted to its thumbnails.
-"""
+"""Helpers for the state of a node, which is a flat dict of tensors with dotted names."""
 
 from __future__ import annotations
 

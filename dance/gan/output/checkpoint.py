@@ -4,7 +4,7 @@ FOLDER/round-00000040/node-003.safetensors     the node's tensors
 FOLDER/round-00000040/node-003.json            length and SHA-256 of that file, and the node's other state
 
 The JSON file is the manifest; its field "check" is the SHA-256 of its other fields. A node's two files are
-its part of a round. `nodes_of` returns the nodes that have a part in a round's folder.
+its part of a round.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Detects a generator that has collapsed, and keeps the best one of a run in RUN/best.
 
-A line is one evaluation in metrics.jsonl. Its "fid_real" is the FID of real images, the best to expect.
+The "fid_real" of a line is the FID of real images, the best to expect.
 """
 
 from __future__ import annotations

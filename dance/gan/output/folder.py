@@ -1,8 +1,7 @@
 """`RunFolder`: evaluates node 0's generator and writes the results, for network runs and offline ones.
 
-A line is one evaluation in metrics.jsonl. The raw generator is the one without the moving average of its
-weights. A request to stop arrives as KeyboardInterrupt inside `guard.allow_interruption()`. In an offline run
-the nodes exchange files instead of messages.
+The raw generator is the one without the moving average of its weights. A request to stop arrives as
+KeyboardInterrupt inside `guard.allow_interruption()`.
 """
 
 from __future__ import annotations

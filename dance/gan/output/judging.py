@@ -1,8 +1,7 @@
 """`evaluate`: runs, exported generators and sets of images, scored by DINOv2 beside real images.
 
-A source is anything that gives generated images. A `Fit` says how images in files are resized and scaled.
-With the partition "folders" every node has a folder node-N of its own, and the hub, node 0, may have only the
-test images.
+A *source* is anything that gives generated images. With the partition "folders" every node has a folder
+node-N of its own, and the hub may have only the test images.
 """
 
 from __future__ import annotations

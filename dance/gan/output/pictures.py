@@ -1,7 +1,6 @@
 """The pictures of a run: a grid of images and the curves of its metrics, as PNG bytes.
 
-A sheet is a grid of images, which are its tiles. A line is one evaluation in metrics.jsonl. Pillow and
-matplotlib are optional, so functions import them.
+A *sheet* is a grid of images. Pillow and matplotlib are optional, so functions import them.
 """
 
 from __future__ import annotations

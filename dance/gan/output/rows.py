@@ -1,8 +1,7 @@
 """The nodes' reports at an evaluation, as a line of metrics.jsonl, and the record of each node's traffic.
 
-A row is the report of one node, and a line combines the rows of one evaluation. Node 0, the hub, writes the
-lines. The D-Nodes are those with images; they have the highest ids. Raw bytes are those that the messages
-would have had without compression.
+Each node reports a `Row`, and the hub combines the rows of one evaluation into a line. The D-Nodes have the
+highest ids.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@
 
 Both embed the same description (`TrainedGenerator.about`).
 
-Node 0 of a run holds its generator. A mixture has one generator (expert) per node, and its `Choice` selects
-one by the last column of noise. A painter refines sketches, which are samples from the nodes' `Gaussians`.
+Node 0 of a run holds its generator. A mixture has one expert per node, and its `Choice` selects one by the
+last column of noise.
 """
 
 from __future__ import annotations

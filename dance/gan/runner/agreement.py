@@ -4,8 +4,7 @@ Each process has its own command line. Nodes with different settings would train
 messages that no node sends. If all agree only a digest is sent, else the settings, but never file paths.
 
 `gather` all-gathers an int64 vector and returns a row per node, so all nodes must call a function that takes
-it. `gather_settings` does the same for dicts, but returns None if all are equal. `describe_differences` words
-a difference, as in "0 at nodes 0, 1, 7 at node 2", or returns None if there is none.
+it.
 """
 
 from __future__ import annotations

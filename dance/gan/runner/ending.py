@@ -1,7 +1,7 @@
 """Early ends of a run: a spent budget, or training that has diverged.
 
-The exchange, which delivers the messages, counts each node's bytes and seconds. The budget of bytes applies
-to D-Nodes, the nodes with real images. Messages of the kind `REPORT` carry metrics, and do not count.
+The exchange counts each node's bytes and seconds. The budget of bytes applies to D-Nodes. Messages of the
+kind `REPORT` carry metrics, and do not count.
 """
 
 from __future__ import annotations

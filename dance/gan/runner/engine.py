@@ -1,8 +1,8 @@
 """`run` resolves the settings, reads the data, and starts the nodes.
 
 There are three ways to run them. Under torchrun this process is one node (rank.py). In a simulation, or with
-a single node, it holds all of them. Otherwise it launches a local process per node (processes.py).
-A session is one launch of a run. Its id marks the claim on the run's folder, and its checkpoints.
+a single node, it holds all of them. Otherwise it launches a local process per node (processes.py). The id of
+the session marks the claim on the run's folder, and its checkpoints.
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
-"""`dance train --invitation`: the hub's settings reach each site as data, through an allow-list.
+"""`dance train --invitation`: the hub's settings reach the other parties as data, through an allow-list.
 
-The hub is the machine that has invited the others, the sites. It sends them a `Plan`, which holds the
-settings and, in `ranks`, the name of the site that runs each node. A `Job` checks the plan and gives the
-command line of its machine's nodes. D-Nodes train on images; G-Nodes have none, and run at the hub.
-`named` holds the names of the settings that the user gave explicitly. `refusal(name, text)` makes the
-ValueError for the flag of a setting.
+The run plan holds the settings and, in `ranks`, the name of the site that runs each node. A `Job` checks the
+plan and gives the command line of its machine's nodes. G-Nodes run at the hub.
 
 This module must not import torch: the command first sets variables that torch reads on import.
 """

@@ -1,9 +1,7 @@
 """The state of this process's nodes: checkpoints, resuming, and continuing with other nodes.
 
-The algorithm holds the nodes' networks. The exchange delivers their messages, counts their traffic and knows
-which nodes are lost. Each node saves a shard of a checkpoint: its tensors and JSON metadata. D-Nodes are the
-nodes with real images. A node that joins copies a peer's state, unless the algorithm has `own_models`: then
-each D-Node trains a model that no other node has, and can only resume its own state.
+Each node saves its own tensors and JSON metadata. A node that joins copies a peer's state, unless the
+algorithm has `own_models`: then it can only resume its own.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """The privacy side of a run: checks of ledgers before it starts, and what it may print, evaluate and show.
 
-A folder of images may have a ledger, which records the spent budget of differential privacy and its limit.
-`account.check(paths, params)` raises DanceError if a run would exceed a limit; None for `params` stands for a
-run without noise. An algorithm with `spec.private` adds noise, and one with `spec.pooled` sends nothing.
-The environment variable DANCE_RUN (`RUN`) is set in the processes that `dance.gan.run` itself has launched.
+A run is refused if it would exceed the limit in a ledger. An algorithm with `spec.private` adds noise, and
+one with `spec.pooled` sends nothing.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """One node of a run in a process of its own, under torchrun's environment variables.
 
 The nodes meet in a `Rendezvous`, agree on their settings, read their data and choose a checkpoint. If node 0
-(the hub) is lost, all get a `RestartError` and go through these steps again. A late node is one that joins a
-run in progress. A session is one launch of the run; all its processes share an id.
+(the hub) is lost, all get a `RestartError` and go through these steps again.
 """
 
 from __future__ import annotations

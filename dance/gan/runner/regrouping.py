@@ -1,9 +1,9 @@
 """Continuing training after nodes were lost, have returned or have joined.
 
 The algorithm is rebuilt for the current nodes, and each restores its state, as on resume. Restoring the state
-from the start of a round therefore rolls back an interrupted round. A joining node copies a peer's state,
-except for the parts that are specific to that peer. That peer, the donor, is a D-Node: a node with real
-images. If the algorithm has `own_models`, each D-Node trains a different model, and none is copied.
+from the start of a round therefore rolls back an interrupted round. A joining node copies the state of a
+donor, which is always a D-Node, except for what is specific to that donor. With `own_models` nothing is
+copied.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 """Rendezvous, start and end of a run whose nodes are separate processes.
 
-Node 0, the hub, hosts a TCPStore, unless torchrun does. Through it `Members` tracks heartbeats, and
-`Recovery` forms a process group of the living nodes, which a `Roster` describes. D-Nodes are the nodes with
-real images. Nodes whose invitations were withdrawn are not waited for.
+The hub hosts a TCPStore, unless torchrun does. Through it `Members` tracks heartbeats, and `Recovery` forms a
+process group of the living nodes. Nodes whose invitations were withdrawn are not waited for.
 
-A late node, which joins a run in progress, needs the results of the all-gathers before the first round. So
-node 0 records them, in order. The store has these notes:
+A late node needs the results of the all-gathers before the first round. So node 0 records them, in order. The
+store has these notes:
 
     run          the id of the current run: the generation of the group that began it
     trained      not empty if the run has trained, so that its folder's checkpoints are its own

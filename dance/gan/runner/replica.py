@@ -1,10 +1,8 @@
 """A GAN node as a replica of `Recovery`: rolls back an interrupted round, and replaces a diverged model.
 
-When a node is lost or joins, `Recovery` forms a new process group, exchanges the `status` of all nodes, and
-calls `rebuild` with the resulting `Roster`. Its `current` nodes have up-to-date models; its `joined` nodes
-need one. They copy it from a D-Node, a node with real images. If the algorithm has `own_models`, each D-Node
-trains a different model, and resumes its own instead. Node 0, the hub, writes the run's files. Without it all
-nodes must restart from a checkpoint (`RestartError`).
+The `current` nodes of a roster have up-to-date models. Its `joined` nodes copy one from a D-Node, or with
+`own_models` resume their own. The hub writes the run's files. Without it all nodes must restart from a
+checkpoint (`RestartError`).
 
 Not every round communicates, so nodes may be in different rounds between two exchanges of messages.
 """

@@ -1,12 +1,7 @@
 """`resolve` turns the settings that were given into those of the run, with the reason for its algorithm.
 
-`named` holds the names of the settings that the user gave explicitly, and `non_default_settings(config)`
-those that differ from their defaults. Nested settings have dotted names, such as "acgan.period". `SPECS` has
-a record for each algorithm, in order of preference; its `settings` are those that only some algorithms use.
-`apply_implied_settings` fills in the settings that follow from the algorithm or from `--epsilon`.
-
-The algorithm "gaussians" fits Gaussians to the images, without networks. The painter is the model for
-photographs: it refines sketches, which it draws from Gaussians too. It is the only model with `sketches`.
+`named` holds the names of the settings that the user gave. Algorithms are tried in the order of `SPECS`, and
+`apply_implied_settings` fills in what follows from the algorithm or from `--epsilon`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The settings and the round from which a run is resumed.
 
-A checkpoint is a folder RUN/checkpoints/round-N with a shard for each node. Under torchrun a machine has only
-the shards of its own nodes. A shard records its session: the launch of the run that wrote it. D-Nodes are the
-nodes with real images. If the algorithm has `own_models`, each of them trains a different model.
+The folder RUN/checkpoints/round-N has the files of each node, which record the session that wrote them. Under
+torchrun a machine has only the files of its own nodes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The last steps before the training loop: checks of the data against the config, and building the nodes.
-
-D-Nodes are the nodes with real images. Their ids follow those of the G-Nodes, and node 0 is the hub. The
-environment variable DANCE_RUN (`RUN`) is set in the processes that `dance.gan.run` itself has launched.
-"""
+"""The last steps before the training loop: checks of the data against the config, and building the nodes."""
 
 from __future__ import annotations
 

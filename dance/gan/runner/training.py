@@ -3,7 +3,7 @@
 The algorithm computes the rounds, and the exchange delivers their messages. `exchange.any(flag)` is a
 collective "or" over all nodes. For an evaluation each node sends a row of its metrics to node 0, which writes
 the run's folder. If nodes are processes, a `GanReplica` calls the loop again after one was lost or has
-joined. The base class `LocalNodes` counts `rounds_done`, writes checkpoints, and keeps their `saved_round`.
+joined.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Finds ranks that have other rules, or none, before their calls would wait for each other.
 
-The *rules* are the arguments of `compress_all`: a codec for each of sums (reductions), pairs (send, receive
-and all-to-all) and copies (gathers and broadcast). A rank with rules announces that in the group's store; a
-*silent* peer has not done so.
+A rank with rules announces that in the group's store, and is then *present*. A *silent* peer has not done so.
 """
 
 from __future__ import annotations

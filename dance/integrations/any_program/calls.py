@@ -2,8 +2,7 @@
 
 The readers return None for invalid arguments. Such a call is left to torch, which raises its usual error.
 
-The *executor* runs dance's compressed collectives. In an all-gather or a reduce-scatter, a *shard* is one
-rank's tensor, and a *whole* holds the shards of all ranks, as one tensor or as a list.
+In an all-gather or a reduce-scatter, ``whole`` holds the shards of all ranks, as one tensor or as a list.
 """
 
 from __future__ import annotations

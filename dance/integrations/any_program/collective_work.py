@@ -1,8 +1,4 @@
-"""The handles of collectives over gloo, which end in another thread.
-
-A `Task` is a piece of work in another thread. `Pending` is a `Work` of torch whose ``wait`` calls `finish`,
-and whose ``get_future`` calls `make_future`.
-"""
+"""The handles of collectives over gloo, which end in another thread."""
 
 from __future__ import annotations
 

@@ -1,10 +1,4 @@
-"""Submits a collective of the program to the executor, if its rule and its route say so.
-
-The *rules* are the arguments of `compress_all`: a codec for each of sums (reductions), pairs (send, receive
-and all-to-all) and copies (gathers and broadcast). A `Route` holds the measurements of one process group, and
-chooses its codecs. A `Reason` says why a call is left to torch, uncompressed. The *executor* runs dance's
-compressed collectives. A call is *even* if all ranks are known to have the same sizes.
-"""
+"""Submits a collective of the program to the executor, if its rule and its route say so."""
 
 from __future__ import annotations
 

@@ -4,16 +4,10 @@ gloo accepts a message that is shorter than the tensor, so the sender decides al
 packet. Either arrives in the receiver's tensor, where a packet is recognised by its header and its checksums.
 Floating-point messages have other tags than in torch, so a rank without rules never takes a packet for data.
 
-A long tensor is a *stream* of packets, which bounds the memory. A thread at each end moves those after the
-first, on a tag of their own.
+A long tensor travels as a stream of packets, which bounds the memory. A thread at each end moves those after
+the first, on a tag of their own.
 
-A `Route` holds the measurements of one process group, and chooses its codecs. A `Reason` says why a call is
-left to torch, uncompressed. A *boxed* handle is a `Work` in the form that torch's operators return. A *probe*
-measures the rate of the link to a peer, which has to answer it.
-
-The `Counter` lists sends and receives under "pairs"; only the sender counts their raw and sent bytes.
-`Pending` is a `Work` whose ``wait`` calls `finish`. A `Task` keeps the outcome of a function, which ``start``
-calls in another thread, and ``run`` in this one.
+The peer has to answer a measurement of the link's rate. Only the sender counts the bytes of a message.
 """
 
 from __future__ import annotations

@@ -1,12 +1,6 @@
 """Send and receive over NCCL, where both ranks must know the size of a message.
 
-It consists of a payload, and one byte that says whether the tensor was finite.
-
-A *boxed* handle is a `Work` in the form that torch's operators return. ``message.post(data)`` calls torch's
-own send or receive with ``data`` in place of the program's tensor.
-
-``StreamWork(results, enqueue, transfer)`` is a handle whose first wait calls ``enqueue`` after torch's
-``transfer``. `make_holder` wraps it in a handle that torch's C++ code can keep.
+A message consists of a payload, and one byte that says whether the tensor was finite.
 """
 
 from __future__ import annotations

@@ -3,12 +3,8 @@
 They are registered below autograd and tensor subclasses and above the backends, so they see the calls of
 DDP's C++ reducer, of functional collectives and of any group.
 
-The *rules* are the arguments of `compress_all`: a codec for each of sums (reductions), pairs (send, receive
-and all-to-all) and copies (gathers and broadcast). A `Route` holds the measurements of one process group, and
-chooses its codecs. A `Reason` says why a call is left to torch, uncompressed. A *boxed* handle is a `Work` in
-the form that torch's operators return. `Pending` is the handle of a compressed call, and a *holder* is
-the C++ handle that keeps it alive. A `Scope` has the current rules and the counter of their traffic. Without
-one, or within `bypass`, calls go straight to torch.
+A `Scope` has the current rules and the counter of their traffic. Without one, or within `bypass`, calls go
+straight to torch.
 """
 
 from __future__ import annotations

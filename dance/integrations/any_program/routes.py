@@ -2,13 +2,8 @@
 
 The codec of a collective may depend only on what is equal at all ranks. Over gloo that excludes the device.
 
-The *rules* are the arguments of `compress_all`: a codec for each of sums (reductions), pairs (send, receive
-and all-to-all) and copies (gathers and broadcast). A `Reason` says why a call is left to torch, uncompressed.
-A `Task` is a piece of work in another thread. A *probe* measures the rate of a link; `lossless` pays only on
-a slow one, but ``rules.always`` forces it on any.
-
-A rank is *present* if it has announced in the group's store that it has rules. A call ``is_even`` if all
-ranks are known to pass the same sizes. Its *signature* holds the arguments that decide on its codec.
+`lossless` pays only on a slow link, so the rate is measured, unless ``rules.always`` forces that codec on
+any. The *signature* of a call holds the arguments that decide on its codec.
 """
 
 from __future__ import annotations

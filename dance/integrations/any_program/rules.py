@@ -1,8 +1,4 @@
-"""`Rules`: the codec for each kind of traffic.
-
-The kinds are *sums* (reductions), *pairs* (send, receive and all-to-all) and *copies* (gathers and
-broadcast).
-"""
+"""`Rules`: the codec for each kind of traffic."""
 
 from __future__ import annotations
 

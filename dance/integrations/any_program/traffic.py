@@ -1,8 +1,4 @@
-"""`Traffic`: the statistics of one kind of traffic; `Counter`, which keeps them; why calls are left alone.
-
-The kinds are "sums", "pairs" and "copies", as in `compress_all`. *Raw bytes* are those that torch would have
-sent.
-"""
+"""`Traffic`: the statistics of one kind of traffic; `Counter`, which keeps them; why calls are left alone."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """`Pending`, the base of the handles of compressed calls, and its way through torch's operators.
 
 torch's C++ code holds only the C++ half of a Python subclass of `Work`, which blocks forever once the Python
-half is freed. So an operator returns a *holder*: a C++ handle that owns the `Pending`. A holder forwards only
-``wait`` and ``get_future``, so `_forward_methods` teaches `Work` to forward the others.
+half is freed. So an operator returns a holder. A holder forwards only ``wait`` and ``get_future``, so
+`_forward_methods` teaches `Work` to forward the others.
 """
 
 from __future__ import annotations

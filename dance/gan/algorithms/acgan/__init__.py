@@ -2,6 +2,13 @@
 
 Reconstructed from what the DANCE paper publishes openly (its phases: local update, discriminators
 aggregation, iterative training; model and data parallel), with a recipe of our own.
+
+Terms:
+
+- A *recipe* is a codec for each kind of message, and a *gossip period*: the number of rounds between two
+  gossips of the discriminators.
+- Recipes are compared by their time to the *target*, a fixed FID.
+- "Down" is the link from the hub to a D-Node, and "up" is the reverse.
 """
 
 from __future__ import annotations

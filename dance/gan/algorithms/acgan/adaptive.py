@@ -7,8 +7,7 @@ switches if the mean of the last measurements is above a threshold (benchmarks.g
 sends one byte per node and direction: after an exchange all nodes hold the same reference and continue from
 it, with a fresh Adam at the G-Nodes.
 
-In the data parallel layout every worker trains a whole GAN, and an exchange averages them; the reference is
-that average. In the model parallel layout only the G-Nodes hold generators.
+The ``reference`` is the average of the last exchange.
 """
 
 from __future__ import annotations

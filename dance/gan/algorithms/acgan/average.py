@@ -9,9 +9,7 @@ Tang et al. 2019). With codec none p is the mean itself. Models travel as differ
 
     x_i = P_i - ref;  ref += the mean of x;  P_i = ref
 
-The hub is node 0, and the workers are `network.d_ids`. `w` and `theta` are the flat weights of generator and
-discriminator. A sketch is a small random projection of a vector. The skew says how much of the workers'
-differences persists between two averages, which is a sign of non-IID data.
+The workers are `network.d_ids`.
 """
 
 from __future__ import annotations

@@ -5,10 +5,6 @@ decides by the slowest links and answers with a recipe's number (72 bytes per no
 codecs that the config leaves to "auto", the gossip period and its step size. Links of further G-Nodes do not
 count. The times come from a table (recipes.py), or from a forecast without calibration (forecast.py); either
 is called the guide.
-
-A recipe is a codec for each kind of message and a gossip period, and the target is a fixed FID. G-Nodes hold
-generators and D-Nodes discriminators; the hub is G-Node 0. "Down" is the link from the hub and "up" the link
-to it.
 """
 
 from __future__ import annotations

@@ -10,9 +10,8 @@ One round, at every worker: L local steps of D, one step of G against it, on noi
 With all but delta the discriminators aggregate as in the model parallel layout. With block Adam the shared
 second moments travel with the exchanges; Adam's own stay where they are.
 
-`theta` is the flat vector of a network's weights. The `team` is the discriminators of this process, and their
-feedback is the gradient of the generator's loss with respect to the fake images. G-Nodes, of which the hub is
-the first, have no images and only follow the workers' generators.
+The `team` is the discriminators of this process. G-Nodes, of which the hub is the first, have no images and
+only follow the workers' generators.
 """
 
 from __future__ import annotations

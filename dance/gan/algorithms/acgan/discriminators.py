@@ -3,9 +3,6 @@
 "parameters": local steps, and every H rounds a compressed gossip of the weights. "gradient": the gradients
 are averaged through the hub before each step, with error feedback both ways, so all D-Nodes hold equal bits.
 "low-rank": the same with PowerSGD factors. A single D-Node, and those that exchange whole models, only train.
-
-A D-Node holds private images and a discriminator, whose flat weights are `theta`. Block Adam is an Adam with
-one second moment per tensor, which nodes can share cheaply.
 """
 
 from __future__ import annotations

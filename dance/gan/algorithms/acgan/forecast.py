@@ -1,8 +1,5 @@
 """Forecasts, without calibration, how long each recipe needs to reach a target FID over the measured links.
 
-A recipe is a codec for each kind of message and a gossip period. "Down" is the link from the hub to a D-Node,
-which is a worker with a discriminator, and "up" is the reverse.
-
     time to target = (a round without messages + queue * (its bytes / rate + latencies)) * rounds
 
 All messages of a round take `queue` times as long as those of one D-Node: 1 if the hub's link is fast, up to

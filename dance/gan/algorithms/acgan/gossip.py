@@ -3,11 +3,9 @@
 With block Adam the nodes' second moments travel along, a few floats. Every 8 gossips all nodes halve the step
 size if any node's divergence guard raises an alarm.
 
-As in CHOCO gossip, a node sends the compressed difference between its vector, `theta`, and its public copy,
-which is the vector as its peers know it. In a node's state "sent.*" are its own public copies and
-"received.*" those of its peers; "relayed" is the public copy of the hub's mean. The D-Nodes, `network.d_ids`,
-are the workers that are not lost, and a position in the graph is an index into them. Block Adam keeps one
-second moment per tensor.
+As in CHOCO gossip, a node sends the compressed difference between its vector and its public copy. In a node's
+state "sent.*" are its own public copies and "received.*" those of its peers; "relayed" is the public copy of
+the hub's mean. A position in the graph is an index into `network.d_ids`, the D-Nodes that are not lost.
 """
 
 from __future__ import annotations

@@ -12,9 +12,7 @@ Order "overlap" sends the gossip of 3 together with the answers of 4, which are 
 discriminators move: a round waits for fewer messages in a row. With sectors the noise of 1 comes from the
 D-Node's own sector, and 3 is left out.
 
-A G-Node holds a generator, and a D-Node private images and a discriminator. A sector is a region of the noise
-space. An edge is (sender, receiver). A recipe is a set of codecs and a gossip period, which the controller
-chooses by the links. `network.charge_time` charges the time of a block to a node's simulated clock.
+Edges are pairs (sender, receiver).
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
-"""Recipes, which are the codecs and the gossip period of a run, and tables of their times over links.
+"""The recipes of a run, and tables of their times over links.
 
 As in Oboe (Akhtar et al., SIGCOMM 2018) `dance calibrate gan` computes, for each mean rate and deviation of a
 link, the seconds that each recipe needs to the target; a run looks up the link that it measures.
-
-The target is a fixed FID. The period is the number of rounds between two gossips of the discriminators.
 """
 
 from __future__ import annotations

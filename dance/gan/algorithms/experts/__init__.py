@@ -8,6 +8,9 @@
 
 experts.py sends the messages. That similar nodes specialise by a plan is our own idea. Related: a generator
 for each part of the space (Armandpour et al. 2021), clusters in one message (k-FED, Dennis et al. 2021).
+
+A node's *summary* has the centres and sizes of the clusters of its images. Shares are fractions of all
+images.
 """
 
 from dance.gan.algorithms.experts.experts import Experts

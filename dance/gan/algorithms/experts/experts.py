@@ -1,9 +1,7 @@
 """Experts over a network: summaries and a plan before the first round, generators at the end.
 
-Every node but the hub is an expert, which trains a whole GAN on its own images. A summary has the centres and
-sizes of the clusters of a node's images. The hub's plan gives each cluster a sampling weight, so that the
-experts specialise. A generator travels as its delta to the common initial weights; a painter also needs the
-Gaussians (`fits`) whose samples it refines.
+Every node but the hub trains an expert. A generator travels as its delta to the common initial weights; a
+painter also needs its node's Gaussians (`fits`).
 """
 
 from __future__ import annotations

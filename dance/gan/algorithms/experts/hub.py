@@ -3,10 +3,7 @@
 An expert's image is a function of its noise, so distillation has one right answer for every noise and expert.
 No mode is lost, as it may be with a discriminator.
 
-An expert is the generator of one node, and its share is the fraction of all images that it represents. The
-plan says how often each node samples each cluster of its images. The student is the distilled generator. A
-painter is a generator that refines sketches, which are samples from a node's Gaussians. `theta` is the flat
-vector of a network's weights.
+The *student* is the distilled generator.
 """
 
 from __future__ import annotations

@@ -2,10 +2,6 @@
 
 A GAN's samples vary less than real images, even more so with averaged weights. Larger noise compensates, and
 costs no message when its scale is folded into the first layer's weights.
-
-An expert is a node's own generator. The summary has the means and sizes of the clusters of its images, and
-the hub's plan says how often to sample each cluster. A painter is a generator that refines samples from
-Gaussians. `theta` is the flat vector of a network's weights.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """The hub's plan: a linear program that gives each expert a few similar clusters of images.
 
-An expert is the generator that one node trains, and a node's summary has the centres and sizes of its
-clusters. A group is a set of similar clusters of all nodes, and a part is what one node holds of one group. A
-share is a fraction of all images. The plan moves shares between the parts of a group, so the experts together
-still cover the data.
+Similar clusters of all nodes form a ``group``, and what one node holds of one group is its ``part``. The plan
+moves shares between the parts of a group, so the experts together still cover the data.
 """
 
 from __future__ import annotations

@@ -8,9 +8,6 @@ et al. 2023, GPTQ, after Hassibi and Stork 1992):
     column j           q_j = the nearest step;   w_k -= (w_j - q_j) U_jk / U_jj for k > j,   U^T U = H^-1
 
 The difference to weights that the receiver has is rounded. Each value then lies on a level of the codec.
-
-`theta` is the flat vector of a network's weights, and `net.parts` views such a vector by parameter name. A
-painter is a convolutional generator that refines samples from Gaussians.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Features come from the first layers of a CIFAR-10 classifier that ships with the package: edges, textures and
 colours, and roughly where they are. Similar images are closer there than as pixels.
-
-The hub answers the summaries with a plan, which has a sampling weight for each cluster.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
-"""From noisy sums to a Gaussian mixture, along the stages in stages.py; its components are called parts.
+"""From noisy sums to a Gaussian mixture, along the stages in stages.py.
 
 The noise is known, so estimates shrink towards pooled ones by as much as it explains (James and Stein 1961):
 a part's covariance towards that of its class, and this towards that of all images.
 
-Shapes use n nodes, c classes, k parts per class, f DCT frequencies and d principal directions. A "noise" is
-the standard deviation of the noise in a sum, and an "error" that in an estimate. The radius is the norm to
-which nodes clip their vectors. The holders of a class are the nodes whose sums of it are used; the others
-would only add noise. A band is a run of neighbouring coordinates that shrink by one factor.
+Shapes use n nodes, c classes, k parts per class, f DCT frequencies and d principal directions. ``noise`` is
+the standard deviation of the noise in a sum, and ``error`` that in an estimate. Only the sums of the nodes
+that hold a class are used for it; the others would only add noise. A *band* is a run of neighbouring
+coordinates that shrink by one factor.
 """
 
 from __future__ import annotations

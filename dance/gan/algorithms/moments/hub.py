@@ -1,9 +1,8 @@
 """The hub of a private run: it receives the noisy sums of all nodes, stage by stage, and answers them.
 
 The stage "first" gives the counts and means of the classes, "second" the principal directions, each "step"
-better centres for the mixture's components (parts), and "last" their covariances. Nodes divide their vectors
-by the radius, which is the clipping norm, and weight the terms of a sum; the hub undoes both, in the sums and
-in the standard deviation of their noise.
+better centres for the components, and "last" their covariances. Nodes divide their vectors by the radius, and
+weight the terms of a sum; the hub undoes both, in the sums and in the standard deviation of their noise.
 """
 
 from __future__ import annotations

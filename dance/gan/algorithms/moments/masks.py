@@ -4,12 +4,9 @@ As Bonawitz et al. 2017 describe: each pair of nodes agrees on a key (X25519, HK
 other subtracts (the stream of ChaCha20). Keys are made for one run and never stored.
 
 An attacker who replaces keys in transit (the hub or the network) can remove the masks and sees each sum with
-only that node's smaller noise. With invitations each site signs its key; otherwise sites must compare
+only that node's smaller noise. With invitations each party signs its key; otherwise the parties must compare
 `fingerprint`. Keys are not secret-shared, so a run ends if a node drops out: a second sum of the others would
 reveal, by its difference to the first, the lost node's message.
-
-A stage is one of the few sums that each node sends in a run. An invitation is the file with which a site
-joins a run; it can sign for that site.
 """
 
 from __future__ import annotations

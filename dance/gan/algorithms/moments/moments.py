@@ -1,9 +1,7 @@
 """A private run over a network: nodes and hub take turns in the first round, and nothing is trained.
 
 In each stage every node sends a noisy sum over its images, and the hub answers with what the next sum needs.
-The first answer has the sizes of the mixture, which decide how many stages follow. With secure sums the nodes
-add masks that cancel in the total. A ledger is a file beside the images that records the epsilon spent on
-them.
+The first answer has the sizes of the mixture, which decide how many stages follow.
 """
 
 from __future__ import annotations

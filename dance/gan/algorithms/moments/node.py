@@ -1,9 +1,8 @@
 """The node's side of a private run: a noisy sum for each stage, and the handling of the hub's answers.
 
-The hub fits a Gaussian mixture per class, whose components are called parts. The stage "first" sums the
-images' DCT coefficients per class, and "second" their outer products around the class means. "step" and
-"last" project the images onto the hub's directions, and sum their offsets from the nearest centre of their
-class. The radius is the clipping norm.
+The stage "first" sums the images' DCT coefficients per class, and "second" their outer products around the
+class means. "step" and "last" project the images onto the hub's directions, and sum their offsets from the
+nearest centre of their class.
 """
 
 from __future__ import annotations

@@ -6,10 +6,8 @@ step    twice, unless a class has one part: how far images are
         from the nearest centre of their class                  -> better centres, a smaller radius
 last    how many images each part has, and how they spread      -> the generator
 
-The generator is a Gaussian mixture per class, whose components are called parts; a slot is one part of one
-class. Images are described by their lowest DCT frequencies, and later by their principal directions. The
-radius is the clipping norm. "Noise" is always a standard deviation, for a sum to which one image adds a norm
-of at most 1.
+Images are described by their lowest DCT frequencies, and later by their principal directions. "Noise" is
+always a standard deviation, for a sum to which one image adds a norm of at most 1.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ Libraries choose the order of additions by the number of rows, so with ordinary 
 the rounding of all others, and can move them to other clusters. Here every addition is exact: operands are
 first rounded, row by row, to so few bits that float64 holds each partial sum (up to 2^25 images).
 
-The radius is the clipping norm. A slot is the class, or the mixture component, to whose sum an image is
-added. Images enter the sums as their lowest DCT coefficients.
+Images enter the sums as their lowest DCT coefficients.
 """
 
 from __future__ import annotations

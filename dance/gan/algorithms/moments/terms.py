@@ -1,7 +1,6 @@
 """The settings of a private run, which `--epsilon` selects, and the statement of its privacy guarantee.
 
-"moments" is the only algorithm that adds noise. With secure sums the nodes mask their messages, so that the
-hub learns only the total. `refusal` builds the ValueError for a setting.
+"moments" is the only algorithm that adds noise.
 """
 
 from __future__ import annotations
