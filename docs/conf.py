@@ -27,7 +27,7 @@ include_patterns = [
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "docs/**",
-    "benchmarks/README.md",
+    "benchmarks/*.md",
     "benchmarks/results/*.md",
 ]
 exclude_patterns = [".*", "build", "dist", "runs"]
@@ -75,6 +75,8 @@ MODULES = [
     "dance.race",
     "dance.errors",
 ]
+# Scripts that the page of a module shows before its members.
+EXAMPLES = {"dance.distributed.exchange": "exchange_ring.py"}
 # Classes whose other methods serve the package itself.
 STATE = "state_dict, full_state_dict, load_state_dict, all_ranks, forget_step"
 METHODS = {
@@ -98,6 +100,8 @@ def module_page(name: str, seen: dict[int, str]) -> str:
     """Returns the page of a module; ``seen`` has the names under which objects are already documented."""
     module = importlib.import_module(name)
     page = heading(name) + f".. automodule:: {name}\n\n"
+    if name in EXAMPLES:
+        page += f".. literalinclude:: /examples/{EXAMPLES[name]}\n   :language: python\n\n"
     own = [key for key, value in vars(module).items() if getattr(value, "__module__", None) == name]
     for key in getattr(module, "__all__", own):
         value = getattr(module, key)

@@ -336,7 +336,7 @@ def test_the_tutorial_works_as_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     root = Path(__file__).parents[2]
-    blocks = re.findall(r"```sh\n(.*?)```", (root / "docs/by_hand.md").read_text(), re.S)
+    blocks = re.findall(r"```sh\n(.*?)```", (root / "docs/train/by_hand.md").read_text(), re.S)
     lines = [line.partition("#")[0].strip() for block in blocks for line in block.splitlines()]
     commands = [line for line in lines if line.startswith(("dance ", "python "))]
     monkeypatch.chdir(tmp_path)

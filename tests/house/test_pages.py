@@ -24,7 +24,8 @@ from processes import HANGS_S, run_ranks
 from dance import cli
 
 ROOT = Path(__file__).parents[2]
-PAGES = ["README.md", *sorted(f"docs/{path.name}" for path in (ROOT / "docs").glob("*.md"))]
+PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
+PAGES += ["benchmarks/race.md"]
 # The tutorials run in tests/sites/test_tutorial.py and tests/gan/test_by_hand.py.
 FIRST_STEPS = ["README.md", "docs/index.md", "docs/install.md", "docs/quickstart.md"]
 
@@ -100,10 +101,12 @@ def test_each_rank_prints_the_link_from_the_other(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("page", "words"), [("docs/bandwidth.md", "meter.observe"), ("docs/exchange.md", "exchange.deliver")]
+    "code",
+    [block("docs/bandwidth.md", "meter.observe"), (ROOT / "examples" / "exchange_ring.py").read_text()],
+    ids=["meter", "exchange"],
 )
-def test_a_block_prints_what_its_comments_say(page, words, capsys):
-    exec(code := block(page, words), {})
+def test_a_block_prints_what_its_comments_say(code, capsys):
+    exec(code, {})
     assert capsys.readouterr().out.splitlines() == re.findall(r"^print\(.*# (.*)$", code, re.MULTILINE)
 
 
@@ -162,6 +165,8 @@ def kind_of(words):
     """Returns how a command line is tested, or None."""
     if words[0] == "make":  # tests/house/test_house.py finds the target, and CI runs them
         return "make"
+    if words == ["export", "OMP_NUM_THREADS=1"]:  # as `make test` does
+        return "export"
     if words[:2] == ["pip", "install"]:  # as `make test` does in CI
         extras = ",".join(re.findall(r"\.\[(.*)\]", words[-1])).split(",")
         return "pip" if {*extras} <= {*metadata("dance-gan").get_all("Provides-Extra")} else None

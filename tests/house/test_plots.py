@@ -57,6 +57,6 @@ def test_points_are_means_over_seeds_and_a_method_without_bytes_is_a_line(tmp_pa
 
 def test_the_command_draws_the_plots_that_the_manual_shows(tmp_path):
     assert plots.main(["--out", str(tmp_path)]) == 0
-    manual = "".join(page.read_text() for page in (ROOT / "docs").glob("*.md"))
+    manual = "".join(page.read_text() for page in (ROOT / "docs").rglob("*.md"))
     shown = {*re.findall(r"\(images/(\w+\.svg)\)", manual)}
     assert {path.name for path in tmp_path.iterdir()} == shown

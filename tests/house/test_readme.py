@@ -117,7 +117,7 @@ def test_encode_by_hand(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_train_from_python(tmp_path: Path) -> None:
-    script = block("docs/gan.md", "result.bytes_sent")
+    script = block("docs/train/algorithms.md", "result.bytes_sent")
     assert "rounds=2000" in script
     printed = run(
         script.replace("rounds=2000", "rounds=210"), tmp_path

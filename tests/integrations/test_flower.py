@@ -9,11 +9,10 @@ import numpy as np
 import pytest
 import torch
 
-import dance
-
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[2] / "docs" / "integrations.md"
+ROOT = Path(__file__).parents[2]
+PAGE = ROOT / "docs" / "integrations.md"
 ROUNDS = 3
 STEP = 0.01  # the most that a client changes a weight in a round
 
@@ -69,7 +68,8 @@ def test_the_recipe_compresses_weights_and_keeps_batch_norm_exact(monkeypatch) -
     from flwr.supercore.task_identity import TaskIdentity
 
     TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1  # as Flower's runtime does
-    recipe = {"dance": dance, "app": ClientApp()}
+    monkeypatch.syspath_prepend(ROOT / "examples" / "flower")
+    recipe = {"app": ClientApp()}
     section = PAGE.read_text().split("## Flower")[1].split("\n## ")[0]
     for block in re.findall(r"```python\n(.*?)```", section, re.DOTALL):
         exec(block, recipe)

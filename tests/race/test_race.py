@@ -33,6 +33,7 @@ NUMEL = 5000
 CODECS = ("none", "int8", "sign", "eden:bits=1", "topk:ratio=0.05", "topk:ratio=0.05,values=eden:bits=2")
 SPARSE = "topk:ratio=0.1"  # by two hops
 DOCS = Path(__file__).parents[2] / "docs"
+RACE_PAGE = DOCS.parent / "benchmarks" / "race.md"
 
 
 def row(rank: int, step: int) -> torch.Tensor:
@@ -226,9 +227,9 @@ def test_times_to_the_target() -> None:
     assert [each.gain for each in found] == pytest.approx([1.0, 1.0, 0.0])
 
 
-def block(words: str, page: str = "race.md") -> str:
+def block(words: str, page: Path = RACE_PAGE) -> str:
     """The Python block of a page of the manual that contains ``words``."""
-    blocks = re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
+    blocks = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
     (found,) = (each for each in blocks if words in each)
     return str(found)
 
@@ -244,7 +245,7 @@ def follow_guide(rank: int, code: str) -> tuple[Any, int, int]:
 @pytest.mark.processes
 @pytest.mark.slow
 def test_the_ways_of_the_guide_run() -> None:
-    ranks = run_ranks(follow_guide, 4, block("LocalSGD(", "quickstart.md"))
+    ranks = run_ranks(follow_guide, 4, block("LocalSGD(", DOCS / "quickstart.md"))
     for weight, sent, raw in ranks:
         np.testing.assert_array_equal(weight, ranks[0][0])
         assert 0 < sent < raw
@@ -312,5 +313,5 @@ def test_the_documents_have_the_measured_tables(race: Path) -> None:
     """docs/images/race*.json are what the commands of the page wrote."""
     results = [Outcome(**each) for each in json.loads(race.read_text())["results"]]
     lines = [f"| {' | '.join(cells(each))} |" for each in results]
-    pages = DOCS / "race.md", DOCS.parent / "benchmarks" / "results" / "race_adamw.md"
+    pages = RACE_PAGE, DOCS.parent / "benchmarks" / "results" / "race_adamw.md"
     assert any("\n".join(lines) in page.read_text() for page in pages)

@@ -136,7 +136,7 @@ def write(path: Path) -> None:
     """Writes the flags, and the names that an earlier release has frozen or that the manual shows as code."""
     root, found = Path(__file__).parents[2], surface()
     earlier = [json.loads(each.read_text())["names"] for each in path.parents[1].glob("*/surface.json")]
-    manual = "\n".join(page.read_text() for page in (root / "README.md", *root.glob("docs/*.md")))
+    manual = "\n".join(page.read_text() for page in (root / "README.md", *root.glob("docs/**/*.md")))
     words = set(re.findall(r"\w+", " ".join(re.findall(r"```.*?```|`[^`]+`", manual, re.DOTALL))))
     found["names"] = {
         name: entry

@@ -1,4 +1,4 @@
-"""What docs/integrations.md shows of torch itself runs as it is printed."""
+"""What docs/saving.md shows of torch itself runs as it is printed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import dance
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
-PAGE = Path(__file__).parents[2] / "docs" / "integrations.md"
+PAGE = Path(__file__).parents[2] / "docs" / "saving.md"
 
 
 def blocks(section: str) -> list[str]:
