@@ -157,6 +157,8 @@ def launch(words, page):
     command = [sys.executable, "-m", LAUNCHERS[words[0]], *words[1:]]
     done = subprocess.run(command, capture_output=True, text=True, timeout=HANGS_S, check=False)
     assert done.returncode == 0, done.stderr
+    if page == "docs/quickstart.md":
+        assert "UserWarning" not in done.stderr
     sent, raw = bytes_of(done.stdout)
     assert 0 < sent < raw
 

@@ -234,10 +234,14 @@ def block(words: str, page: Path = RACE_PAGE) -> str:
     return str(found)
 
 
-def follow_guide(rank: int, code: str) -> tuple[Any, int, int]:
+def follow_guide(rank: int, quickstart: str, local_sgd: str) -> tuple[Any, int, int]:
     """What DDP has learned, and the bytes of local SGD, sent and uncompressed."""
     names: dict[str, Any] = {}
-    exec(code.replace('dist.init_process_group("gloo")', ""), names)  # the test bed has done so
+    exec(quickstart.replace('dist.init_process_group("gloo")', ""), names)  # the test bed has done so
+    model = torch.nn.Linear(1000, 100)
+    names.update(model=model, optimizer=torch.optim.AdamW(model.parameters()))
+    names.update(batches=40 * [(names["x"], names["y"])], loss=torch.nn.functional.cross_entropy)
+    exec(local_sgd, names)
     local = names["local"]
     return names["ddp"].module.weight.detach().numpy(), local.bytes_sent, local.raw_bytes
 
@@ -245,7 +249,8 @@ def follow_guide(rank: int, code: str) -> tuple[Any, int, int]:
 @pytest.mark.processes
 @pytest.mark.slow
 def test_the_ways_of_the_guide_run() -> None:
-    ranks = run_ranks(follow_guide, 4, block("LocalSGD(", DOCS / "quickstart.md"))
+    quickstart = block("dance.ddp.attach(", DOCS / "quickstart.md")
+    ranks = run_ranks(follow_guide, 4, quickstart, block("import LocalSGD", DOCS / "local_sgd.md"))
     for weight, sent, raw in ranks:
         np.testing.assert_array_equal(weight, ranks[0][0])
         assert 0 < sent < raw
