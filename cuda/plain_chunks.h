@@ -1,4 +1,4 @@
-// What the encoder and the decoder of plain chunks share (docs/patch_format.md). A thread group of any size codes one
+// What the encoder and the decoder of plain chunks share (docs/format.md). A thread group of any size codes one
 // chunk. A thread takes sixteen neighbouring bytes of a plane, and works on four at a time.
 #pragma once
 

@@ -5,7 +5,7 @@
 
 Every variant is a process of its own which trains a few rounds when it is its turn, so that ratios compare
 neighbours in time; each repeat begins with another variant. Images are random, as many and as large as those
-of Fashion-MNIST; all settings are the defaults of `dance train`. docs/simulation.md has the tables.
+of Fashion-MNIST; all settings are the defaults of `dance train`. docs/train/results.md has figures.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     python -m benchmarks.gpu.report [--numel 1Mi 64Mi] [--codec int8 sign] [--out FOLDER]
 
-The exit code is 1 if bits differ. docs/gpu_benchmarks.md explains the page.
+The exit code is 1 if bits differ. docs/kernels.md explains the page.
 """
 
 from __future__ import annotations

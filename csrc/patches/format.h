@@ -1,4 +1,4 @@
-// The constants and formulas of lossless payloads, for CPU and GPU (docs/patch_format.md).
+// The constants and formulas of lossless payloads, for CPU and GPU (docs/format.md).
 #pragma once
 
 #include <cstdint>

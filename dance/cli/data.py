@@ -29,7 +29,7 @@ def _list_datasets(arguments: list[str]) -> int:
         else:
             print(f"{'':<15}{dataset.folder}")
     print("\nYour own data: --data PATH of a folder of images (sub-folders are classes) or a file of arrays")
-    print("(.npz, .npy, .pt ...); docs/data.md has all forms. --partition folders: one folder per node.")
+    print("(.npz, .npy, .pt ...); see docs/train/data.md. --partition folders: one folder per node.")
     return 0
 
 

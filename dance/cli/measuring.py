@@ -62,7 +62,7 @@ columns (medians over rounds):
   error        ||decoded - x|| / ||x|| on Gaussian data
 
 On a GPU the calls cycle through arrays of four times its L2 cache, and the output names the GPU, its driver
-and its clocks (docs/gpu_benchmarks.md).
+and its clocks (docs/kernels.md).
 
 Below 64Ki elements, Python's call overhead takes most of the time. `dance codecs --data FILE` measures sizes
 and errors on your own tensors.

@@ -1,4 +1,4 @@
-"""The codec ``lossless``: the chunks of a patch without a base (docs/patch_format.md), in a packet.
+"""The codec ``lossless``: the chunks of a patch without a base (docs/format.md), in a packet.
 
 A *patch* codes an array exactly, given an older version of it, the *base*. The compiled core has one coder
 for patches and for this codec.

@@ -56,7 +56,7 @@ class ChocoGossip(HasRankState):
         group: The process group; None is the default one. A group without gloo gets a gloo twin.
         options: Further options.
         members: In place of ``group``: lost nodes are dropped, restarted ones copy a neighbour's model, and a
-            node with NaN or infinity in its weights returns to those of its last round (docs/faults.md).
+            node with NaN or infinity in its weights returns to those of its last round (docs/elastic.md).
         elastic: False makes a lost rank an error also outside of torchrun.
 
     Raises:

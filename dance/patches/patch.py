@@ -1,4 +1,4 @@
-"""`Patch` and its file format (docs/patch_format.md).
+"""`Patch` and its file format (docs/format.md).
 
 A patch turns one mapping of tensors, its *base*, into another, its *result*. Each new tensor is cut into
 *pieces* of `PIECE` elements, and the C++ core encodes each piece as a *payload*. A file has, in this order:

@@ -149,8 +149,8 @@ class AcganConfig(AlgorithmSettings):
     fake_batch_size: int | None = None
     """Images that a G-Node sends to a D-Node per round. The default is the D-Node's batch size."""
     feedback_weights: Weights = "mean"
-    """How a G-Node weights the feedback of the D-Nodes (docs/gan.md). All schemes but mean send every D-Node
-    the same images."""
+    """How a G-Node weights the feedback of the D-Nodes (docs/train/algorithms.md). All schemes but mean
+    send every D-Node the same images."""
     weight_sharpness: float = 1.0
     """Lambda of the weights f2a and gman: 0 weighs all discriminators equally; large values keep only the
     most extreme one."""

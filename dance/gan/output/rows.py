@@ -28,7 +28,7 @@ _ROW_NUMEL = 4096
 _MAX_RATES = 32
 # Rows of the report exist only to write metrics.jsonl; their bytes are excluded from all totals.
 REPORT = "report"
-# The content of each kind of message; docs/privacy.md says what each may reveal.
+# The content of each kind of message; docs/train/privacy.md says what each may reveal.
 _CONTENTS = {
     "image": "generated images",
     "feedback": "gradients of its discriminator's loss at generated images",

@@ -1,8 +1,8 @@
 """The privacy budget of images, from the ledgers above them, below them and behind links.
 
-A ledger is FOLDER/privacy.json, or FILE.privacy.json beside a file of arrays (docs/privacy.md). An image is
-charged for the runs in all ledgers on its path, and is bound by all limits there. Runs on different images do
-not add up, so a folder has spent as much as its most used image.
+A ledger is FOLDER/privacy.json, or FILE.privacy.json beside a file of arrays (docs/train/privacy.md).
+An image is charged for the runs in all ledgers on its path, and is bound by all limits there. Runs on
+different images do not add up, so a folder has spent as much as its most used image.
 
 A place is the real path of a folder or file that can have a ledger. Budgets are counted in 1 / noise^2, where
 noise is the standard deviation of a run's Gaussian noise, because this quantity adds up over runs.

@@ -1,7 +1,7 @@
 """Reads, writes and locks ledgers: the files that record the private runs on some images, and their limit.
 
 A place is the real path of a folder of images or of a file of arrays. Its ledger is FOLDER/privacy.json, or
-FILE.privacy.json beside the file (docs/privacy.md).
+FILE.privacy.json beside the file (docs/train/privacy.md).
 """
 
 from __future__ import annotations
