@@ -53,7 +53,7 @@ def check_arguments(
     if delay is not None and (not is_integer(delay) or not 0 <= delay <= max_delay):
         raise ValueError(
             f"local_sgd: expected delay to be a number of steps, at most the {max_delay} of every, got "
-            f"{delay!r}; a quarter of every costs no quality"
+            f"{delay!r}; a quarter of every costs little quality"
         )
     if decay is not None and not 0.0 <= decay <= 1.0:
         raise ValueError(

@@ -1,4 +1,4 @@
-"""`Patch` and its file format (docs/patch_format.md).
+"""`Patch` and its file format (docs/format.md).
 
 A file has, in this order:
 

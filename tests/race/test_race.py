@@ -33,6 +33,7 @@ NUMEL = 5000
 CODECS = ("none", "int8", "sign", "eden:bits=1", "topk:ratio=0.05", "topk:ratio=0.05,values=eden:bits=2")
 SPARSE = "topk:ratio=0.1"  # by two hops
 DOCS = Path(__file__).parents[2] / "docs"
+RACE_PAGE = DOCS.parent / "benchmarks" / "race.md"
 
 
 def row(rank: int, step: int) -> torch.Tensor:
@@ -226,17 +227,21 @@ def test_times_to_the_target() -> None:
     assert [each.gain for each in found] == pytest.approx([1.0, 1.0, 0.0])
 
 
-def block(words: str, page: str = "race.md") -> str:
+def block(words: str, page: Path = RACE_PAGE) -> str:
     """The Python block of a page of the manual that contains ``words``."""
-    blocks = re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
+    blocks = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
     (found,) = (each for each in blocks if words in each)
     return str(found)
 
 
-def follow_guide(rank: int, code: str) -> tuple[Any, int, int]:
+def follow_guide(rank: int, quickstart: str, local_sgd: str) -> tuple[Any, int, int]:
     """What DDP has learned, and the bytes of local SGD, sent and uncompressed."""
     names: dict[str, Any] = {}
-    exec(code.replace('dist.init_process_group("gloo")', ""), names)  # the test bed has done so
+    exec(quickstart.replace('dist.init_process_group("gloo")', ""), names)  # the test bed has done so
+    model = torch.nn.Linear(1000, 100)
+    names.update(model=model, optimizer=torch.optim.AdamW(model.parameters()))
+    names.update(batches=40 * [(names["x"], names["y"])], loss=torch.nn.functional.cross_entropy)
+    exec(local_sgd, names)
     local = names["local"]
     return names["ddp"].module.weight.detach().numpy(), local.bytes_sent, local.raw_bytes
 
@@ -244,7 +249,8 @@ def follow_guide(rank: int, code: str) -> tuple[Any, int, int]:
 @pytest.mark.processes
 @pytest.mark.slow
 def test_the_ways_of_the_guide_run() -> None:
-    ranks = run_ranks(follow_guide, 4, block("LocalSGD(", "quickstart.md"))
+    quickstart = block("dance.ddp.attach(", DOCS / "quickstart.md")
+    ranks = run_ranks(follow_guide, 4, quickstart, block("import LocalSGD", DOCS / "local_sgd.md"))
     for weight, sent, raw in ranks:
         np.testing.assert_array_equal(weight, ranks[0][0])
         assert 0 < sent < raw
@@ -312,5 +318,5 @@ def test_the_documents_have_the_measured_tables(race: Path) -> None:
     """docs/images/race*.json are what the commands of the page wrote."""
     results = [Outcome(**each) for each in json.loads(race.read_text())["results"]]
     lines = [f"| {' | '.join(cells(each))} |" for each in results]
-    pages = DOCS / "race.md", DOCS.parent / "benchmarks" / "results" / "race_adamw.md"
+    pages = RACE_PAGE, DOCS.parent / "benchmarks" / "results" / "race_adamw.md"
     assert any("\n".join(lines) in page.read_text() for page in pages)
