@@ -15,7 +15,7 @@ root=$PWD work=$PWD/build/gpu-check python=${PYTHON:-python3}
 if [ -z "${PYTHON:-}" ] && ! python3 -c 'import torch' 2>/dev/null && [ -x .venv/bin/python ]; then
   python=$root/.venv/bin/python
 fi
-needs=(scikit-build-core pybind11 cmake ninja hatch-fancy-pypi-readme pytest hypothesis tyro rich)
+needs=(scikit-build-core pybind11 cmake ninja pytest hypothesis tyro rich)
 "$python" -c 'import numpy' 2>/dev/null || needs+=(numpy)
 
 if [ "${1:-}" = prepare ]; then
@@ -69,7 +69,7 @@ build() {
   ln -sfn "$root/benchmarks" "$work/benchmarks"  # dance bench --peers looks for peers there
   local from=()
   if compgen -G "wheels/*.whl" >/dev/null; then from=(--no-index --find-links "$root/wheels"); fi
-  if [ ${#from[@]} -gt 0 ] || ! "$python" -c 'import scikit_build_core, pybind11, hatch_fancy_pypi_readme, pytest, hypothesis, tyro, rich' 2>/dev/null; then
+  if [ ${#from[@]} -gt 0 ] || ! "$python" -c 'import scikit_build_core, pybind11, pytest, hypothesis, tyro, rich' 2>/dev/null; then
     stage tools 100 "$python" -m pip install --quiet --upgrade "${from[@]}" --target "$work/tools" "${needs[@]}"
   fi
   # Three times the estimate of CMakeLists.txt: 550 s of one core, of which the longest file takes 180. Two cores may be one core's threads.

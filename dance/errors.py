@@ -64,30 +64,34 @@ PACKAGES = {
     "safetensors": ("safetensors", "gan"),
     "PIL": ("pillow", "gan"),
     "matplotlib": ("matplotlib", "gan"),
-    "pooch": ("pooch", "gan"),
+    "platformdirs": ("platformdirs", "gan"),
+    "requests": ("requests", "gan"),
+    "urllib3": ("urllib3", "gan"),
     "jinja2": ("jinja2", "gan"),
     "cloudpickle": ("cloudpickle", "gan"),
     "fsspec": ("fsspec", "patches"),
+    "aiohttp": ("aiohttp", "patches"),
     "asyncssh": ("asyncssh", "sites"),
     "filelock": ("filelock", "gan"),
     "huggingface_hub": ("huggingface-hub", "gan"),
     "transformers": ("transformers", "transformers"),
     "accelerate": ("accelerate", "accelerate"),
     "lightning": ("lightning", "lightning"),
-    "cupy": ("cupy", "cupy"),
+    "cupy": ("cupy-cuda13x", "cupy"),
     "cryptography": ("cryptography", "secure"),
 }
 
 
 def remedy(who: str, error: ImportError) -> str | None:
-    """Returns an install hint for the module that ``who`` lacks, or None if it is not in `PACKAGES`."""
+    """Returns an install hint for the module that ``who`` lacks, or None if it is not in `PACKAGES`.
+
+    The command lists the packages of the module's extra. Unlike a path to dance, it works in any folder.
+    """
     package, extra = PACKAGES.get((error.name or "").partition(".")[0], ("", ""))
     if not package:
         return None
-    if extra == "torch":
-        return f"{who} needs torch: pip install 'dance-gan[gan]' (or [torch], without GANs)"
-    requirement = f"dance-gan[{extra}]" if extra else "dance-gan"
-    return f"{who} needs {package}: pip install '{requirement}'"
+    packages = [name for name, its_extra in PACKAGES.values() if its_extra == extra]
+    return f"{who} needs {package}: pip install {' '.join(packages)}"
 
 
 @contextmanager

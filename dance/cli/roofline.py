@@ -79,7 +79,7 @@ class CpuMachine:
             except ImportError as error:
                 raise UnavailableError(
                     "bench: --dtype bfloat16 needs torch, since NumPy has no such type; "
-                    "pip install 'dance-gan[torch]' or use --dtype float16"
+                    "pip install torch, or use --dtype float16"
                 ) from error
             return torch.from_numpy(values).to(torch.bfloat16)
         # The array starts at a cache line, as torch's tensors do.
@@ -289,9 +289,7 @@ def torch_with_gpu(command: str) -> Any:
     try:
         import torch
     except ImportError as error:
-        raise UnavailableError(
-            f"{command}: --device cuda needs torch; pip install 'dance-gan[torch]'"
-        ) from error
+        raise UnavailableError(f"{command}: --device cuda needs torch; pip install torch") from error
     if not torch.cuda.is_available():
         raise UnavailableError(
             f"{command}: --device cuda: torch {torch.__version__} sees no GPU; "

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import gzip
+import hashlib
 import shutil
 import zlib
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING
-
-from dance.data.reading import import_optional
 
 if TYPE_CHECKING:
     import requests
@@ -39,7 +38,11 @@ def download(url: str, sha256: str, target: Path, show_progress: bool) -> None:
 
 
 def compute_sha256(path: Path) -> str:
-    return str(import_optional("pooch", "a download").file_hash(path))
+    digest = hashlib.sha256()
+    with open(path, "rb") as file:
+        while chunk := file.read(_CHUNK_NBYTES):
+            digest.update(chunk)
+    return digest.hexdigest()
 
 
 def _download_remainder(url: str, part_path: Path, show_progress: bool) -> None:

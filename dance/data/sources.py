@@ -20,7 +20,7 @@ from dance.data import cifar, idx
 from dance.data.download import DownloadError, compute_sha256, download
 from dance.data.images import ImageData
 from dance.data.reading import import_optional
-from dance.errors import DanceError
+from dance.errors import DanceError, needed_by
 
 # The Gaussians: their number, the radius of their ring, their standard deviation, the numbers of points.
 # The points are the same in all runs; only their partition over nodes depends on a run's seed.
@@ -184,7 +184,7 @@ def cache_dir() -> Path:
     folder = os.environ.get("DANCE_CACHE")
     if folder:
         return Path(folder).expanduser()
-    return Path(import_optional("pooch", "the cache folder").os_cache("dance"))
+    return Path(import_optional("platformdirs", "the cache folder").user_cache_dir("dance"))
 
 
 def available() -> list[Available]:
@@ -236,6 +236,7 @@ def _list_search_folders(source: Source) -> list[Path]:
     return [*folders, *map(Path, source.system_folders), cache_dir() / "data" / source.name]
 
 
+@needed_by("dance.data.fetch")
 def fetch(name: str, *, show_progress: bool = True) -> Path:
     """Downloads a public dataset and verifies its SHA-256.
 

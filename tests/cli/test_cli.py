@@ -162,7 +162,7 @@ def test_info_needs_only_numpy_and_rich() -> None:
         "class Refuse:\n"
         "    def find_spec(self, name, path=None, target=None):\n"
         "        if name.partition('.')[0] in {'torch', 'sklearn', 'scipy', 'PIL', 'matplotlib',"
-        " 'safetensors', 'torchmetrics', 'pooch', 'tyro'}:\n"
+        " 'safetensors', 'torchmetrics', 'requests', 'tyro'}:\n"
         "            raise ModuleNotFoundError(f'No module named {name!r}', name=name)\n"
         "sys.meta_path.insert(0, Refuse())\n"
         "from dance.cli import main\n"
@@ -174,7 +174,7 @@ def test_info_needs_only_numpy_and_rich() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=HANGS_S, check=False
     )
     assert done.returncode == 1
-    assert "dance-gan[gan]" in done.stderr
+    assert "pip install torch" in done.stderr
     assert "Traceback" not in done.stderr
 
 
@@ -329,7 +329,6 @@ def test_under_torchrun_the_first_process_of_a_machine_speaks_of_wrong_arguments
 def test_data_list(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    pytest.importorskip("pooch")
     monkeypatch.setenv("DANCE_DATA", str(tmp_path))
     assert cli.main(["data", "list"]) == 0
     text = capsys.readouterr().out

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from dance import errors
 pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).parents[2]
+SOURCES = sorted((ROOT / "dance").rglob("*.py"))
 # As if it were not installed. None in sys.modules would not do: libraries ask whether torch is among them.
 WITHOUT = """
 import sys
@@ -56,7 +58,7 @@ def python(code: str, folder: Path) -> tuple[str, str]:
 
 
 def names(requirements: list[str]) -> set[str]:
-    return {re.split(r"[<>=]", text)[0].removesuffix("-cuda13x") for text in requirements}
+    return {re.split(r"[<>=]", text)[0] for text in requirements}
 
 
 def test_packages_are_those_of_the_project_file() -> None:
@@ -64,8 +66,35 @@ def test_packages_are_those_of_the_project_file() -> None:
     for extra, requirements in {"": project["dependencies"], **project["optional-dependencies"]}.items():
         if extra not in ("bench", "test", "dev", "docs", "cupy12", "cupy13"):
             told = {package for package, its in errors.PACKAGES.values() if its == extra}
-            shared = {"torch", "accelerate"} - {extra}  # named by their own extras
+            shared = {"transformers": {"accelerate"}, "sites": {"cryptography"}}.get(extra, set())
+            shared |= {"torch"} - {extra}  # these are named by their own extras
             assert told == names(requirements) - shared
+
+
+def find_imports(path):
+    """Yields the modules that a file imports, by a statement or by a call with a literal name."""
+    for node in ast.walk(ast.parse(path.read_text())):
+        match node:
+            case ast.Import(names=aliases):
+                yield from (alias.name for alias in aliases)
+            case ast.ImportFrom(module=module, level=0):
+                yield module
+            case ast.Call(ast.Name("import_optional" | "import_module"), [ast.Constant(module), *_]):
+                yield module
+
+
+@pytest.mark.medium
+def test_the_declared_packages_are_those_that_are_imported():
+    imported = {module.partition(".")[0] for path in SOURCES for module in find_imports(path)}
+    imported -= {*sys.stdlib_module_names, "dance", "sitecustomize"}
+    on_request = {"ml_dtypes", "pillow_heif", "tensorboard"}  # for one dtype, format or flag
+    for_type_checkers = {"typing_extensions"}
+    assert imported - on_request - for_type_checkers == set(errors.PACKAGES)
+
+
+def test_no_remedy_installs_by_the_name_that_is_not_published():
+    by_name = re.compile(r"dance[-_]gan\[|install\W+dance[-_]gan")
+    assert [path for path in SOURCES if by_name.search(path.read_text())] == []
 
 
 def test_without_torch(tmp_path: Path) -> None:
@@ -74,7 +103,7 @@ def test_without_torch(tmp_path: Path) -> None:
     for name in ("bandwidth", "data", "gan", "plan", "policy", "topology"):
         assert told[f"import {name}"] == f"dance.{name}"
     assert told["import partition"] == "dance.data.partitions"  # an earlier path of it
-    remedy = "needs torch: pip install 'dance-gan[gan]' (or [torch], without GANs)"
+    remedy = "needs torch: pip install torch"
     assert told["import exchange"] == f"ModuleNotFoundError dance.distributed {remedy}"
     assert told["import metrics"] == f"ModuleNotFoundError dance.gan.metrics {remedy}"
     for name in ("ddp", "distributed", "fsdp", "gossip", "integrations", "local_sgd", "operators"):
@@ -100,8 +129,10 @@ from dance.errors import remedy
 print(remedy("this", ImportError(name="PIL.Image")))
 print(remedy("this", ImportError(name="timm")))
 """
+    packages = " ".join(package for package, extra in errors.PACKAGES.values() if extra == "gan")
+    assert "scikit-learn" in packages
     assert python(WITHOUT.format("torchmetrics") + code, tmp_path)[0].splitlines()[-3:] == [
-        "dance.gan.run needs torchmetrics: pip install 'dance-gan[gan]'",
-        "this needs pillow: pip install 'dance-gan[gan]'",
+        f"dance.gan.run needs torchmetrics: pip install {packages}",
+        f"this needs pillow: pip install {packages}",
         "None",
     ]

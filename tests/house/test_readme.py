@@ -1,8 +1,7 @@
-"""Python blocks of the README and the manual run as printed; the package index gets no dead links."""
+"""Python blocks of the README and the manual run as printed."""
 
 from __future__ import annotations
 
-import email
 import os
 import re
 import subprocess
@@ -47,19 +46,6 @@ def torchrun(script: str, ranks: int, folder: Path) -> tuple[int, int]:
     printed = run(script, folder, "-m", "torch.distributed.run", *options)
     sent, raw = re.findall(r"(\d+) bytes instead of (\d+)", printed)[0]
     return int(sent), int(raw)
-
-
-def test_a_package_index_shows_no_dead_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    pytest.importorskip("hatch_fancy_pypi_readme")
-    build = pytest.importorskip("scikit_build_core.build")
-    monkeypatch.chdir(ROOT)
-    written = tmp_path / build.prepare_metadata_for_build_wheel(str(tmp_path)) / "METADATA"
-    metadata = email.message_from_string(written.read_text())
-    links = re.findall(r"\]\(([^)]+)\)", metadata.get_payload())
-    assert [link for link in links if not link.startswith(("https://", "#"))] == []
-    assert "| collectives |" in metadata.get_payload()
-    assert metadata.get_all("Project-URL")
-    assert sum("Python :: 3." in each for each in metadata.get_all("Classifier", [])) == 4
 
 
 def _trainer(rank: int, lines: str, folder: str) -> tuple[Any, ...]:

@@ -71,8 +71,8 @@ def _find_by_protocol(x: Array, label: str) -> Kind:
             import cupy
         except ImportError:
             raise UnavailableError(
-                f"{label}: {type(x).__name__} needs CuPy: pip install 'dance-gan[cupy]', "
-                "or pass a torch tensor"
+                f"{label}: {type(x).__name__} needs CuPy: pip install cupy-cuda13x "
+                "(cupy-cuda12x for CUDA 12), or pass a torch tensor"
             ) from None
         return CupyKind(cupy, convert=True)  # it views each array through cupy.asarray
     if hasattr(x, "__dlpack__") and hasattr(x, "__dlpack_device__"):

@@ -56,7 +56,7 @@ class RunWriter:
     def __init__(self, out: Path, config: Mapping[str, Any], resume_round: int | None = None) -> None:
         for module, package in (("PIL", "pillow"), ("matplotlib", "matplotlib")):
             if find_spec(module) is None:  # found before hours of training
-                raise UnavailableError(f"the pictures of a run need {package}; pip install 'dance-gan[gan]'")
+                raise UnavailableError(f"the pictures of a run need {package}; pip install {package}")
         self.out = Path(out)
         self._metrics_path = self.out / "metrics.jsonl"
         self._last_round: int | None = None  # the round of the last line

@@ -51,9 +51,7 @@ class Masks:
         try:
             from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
         except ImportError as error:
-            raise UnavailableError(
-                "secure sums need cryptography; pip install 'dance-gan[secure]'"
-            ) from error
+            raise UnavailableError("secure sums need cryptography; pip install cryptography") from error
         self._private_key = X25519PrivateKey.generate()
         self._pair_keys: list[_PairKey] = []
         self.public_key = self._private_key.public_key().public_bytes_raw()
