@@ -1,5 +1,5 @@
 # The commands of the project; each is a line or two of ordinary tools in the project's own virtual environment, .venv.
-# `make demo` and `make test` work on a fresh clone with Python 3.10-3.13, a C++17 compiler and, optionally, nvcc.
+# They work on a fresh clone with Python 3.11-3.13 (`demo`, `wheel` and `wheels` also with 3.10), a C++17 compiler and, optionally, nvcc.
 
 PYTHON ?= python3
 BIN := .venv/bin
@@ -13,7 +13,7 @@ GPUS = $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),native,90)
 NATIVE := $(shell find csrc cuda cmake -type f 2>/dev/null) CMakeLists.txt pyproject.toml constraints.txt
 define BUILD_TOOLS
 @test -x $(BIN)/python || $(PYTHON) -m venv .venv
-$(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja hatch-fancy-pypi-readme
+$(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja
 endef
 
 .DEFAULT_GOAL := help
@@ -123,21 +123,18 @@ format:  ## rewrite sources in the project's format
 	$(BIN)/ruff check --fix . ; $(BIN)/ruff format .
 	$(BIN)/clang-format -i $$(git ls-files 'csrc/*' 'cuda/*' 'tests/*.h' 'tests/*.cpp')
 
-# The packages of the extra `docs`, without building dance again.
 docs: .venv/installed  ## build the manual into build/docs; fails on warnings
-	$(PIP) $$(sed -n 's/^docs = \[\(.*\)\]/\1/p' pyproject.toml | tr -d '",')
 	$(BIN)/python -m sphinx -q -E -W -c docs -d build/doctrees . build/docs
 
 bench: .venv/installed  ## measure the kernels on this machine
 	$(BIN)/dance bench
 
-wheels: .venv/installed  ## wheels for all versions of Python, with and without CUDA and for aarch64, and the source archive, each tried: an hour
-	$(PIP) auditwheel patchelf
-	$(TOOLS) tests/wheels/run.sh
+# The recipe brings its own tools, and does not use .venv.
+wheels:  ## wheels for all versions of Python, with and without CUDA and for aarch64, and the source archive, each tried: an hour
+	PYTHON=$(PYTHON) tests/wheels/run.sh
 
-wheel: .venv/installed  ## a wheel for this Python and every CUDA architecture, tried beside nothing but NumPy
-	$(PIP) auditwheel patchelf
-	$(TOOLS) PYTHONS=$(CURDIR)/$(BIN)/python tests/wheels/run.sh cuda
+wheel:  ## a tried wheel for this Python: in dist/ for all GPUs if there is an nvcc; else, or with CUDA=OFF, in dist/cpu/
+	PYTHON=$(PYTHON) PYTHONS=$$(command -v $(PYTHON)) tests/wheels/run.sh $(if $(filter ON,$(CUDA)),cuda,cpu)
 
 gpu-check:  ## build, test, sanitize and measure on a machine with a GPU
 	bash benchmarks/gpu_check.sh

@@ -1,4 +1,4 @@
-# Runs .ci/run: the checks, all tests and the manual.
+# Runs .ci/run (the checks, the tests and the manual), and `make test-torch` with the oldest and the newest torch.
 name: CI
 
 on:
@@ -36,3 +36,29 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
+
+  torch:
+    name: torch ${{ matrix.torch }}, Python ${{ matrix.python }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { torch: "2.6", python: "3.11" } # some tools of the extra dev need 3.11
+          - { torch: newest, python: "3.13" }
+    env:
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      UV_TORCH_BACKEND: cpu
+      VERSIONS: ${{ matrix.torch }}
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make test-torch
+      - name: Print the ends of the logs
+        if: failure()
+        run: tail -n 40 build/torch-*/runs/*/log

@@ -1,4 +1,5 @@
-# Builds and tries the wheels and the source archive of a tag, and keeps them as artifacts. Nothing is published.
+# Builds and tries the wheels and the source archive of a tag by the recipe of `make wheels`, and keeps them as artifacts.
+# Nothing is published.
 name: Wheels
 
 on:
@@ -10,40 +11,41 @@ permissions:
   contents: read
 
 jobs:
-  wheels:
-    name: ${{ matrix.python }} on ${{ matrix.runner }}
-    runs-on: ${{ matrix.runner }}
+  build:
+    name: ${{ matrix.kind }}
+    runs-on: ubuntu-24.04
     timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
-        python: [cp310, cp311, cp312, cp313]
+        kind: [cuda, cpu, arm, sdist]
+    # Debian 12: with its GCC and glibc, cmake/manylinux.cmake links for the glibc that docs/install.md names.
+    container:
+      image: python:3.11-bookworm
+      options: --init
+    env:
+      DEBIAN_FRONTEND: noninteractive
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - uses: pypa/cibuildwheel@v4.3.5 # its settings are in pyproject.toml
-        env:
-          CIBW_BUILD: ${{ matrix.python }}-manylinux_*
-      - uses: actions/upload-artifact@v6
-        with:
-          name: wheel-${{ matrix.python }}-${{ matrix.runner }}
-          path: wheelhouse/*.whl
-          if-no-files-found: error
-
-  sdist:
-    runs-on: ubuntu-24.04
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: The tag names the version
         if: github.ref_type == 'tag'
         run: grep --line-regexp --fixed-strings "version = \"${GITHUB_REF_NAME#v}\"" pyproject.toml
-      - run: pipx run build --sdist
+      - name: Install the cross compiler and the emulator
+        if: matrix.kind == 'arm'
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq g++-aarch64-linux-gnu qemu-user
+      - uses: mamba-org/setup-micromamba@v2 # for nvcc 12.8, and Python for aarch64
+        if: matrix.kind == 'cuda' || matrix.kind == 'arm'
+        with:
+          init-shell: none
+      - run: tests/wheels/run.sh ${{ matrix.kind }}
       - uses: actions/upload-artifact@v6
         with:
-          name: sdist
-          path: dist/*.tar.gz
+          name: ${{ matrix.kind }}
+          path: dist/
           if-no-files-found: error

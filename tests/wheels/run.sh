@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Builds wheels that run on older Linux distributions too, tries each beside NumPy alone, and installs from the source archive.
+# The recipe of `make wheels`, `make wheel` and the workflow: builds wheels that also run on older Linux distributions, and tries them.
 #   run.sh [KIND...]   cuda: into dist/; cpu, without CUDA: into dist/cpu/; arm, for aarch64 without CUDA, cross-compiled and tried
 #                      under qemu: into dist/; sdist: the source archive. All four without arguments.
 # PYTHONS names the versions of Python (found or fetched by uv), ARCHITECTURES those of GPUs. Kernels are compiled once for all,
-# by the nvcc 12.8 that cmake/nvcc.sh finds. Wheels for the Python of .venv also run the README's collectives beside torch.
+# by the nvcc 12.8 that cmake/nvcc.sh finds. Each wheel is tried beside NumPy alone (trial.py). Those for the version of PYTHON (python3)
+# are also tried with the torch of constraints.txt (uses.py, or snippet.py under qemu).
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 root=$PWD
@@ -19,12 +20,19 @@ if [[ " $* " == *" arm "* ]]; then
   done
 fi
 mkdir -p "$work"
-export VIRTUAL_ENV='' UV_LINK_MODE=copy
+export VIRTUAL_ENV='' UV_LINK_MODE=copy PIP_DISABLE_PIP_VERSION_CHECK=1
+outside=$(mktemp -d)
+trap 'rm -rf "$outside"' EXIT
+
+host=$work/host/bin/python
+"${PYTHON:-python3}" -m venv --clear "$work/host"
+"$host" -m pip install --quiet uv cmake ninja auditwheel patchelf
+PATH=$work/host/bin:$PATH
 
 # The build's own packages in a folder that every Python uses, chosen for the oldest: scikit-build-core starts from scratch where
 # it finds itself moved.
-uv pip install --quiet --target "$work/tools" --python "$root/.venv/bin/python" --python-version 3.10 --only-binary :all: \
-  scikit-build-core 'pybind11>=3' hatch-fancy-pypi-readme
+uv pip install --quiet --target "$work/tools" --python "$host" --python-version 3.10 --only-binary :all: \
+  scikit-build-core 'pybind11>=3'
 
 # same_files ARCHIVE-LISTING: it has every file of the package that git knows, and no other but the extension module.
 same_files() {
@@ -45,7 +53,7 @@ import sys
 from scikit_build_core.build import build_wheel
 
 work, kind, *settings = sys.argv[1:]
-defines = dict(f"cmake.define.{each}".split("=", 1) for each in settings)
+defines = dict(f"cmake.define.{setting}".split("=", 1) for setting in settings)
 build_wheel(f"{work}/new", {"build-dir": f"{work}/{kind}", **defines})
 PYTHON
     { tail -n 40 "$work/$kind.log"; exit 1; }
@@ -62,6 +70,13 @@ publish() {
   echo "${made#"$root"/}: $(stat -c %s "$made") bytes"
 }
 
+# try_uses WHEEL: installs it with pip into an empty environment outside the checkout, as a user does, and runs the main uses.
+try_uses() {
+  "$host" -m venv --clear "$outside/venv"
+  "$outside/venv/bin/pip" install --quiet --no-compile --constraint constraints.txt "${1}[torch]"
+  "$outside/venv/bin/python" tests/wheels/uses.py
+}
+
 # wheel KIND ENVIRONMENT: builds a wheel for this machine and tries it.
 wheel() {
   local kind=$1 python=$2/bin/python out=$root/dist cuda=ON made
@@ -71,11 +86,7 @@ wheel() {
   uv pip install --quiet --python "$python" --only-binary :all: numpy
   uv pip install --quiet --python "$python" --no-deps "$made"
   (cd "$work/new" && "$python" "$root/tests/wheels/trial.py" "$cuda" "${ARCHITECTURES:-all}")
-  [ "$(version_of "$python")" = "$own_version" ] || return 0
-  # torch is that of .venv, behind the wheel on the path.
-  local where='import os, torch; print(os.path.dirname(os.path.dirname(torch.__file__)))'
-  "$root/.venv/bin/python" -c "$where" >"$2/lib/python$own_version/site-packages/torch.pth"
-  "$python" tests/wheels/snippet.py "$python" "$python"
+  [ "$(version_of "$python")" != "$host_version" ] || try_uses "$made"
 }
 
 # arm_wheel ENVIRONMENT: cross-compiles for the same version of Python on aarch64, and tries the wheel under qemu.
@@ -93,12 +104,12 @@ arm_wheel() {
     --compile-bytecode --target "$arm/site")
   "${install[@]}" --reinstall-package dance-gan "$made"
   (cd "$work/new" && "$arm/python" "$root/tests/wheels/trial.py" OFF)
-  [ "$version" = "$own_version" ] || return 0
+  [ "$version" = "$host_version" ] || return 0
   "${install[@]}" torch==2.9.1  # later versions bring gigabytes of CUDA libraries
-  "$python" tests/wheels/snippet.py "$root/.venv/bin/python" "$arm/python"
+  "$python" tests/wheels/snippet.py "$arm/python" "$arm/python"
 }
 
-own_version=$(version_of "$root/.venv/bin/python")
+host_version=$(version_of "$host")
 for kind in "$@"; do
   if [ "$kind" = sdist ]; then
     rm -rf "$work/sdist" && mkdir -p dist

@@ -1,4 +1,4 @@
-"""Runs the README's collectives in an empty folder, with one rank for each Python: ``snippet.py PYTHON...``.
+"""Runs the README's first snippet in an empty folder, one rank for each Python: ``snippet.py PYTHON...``.
 
 It starts the ranks itself, because torchrun cannot start those of an emulated Python.
 """
@@ -6,14 +6,12 @@ It starts the ranks itself, because torchrun cannot start those of an emulated P
 from __future__ import annotations
 
 import os
-import re
 import socket
 import subprocess
 import sys
 import tempfile
-from pathlib import Path
 
-README = Path(__file__).parents[2] / "README.md"
+from uses import README, find_scripts
 
 
 def free_port() -> int:
@@ -24,8 +22,7 @@ def free_port() -> int:
 
 def main(*pythons: str) -> None:
     """Fails unless all ranks run to the end."""
-    blocks = re.findall(r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL)
-    code = next(block for block in blocks if "all_reduce(" in block)
+    code = find_scripts(README.read_text())[0]
     shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(len(pythons))}
     shared |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
     with tempfile.TemporaryDirectory() as folder:
@@ -34,13 +31,13 @@ def main(*pythons: str) -> None:
             for rank, python in enumerate(pythons)
         ]
         try:
-            for python, each in zip(pythons, ranks, strict=True):
-                if each.wait(timeout=900) != 0:
+            for python, process in zip(pythons, ranks, strict=True):
+                if process.wait(timeout=900) != 0:
                     sys.exit(f"the README's snippet failed with {python}")
         finally:
-            for each in ranks:
-                each.kill()
-    print(f"  the README's collectives ran on {len(pythons)} ranks")
+            for process in ranks:
+                process.kill()
+    print(f"  the README's snippet ran on {len(pythons)} ranks")
 
 
 if __name__ == "__main__":
