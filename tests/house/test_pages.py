@@ -163,7 +163,7 @@ def kind_of(words):
     if words[0] == "make":  # tests/house/test_house.py finds the target, and CI runs them
         return "make"
     if words[:2] == ["pip", "install"]:  # as `make test` does in CI
-        extras = ",".join(re.findall(r"\.\[(.*)\]", words[-1])).split(",")
+        extras = ",".join(re.findall(r"\[(.*)\]", words[-1])).split(",")
         return "pip" if {*extras} <= {*metadata("dance-gan").get_all("Provides-Extra")} else None
     if examples := [word for word in words if word.startswith("examples/")]:  # tests/house/test_examples.py
         docstring = (ROOT / examples[0]).read_text().split('"""')[1]
