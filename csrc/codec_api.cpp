@@ -1,4 +1,4 @@
-// The front door of the core: checks the arguments, picks the CPU or the CUDA backend, calls.
+// The entry points of the core: each checks its arguments, and calls the CPU or the CUDA backend.
 #include "codec_api.h"
 
 #include <cstdio>
@@ -14,8 +14,8 @@
 namespace dance {
 namespace {
 
-[[noreturn]] void refuse(const CodecSpec& codec, const std::string& what) {
-  throw ArgumentError(name_of(codec.id) + (": " + what));
+[[noreturn]] void refuse(const CodecSpec& codec, const std::string& reason) {
+  throw ArgumentError(name_of(codec.id) + (": " + reason));
 }
 
 std::string text(uint64_t value) { return std::to_string(value); }
@@ -30,21 +30,21 @@ void check_unused(const CodecSpec& codec, const char* name, uint32_t value) {
   if (value != 0) refuse(codec, "has no parameter " + std::string(name) + ", which must be 0, got " + text(value));
 }
 
-// The dense codec of a spec: itself, or that of a sparse codec's values.
+// The id of the dense codec in a spec: its own, or that of the values if it is sparse.
 uint8_t dense_id(const CodecSpec& codec) { return is_sparse(codec.id) ? codec.values : codec.id; }
 
 void check_dense(const CodecSpec& codec) {
   const uint8_t id = dense_id(codec);
-  const bool found = with_mode(DenseCodecs{}, id, codec.mode, [&](auto c) {
-    using Codec = decltype(c);
+  const bool is_known = with_mode(DenseCodecs{}, id, codec.mode, [&](auto candidate) {
+    using Codec = decltype(candidate);
     if constexpr (!has_scales<Codec>) {
       check_unused(codec, "block", codec.block);
     } else {
-      constexpr uint32_t least = Codec::kFixedBlock != 0 ? Codec::kFixedBlock : kMinBlock;
-      constexpr uint32_t most = Codec::kFixedBlock != 0 ? Codec::kFixedBlock : kMaxBlock;
-      if (codec.block < least || codec.block > most) {
-        refuse(codec, "block must be " + text(least) + (least == most ? "" : " to " + text(most)) + ", got " +
-                          text(codec.block));
+      constexpr uint32_t min_block = Codec::kFixedBlock != 0 ? Codec::kFixedBlock : kMinBlock;
+      constexpr uint32_t max_block = Codec::kFixedBlock != 0 ? Codec::kFixedBlock : kMaxBlock;
+      if (codec.block < min_block || codec.block > max_block) {
+        refuse(codec, "block must be " + text(min_block) + (min_block == max_block ? "" : " to " + text(max_block)) +
+                          ", got " + text(codec.block));
       }
     }
     if constexpr (!Codec::kVariableBits) {
@@ -53,7 +53,7 @@ void check_dense(const CodecSpec& codec) {
       refuse(codec, "levels must be odd and 3 to 255, got " + text(codec.levels));
     }
   });
-  if (found) return;
+  if (is_known) return;
   if (!has_codec(DenseCodecs{}, id)) {
     refuse(codec, "values must be the number of a dense codec, got " + text(id));
   }
@@ -77,17 +77,17 @@ void check_argument(const CodecSpec& codec) {
 void check_sparse(const CodecSpec& codec, uint64_t numel) {
   if (numel > kMaxSparseNumel) refuse(codec, text(numel) + " elements exceed 2^32 - 1");
   check_argument(codec);
-  // What is selected by comparing with one value has no blocks to select from.
+  // Codecs that select by a threshold always work on the whole array.
   if (!is_fixed_size(codec.id)) {
     check_unused(codec, "scope", codec.scope);
   } else if (codec.scope != 0 && (codec.scope < kMinScope || codec.scope > kMaxScope)) {
     refuse(codec, "scope must be 0 or " + text(kMinScope) + " to " + text(kMaxScope) + ", got " + text(codec.scope));
   }
-  const uint64_t most = codec.scope == 0 ? numel : codec.scope;
-  if (codec.count > most) {
-    refuse(codec, "count " + text(codec.count) + " exceeds the " + text(most) + " elements it is of");
+  const uint64_t max_count = codec.scope == 0 ? numel : codec.scope;
+  if (codec.count > max_count) {
+    refuse(codec, "count " + text(codec.count) + " exceeds the " + text(max_count) + " elements it is of");
   }
-  if (codec.count == 0 && most != 0 && is_fixed_size(codec.id)) refuse(codec, "count must be at least 1");
+  if (codec.count == 0 && max_count != 0 && is_fixed_size(codec.id)) refuse(codec, "count must be at least 1");
 }
 
 void check_spec(const CodecSpec& codec, uint64_t numel) {
@@ -105,7 +105,7 @@ void check_spec(const CodecSpec& codec, uint64_t numel) {
 }
 
 // Bytes of the payload of `count` values of a sparse codec.
-uint64_t sparse_payload(const CodecSpec& codec, Dtype dtype, uint64_t numel, uint64_t count) {
+uint64_t sparse_payload_nbytes(const CodecSpec& codec, Dtype dtype, uint64_t numel, uint64_t count) {
   return sent_indices_nbytes(codec, numel, count) + cpu::dense_layout(codec, dtype, count).payload_size;
 }
 
@@ -113,9 +113,10 @@ void check_memory(const CodecSpec& codec, const char* name, const void* array, u
   if (array == nullptr && numel > 0) refuse(codec, std::string(name) + " has no memory");
 }
 
-bool meet(const void* a, uint64_t a_size, const void* b, uint64_t b_size) {
-  const auto at = reinterpret_cast<uintptr_t>(a), other = reinterpret_cast<uintptr_t>(b);
-  return at < other + b_size && other < at + a_size;
+bool overlap(const void* a, uint64_t a_size, const void* b, uint64_t b_size) {
+  const auto a_begin = reinterpret_cast<uintptr_t>(a);
+  const auto b_begin = reinterpret_cast<uintptr_t>(b);
+  return a_begin < b_begin + b_size && b_begin < a_begin + a_size;
 }
 
 void check_size(const CodecSpec& codec, const uint8_t* payload, uint64_t size, uint64_t expected, uint64_t numel) {
@@ -126,8 +127,9 @@ void check_size(const CodecSpec& codec, const uint8_t* payload, uint64_t size, u
   if (reinterpret_cast<uintptr_t>(payload) % 4 != 0) refuse(codec, "the payload must be aligned to 4 bytes");
 }
 
-// Refuses what no encoder makes; `codes`: of each code and value, too. Arguments are checked.
-void check_content(const CodecSpec& codec, Dtype dtype, const uint8_t* payload, uint64_t numel, bool codes) {
+// Throws FrameError for indices, padding or scales that no encoder makes, and with `check_codes` also for such codes.
+// The caller has checked the spec and the size.
+void check_content(const CodecSpec& codec, Dtype dtype, const uint8_t* payload, uint64_t numel, bool check_codes) {
   if (numel == 0) return;
   uint64_t count = numel;
   if (is_sparse(codec.id)) {
@@ -136,7 +138,7 @@ void check_content(const CodecSpec& codec, Dtype dtype, const uint8_t* payload, 
     payload += sent_indices_nbytes(codec, numel, count);
   }
   if (count == 0) return;
-  cpu::check_dense(cpu::dense_layout(codec, dtype, count), name_of(dense_id(codec)), payload, count, codes);
+  cpu::check_dense(cpu::dense_layout(codec, dtype, count), name_of(dense_id(codec)), payload, count, check_codes);
 }
 
 void check_decode(const DecodeRequest& request) {
@@ -151,7 +153,8 @@ void check_encode(const EncodeRequest& request) {
   if (request.state == nullptr && request.numel > 0) {
     refuse(request.codec, "this operation needs a residual or reference");
   }
-  if (meet(request.payload, request.payload_size, request.state, dtype_nbytes(request.state_dtype) * request.numel)) {
+  if (overlap(request.payload, request.payload_size, request.state,
+              dtype_nbytes(request.state_dtype) * request.numel)) {
     refuse(request.codec, "the packet to write shares memory with the residual or reference; pass another out");
   }
 }
@@ -161,8 +164,9 @@ void check_encode(const EncodeRequest& request) {
 std::vector<CodecInfo> codecs() {
   std::vector<CodecInfo> list;
   const auto add = [&](const char* name, uint8_t id) {
-    if (list.empty() || list.back().id != id)
+    if (list.empty() || list.back().id != id) {
       list.push_back({id, name, is_sparse(id), is_fixed_size(id), is_seeded(id)});
+    }
   };
   for_each(DenseCodecs{}, [&](auto codec) { add(decltype(codec)::name, decltype(codec)::id); });
   for_each(SparseCodecs{}, [&](auto codec) { add(decltype(codec)::name, decltype(codec)::id); });
@@ -182,29 +186,29 @@ uint64_t payload_nbytes(const CodecSpec& codec, Dtype dtype, uint64_t numel) {
   check_spec(codec, numel);
   if (numel == 0) return 0;
   if (!is_sparse(codec.id)) return cpu::dense_layout(codec, dtype, numel).payload_size;
-  return sparse_payload(codec, dtype, numel, num_values(codec, numel));
+  return sparse_payload_nbytes(codec, dtype, numel, num_values(codec, numel));
 }
 
 uint64_t payload_bound(const CodecSpec& codec, Dtype dtype, uint64_t numel) {
-  uint64_t most_bytes = payload_nbytes(codec, dtype, numel);
-  if (is_fixed_size(codec.id) || numel == 0) return most_bytes;
+  uint64_t max_nbytes = payload_nbytes(codec, dtype, numel);
+  if (is_fixed_size(codec.id) || numel == 0) return max_nbytes;
   const bool bounded = codec.id == Dgc::id && uint64_t{2} * codec.count < numel;
-  const uint64_t least = codec.id == Dgc::id ? codec.count : 1;
-  // The size grows with the count as long as low_bits stays the same, but may fall by a word where that does not: so
-  // the largest count for each low_bits is looked at.
-  for (uint64_t count = bounded ? uint64_t{2} * codec.count : numel; count >= least && count > 0;) {
-    const uint64_t size = sparse_payload(codec, dtype, numel, count);
-    most_bytes = size > most_bytes ? size : most_bytes;
+  const uint64_t min_count = codec.id == Dgc::id ? codec.count : 1;
+  // The size grows with the count while low_bits stays the same, but may drop by a word where low_bits changes. So the
+  // largest count for each value of low_bits is tried.
+  for (uint64_t count = bounded ? uint64_t{2} * codec.count : numel; count >= min_count && count > 0;) {
+    const uint64_t size = sparse_payload_nbytes(codec, dtype, numel, count);
+    max_nbytes = size > max_nbytes ? size : max_nbytes;
     count = numel >> (EliasFano(numel, count).low_bits + 1);
   }
-  return most_bytes;
+  return max_nbytes;
 }
 
 EncodeResult encode(const EncodeRequest& request) {
   check_encode(request);
   if (request.numel == 0) return {-1, request.codec.count};
   check_memory(request.codec, "the input", request.x, request.numel);
-  if (meet(request.payload, request.payload_size, request.x, dtype_nbytes(request.dtype) * request.numel)) {
+  if (overlap(request.payload, request.payload_size, request.x, dtype_nbytes(request.dtype) * request.numel)) {
     refuse(request.codec, "the packet to write shares memory with the input; pass another out");
   }
   if (request.device.ordinal >= 0) {
@@ -219,23 +223,23 @@ void decode(const DecodeRequest& request) {
   check_decode(request);
   if (request.numel == 0) return;
   check_memory(request.codec, "the output", request.out, request.numel);
-  // Indices that were checked are read again while values are written.
-  if (meet(request.payload, request.payload_size, request.out, dtype_nbytes(request.out_dtype) * request.numel)) {
+  // The checked indices are read again while the output is written, so the two must not overlap.
+  if (overlap(request.payload, request.payload_size, request.out, dtype_nbytes(request.out_dtype) * request.numel)) {
     refuse(request.codec, "the output shares memory with the packet; pass another out");
   }
   if (request.device.ordinal >= 0) return cuda::decode(request);
   const cpu::FloatMode mode;
-  check_content(request.codec, request.dtype, request.payload, request.numel, false);
+  check_content(request.codec, request.dtype, request.payload, request.numel, /*check_codes=*/false);
   cpu::decode(request);
 }
 
 namespace {
 
-// New codes are written while packets are still being read.
-void check_apart(const ReduceRequest& request) {
+// The new packet is written while the others are still being read, so it must not overlap any of them.
+void check_no_overlap(const ReduceRequest& request) {
   const EncodeRequest& into = *request.encode_into;
   for (uint32_t i = 0; i < request.num_packets; ++i) {
-    if (meet(into.payload, into.payload_size, request.packets[i].payload, request.packets[i].payload_size)) {
+    if (overlap(into.payload, into.payload_size, request.packets[i].payload, request.packets[i].payload_size)) {
       throw ArgumentError("reduce: the new packet shares memory with packet " + text(i) + "; pass another out");
     }
   }
@@ -258,7 +262,7 @@ EncodeResult reduce(const ReduceRequest& request) {
   if (request.encode_into != nullptr) {
     if (request.encode_into->numel != request.numel) throw ArgumentError("reduce: the new packet has another size");
     check_encode(*request.encode_into);
-    check_apart(request);
+    check_no_overlap(request);
   }
   const uint32_t count = request.encode_into == nullptr ? 0 : request.encode_into->codec.count;
   if (request.numel == 0) return {-1, count};
@@ -269,7 +273,7 @@ EncodeResult reduce(const ReduceRequest& request) {
   const cpu::FloatMode mode;
   for (uint32_t i = 0; i < request.num_packets; ++i) {
     const DecodeRequest& packet = request.packets[i];
-    check_content(packet.codec, packet.dtype, packet.payload, packet.numel, false);
+    check_content(packet.codec, packet.dtype, packet.payload, packet.numel, /*check_codes=*/false);
   }
   return cpu::reduce(request);
 }
@@ -278,7 +282,7 @@ void check_received(const CodecSpec& codec, Dtype dtype, const uint8_t* payload,
                     uint64_t numel) {
   check_size(codec, payload, payload_size, payload_nbytes(codec, dtype, numel), numel);
   const cpu::FloatMode mode;
-  check_content(codec, dtype, payload, numel, true);
+  check_content(codec, dtype, payload, numel, /*check_codes=*/true);
 }
 
 void indices(const CodecSpec& codec, Dtype dtype, uint64_t seed, const uint8_t* payload, uint64_t payload_size,
@@ -293,8 +297,9 @@ void indices(const CodecSpec& codec, Dtype dtype, uint64_t seed, const uint8_t* 
 void mix(void* x, const void* neighbour_sum, const void* reference, Dtype dtype, float step_size, uint64_t numel,
          Device device) {
   if (numel == 0) return;
-  if (x == nullptr || neighbour_sum == nullptr || reference == nullptr)
+  if (x == nullptr || neighbour_sum == nullptr || reference == nullptr) {
     throw ArgumentError("mix: an array has no memory");
+  }
   if (device.ordinal >= 0) return cuda::mix(x, neighbour_sum, reference, dtype, step_size, numel, device);
   const cpu::FloatMode mode;
   cpu::mix(x, neighbour_sum, reference, dtype, step_size, numel);

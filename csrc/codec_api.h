@@ -1,4 +1,4 @@
-// The front door of the core: checks the arguments, picks the CPU or the CUDA table, calls.
+// The entry points of the core: each checks its arguments, and calls the CPU or the CUDA backend.
 #pragma once
 
 #include <cstdint>
@@ -16,10 +16,10 @@ struct CodecSpec {
   uint8_t id = 0;
   uint8_t mode = 0;       // int*: 0 nearest, 1 stochastic; fp8, mxfp8: 0 e4m3, 1 e5m2; qsgd: 0 max, 1 l2; else 0
   uint8_t values = 0;     // sparse: id of the dense codec of the values
-  uint16_t block = 0;     // elements a scale; 0 for codecs without
+  uint16_t block = 0;     // elements per scale; 0 for codecs without scales
   uint16_t levels = 0;    // qsgd: an odd number of values, 3 to 255
-  uint16_t scope = 0;     // sparse: elements that are selected from together; 0: all
-  uint32_t count = 0;     // sparse: values sent, of a full block where there is a scope, else in all
+  uint16_t scope = 0;     // sparse: the size of the blocks that are selected from; 0 for the whole array
+  uint32_t count = 0;     // sparse: the values sent per full block, or in all if there is no scope
   uint32_t argument = 0;  // float bits. threshold: its value; dgc: its ratio. Receivers do not need it
 };
 
@@ -29,7 +29,7 @@ struct Device {
   uintptr_t stream = 0;
 };
 
-// No packet has more elements, whoever made it; dance/codecs/packet.py holds receivers without an expectation to fewer.
+// The most elements of any packet. dance/codecs/packet.py sets a lower limit for receivers that expect no given size.
 constexpr uint64_t kMaxNumel = uint64_t{1} << 40;
 
 struct CodecInfo {
@@ -52,8 +52,8 @@ uint64_t payload_nbytes(const CodecSpec& codec, Dtype dtype, uint64_t numel);
 // (k), threshold ignores it.
 uint64_t payload_bound(const CodecSpec& codec, Dtype dtype, uint64_t numel);
 
-// A packet to be made. `x` and `state` (see Operation) are contiguous arrays; state is updated in place. The payload
-// lies in neither of them.
+// The arguments of encode. `x` and `state` (see Operation) are contiguous arrays, and the state is updated in place.
+// The payload must not overlap either of them.
 struct EncodeRequest {
   Operation operation = Operation::encode;
   CodecSpec codec;
@@ -117,7 +117,7 @@ EncodeResult reduce(const ReduceRequest& request);
 // decode, and no code or value that no encoder makes. Its size must be payload_nbytes and it must be aligned to 4.
 void check_received(const CodecSpec& codec, Dtype dtype, const uint8_t* payload, uint64_t payload_size, uint64_t numel);
 
-// The indices of a sparse packet's values, increasing: payload_nbytes' total count of them, on the CPU. Validates.
+// Validates a sparse packet on the CPU, and writes its num_values indices to `out` in increasing order.
 void indices(const CodecSpec& codec, Dtype dtype, uint64_t seed, const uint8_t* payload, uint64_t payload_size,
              uint64_t numel, int64_t* out);
 uint64_t num_values(const CodecSpec& codec, uint64_t numel);

@@ -11,7 +11,7 @@ DenseLayout layout_of(const CodecSpec& codec, Dtype dtype, uint64_t numel) {
   return dense_layout(codec.id, codec.mode, codec.block, codec.levels, dtype, numel);
 }
 
-// Encodes x of `dtype`; the request's own x and dtype are those of the packet.
+// Encodes `x` of `dtype` in place of request.x. request.dtype remains the type that the packet declares.
 void encode_array(const EncodeRequest& request, const void* x, Dtype dtype, cudaStream_t stream) {
   if (is_sparse(request.codec.id)) return encode_sparse(request, x, dtype, stream);
   EncodeJob job{};
@@ -22,10 +22,10 @@ void encode_array(const EncodeRequest& request, const void* x, Dtype dtype, cuda
   job.numel = request.numel;
   job.seed = request.seed;
   encode_dense(layout_of(request.codec, request.dtype, request.numel), request.operation, job, request.payload, {},
-               false, request.nonfinite, stream);
+               /*zero_nonfinite=*/false, request.nonfinite, stream);
 }
 
-// One after the other into float32 `sum`; runs of packets of one dense codec in one pass.
+// Sums the packets in order into `sum`. Consecutive packets of the same dense codec share one launch.
 void sum_packets(const ReduceRequest& request, float* sum, void* scratch, cudaStream_t stream) {
   for (uint32_t p = 0; p < request.num_packets;) {
     DecodeRequest packet = request.packets[p];
@@ -41,32 +41,34 @@ void sum_packets(const ReduceRequest& request, float* sum, void* scratch, cudaSt
       continue;
     }
     const DenseLayout layout = layout_of(packet.codec, packet.dtype, request.numel);
-    Packets run{{}, {}, layout.codes_nbytes, 0, request.weight};
-    for (; p < request.num_packets && run.count < kMaxPackets; ++p) {
+    Packets batch{{}, {}, layout.codes_nbytes, 0, request.weight};
+    for (; p < request.num_packets && batch.count < kMaxPackets; ++p) {
       const DecodeRequest& next = request.packets[p];
-      if (is_sparse(next.codec.id) || !same_kernels(layout, layout_of(next.codec, next.dtype, request.numel))) break;
-      run.seed[run.count] = next.seed;
-      run.payload[run.count++] = next.payload;
+      if (is_sparse(next.codec.id) || !use_same_kernels(layout, layout_of(next.codec, next.dtype, request.numel))) {
+        break;
+      }
+      batch.seed[batch.count] = next.seed;
+      batch.payload[batch.count++] = next.payload;
     }
-    decode_dense(layout, run, request.numel, sum, Dtype::float32, add, stream);
+    decode_dense(layout, batch, request.numel, sum, Dtype::float32, add, stream);
   }
 }
 
-// Whether one launch can sum the packets: all are of one dense codec, except for at most one of `none`. Then *packets
-// is that launch's.
-bool fuse(const ReduceRequest& request, DenseLayout* layout, Packets* packets) {
+// Returns whether one launch can sum all packets, and if so fills in its arguments. The packets must have the same
+// dense codec, except for at most one of `none`.
+bool try_fuse_packets(const ReduceRequest& request, DenseLayout* layout, Packets* packets) {
   if (request.num_packets == 0 || request.num_packets > kMaxPackets) return false;
-  const bool starts_exact = request.num_packets > 1 && request.packets[0].codec.id == None::id;
-  const DecodeRequest& compressed = request.packets[starts_exact ? 1 : 0];
+  const bool starts_uncompressed = request.num_packets > 1 && request.packets[0].codec.id == None::id;
+  const DecodeRequest& compressed = request.packets[starts_uncompressed ? 1 : 0];
   if (is_sparse(compressed.codec.id)) return false;
   *layout = layout_of(compressed.codec, compressed.dtype, request.numel);
   for (uint32_t p = 0; p < request.num_packets; ++p) {
     const DecodeRequest& packet = request.packets[p];
     if (is_sparse(packet.codec.id)) return false;
-    if (!same_kernels(*layout, layout_of(packet.codec, packet.dtype, request.numel))) {
-      if (packet.codec.id != None::id || packets->exact < p) return false;
-      packets->exact = p;
-      packets->exact_dtype = packet.dtype;
+    if (!use_same_kernels(*layout, layout_of(packet.codec, packet.dtype, request.numel))) {
+      if (packet.codec.id != None::id || packets->uncompressed_index < p) return false;
+      packets->uncompressed_index = p;
+      packets->uncompressed_dtype = packet.dtype;
     }
     packets->payload[p] = packet.payload;
     packets->seed[p] = packet.seed;
@@ -77,12 +79,14 @@ bool fuse(const ReduceRequest& request, DenseLayout* layout, Packets* packets) {
   return true;
 }
 
-bool encodes_alike(const EncodeRequest& request, const DenseLayout& layout) {
+// Whether the kernel that sums packets of `layout` can also encode the sum as `request` asks.
+bool can_fuse_encoding(const EncodeRequest& request, const DenseLayout& layout) {
   if (is_sparse(request.codec.id) || request.operation == Operation::difference) return false;
-  const DenseLayout own = layout_of(request.codec, request.dtype, request.numel);
-  return same_kernels(layout, own) && layout.levels == own.levels;
+  const DenseLayout requested = layout_of(request.codec, request.dtype, request.numel);
+  return use_same_kernels(layout, requested) && layout.levels == requested.levels;
 }
 
+// The size of a float32 sum in scratch memory, rounded up to 16 bytes.
 uint64_t sum_nbytes(uint64_t numel) { return divide_up(numel, 4) * 16; }
 
 }  // namespace
@@ -107,8 +111,8 @@ void decode(const DecodeRequest& request) {
   const cudaStream_t stream = stream_of(request.device);
   if (is_sparse(request.codec.id)) return decode_sparse(request, stream);
   const DenseLayout layout = layout_of(request.codec, request.dtype, request.numel);
-  const Packets one{{request.payload}, {request.seed}, layout.codes_nbytes, 1, request.weight};
-  decode_dense(layout, one, request.numel, request.out, request.out_dtype, request.add, stream);
+  const Packets single_packet{{request.payload}, {request.seed}, layout.codes_nbytes, 1, request.weight};
+  decode_dense(layout, single_packet, request.numel, request.out, request.out_dtype, request.add, stream);
 }
 
 void reduce(const ReduceRequest& request) {
@@ -117,11 +121,11 @@ void reduce(const ReduceRequest& request) {
   DenseLayout layout{};
   Packets packets{};
   const EncodeRequest* into = request.encode_into;
-  if (fuse(request, &layout, &packets)) {
+  if (try_fuse_packets(request, &layout, &packets)) {
     if (into == nullptr) {
-      return decode_dense(layout, packets, request.numel, request.out, request.out_dtype, false, stream);
+      return decode_dense(layout, packets, request.numel, request.out, request.out_dtype, /*add=*/false, stream);
     }
-    if (encodes_alike(*into, layout)) {
+    if (can_fuse_encoding(*into, layout)) {
       EncodeJob job{};
       job.state = into->state;
       job.state_dtype = into->state_dtype;
@@ -130,19 +134,20 @@ void reduce(const ReduceRequest& request) {
       return reduce_dense(layout, into->operation, job, packets, into->payload, into->nonfinite, stream);
     }
   }
+  // No single kernel does it all, so the sum is formed in float32, and then encoded or converted.
   const bool in_place = into == nullptr && request.out_dtype == Dtype::float32;
   auto* sum = static_cast<float*>(in_place ? request.out : request.scratch);
-  void* rest = static_cast<uint8_t*>(request.scratch) + (in_place ? 0 : sum_nbytes(request.numel));
-  sum_packets(request, sum, rest, stream);
+  void* codec_scratch = static_cast<uint8_t*>(request.scratch) + (in_place ? 0 : sum_nbytes(request.numel));
+  sum_packets(request, sum, codec_scratch, stream);
   if (into != nullptr) {
-    EncodeRequest again = *into;
-    again.scratch = rest;
-    encode_array(again, sum, Dtype::float32, stream);
+    EncodeRequest encode_request = *into;
+    encode_request.scratch = codec_scratch;
+    encode_array(encode_request, sum, Dtype::float32, stream);
   } else if (!in_place) {
-    // Rounded once, at the end: the sum is read as a packet of `none`.
+    // The sum is rounded to the output's type only once, by decoding it as a packet of `none`.
     const DenseLayout plain = dense_layout(None::id, 0, 0, 0, Dtype::float32, request.numel);
-    const Packets one{{reinterpret_cast<const uint8_t*>(sum)}, {}, plain.codes_nbytes, 1, 1.0f};
-    decode_dense(plain, one, request.numel, request.out, request.out_dtype, false, stream);
+    const Packets single_packet{{reinterpret_cast<const uint8_t*>(sum)}, {}, plain.codes_nbytes, 1, 1.0f};
+    decode_dense(plain, single_packet, request.numel, request.out, request.out_dtype, /*add=*/false, stream);
   }
 }
 
@@ -154,14 +159,14 @@ uint64_t reduce_scratch_nbytes(const ReduceRequest& request) {
   DenseLayout layout{};
   Packets packets{};
   const EncodeRequest* into = request.encode_into;
-  if (fuse(request, &layout, &packets) && (into == nullptr || encodes_alike(*into, layout))) return 0;
-  uint64_t rest = into == nullptr ? 0 : scratch_nbytes(into->codec, into->dtype, request.numel);
+  if (try_fuse_packets(request, &layout, &packets) && (into == nullptr || can_fuse_encoding(*into, layout))) return 0;
+  uint64_t codec_scratch = into == nullptr ? 0 : scratch_nbytes(into->codec, into->dtype, request.numel);
   for (uint32_t p = 0; p < request.num_packets; ++p) {
     const DecodeRequest& packet = request.packets[p];
-    const uint64_t own = scratch_nbytes(packet.codec, packet.dtype, request.numel);
-    rest = own > rest ? own : rest;
+    const uint64_t packet_scratch = scratch_nbytes(packet.codec, packet.dtype, request.numel);
+    codec_scratch = packet_scratch > codec_scratch ? packet_scratch : codec_scratch;
   }
-  return sum_nbytes(request.numel) + rest;
+  return sum_nbytes(request.numel) + codec_scratch;
 }
 
 }  // namespace dance::cuda

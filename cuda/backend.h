@@ -1,4 +1,4 @@
-// The CUDA backend as the front door sees it; stub.cpp gives the same symbols to a build without nvcc.
+// The interface of the CUDA backend, which codec_api.cpp calls. stub.cpp defines the same symbols without nvcc.
 #pragma once
 
 #include <cstdint>
@@ -10,15 +10,15 @@
 namespace dance::cuda {
 
 bool built();
-// Why no device can be used, and what helps; empty where one can. Never throws.
+// Explains why no device can be used, and what helps. Returns an empty string if one can, and never throws.
 std::string problem();
-// The same after launching a kernel on the current device, which gets a context.
+// Like problem(), but tries to launch a kernel on the current device, which creates a context there.
 std::string launch_problem();
 // The architectures this build has code for, e.g. {90}; the newest also as PTX.
 std::vector<int> architectures();
 
-// All work goes on device.stream, without allocation and without waiting for the device. Arguments are those of
-// codec_api.h, checked there; numel > 0. Without a device: UnavailableError.
+// These enqueue their work on device.stream, without allocating or waiting. codec_api.cpp has checked the arguments,
+// and numel > 0. They throw UnavailableError if there is no device.
 void encode(const EncodeRequest& request);
 void decode(const DecodeRequest& request);
 void reduce(const ReduceRequest& request);

@@ -1,4 +1,4 @@
-// Arrays of bytes at any address, sixteen bytes per thread; and sums over a thread group.
+// Reads and writes byte arrays of any alignment in packs of sixteen bytes per thread, and sums over a thread block.
 #pragma once
 
 #include <cstdint>
@@ -7,7 +7,8 @@
 
 namespace dance::cuda {
 
-constexpr uint32_t kPackBytes = 16, kPackWords = 4;
+constexpr uint32_t kPackBytes = 16;
+constexpr uint32_t kPackWords = 4;
 constexpr uint32_t kEveryByte = 0x01010101;
 
 struct BytePack {
@@ -20,8 +21,8 @@ __device__ __forceinline__ uint32_t misalignment(const void* address, uint32_t a
   return static_cast<uint32_t>(reinterpret_cast<uintptr_t>(address)) % alignment;
 }
 
-// The word that begins `offset` bytes, at most 3, into `low`.
-__device__ __forceinline__ uint32_t straddle(uint32_t low, uint32_t high, uint32_t offset) {
+// Returns the four bytes that begin `offset` bytes (0 to 3) into `low` and continue in `high`.
+__device__ __forceinline__ uint32_t read_unaligned_word(uint32_t low, uint32_t high, uint32_t offset) {
   return __byte_perm(low, high, 0x3210 + 0x1111 * offset);
 }
 
@@ -34,7 +35,7 @@ __device__ __forceinline__ void store_aligned_pack(uint8_t* bytes, const BytePac
   *reinterpret_cast<uint4*>(bytes) = make_uint4(pack.words[0], pack.words[1], pack.words[2], pack.words[3]);
 }
 
-// The bytes from `first` on, and zeros behind the array. Reads nothing outside of it.
+// Loads sixteen bytes from `first` on. Bytes past the end of the array are not read, and are returned as zeros.
 __device__ __forceinline__ BytePack load_pack(const uint8_t* bytes, uint32_t nbytes, uint32_t first) {
   const uint8_t* begin = bytes + first;
   if (misalignment(begin, kPackBytes) == 0 && first + kPackBytes <= nbytes) return load_aligned_pack(begin);
@@ -43,7 +44,7 @@ __device__ __forceinline__ BytePack load_pack(const uint8_t* bytes, uint32_t nby
     const uint32_t offset = misalignment(begin, 4);
     const auto* words = reinterpret_cast<const uint32_t*>(begin - offset);
 #pragma unroll
-    for (uint32_t w = 0; w < kPackWords; ++w) pack.words[w] = straddle(words[w], words[w + 1], offset);
+    for (uint32_t w = 0; w < kPackWords; ++w) pack.words[w] = read_unaligned_word(words[w], words[w + 1], offset);
     return pack;
   }
 #pragma unroll
@@ -63,7 +64,7 @@ __device__ __forceinline__ void store_pack(uint8_t* bytes, uint32_t nbytes, uint
   }
 }
 
-// Called by all threads of a group.
+// All threads of the thread block copy together. The first few bytes go one per thread, to align the stores of packs.
 __device__ __forceinline__ void copy_bytes(uint8_t* target, const uint8_t* source, uint32_t nbytes) {
   const uint32_t head = (kPackBytes - misalignment(target, kPackBytes)) % kPackBytes;
   if (threadIdx.x < head && threadIdx.x < nbytes) target[threadIdx.x] = source[threadIdx.x];
@@ -72,12 +73,12 @@ __device__ __forceinline__ void copy_bytes(uint8_t* target, const uint8_t* sourc
   }
 }
 
-struct GroupSum {
-  uint32_t before, total;  // over the threads before this one, and over all
+struct ThreadBlockSum {
+  uint32_t before, total;  // the sum over the earlier threads, and over all
 };
 
-// Called by all threads of a group, for which it is also a barrier.
-__device__ __forceinline__ GroupSum sum_over_group(uint32_t value) {
+// All threads of the thread block must call it. It also acts as a barrier.
+__device__ __forceinline__ ThreadBlockSum sum_over_thread_block(uint32_t value) {
   __shared__ uint32_t warp_totals[kLanes];
   const Warp warp;
   const uint32_t warp_index = threadIdx.x / kLanes;

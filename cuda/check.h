@@ -1,5 +1,4 @@
-// How the CUDA backend calls the runtime: every failure becomes an error that names the call, the caller's device is
-// restored.
+// Calls of the CUDA runtime: error checks, the choice of the device, and kernel launches.
 #pragma once
 
 #include <cuda_runtime.h>
@@ -12,8 +11,9 @@
 
 namespace dance::cuda {
 
+// The size of a thread block, unless a kernel has its own.
 constexpr uint32_t kThreads = 128;
-// Every kernel strides over its work, so this bounds only how much of it one launch schedules at once.
+// The largest grid. Every kernel has a grid-stride loop, so this does not limit the size of arrays.
 constexpr uint64_t kMaxGrid = uint64_t{1} << 20;
 
 inline std::string describe(const char* call, cudaError_t error) {
@@ -46,7 +46,8 @@ inline std::string find_problem() {
   cudaError_t error;
   if (count_devices(&error) > 0) return "";
   std::string remedy = "check nvidia-smi and CUDA_VISIBLE_DEVICES";
-  int driver = 0;  // 0 where there is none, for which the runtime has the same error
+  // The version stays 0 if there is no driver, for which the runtime reports the same error.
+  int driver = 0;
   if (error == cudaErrorInsufficientDriver && cudaDriverGetVersion(&driver) == cudaSuccess && driver > 0) {
     remedy = "the driver is made for CUDA " + std::to_string(driver / 1000) + "." + std::to_string(driver % 1000 / 10) +
              " and this build needs " + std::to_string(CUDART_VERSION / 1000) +
@@ -58,18 +59,18 @@ inline std::string find_problem() {
   return describe("cudaGetDeviceCount", error) + "; " + remedy;
 }
 
-// Whether a device has a primary context. The driver alone knows.
+// Whether a device has a primary context. Only the driver API can tell, so its function is looked up at run time.
 inline bool has_context(int device) {
   using GetState = int (*)(int device, unsigned* flags, int* active);
   static const GetState get_state = [] {
-    void* found = nullptr;
+    void* entry_point = nullptr;
     cudaDriverEntryPointQueryResult result;
 #if CUDART_VERSION >= 12050
-    cudaGetDriverEntryPointByVersion("cuDevicePrimaryCtxGetState", &found, 12000, cudaEnableDefault, &result);
+    cudaGetDriverEntryPointByVersion("cuDevicePrimaryCtxGetState", &entry_point, 12000, cudaEnableDefault, &result);
 #else
-    cudaGetDriverEntryPoint("cuDevicePrimaryCtxGetState", &found, cudaEnableDefault, &result);
+    cudaGetDriverEntryPoint("cuDevicePrimaryCtxGetState", &entry_point, cudaEnableDefault, &result);
 #endif
-    return reinterpret_cast<GetState>(found);
+    return reinterpret_cast<GetState>(entry_point);
   }();
   unsigned flags;
   int active = 1;
@@ -78,8 +79,8 @@ inline bool has_context(int device) {
 
 inline cudaStream_t stream_of(Device device) { return reinterpret_cast<cudaStream_t>(device.stream); }
 
-// Makes `device` the current device while it lives. A device that has no context is not returned to: since CUDA 12 that
-// would make one, which takes half a gigabyte of its memory for each process.
+// Makes `device` current for the guard's lifetime. The previous device is restored only if it has a context: since CUDA
+// 12, cudaSetDevice would create one, at half a gigabyte of device memory per process.
 class DeviceGuard {
  public:
   explicit DeviceGuard(int device) {
@@ -107,15 +108,15 @@ class DeviceGuard {
   bool changed_ = false;
 };
 
-// Elements from which on an array is worth a second launch for what the faster kernels leave over: some 3 us.
-// tests/emulated_cuda has its own.
+// From this many elements on, it pays to split an array between the fast kernels and a second launch for the remainder,
+// which costs about 3 us. tests/emulated_cuda defines a smaller value.
 #if defined(__CUDACC__)
 constexpr uint64_t kLeastDivided = uint64_t{1} << 21;
 #endif
-// What the memory of codes must be aligned to where four of their words are accessed at once.
+// The alignment that codes need for vector accesses of four words.
 constexpr uintptr_t kCodesAlignment = 16;
 
-// How a kernel is put on a stream.
+// The configuration of a kernel launch.
 struct Launch {
   uint64_t grid;
   uint32_t threads;
@@ -123,25 +124,26 @@ struct Launch {
   uint32_t shared_nbytes = 0;
 };
 
-// As many thread groups as fill any GPU: for work whose amount only the device knows.
+// Enough thread blocks to fill any GPU. It is the grid for work whose amount only the device knows.
 constexpr uint64_t kFullGrid = 2048;
 
-// A warp for each span of a dense codec (decode.h).
-inline Launch per_warp(uint64_t numel, uint32_t block, bool exact, cudaStream_t stream) {
-  const uint32_t span = 256 % block == 0 ? 256 : block, warps = kThreads / 32;
-  const uint64_t groups = numel / span / warps + 1;
-  return {exact || groups < kFullGrid ? groups : kFullGrid, kThreads, stream};
+// Plans a launch with one warp for each span (decode.h). If `numel` is only an upper bound, the grid is capped.
+inline Launch plan_warp_per_span(uint64_t numel, uint32_t block, bool numel_is_exact, cudaStream_t stream) {
+  const uint32_t span = 256 % block == 0 ? 256 : block;
+  const uint32_t warps = kThreads / 32;
+  const uint64_t grid = numel / span / warps + 1;
+  return {numel_is_exact || grid < kFullGrid ? grid : kFullGrid, kThreads, stream};
 }
 
 // Puts a kernel on a stream. The template must be instantiated in the .cu file that defines the kernel.
 template <class... Parameters, class... Arguments>
-void launch(const char* name, void (*kernel)(Parameters...), Launch how, const Arguments&... arguments) {
-  cudaLaunchConfig_t config = {};
-  config.gridDim = dim3(static_cast<unsigned>(how.grid < kMaxGrid ? how.grid : kMaxGrid));
-  config.blockDim = dim3(how.threads);
-  config.stream = how.stream;
-  config.dynamicSmemBytes = how.shared_nbytes;
-  check(cudaLaunchKernelEx(&config, kernel, static_cast<Parameters>(arguments)...), name);
+void launch(const char* name, void (*kernel)(Parameters...), Launch config, const Arguments&... arguments) {
+  cudaLaunchConfig_t cuda_config = {};
+  cuda_config.gridDim = dim3(static_cast<unsigned>(config.grid < kMaxGrid ? config.grid : kMaxGrid));
+  cuda_config.blockDim = dim3(config.threads);
+  cuda_config.stream = config.stream;
+  cuda_config.dynamicSmemBytes = config.shared_nbytes;
+  check(cudaLaunchKernelEx(&cuda_config, kernel, static_cast<Parameters>(arguments)...), name);
 }
 
 }  // namespace dance::cuda

@@ -1,5 +1,5 @@
-// Conversions of several values at once: by the GPU's instructions where it has them and they give the bits of
-// base/minifloat.h and base/half.h, otherwise by those functions.
+// Conversions of several values at once. They use the GPU's instructions where these give the same bits as
+// base/minifloat.h and base/half.h, and those functions otherwise.
 #pragma once
 
 #include <cmath>
@@ -17,8 +17,8 @@
 
 namespace dance::cuda {
 
-// Whether narrow_pair may convert these values: the instructions overflow to infinity, where arrays saturate. NaN
-// stays NaN either way.
+// Whether narrow_pair may convert these values. Its instructions overflow to infinity, whereas stores must saturate.
+// NaN stays NaN either way.
 template <Dtype dtype, uint32_t count>
 __device__ __forceinline__ bool is_in_range(const float (&v)[count]) {
   float largest = fabsf(v[0]);
@@ -27,7 +27,7 @@ __device__ __forceinline__ bool is_in_range(const float (&v)[count]) {
   return largest < bits_float(dtype == Dtype::float16 ? Binary16::kLargestBits : kBfloatOverflow);
 }
 
-// Two elements of a 16-bit type in one word.
+// Rounds two floats to a 16-bit type, and packs them into one word.
 template <Dtype dtype>
 __device__ __forceinline__ uint32_t narrow_pair(float low, float high) {
 #if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 800
@@ -43,9 +43,10 @@ __device__ __forceinline__ uint32_t narrow_pair(float low, float high) {
 #endif
 }
 
-// Writes a whole row of an array that is_wide; `run` is the number of this lane's first run of four elements.
+// Writes this lane's part of a full row (elements.h) to a vector-aligned array. `run` is the index in the array of the
+// lane's first run of four elements.
 template <Dtype dtype>
-__device__ __forceinline__ void store_whole(void* array, uint64_t run, const float (&v)[kElementsPerLane]) {
+__device__ __forceinline__ void store_full_row(void* array, uint64_t run, const float (&v)[kElementsPerLane]) {
   if constexpr (dtype != Dtype::float32) {
     if (is_in_range<dtype>(v)) {
       uint2* runs = static_cast<uint2*>(array) + run;
@@ -58,14 +59,14 @@ __device__ __forceinline__ void store_whole(void* array, uint64_t run, const flo
   store_run(array, dtype, run + kLanes, v, 4);
 }
 
-__device__ __forceinline__ void store_whole(void* array, Dtype dtype, uint64_t run,
-                                            const float (&v)[kElementsPerLane]) {
-  if (dtype == Dtype::float32) return store_whole<Dtype::float32>(array, run, v);
-  if (dtype == Dtype::float16) return store_whole<Dtype::float16>(array, run, v);
-  store_whole<Dtype::bfloat16>(array, run, v);
+__device__ __forceinline__ void store_full_row(void* array, Dtype dtype, uint64_t run,
+                                               const float (&v)[kElementsPerLane]) {
+  if (dtype == Dtype::float32) return store_full_row<Dtype::float32>(array, run, v);
+  if (dtype == Dtype::float16) return store_full_row<Dtype::float16>(array, run, v);
+  store_full_row<Dtype::bfloat16>(array, run, v);
 }
 
-// Four finite values of one block, and their codes of 8 bits in one word.
+// Converts between four finite values of one block and their 8-bit codes, which are packed into one word.
 template <class Codec>
 struct FourBytes {
   static __device__ __forceinline__ uint32_t encode(const typename Codec::Coder& coder, const float* v,

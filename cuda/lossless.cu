@@ -1,4 +1,5 @@
-// The kernels of `lossless` packets (patches.h): a thread group for each plain chunk, and no digests.
+// The kernels of `lossless` packets (patches.h). One thread block codes one plain chunk (plain_chunks.h). A payload is
+// a sequence of chunks, each behind a frame that gives its size. Unlike patches, packets have no digests.
 #include <algorithm>
 
 #include "cuda/check.h"
@@ -12,14 +13,15 @@ namespace {
 using patches::Job;
 using patches::kChunk;
 
-constexpr uint32_t kGroupThreads = 256;
+constexpr uint32_t kChunkThreads = 256;
 
 // The chunks of one launch, and their scratch memory. Longer arrays take several batches, which bounds that memory.
 struct Batch {
   uint64_t first_chunk;
   uint32_t num_chunks;
   plain::Slot* slots;
-  uint64_t* offsets;  // of each chunk in the payload, and of the end; they continue from batch to batch
+  // The offset of each chunk in the payload, and of the end of the last. The next batch continues from there.
+  uint64_t* offsets;
 
   __device__ plain::Slot* slots_of(uint32_t chunk, const Job& job) const {
     return slots + chunk * (job.layout.width + 1);
@@ -34,14 +36,16 @@ struct Batch {
   __device__ uint64_t begin() const { return first_chunk == 0 ? 0 : offsets[0]; }
 };
 
-__global__ void __launch_bounds__(kGroupThreads) encode_plain_chunks(Job job, Batch batch) {
+// Each thread block encodes one chunk into its slots of scratch memory.
+__global__ void __launch_bounds__(kChunkThreads) encode_plain_chunks(Job job, Batch batch) {
   for (uint32_t chunk = blockIdx.x; chunk < batch.num_chunks; chunk += gridDim.x) {
     plain::encode_chunk(batch.elements_of(chunk, job), batch.numel_of(chunk, job), job.layout,
                         batch.slots_of(chunk, job));
   }
 }
 
-__global__ void __launch_bounds__(kGroupThreads)
+// Each thread block adds up the sizes of the earlier chunks, and copies its chunk to the payload behind them.
+__global__ void __launch_bounds__(kChunkThreads)
     join_plain_chunks(Job job, Batch batch, uint8_t* payload, uint64_t* payload_nbytes) {
   const uint32_t width = job.layout.width;
   for (uint32_t chunk = blockIdx.x; chunk < batch.num_chunks; chunk += gridDim.x) {
@@ -52,7 +56,7 @@ __global__ void __launch_bounds__(kGroupThreads)
     }
     const plain::Slot* slots = batch.slots_of(chunk, job);
     const uint32_t nbytes = plain::encoded_nbytes(slots, width);
-    const uint64_t frame_offset = batch.begin() + sum_over_group(earlier_nbytes).total;
+    const uint64_t frame_offset = batch.begin() + sum_over_thread_block(earlier_nbytes).total;
     const uint64_t planes_offset = frame_offset + patches::frame_nbytes(nbytes);
     plain::join_planes(slots, width, payload + planes_offset);
     if (threadIdx.x != 0) continue;
@@ -61,7 +65,8 @@ __global__ void __launch_bounds__(kGroupThreads)
   }
 }
 
-// One thread follows the frames, because each tells where the next one is. Behind an invalid one all chunks are empty.
+// Finds the offset of each chunk. A single thread does so, because each frame tells where the next one is. All chunks
+// after an invalid frame are empty.
 __global__ void __launch_bounds__(kLanes) locate_plain_chunks(Job job, Batch batch) {
   if (threadIdx.x != 0) return;
   const uint8_t* end = job.payload + job.nbytes;
@@ -74,7 +79,8 @@ __global__ void __launch_bounds__(kLanes) locate_plain_chunks(Job job, Batch bat
   }
 }
 
-__global__ void __launch_bounds__(kGroupThreads) decode_plain_chunks(Job job, Batch batch) {
+// Each thread block decodes one chunk, or skips it if it is invalid.
+__global__ void __launch_bounds__(kChunkThreads) decode_plain_chunks(Job job, Batch batch) {
   for (uint32_t chunk = blockIdx.x; chunk < batch.num_chunks; chunk += gridDim.x) {
     const uint8_t* begin = job.payload + batch.offsets[chunk];
     patches::Frame frame;
@@ -108,7 +114,7 @@ void encode_packet(const Job& job, uint8_t* out, uint64_t* nbytes, void* scratch
   const DeviceGuard guard(device.ordinal);
   for (uint64_t first_chunk = 0; first_chunk < count_chunks(job); first_chunk += batch_chunks) {
     const Batch batch = make_batch(job, first_chunk, batch_chunks, scratch);
-    const Launch per_chunk = {batch.num_chunks, kGroupThreads, stream_of(device)};
+    const Launch per_chunk = {batch.num_chunks, kChunkThreads, stream_of(device)};
     launch("dance encode lossless", encode_plain_chunks, per_chunk, job, batch);
     launch("dance join lossless", join_plain_chunks, per_chunk, job, batch, out, nbytes);
   }
@@ -118,7 +124,7 @@ void decode_packet(const Job& job, void* scratch, Device device, uint32_t batch_
   const DeviceGuard guard(device.ordinal);
   for (uint64_t first_chunk = 0; first_chunk < count_chunks(job); first_chunk += batch_chunks) {
     const Batch batch = make_batch(job, first_chunk, batch_chunks, scratch);
-    const Launch per_chunk = {batch.num_chunks, kGroupThreads, stream_of(device)};
+    const Launch per_chunk = {batch.num_chunks, kChunkThreads, stream_of(device)};
     launch("dance locate lossless", locate_plain_chunks, {1, kLanes, stream_of(device)}, job, batch);
     launch("dance decode lossless", decode_plain_chunks, per_chunk, job, batch);
   }

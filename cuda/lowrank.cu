@@ -30,6 +30,7 @@ struct TileBlock {
 
 constexpr uint32_t kRowsPerBlock = kThreads / RowWarp::kSize;
 
+// Each warp runs the pass on one row of a tile.
 __global__ void __launch_bounds__(kThreads) lowrank_rows(Pass pass, Stack stack, uint64_t num_rows) {
   const uint64_t first = uint64_t{blockIdx.x} * kRowsPerBlock + threadIdx.x / RowWarp::kSize;
   for (uint64_t row = first; row < num_rows; row += uint64_t{gridDim.x} * kRowsPerBlock) {
@@ -37,6 +38,7 @@ __global__ void __launch_bounds__(kThreads) lowrank_rows(Pass pass, Stack stack,
   }
 }
 
+// Each thread block runs the pass on one tile.
 __global__ void __launch_bounds__(TileBlock::kSize) lowrank_tiles(Pass pass, Stack stack) {
   __shared__ float terms[lowrank::kMaxSide];
   __shared__ float energies[lowrank::kMaxSide];

@@ -6,22 +6,24 @@
 namespace dance::cuda {
 namespace {
 
+// Each warp updates one row of x at a time, with eight elements in each lane (elements.h).
 __global__ void __launch_bounds__(kThreads)
     mix_rows(void* x, const void* neighbour_sum, const void* reference, Dtype dtype, float step_size, uint64_t numel) {
   const Warp warp;
-  const bool wide = is_wide(x, dtype) && is_wide(neighbour_sum, dtype) && is_wide(reference, dtype);
-  for (uint64_t start = Warp::first() * kRow; start < numel; start += Warp::stride() * kRow) {
-    const uint32_t n = numel - start < kRow ? static_cast<uint32_t>(numel - start) : kRow;
-    const Raw raw_x = load_raw(warp, x, dtype, start, n, wide);
-    const Raw raw_sum = load_raw(warp, neighbour_sum, dtype, start, n, wide);
-    const Raw raw_own = load_raw(warp, reference, dtype, start, n, wide);
-    float moved[kElementsPerLane], sum[kElementsPerLane], own[kElementsPerLane];
-    convert(raw_x, dtype, moved);
-    convert(raw_sum, dtype, sum);
-    convert(raw_own, dtype, own);
+  const bool aligned =
+      is_vector_aligned(x, dtype) && is_vector_aligned(neighbour_sum, dtype) && is_vector_aligned(reference, dtype);
+  for (uint64_t start = Warp::first() * kRowSize; start < numel; start += Warp::stride() * kRowSize) {
+    const uint32_t n = numel - start < kRowSize ? static_cast<uint32_t>(numel - start) : kRowSize;
+    const RawRow raw_x = load_raw_row(warp, x, dtype, start, n, aligned);
+    const RawRow raw_sum = load_raw_row(warp, neighbour_sum, dtype, start, n, aligned);
+    const RawRow raw_reference = load_raw_row(warp, reference, dtype, start, n, aligned);
+    float x_row[kElementsPerLane], sum_row[kElementsPerLane], reference_row[kElementsPerLane];
+    convert(raw_x, dtype, x_row);
+    convert(raw_sum, dtype, sum_row);
+    convert(raw_reference, dtype, reference_row);
 #pragma unroll
-    for (uint32_t t = 0; t < kElementsPerLane; ++t) moved[t] = moved[t] + step_size * (sum[t] - own[t]);
-    store_row(warp, x, dtype, start, n, wide, 0xffu, moved);
+    for (uint32_t t = 0; t < kElementsPerLane; ++t) x_row[t] = x_row[t] + step_size * (sum_row[t] - reference_row[t]);
+    store_row(warp, x, dtype, start, n, aligned, kAllElements, x_row);
   }
 }
 
@@ -30,11 +32,11 @@ __global__ void __launch_bounds__(kThreads)
 void mix(void* x, const void* neighbour_sum, const void* reference, Dtype dtype, float step_size, uint64_t numel,
          Device device) {
   const DeviceGuard guard(device.ordinal);
-  launch("dance mix", mix_rows, per_warp(numel, kRow, true, stream_of(device)), x, neighbour_sum, reference, dtype,
-         step_size, numel);
+  launch("dance mix", mix_rows, plan_warp_per_span(numel, kRowSize, /*numel_is_exact=*/true, stream_of(device)), x,
+         neighbour_sum, reference, dtype, step_size, numel);
 }
 
-// With no elements the kernel touches no memory.
+// Launches a kernel on zero elements, which touches no memory.
 std::string launch_problem() {
   try {
     Device device{};

@@ -8,7 +8,8 @@
 
 namespace dance::cuda {
 
-// What a kernel says of one chunk. nbytes includes the frame; a decode sets it to 0 where the chunk is invalid.
+// A kernel's report on one chunk. `nbytes` includes the frame, and a decoder sets it to 0 for an invalid chunk. `base`
+// and `result` are the chunk's shares of the old and new digest, and `changed` counts elements.
 struct ChunkReport {
   uint64_t nbytes, base, result, changed;
 };

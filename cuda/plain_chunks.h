@@ -1,5 +1,11 @@
-// What the encoder and the decoder of plain chunks share (docs/patch_format.md). A thread group of any size codes one
-// chunk. A thread takes sixteen neighbouring bytes of a plane, and works on four at a time.
+// What the encoder and the decoder of plain chunks share (docs/patch_format.md).
+//
+// A chunk is split into planes, one for each byte of its elements. A coded level of a plane gives each byte a 2-bit
+// code: one of three common bytes, or an escape. It is stored as rows of one bit per byte: the low bits of the codes,
+// their high bits, and then any low bits of the bytes themselves. The escaped bytes form the next level.
+//
+// A thread block of any size codes one chunk. Each thread takes a pack of sixteen neighbouring bytes of a plane, and
+// works on four at a time.
 #pragma once
 
 #include <cstdint>
@@ -16,7 +22,7 @@ using patches::kLevels;
 using patches::kRaw;
 using patches::Layout;
 
-// The scratch memory of a chunk is an array of these: one for each plane, and then one for escapes.
+// A chunk's scratch memory is an array of slots: one for each plane, and one more for escapes.
 struct alignas(kPackBytes) Slot {
   uint32_t begin, nbytes;  // of the encoded plane in `bytes`
   alignas(kPackBytes) uint8_t bytes[kChunk + kPackBytes];
@@ -31,9 +37,9 @@ __device__ __forceinline__ uint32_t low_bits_of_plane(Layout layout, uint32_t pl
   return plane + 1 == layout.width ? layout.low_bits() : 0;
 }
 
-// A bit for each byte of the pack at `first` that is among the n of its plane.
+// Returns a mask with a bit for each byte of the pack at `first` that lies within a plane of n bytes.
 __device__ __forceinline__ uint32_t valid_bits(uint32_t first, uint32_t n) {
-  return first < n ? (1u << patches::least(n - first, kPackBytes)) - 1 : 0;
+  return first < n ? (1u << patches::min_of(n - first, kPackBytes)) - 1 : 0;
 }
 
 }  // namespace dance::cuda::plain

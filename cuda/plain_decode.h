@@ -1,4 +1,5 @@
-// Decodes an untrusted plain chunk, as csrc/patches/plain.h does. All threads of a group call these functions together.
+// Decodes an untrusted plain chunk, as csrc/patches/plain.h does. All threads of a thread block call these functions
+// together.
 #pragma once
 
 #include <cstdint>
@@ -7,12 +8,13 @@
 
 namespace dance::cuda::plain {
 
-// One level of a plane, with n bytes.
+// One coded level of a plane. It has n bytes, whose `num_low_bits` lowest bits are stored in rows of their own.
 struct Level {
-  uint32_t begin;  // in the chunk, behind the byte of its kind
-  uint32_t n, low;
+  uint32_t begin;  // its offset in the chunk, after the byte that gives its kind
+  uint32_t n, num_low_bits;
 };
 
+// Loads the sixteen bits that one row holds for a pack.
 __device__ __forceinline__ uint32_t load_bits(const uint8_t* column) { return column[0] | uint32_t{column[1]} << 8; }
 
 // Moves bit i of a byte to bit 4 i.
@@ -22,35 +24,39 @@ __device__ __forceinline__ uint32_t spread_to_nibbles(uint32_t bits) {
   return (bits * 9) & 0x11111111;
 }
 
+// Counts the codes of a level that have both bits set. `stride` is the size of a row.
 __device__ __forceinline__ uint32_t count_escapes(const uint8_t* rows, uint32_t stride) {
   uint32_t count = 0;
   for (uint32_t first = threadIdx.x * kPackBytes; first < stride; first += blockDim.x * kPackBytes) {
-    const BytePack odd = load_pack(rows, stride, first), upper = load_pack(rows + stride, stride, first);
+    const BytePack code_bit0 = load_pack(rows, stride, first);
+    const BytePack code_bit1 = load_pack(rows + stride, stride, first);
 #pragma unroll
-    for (uint32_t w = 0; w < kPackWords; ++w) count += __popc(odd.words[w] & upper.words[w]);
+    for (uint32_t w = 0; w < kPackWords; ++w) count += __popc(code_bit0.words[w] & code_bit1.words[w]);
   }
-  return sum_over_group(count).total;
+  return sum_over_thread_block(count).total;
 }
 
-// The bytes of sixteen codes, whose escapes begin at `position`. One permutation looks up four codes: its places 0 to 2
-// are the common bytes, and 4 to 7 the next four escapes.
-__device__ __forceinline__ BytePack look_up(uint32_t odd, uint32_t upper, uint32_t common, const Slot& escapes,
-                                            uint32_t position) {
+// Turns sixteen codes into bytes. Their escapes begin at `position`. One byte permutation looks up four codes: its
+// inputs 0 to 2 are the common bytes, and 4 to 7 are the next four escapes.
+__device__ __forceinline__ BytePack look_up_codes(uint32_t code_bit0, uint32_t code_bit1, uint32_t common,
+                                                  const Slot& escapes, uint32_t position) {
   BytePack pack;
 #pragma unroll
   for (uint32_t w = 0; w < kPackWords; ++w) {
-    const uint32_t odd_nibbles = spread_to_nibbles(odd >> w / 2 * 8 & 0xff);
-    const uint32_t upper_nibbles = spread_to_nibbles(upper >> w / 2 * 8 & 0xff);
-    const uint32_t codes = (odd_nibbles + 2 * upper_nibbles) >> w % 2 * 16;
-    const uint32_t escaped = (odd_nibbles & upper_nibbles) >> w % 2 * 16 & 0xffff;
-    const uint32_t escape_numbers = (escaped * 0x1111) & (escaped * 15);  // from 1 on
+    const uint32_t bit0_nibbles = spread_to_nibbles(code_bit0 >> w / 2 * 8 & 0xff);
+    const uint32_t bit1_nibbles = spread_to_nibbles(code_bit1 >> w / 2 * 8 & 0xff);
+    const uint32_t codes = (bit0_nibbles + 2 * bit1_nibbles) >> w % 2 * 16;
+    const uint32_t escaped = (bit0_nibbles & bit1_nibbles) >> w % 2 * 16 & 0xffff;
+    // Numbers the escapes among the four codes from 1 on, so that code 3 becomes input 4, 5, 6 or 7.
+    const uint32_t escape_numbers = (escaped * 0x1111) & (escaped * 15);
     const auto* words = reinterpret_cast<const uint32_t*>(escapes.bytes) + position / 4;
-    pack.words[w] = __byte_perm(common, straddle(words[0], words[1], position % 4), codes + escape_numbers);
+    pack.words[w] = __byte_perm(common, read_unaligned_word(words[0], words[1], position % 4), codes + escape_numbers);
     position += __popc(escaped);
   }
   return pack;
 }
 
+// Decodes one level into `out`, given its decoded escapes. A prefix sum tells each thread where its escapes begin.
 __device__ __forceinline__ void expand_level(const uint8_t* chunk, Level level, const Slot& escapes, Slot& out) {
   const uint8_t* head = chunk + level.begin;
   const uint32_t common = load_bits(head) | uint32_t{head[2]} << 16;
@@ -59,22 +65,24 @@ __device__ __forceinline__ void expand_level(const uint8_t* chunk, Level level, 
   for (uint32_t tile = 0; tile < level.n; tile += blockDim.x * kPackBytes) {
     const uint32_t first = tile + threadIdx.x * kPackBytes;
     const uint8_t* column = head + 3 + first / 8;
-    uint32_t odd = 0, upper = 0;
+    uint32_t code_bit0 = 0;
+    uint32_t code_bit1 = 0;
     if (first < level.n) {
-      odd = load_bits(column);
-      upper = load_bits(column + stride);
+      code_bit0 = load_bits(column);
+      code_bit1 = load_bits(column + stride);
     }
-    const GroupSum sum = sum_over_group(__popc(odd & upper));
+    const ThreadBlockSum sum = sum_over_thread_block(__popc(code_bit0 & code_bit1));
     const uint32_t position = num_escapes + sum.before;
     num_escapes += sum.total;
     if (first >= level.n) continue;
-    BytePack pack = look_up(odd, upper, common, escapes, position);
+    BytePack pack = look_up_codes(code_bit0, code_bit1, common, escapes, position);
 #pragma unroll 1
-    for (uint32_t bit = 0; bit < level.low; ++bit) {
+    for (uint32_t bit = 0; bit < level.num_low_bits; ++bit) {
       const uint32_t bits = load_bits(column + (2 + bit) * stride);
 #pragma unroll
-      for (uint32_t w = 0; w < kPackWords; ++w)
+      for (uint32_t w = 0; w < kPackWords; ++w) {
         pack.words[w] |= ((bits >> 4 * w & 15) * 0x00204081 & kEveryByte) << bit;
+      }
     }
     store_aligned_pack(out.bytes + first, pack);
   }
@@ -87,9 +95,10 @@ __device__ __forceinline__ void fill(Slot& out, uint32_t n, uint32_t byte) {
   }
 }
 
-// Decodes the plane at `offset` of the chunk into `out`, and moves `offset` behind it; false if it is invalid.
-__device__ __forceinline__ bool decode_plane(const patches::Frame& frame, uint32_t& offset, uint32_t n, uint32_t low,
-                                             Slot& out, Slot& spare) {
+// Decodes the plane at `offset` of the chunk into `out`, and advances `offset`. Returns false if the plane is invalid.
+// It first walks down to the last level, which is raw or constant, and then expands the levels in reverse.
+__device__ __forceinline__ bool decode_plane(const patches::Frame& frame, uint32_t& offset, uint32_t n,
+                                             uint32_t num_low_bits, Slot& out, Slot& spare) {
   __shared__ Level levels[kLevels];
   // Levels take turns in the two slots, so that the first one ends in `out`.
   const auto slot_of = [&](uint32_t depth) -> Slot& { return depth % 2 == 0 ? out : spare; };
@@ -98,19 +107,19 @@ __device__ __forceinline__ bool decode_plane(const patches::Frame& frame, uint32
   for (;; ++depth) {
     if (offset == frame.nbytes) return false;
     const uint32_t kind = frame.bytes[offset++];
-    if (!patches::is_valid_kind(kind, low, depth)) return false;
-    if (kind > kCoded) low += kind - kCoded;
+    if (!patches::is_valid_kind(kind, num_low_bits, depth)) return false;
+    if (kind > kCoded) num_low_bits += kind - kCoded;
     const uint32_t begin = offset;
-    offset += patches::level_nbytes(kind, n, low);
+    offset += patches::level_nbytes(kind, n, num_low_bits);
     if (offset > frame.nbytes) return false;
     if (kind == kRaw) copy_bytes(slot_of(depth).bytes, frame.bytes + begin, n);
     if (kind == kConstant) fill(slot_of(depth), n, frame.bytes[begin]);
     if (kind < kCoded) break;
-    if (threadIdx.x == 0) levels[depth] = {begin, n, low};
+    if (threadIdx.x == 0) levels[depth] = {begin, n, num_low_bits};
     const uint32_t num_escapes = count_escapes(frame.bytes + begin + 3, patches::plane_nbytes(n));
     if (num_escapes > n) return false;
     n = num_escapes;
-    low = 0;
+    num_low_bits = 0;
   }
   while (depth-- > 0) {
     __syncthreads();
@@ -119,12 +128,14 @@ __device__ __forceinline__ bool decode_plane(const patches::Frame& frame, uint32
   return true;
 }
 
-// Turns a word of each plane into the words of four elements.
+// Turns one word of each plane into four elements of kWidth bytes. For floats it undoes the encoder's rotation.
 template <uint32_t kWidth>
 __device__ __forceinline__ void interleave(uint32_t* planes, bool is_float, uint32_t* words) {
   if (is_float) {
-    constexpr uint32_t kTop = kWidth - 1, kPartner = kWidth == 1 ? 0 : kWidth - 2;
-    const uint32_t top = planes[kTop], partner = planes[kPartner];
+    constexpr uint32_t kTop = kWidth - 1;
+    constexpr uint32_t kPartner = kWidth == 1 ? 0 : kWidth - 2;
+    const uint32_t top = planes[kTop];
+    const uint32_t partner = planes[kPartner];
     planes[kTop] = blend(0x80808080, partner << 7, top >> 1);
     planes[kPartner] = blend(0x80808080, top << 7, partner >> 1);
   }
@@ -133,12 +144,12 @@ __device__ __forceinline__ void interleave(uint32_t* planes, bool is_float, uint
   } else {
 #pragma unroll
     for (uint32_t pair = 0; pair < 2; ++pair) {
-      const uint32_t places = 0x5140 + 0x2222 * pair;
-      const uint32_t low_halves = __byte_perm(planes[0], planes[1], places);
+      const uint32_t selector = 0x5140 + 0x2222 * pair;
+      const uint32_t low_halves = __byte_perm(planes[0], planes[1], selector);
       if constexpr (kWidth == 2) {
         words[pair] = low_halves;
       } else {
-        const uint32_t high_halves = __byte_perm(planes[2], planes[3], places);
+        const uint32_t high_halves = __byte_perm(planes[2], planes[3], selector);
         words[2 * pair] = __byte_perm(low_halves, high_halves, 0x5410);
         words[2 * pair + 1] = __byte_perm(low_halves, high_halves, 0x7632);
       }
@@ -146,6 +157,7 @@ __device__ __forceinline__ void interleave(uint32_t* planes, bool is_float, uint
   }
 }
 
+// Interleaves the decoded planes into the n elements of the chunk.
 template <uint32_t kWidth>
 __device__ __forceinline__ void merge_planes(const Slot* slots, uint32_t n, bool is_float, uint8_t* elements) {
   for (uint32_t first = threadIdx.x * kPackBytes; first < n; first += blockDim.x * kPackBytes) {
@@ -164,7 +176,7 @@ __device__ __forceinline__ void merge_planes(const Slot* slots, uint32_t n, bool
   }
 }
 
-// Returns false, and writes no element, if the chunk is invalid.
+// Decodes the n elements of a chunk. If it is invalid, returns false and writes none.
 __device__ __forceinline__ bool decode_chunk(const patches::Frame& frame, uint32_t n, Layout layout, Slot* slots,
                                              uint8_t* elements) {
   uint32_t offset = 0;

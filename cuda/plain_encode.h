@@ -1,4 +1,5 @@
-// Encodes a plain chunk, with the bytes of csrc/patches/plain.h. All threads of a group call these functions together.
+// Encodes a plain chunk, with the bytes of csrc/patches/plain.h. All threads of a thread block call these functions
+// together.
 #pragma once
 
 #include <cstdint>
@@ -7,14 +8,15 @@
 
 namespace dance::cuda::plain {
 
-// One byte of each of n elements. Escapes are the only plane of integers of one byte.
+// A view of byte `index` of each of n elements. The escapes of a level are viewed as elements of one byte.
 struct Plane {
   const uint8_t* elements;
   uint32_t n;
   Layout layout;
   uint32_t index;
 
-  // The two highest bytes of a float are shifted left, and each takes the highest bit of its partner.
+  // The two highest bytes of a float are each shifted left, and take in the highest bit of the other. This puts the
+  // exponent into one byte.
   __device__ __forceinline__ bool is_rotated() const { return layout.exponent_bits != 0 && index + 2 >= layout.width; }
   __device__ __forceinline__ uint32_t partner() const { return layout.width == 1 ? 0 : index ^ 1; }
 
@@ -31,14 +33,14 @@ struct Plane {
  private:
   // One byte of each of the four elements in `words`.
   template <uint32_t kWidth>
-  static __device__ __forceinline__ uint32_t pick(const uint32_t* words, uint32_t byte) {
+  static __device__ __forceinline__ uint32_t extract_bytes(const uint32_t* words, uint32_t byte) {
     if constexpr (kWidth == 1) {
       return words[0];
     } else if constexpr (kWidth == 2) {
       return __byte_perm(words[0], words[1], 0x6420 + 0x1111 * byte);
     } else {
-      const uint32_t places = 0x40 + 0x11 * byte;
-      return __byte_perm(__byte_perm(words[0], words[1], places), __byte_perm(words[2], words[3], places), 0x5410);
+      const uint32_t selector = 0x40 + 0x11 * byte;
+      return __byte_perm(__byte_perm(words[0], words[1], selector), __byte_perm(words[2], words[3], selector), 0x5410);
     }
   }
 
@@ -46,7 +48,7 @@ struct Plane {
   __device__ __forceinline__ BytePack gather(uint32_t first) const {
     BytePack loaded[kWidth], pack;
     const uint8_t* begin = elements + first * kWidth;
-    if (misalignment(elements, kPackBytes) == 0 && first + kPackBytes <= n) {  // one test for all loads
+    if (misalignment(elements, kPackBytes) == 0 && first + kPackBytes <= n) {  // one check for all loads
 #pragma unroll
       for (uint32_t i = 0; i < kWidth; ++i) loaded[i] = load_aligned_pack(begin + i * kPackBytes);
     } else {
@@ -58,8 +60,10 @@ struct Plane {
 #pragma unroll
     for (uint32_t w = 0; w < kPackWords; ++w) {
       const uint32_t* words = loaded[w * kWidth / kPackWords].words + w * kWidth % kPackWords;
-      pack.words[w] = pick<kWidth>(words, index);
-      if (is_rotated()) pack.words[w] = blend(kEveryByte, pick<kWidth>(words, partner()) >> 7, pack.words[w] << 1);
+      pack.words[w] = extract_bytes<kWidth>(words, index);
+      if (is_rotated()) {
+        pack.words[w] = blend(kEveryByte, extract_bytes<kWidth>(words, partner()) >> 7, pack.words[w] << 1);
+      }
     }
     return pack;
   }
@@ -71,18 +75,18 @@ __device__ __forceinline__ uint32_t mark_differing(uint32_t word, uint32_t byte)
   return ((difference & 0x7f7f7f7f) + 0x7f7f7f7f) | difference;
 }
 
-// The highest bits of the four bytes, side by side.
+// Gathers the highest bits of the four bytes into a 4-bit mask.
 __device__ __forceinline__ uint32_t collect_marks(uint32_t word) { return (word & 0x80808080) * 0x00204081 >> 28; }
 
-// What the samples of a plane say.
+// The statistics of a sample of a plane.
 struct Survey {
   uint32_t common;      // the three commonest bytes
   uint32_t covered;     // samples that are among them
   uint32_t extra_bits;  // low bits that get rows, beyond those of the layout
 };
 
-// As patches::choose_common, by one warp.
-__device__ __forceinline__ Survey count_samples(const Plane& plane, uint32_t low) {
+// One warp builds a histogram of the sample and picks its three commonest bytes, like patches::choose_common.
+__device__ __forceinline__ Survey count_samples(const Plane& plane, uint32_t num_low_bits) {
   constexpr uint32_t kPerLane = 256 / kLanes;
   __shared__ uint32_t counts[256];
   const Warp warp;
@@ -91,13 +95,13 @@ __device__ __forceinline__ Survey count_samples(const Plane& plane, uint32_t low
   warp.sync();
 #pragma unroll
   for (uint32_t i = 0; i < patches::kPlainSamples; i += kLanes) {
-    atomicAdd(&counts[plane.byte_at(patches::sample_at(i + warp.lane, plane.n)) >> low << low], 1u);
+    atomicAdd(&counts[plane.byte_at(patches::sample_at(i + warp.lane, plane.n)) >> num_low_bits << num_low_bits], 1u);
   }
   warp.sync();
   Survey survey = {};
   uint32_t previous_key = ~0u;
 #pragma unroll
-  for (uint32_t place = 0; place < 3; ++place) {
+  for (uint32_t rank = 0; rank < 3; ++rank) {
     uint32_t best_key = 0;
 #pragma unroll
     for (uint32_t i = 0; i < kPerLane; ++i) {
@@ -106,21 +110,22 @@ __device__ __forceinline__ Survey count_samples(const Plane& plane, uint32_t low
       if (key < previous_key && key > best_key) best_key = key;
     }
     previous_key = warp.max(best_key);
-    survey.common |= (~previous_key & 0xff) << 8 * place;
+    survey.common |= (~previous_key & 0xff) << 8 * rank;
     survey.covered += previous_key >> 8;
   }
   return survey;
 }
 
-// The plane is not empty.
-__device__ __forceinline__ Survey survey_plane(const Plane& plane, uint32_t low, uint32_t level) {
+// The first warp surveys a non-empty plane for the thread block. While the sample is too spread out, it moves one more
+// low bit into a row of its own.
+__device__ __forceinline__ Survey survey_plane(const Plane& plane, uint32_t num_low_bits, uint32_t level) {
   __shared__ Survey shared_survey;
   if (threadIdx.x < kLanes) {
     Survey survey;
     uint32_t extra_bits = 0;
     for (;; ++extra_bits) {
-      survey = count_samples(plane, low + extra_bits);
-      if (extra_bits == patches::max_extra_bits(low, level) || !patches::is_spread(survey.covered)) break;
+      survey = count_samples(plane, num_low_bits + extra_bits);
+      if (extra_bits == patches::max_extra_bits(num_low_bits, level) || !patches::is_spread(survey.covered)) break;
     }
     survey.extra_bits = extra_bits;
     if (threadIdx.x == 0) shared_survey = survey;
@@ -129,6 +134,7 @@ __device__ __forceinline__ Survey survey_plane(const Plane& plane, uint32_t low,
   return shared_survey;
 }
 
+// Whether all bytes of the plane are equal.
 __device__ __forceinline__ bool is_constant(const Plane& plane) {
   const uint32_t byte = plane.byte_at(0);
   uint32_t differing = 0;
@@ -138,40 +144,41 @@ __device__ __forceinline__ bool is_constant(const Plane& plane) {
     for (uint32_t w = 0; w < kPackWords; ++w) differing |= collect_marks(mark_differing(pack.words[w], byte)) << 4 * w;
     differing &= valid_bits(first, plane.n);
   }
-  return sum_over_group(differing).total == 0;
+  return sum_over_thread_block(differing).total == 0;
 }
 
-// Writes the 16 bits of a pack to each row, unless `column` is null. Clears the low bits of the pack, and returns the
-// mask of its escapes.
-__device__ __forceinline__ uint32_t code_pack(BytePack& pack, uint32_t valid, uint32_t common, uint32_t low,
-                                              uint8_t* column, uint32_t stride) {
+// Writes the 16 bits that a pack has in each row, unless `column` is null. Clears the low bits of the pack, and returns
+// the mask of its escapes.
+__device__ __forceinline__ uint32_t encode_pack(BytePack& pack, uint32_t valid, uint32_t common, uint32_t num_low_bits,
+                                                uint8_t* column, uint32_t stride) {
   const auto store_bits = [&](uint32_t row, uint32_t bits) {
     if (column != nullptr) *reinterpret_cast<uint16_t*>(column + row * stride) = static_cast<uint16_t>(bits & valid);
   };
 #pragma unroll 1
-  for (uint32_t bit = 0; bit < low; ++bit) {
+  for (uint32_t bit = 0; bit < num_low_bits; ++bit) {
     uint32_t bits = 0;
 #pragma unroll
     for (uint32_t w = 0; w < kPackWords; ++w) bits += collect_marks(pack.words[w] << (7 - bit)) << 4 * w;
     store_bits(2 + bit, bits);
   }
-  uint32_t odd = 0, upper = 0;
+  uint32_t code_bit0 = 0;
+  uint32_t code_bit1 = 0;
 #pragma unroll
   for (uint32_t w = 0; w < kPackWords; ++w) {
-    pack.words[w] &= (0xff << low & 0xff) * kEveryByte;
-    const uint32_t rare = mark_differing(pack.words[w], common & 0xff);
-    odd += collect_marks(rare & mark_differing(pack.words[w], common >> 16)) << 4 * w;
-    upper += collect_marks(rare & mark_differing(pack.words[w], common >> 8 & 0xff)) << 4 * w;
+    pack.words[w] &= (0xff << num_low_bits & 0xff) * kEveryByte;
+    const uint32_t not_commonest = mark_differing(pack.words[w], common & 0xff);
+    code_bit0 += collect_marks(not_commonest & mark_differing(pack.words[w], common >> 16)) << 4 * w;
+    code_bit1 += collect_marks(not_commonest & mark_differing(pack.words[w], common >> 8 & 0xff)) << 4 * w;
   }
-  store_bits(0, odd);
-  store_bits(1, upper);
-  return odd & upper & valid;
+  store_bits(0, code_bit0);
+  store_bits(1, code_bit1);
+  return code_bit0 & code_bit1 & valid;
 }
 
-// Writes the rows of one level, unless `rows` is null, and its escapes; returns their number. They may replace the
-// plane: the barrier of the sum lies between reading a tile and writing to it.
-__device__ __forceinline__ uint32_t code_level(const Plane& plane, uint32_t common, uint32_t low, uint8_t* rows,
-                                               uint8_t* escapes) {
+// Writes the rows of one level, unless `rows` is null, and its escapes, and returns the number of escapes. These may
+// overwrite the plane, because the barrier in the sum separates the reads of a tile from the writes to it.
+__device__ __forceinline__ uint32_t encode_level(const Plane& plane, uint32_t common, uint32_t num_low_bits,
+                                                 uint8_t* rows, uint8_t* escapes) {
   const uint32_t stride = patches::plane_nbytes(plane.n);
   uint32_t num_escapes = 0;
   for (uint32_t tile = 0; tile < plane.n; tile += blockDim.x * kPackBytes) {
@@ -181,9 +188,9 @@ __device__ __forceinline__ uint32_t code_level(const Plane& plane, uint32_t comm
     if (first < 8 * stride) {
       pack = plane.pack_at(first);
       uint8_t* column = rows == nullptr ? nullptr : rows + first / 8;
-      escaped = code_pack(pack, valid_bits(first, plane.n), common, low, column, stride);
+      escaped = encode_pack(pack, valid_bits(first, plane.n), common, num_low_bits, column, stride);
     }
-    const GroupSum sum = sum_over_group(__popc(escaped));
+    const ThreadBlockSum sum = sum_over_thread_block(__popc(escaped));
     uint8_t* next = escapes + num_escapes + sum.before;
     num_escapes += sum.total;
     if (escaped == 0) continue;
@@ -202,15 +209,17 @@ __device__ __forceinline__ void write_raw(const Plane& plane, uint8_t* out) {
   }
 }
 
-// Encodes a plane with at most `max_levels` coded levels. Returns that number if each of them is shorter than its raw
-// form; else a smaller one to try again with. A failed attempt leaves out what would not fit into the slot.
-__device__ __forceinline__ uint32_t try_plane(Plane plane, uint32_t max_levels, Slot& slot, uint8_t* escapes) {
+// Encodes a plane with at most `max_levels` coded levels. Returns `max_levels` if every level is shorter than its raw
+// form, and otherwise a smaller limit to try again with. A failed attempt skips writes that would overflow the slot.
+__device__ __forceinline__ uint32_t try_encode_plane(Plane plane, uint32_t max_levels, Slot& slot, uint8_t* escapes) {
   __shared__ uint32_t raw_ends[kLevels];  // where the plane would end if that level were raw
-  uint32_t low = low_bits_of_plane(plane.layout, plane.index);
-  uint32_t level = 0, begin = 0, end = 0;
+  uint32_t num_low_bits = low_bits_of_plane(plane.layout, plane.index);
+  uint32_t level = 0;
+  uint32_t begin = 0;
+  uint32_t end = 0;
   for (;; ++level) {
     __syncthreads();
-    const Survey survey = plane.n > 1 ? survey_plane(plane, low, level) : Survey{};
+    const Survey survey = plane.n > 1 ? survey_plane(plane, num_low_bits, level) : Survey{};
     if (survey.covered == patches::kPlainSamples && is_constant(plane)) {
       if (threadIdx.x == 0 && end + 2 <= sizeof slot.bytes) {
         slot.bytes[end] = kConstant;
@@ -219,28 +228,31 @@ __device__ __forceinline__ uint32_t try_plane(Plane plane, uint32_t max_levels, 
       end += 2;
       break;
     }
-    if (plane.n < patches::kLeastCoded || level == max_levels || survey.covered < patches::kLeastCovered) {
-      if (level == 0) begin = end = kPackBytes - 1;  // aligns the bytes behind the kind
+    if (plane.n < patches::kMinCodedBytes || level == max_levels || survey.covered < patches::kMinCoveredSamples) {
+      // A raw plane starts at an offset that aligns the bytes after its kind.
+      if (level == 0) begin = end = kPackBytes - 1;
       if (end + 1 + plane.n <= sizeof slot.bytes) write_raw(plane, slot.bytes + end);
       end += 1 + plane.n;
       break;
     }
-    low += survey.extra_bits;
-    const uint32_t nbytes = 4 + (2 + low) * patches::plane_nbytes(plane.n);
+    num_low_bits += survey.extra_bits;
+    const uint32_t nbytes = 4 + (2 + num_low_bits) * patches::plane_nbytes(plane.n);
     const bool fits = end + nbytes <= sizeof slot.bytes;
     if (threadIdx.x == 0) {
       raw_ends[level] = end + 1 + plane.n;
       if (fits) *reinterpret_cast<uint32_t*>(slot.bytes + end) = survey.common << 8 | (kCoded + survey.extra_bits);
     }
-    const uint32_t num_escapes = code_level(plane, survey.common, low, fits ? slot.bytes + end + 4 : nullptr, escapes);
+    const uint32_t num_escapes =
+        encode_level(plane, survey.common, num_low_bits, fits ? slot.bytes + end + 4 : nullptr, escapes);
     plane = {escapes, num_escapes, {1, 0}, 0};
-    low = 0;
+    num_low_bits = 0;
     end += nbytes;
   }
   if (threadIdx.x == 0) {
     slot.begin = begin;
     slot.nbytes = end - begin;
   }
+  // Finds the first level that would have been no longer in raw form.
   while (level-- > 0) {
     if (end < raw_ends[level]) continue;
     end = raw_ends[level];
@@ -254,7 +266,7 @@ __device__ __forceinline__ void encode_chunk(const void* elements, uint32_t n, L
   for (uint32_t index = 0; index < layout.width; ++index) {
     const Plane plane = {static_cast<const uint8_t*>(elements), n, layout, index};
     for (uint32_t max_levels = kLevels;;) {
-      const uint32_t useful_levels = try_plane(plane, max_levels, slots[index], slots[layout.width].bytes);
+      const uint32_t useful_levels = try_encode_plane(plane, max_levels, slots[index], slots[layout.width].bytes);
       if (useful_levels == max_levels) break;
       max_levels = useful_levels;
     }

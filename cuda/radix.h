@@ -1,4 +1,6 @@
-// Radix select within a thread group: the r-th largest of keys of 31 bits, digit by digit.
+// Radix select within a thread block: finds the k-th largest of 31-bit keys, one digit at a time from the top. Each
+// thread holds some keys in registers. For each digit, the threads count the keys that match the digits found so far
+// into a histogram in shared memory, and pick the bin that holds the k-th key.
 #pragma once
 
 #include "cuda/warp.h"
@@ -6,19 +8,23 @@
 namespace dance::cuda {
 
 constexpr uint32_t kKeyBits = 31;
-// No key: it shares no digit with any.
+// Pads a thread's keys. Its bit 31 is set, so it matches no prefix, and is above no key.
 constexpr uint32_t kNoKey = 0xffffffffu;
-// Whether a key, or kNoKey, is above a key.
+// Whether `key`, which may be kNoKey, is larger than `other`.
 __device__ __forceinline__ bool is_above(uint32_t key, uint32_t other) {
   return static_cast<int32_t>(key) > static_cast<int32_t>(other);
 }
 
-// Digit `number` from the top, of `width` bits or what is left. Wide digits are fewer, but a group clears and adds up
-// all their bins: small groups do better with 8 bits than with 11.
+// A thread block must clear and sum all bins of each digit. Small thread blocks are therefore faster with narrow
+// digits, although these take more passes.
+constexpr uint32_t kNarrowDigitBits = 8;
+constexpr uint32_t kWideDigitBits = 11;
+
+// Digit `number` of a key, counted from the top. It has `width` bits, except that the last may have fewer.
 template <uint32_t width>
 struct Digit {
   static constexpr uint32_t bins = 1u << width;
-  static constexpr uint32_t in_key = (kKeyBits + width - 1) / width;
+  static constexpr uint32_t kDigitsPerKey = (kKeyBits + width - 1) / width;
   uint32_t shift, bits;
 
   __device__ __forceinline__ explicit Digit(uint32_t number) {
@@ -26,123 +32,135 @@ struct Digit {
     bits = below < width ? below : width;
     shift = below - bits;
   }
-  // Whether a key shares the digits before this one, and its bin.
-  __device__ __forceinline__ bool counts(uint32_t key, uint32_t found) const {
-    return key >> (shift + bits) == found >> (shift + bits);
+  // Whether a key has the same higher digits as `prefix`.
+  __device__ __forceinline__ bool matches_prefix(uint32_t key, uint32_t prefix) const {
+    return key >> (shift + bits) == prefix >> (shift + bits);
   }
   __device__ __forceinline__ uint32_t bin(uint32_t key) const { return key >> shift & ((1u << bits) - 1u); }
 };
 
-// Called by all threads of the group: the sum over the threads before this one and, in *total, over all. Sums of packed
-// halves work as long as none overflows. Between two calls there must be a __syncthreads, so that all have read the
-// totals of the first.
-__device__ __forceinline__ uint32_t group_prefix(const Warp& warp, uint32_t value, uint32_t* total) {
-  __shared__ uint32_t totals[kLanes];
-  const uint32_t own = threadIdx.x / kLanes, num_warps = blockDim.x / kLanes;
+// Returns the sum of `value` over the earlier threads of the thread block, and sets *total to the sum over all. Two
+// 16-bit counts may be packed into `value` if neither sum overflows. All threads must call it, with a __syncthreads
+// between two calls.
+__device__ __forceinline__ uint32_t sum_earlier_threads(const Warp& warp, uint32_t value, uint32_t* total) {
+  __shared__ uint32_t warp_totals[kLanes];
+  const uint32_t warp_index = threadIdx.x / kLanes;
+  const uint32_t num_warps = blockDim.x / kLanes;
   const uint32_t prefix = warp.prefix_sum(value);
-  if (warp.lane == kLanes - 1) totals[own] = prefix;
+  if (warp.lane == kLanes - 1) warp_totals[warp_index] = prefix;
   __syncthreads();
   uint32_t before = prefix - value;
   *total = 0;
   for (uint32_t w = 0; w < num_warps; ++w) {
-    before += w < own ? totals[w] : 0;
-    *total += totals[w];
+    before += w < warp_index ? warp_totals[w] : 0;
+    *total += warp_totals[w];
   }
   return before;
 }
 
-// Called by all threads of the group: the bin that holds the want-th key from the top, and which of its keys that is.
+// Finds the bin that holds the key of `rank`, where the largest key has rank 1, and that key's rank within the bin. All
+// threads of the thread block must call it.
 template <uint32_t num_bins>
-__device__ __forceinline__ void pick_bin(const Warp& warp, const uint32_t (&bins)[num_bins], uint32_t want,
-                                         uint32_t* bin, uint32_t* remaining) {
-  __shared__ uint32_t found[2];
-  // Thread 0 has the highest bins, so that those before a thread are those above it.
-  const uint32_t each = num_bins / blockDim.x, top = num_bins - threadIdx.x * each;
-  // Lanes begin at different ones of their bins, a power of two, so that they read from all banks at once.
-  const uint32_t turn = threadIdx.x / (each < kLanes ? kLanes / each : 1);
-  uint32_t mine = 0, total;
-  for (uint32_t j = 0; j < each; ++j) mine += bins[top - 1 - ((j + turn) & (each - 1))];
-  uint32_t above = group_prefix(warp, mine, &total);
-  if (above < want && above + mine >= want) {
-    uint32_t b = top - 1;
-    while (above + bins[b] < want) above += bins[b--];
-    found[0] = b;
-    found[1] = want - above;
+__device__ __forceinline__ void pick_bin(const Warp& warp, const uint32_t (&bins)[num_bins], uint32_t rank,
+                                         uint32_t* bin, uint32_t* rank_in_bin) {
+  __shared__ uint32_t shared_result[2];
+  // Thread 0 takes the highest bins, so that a prefix sum over threads counts the larger keys.
+  const uint32_t bins_per_thread = num_bins / blockDim.x;
+  const uint32_t bins_end = num_bins - threadIdx.x * bins_per_thread;
+  // Lanes start at different offsets in their bins, whose number is a power of two, to avoid bank conflicts.
+  const uint32_t rotation = threadIdx.x / (bins_per_thread < kLanes ? kLanes / bins_per_thread : 1);
+  uint32_t thread_count = 0, total;
+  for (uint32_t j = 0; j < bins_per_thread; ++j) {
+    thread_count += bins[bins_end - 1 - ((j + rotation) & (bins_per_thread - 1))];
+  }
+  uint32_t above = sum_earlier_threads(warp, thread_count, &total);
+  if (above < rank && above + thread_count >= rank) {
+    uint32_t b = bins_end - 1;
+    while (above + bins[b] < rank) above += bins[b--];
+    shared_result[0] = b;
+    shared_result[1] = rank - above;
   }
   __syncthreads();
-  *bin = found[0];
-  *remaining = found[1];
+  *bin = shared_result[0];
+  *rank_in_bin = shared_result[1];
 }
 
-// The keys of a thread: as many as the compiler can keep in registers, and the others in shared memory.
-template <uint32_t depth, uint32_t threads>
+// The `keys_per_thread` keys of one thread. Those that do not fit into registers are kept in shared memory.
+template <uint32_t keys_per_thread, uint32_t threads>
 struct Keys {
-  static constexpr uint32_t kept = depth < 24 ? depth : 24, shared_nbytes = (depth - kept) * threads * 4;
-  uint32_t own[kept];
-  uint32_t* others;  // shared_nbytes of the group
+  static constexpr uint32_t kMaxInRegisters = 24;
+  static constexpr uint32_t kInRegisters = keys_per_thread < kMaxInRegisters ? keys_per_thread : kMaxInRegisters;
+  static constexpr uint32_t shared_nbytes = (keys_per_thread - kInRegisters) * threads * 4;
+  uint32_t in_registers[kInRegisters];
+  uint32_t* spilled;  // shared_nbytes for the whole thread block
 
   __device__ __forceinline__ uint32_t operator[](uint32_t t) const {
-    return t < kept ? own[t < kept ? t : 0] : others[(t - kept) * threads + threadIdx.x];
+    return t < kInRegisters ? in_registers[t < kInRegisters ? t : 0]
+                            : spilled[(t - kInRegisters) * threads + threadIdx.x];
   }
   __device__ __forceinline__ void set(uint32_t t, uint32_t key) {
-    if (t < kept) {
-      own[t < kept ? t : 0] = key;
+    if (t < kInRegisters) {
+      in_registers[t < kInRegisters ? t : 0] = key;
     } else {
-      others[(t - kept) * threads + threadIdx.x] = key;
+      spilled[(t - kInRegisters) * threads + threadIdx.x] = key;
     }
   }
 };
 
-// Called by all threads of the group, each with `depth` keys: the rank-th largest of all, and how many of those that
-// equal it are among the `rank` largest. The last __syncthreads comes before `found` is read: what follows may write to
-// other shared memory at once, and to `bins` and `totals`, of which all is read by then.
-template <uint32_t width, uint32_t depth, class Key>
-__device__ __forceinline__ void nth_key(const Warp& warp, const Key& key, uint32_t rank, uint32_t* nth,
-                                        uint32_t* ties) {
+// Finds the rank-th largest key of the thread block, in which each thread has `keys_per_thread` keys. *ties is the
+// number of keys equal to it that belong to the `rank` largest. All threads must call it. The caller may write to its
+// own shared memory or call it again without a barrier: after the last one here, only the result of pick_bin is read.
+template <uint32_t width, uint32_t keys_per_thread, class Key>
+__device__ __forceinline__ void find_kth_key(const Warp& warp, const Key& key, uint32_t rank, uint32_t* kth_key,
+                                             uint32_t* ties) {
   __shared__ uint32_t bins[Digit<width>::bins];
-  uint32_t found = 0;
-  for (uint32_t number = 0; number < Digit<width>::in_key; ++number) {
+  uint32_t prefix = 0;
+  for (uint32_t number = 0; number < Digit<width>::kDigitsPerKey; ++number) {
     const Digit<width> digit(number);
     for (uint32_t b = threadIdx.x; b < digit.bins; b += blockDim.x) bins[b] = 0;
     __syncthreads();
 #pragma unroll
-    for (uint32_t t = 0; t < depth; ++t) {
-      if (digit.counts(key[t], found)) atomicAdd(&bins[digit.bin(key[t])], 1u);
+    for (uint32_t t = 0; t < keys_per_thread; ++t) {
+      if (digit.matches_prefix(key[t], prefix)) atomicAdd(&bins[digit.bin(key[t])], 1u);
     }
     __syncthreads();
     uint32_t bin;
     pick_bin(warp, bins, rank, &bin, &rank);
-    found |= bin << digit.shift;
+    prefix |= bin << digit.shift;
   }
-  *nth = found;
+  *kth_key = prefix;
   *ties = rank;
 }
 
-// The same among the keys of one warp, bit by bit: less work than bins for few keys, and nothing is shared.
-template <uint32_t depth, class Key>
-__device__ __forceinline__ void nth_key_of_warp(const Warp& warp, const Key& key, uint32_t rank, uint32_t* nth,
-                                                uint32_t* ties) {
+// Like find_kth_key, for the keys of one warp. It fixes one bit at a time by ballots, which is less work than a
+// histogram when keys are few, and needs no shared memory.
+template <uint32_t keys_per_thread, class Key>
+__device__ __forceinline__ void find_kth_key_in_warp(const Warp& warp, const Key& key, uint32_t rank, uint32_t* kth_key,
+                                                     uint32_t* ties) {
   const auto count_above = [&](uint32_t other) {
     uint32_t count = 0;
 #pragma unroll
-    for (uint32_t t = 0; t < depth; ++t) count += static_cast<uint32_t>(__popc(warp.ballot(is_above(key[t], other))));
+    for (uint32_t t = 0; t < keys_per_thread; ++t) {
+      count += static_cast<uint32_t>(__popc(warp.ballot(is_above(key[t], other))));
+    }
     return count;
   };
-  // At least `rank` keys are `found` or more.
-  uint32_t found = 0;
+  // Invariant: at least `rank` keys are `lower_bound` or larger.
+  uint32_t lower_bound = 0;
   for (uint32_t bit = 1u << (kKeyBits - 1); bit > 0; bit /= 2) {
-    const uint32_t count = count_above((found | bit) - 1);
-    if (count >= rank) found |= bit;
+    const uint32_t count = count_above((lower_bound | bit) - 1);
+    if (count >= rank) lower_bound |= bit;
     if (count == rank) break;
   }
-  uint32_t rest = 0;  // how far the least of them lies from the largest key there can be
+  // The smallest of those keys is the k-th. It is found as the largest distance from kMagnitudeMask.
+  uint32_t max_distance = 0;
 #pragma unroll
-  for (uint32_t t = 0; t < depth; ++t) {
-    const uint32_t below = kMagnitudeMask - key[t];
-    rest = key[t] != kNoKey && key[t] >= found && below > rest ? below : rest;
+  for (uint32_t t = 0; t < keys_per_thread; ++t) {
+    const uint32_t distance = kMagnitudeMask - key[t];
+    max_distance = key[t] != kNoKey && key[t] >= lower_bound && distance > max_distance ? distance : max_distance;
   }
-  *nth = kMagnitudeMask - warp.max(rest);
-  *ties = rank - count_above(*nth);
+  *kth_key = kMagnitudeMask - warp.max(max_distance);
+  *ties = rank - count_above(*kth_key);
 }
 
 }  // namespace dance::cuda

@@ -6,13 +6,13 @@ namespace dance::cuda {
 
 void reduce_dense(const DenseLayout& layout, Operation operation, EncodeJob job, const Packets& packets,
                   uint8_t* payload, int64_t* nonfinite, cudaStream_t stream) {
-  const EncodeLaunch what{
+  const EncodeArgs args{
       job, {}, false, nonfinite, reduce_whole(layout, operation, job, packets, payload, nonfinite, stream)};
-  if (what.begin == job.numel) return;
+  if (args.begin == job.numel) return;
   if (operation == Operation::encode) {
-    launch_encode<Operation::encode>(layout, what, packets, payload, stream);
+    launch_encode<Operation::encode>(layout, args, packets, payload, stream);
   } else {
-    launch_encode<Operation::feedback>(layout, what, packets, payload, stream);
+    launch_encode<Operation::feedback>(layout, args, packets, payload, stream);
   }
 }
 

@@ -12,9 +12,9 @@ class Rotation {
  public:
   __device__ __forceinline__ Rotation(const StripedBlock& block, uint64_t seed)
       : warp_(block.warp), stage_(block.stage) {
-    // The 64 words of sign_word are 16 blocks of Philox. Lane l and lane l + 16 draw the same one.
-    const Random4 random = philox(~seed, 16 * block.number + warp_.lane % 16);
-    warp_.sync();  // all have read what is overwritten
+    // The 64 sign words of a block (sign_word) are 16 Philox outputs. Lanes l and l + 16 compute the same one.
+    const Random4 random = philox(~seed, 16 * block.block_index + warp_.lane % 16);
+    warp_.sync();  // all lanes have read what is overwritten
     reinterpret_cast<uint4*>(stage_)[warp_.lane] =
         make_uint4(random.word[0], random.word[1], random.word[2], random.word[3]);
     warp_.sync();
@@ -22,129 +22,134 @@ class Rotation {
     second_signs_ = stage_[kLanes + warp_.lane];
   }
 
-  // The codes of v * near_one * factor. The first transform brings its norm to kReach, so that it cannot overflow.
-  __device__ __forceinline__ void encode(const Stripe<float>& v, float near_one, float factor,
-                                         Stripe<int32_t>& t) const {
+  // Rotates v * normalizer * factor and sets `stripe` to its codes. The factor makes the norm kTargetNorm after the
+  // first transform, so that nothing overflows.
+  __device__ __forceinline__ void encode(const Stripe<float>& v, float normalizer, float factor,
+                                         Stripe<int32_t>& stripe) const {
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) {
+    for (uint32_t j = 0; j < kStripeLength; ++j) {
       // Rounding is symmetric, so the sign may change before it.
       const float signed_factor = first_signs_ >> j & 1u ? -factor : factor;
-      t[j] = static_cast<int32_t>(nearest(v[j] * near_one * signed_factor).code - float_bits(kRoundMagic));
+      stripe[j] = static_cast<int32_t>(nearest(v[j] * normalizer * signed_factor).code - float_bits(kRoundMagic));
     }
-    join_rows<false>(t);
-    complement(second_signs_, t);
+    mix_rows</*inverse=*/false>(stripe);
+    complement(second_signs_, stripe);
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) t[j] >>= kDropped;
-    add_shifts(Codec::shift(0), Codec::shift(1), t);
-    join_all(t);
+    for (uint32_t j = 0; j < kStripeLength; ++j) stripe[j] >>= kDropped;
+    add_shifts(Codec::shift(0), Codec::shift(1), stripe);
+    hadamard_transform(stripe);
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) t[j] = static_cast<int32_t>(Codec::code(narrow(t[j])));
+    for (uint32_t j = 0; j < kStripeLength; ++j) {
+      stripe[j] = static_cast<int32_t>(Codec::code(wrap_to_int16(stripe[j])));
+    }
   }
 
-  // Replaces codes by the integers that the scale multiplies.
-  __device__ __forceinline__ void decode(Stripe<int32_t>& t) const {
+  // Replaces codes by their levels and rotates these back. The result still has to be multiplied by the scale.
+  __device__ __forceinline__ void decode(Stripe<int32_t>& stripe) const {
+    // Lane c holds the level of code c, so that a shuffle looks it up.
     const int32_t lane_level = Codec::value(warp_.lane % (1u << Codec::bits));
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) {
-      t[j] =
-          Codec::bits == 1 ? (2 * t[j] - 1) * Codec::level(0) : warp_.shuffle(lane_level, static_cast<uint32_t>(t[j]));
+    for (uint32_t j = 0; j < kStripeLength; ++j) {
+      stripe[j] = Codec::bits == 1 ? (2 * stripe[j] - 1) * Codec::level(0)
+                                   : warp_.shuffle(lane_level, static_cast<uint32_t>(stripe[j]));
     }
-    join_all(t);
-    add_shifts(Codec::shift_back(0), Codec::shift_back(1), t);
+    hadamard_transform(stripe);
+    add_shifts(Codec::shift_back(0), Codec::shift_back(1), stripe);
     if constexpr (kLevelsOverflow) {
 #pragma unroll
-      for (uint32_t j = 0; j < kDepth; ++j) t[j] = narrow(t[j]);
+      for (uint32_t j = 0; j < kStripeLength; ++j) stripe[j] = wrap_to_int16(stripe[j]);
     }
-    complement(second_signs_, t);
-    join_rows<true>(t);
-    complement(first_signs_, t);
+    complement(second_signs_, stripe);
+    mix_rows</*inverse=*/true>(stripe);
+    complement(first_signs_, stripe);
   }
 
  private:
   // Whatever the codes, their transform has a norm of at most 1024 times the largest level. The shifts add less than
-  // 2048, and join_rows less than a tenth.
+  // 2048, and mix_rows less than a tenth.
   static constexpr bool kLevelsOverflow = (1024 * Codec::level(Codec::kHalf - 1) + 2048) * 11 / 10 > INT16_MAX;
 
-  static __device__ __forceinline__ int32_t narrow(int32_t value) { return static_cast<int16_t>(value); }
+  static __device__ __forceinline__ int32_t wrap_to_int16(int32_t value) { return static_cast<int16_t>(value); }
 
-  // t[j] becomes -t[j] - 1 where bit j of `signs` is set.
-  static __device__ __forceinline__ void complement(uint32_t signs, Stripe<int32_t>& t) {
+  // Entry j becomes its complement, -entry - 1, where bit j of `signs` is set.
+  static __device__ __forceinline__ void complement(uint32_t signs, Stripe<int32_t>& stripe) {
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) t[j] ^= static_cast<int32_t>(signs << (31 - j)) >> 31;
+    for (uint32_t j = 0; j < kStripeLength; ++j) stripe[j] ^= static_cast<int32_t>(signs << (31 - j)) >> 31;
   }
 
-  // Adds to places 0 and 512.
-  __device__ __forceinline__ void add_shifts(int32_t first, int32_t second, Stripe<int32_t>& t) const {
+  // Adds the codec's offsets to positions 0 and 512, which both belong to lane 0.
+  __device__ __forceinline__ void add_shifts(int32_t first, int32_t second, Stripe<int32_t>& stripe) const {
     if (!Codec::kShifts || warp_.lane != 0) return;
-    t[0] += first;
-    t[kDepth / 2] += second;
+    stripe[0] += first;
+    stripe[kStripeLength / 2] += second;
   }
 
-  // The first transform, or its way back. A lane has two columns of the eight rows in each half of the block.
-  template <bool back>
-  static __device__ __forceinline__ void join_rows(Stripe<int32_t>& t) {
+  // The first transform, or its inverse. Each lane holds two columns of the eight rows in each half of the block.
+  template <bool inverse>
+  static __device__ __forceinline__ void mix_rows(Stripe<int32_t>& stripe) {
 #pragma unroll
     for (uint32_t column = 0; column < 4; ++column) {
-      int32_t* top = t + column / 2 * (kDepth / 2) + column % 2;  // row r is top[2 r]
+      int32_t* top = stripe + column / 2 * (kStripeLength / 2) + column % 2;  // row r is top[2 r]
 #pragma unroll
-      for (uint32_t turn = 0; turn < kTurns; ++turn) {
+      for (uint32_t round = 0; round < kRowMixRounds; ++round) {
         int32_t next[8];
 #pragma unroll
         for (uint32_t r = 0; r < 4; ++r) {
-          const int32_t a = top[2 * (back ? row_of(r) : r)];
-          const int32_t b = top[2 * (back ? row_of(r) ^ 1 : r + 4)];
-          next[back ? r : row_of(r)] = a + (b >> 2);
-          next[back ? r + 4 : row_of(r) ^ 1] = (a >> 2) - b;
+          const int32_t a = top[2 * (inverse ? mixed_row(r) : r)];
+          const int32_t b = top[2 * (inverse ? mixed_row(r) ^ 1 : r + 4)];
+          next[inverse ? r : mixed_row(r)] = a + (b >> 2);
+          next[inverse ? r + 4 : mixed_row(r) ^ 1] = (a >> 2) - b;
         }
 #pragma unroll
-        for (uint32_t r = 0; r < 8; ++r) top[2 * r] = back && kLevelsOverflow ? narrow(next[r]) : next[r];
+        for (uint32_t r = 0; r < 8; ++r) top[2 * r] = inverse && kLevelsOverflow ? wrap_to_int16(next[r]) : next[r];
       }
     }
   }
 
-  // The second transform. Two transpositions cost fewer instructions than five steps by shuffles.
-  __device__ __forceinline__ void join_all(Stripe<int32_t>& t) const {
-    join_within_lane(t);
-    transpose(t);
-    join_within_lane(t);
-    transpose(t);
+  // The second transform (Walsh-Hadamard). Transposing twice takes fewer instructions than five stages of shuffles.
+  __device__ __forceinline__ void hadamard_transform(Stripe<int32_t>& stripe) const {
+    butterfly_within_lane(stripe);
+    transpose(stripe);
+    butterfly_within_lane(stripe);
+    transpose(stripe);
     warp_.sync();  // each lane may use its own words of the stage again
   }
 
-  static __device__ __forceinline__ void join_within_lane(Stripe<int32_t>& t) {
+  // Five butterfly stages over the 32 entries of this lane.
+  static __device__ __forceinline__ void butterfly_within_lane(Stripe<int32_t>& stripe) {
 #pragma unroll
-    for (uint32_t distance = 1; distance < kDepth; distance *= 2) {
+    for (uint32_t distance = 1; distance < kStripeLength; distance *= 2) {
 #pragma unroll
-      for (uint32_t j = 0; j < kDepth; ++j) {
+      for (uint32_t j = 0; j < kStripeLength; ++j) {
         if (j & distance) continue;
-        const int32_t sum = t[j] + t[j | distance];
-        t[j | distance] = t[j] - t[j | distance];
-        t[j] = sum;
+        const int32_t sum = stripe[j] + stripe[j | distance];
+        stripe[j | distance] = stripe[j] - stripe[j | distance];
+        stripe[j] = sum;
       }
     }
   }
 
-  // t[j] of lane l changes places with t[l] of lane j.
-  __device__ __forceinline__ void transpose(Stripe<int32_t>& t) const {
+  // Entry j of lane l changes places with entry l of lane j, by way of the stage.
+  __device__ __forceinline__ void transpose(Stripe<int32_t>& stripe) const {
     uint32_t* column = stage_ + warp_.lane;
     const auto* row = reinterpret_cast<const uint4*>(stage_ + warp_.lane * kStagePitch);
-    warp_.sync();  // all have read what is overwritten
+    warp_.sync();  // all lanes have read what is overwritten
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) column[j * kStagePitch] = static_cast<uint32_t>(t[j]);
+    for (uint32_t j = 0; j < kStripeLength; ++j) column[j * kStagePitch] = static_cast<uint32_t>(stripe[j]);
     warp_.sync();
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; j += 4) {
-      const uint4 four = row[j / 4];
-      t[j] = static_cast<int32_t>(four.x);
-      t[j + 1] = static_cast<int32_t>(four.y);
-      t[j + 2] = static_cast<int32_t>(four.z);
-      t[j + 3] = static_cast<int32_t>(four.w);
+    for (uint32_t j = 0; j < kStripeLength; j += 4) {
+      const uint4 entries = row[j / 4];
+      stripe[j] = static_cast<int32_t>(entries.x);
+      stripe[j + 1] = static_cast<int32_t>(entries.y);
+      stripe[j + 2] = static_cast<int32_t>(entries.z);
+      stripe[j + 3] = static_cast<int32_t>(entries.w);
     }
   }
 
   const Warp& warp_;
   uint32_t* stage_;
-  uint32_t first_signs_, second_signs_;  // before each transform; bit j is that of t[j]
+  uint32_t first_signs_, second_signs_;  // the sign flips before each transform; bit j is for entry j
 };
 
 }  // namespace dance::cuda

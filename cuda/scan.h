@@ -1,4 +1,4 @@
-// Places in a compaction: how many elements of all parts before a part are chosen.
+// The prefix sum of a stream compaction, which tells each part of an array where its output begins.
 #pragma once
 
 #include <cuda_runtime.h>
@@ -7,7 +7,7 @@
 
 namespace dance::cuda {
 
-// Of one part; after the scan of all parts before it.
+// How many keys of a part are above the k-th key, and equal to it.
 struct Counts {
   uint32_t above, equal;
 };

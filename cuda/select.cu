@@ -1,19 +1,22 @@
-// Selecting from a whole array: exact, in one pass over memory as a rule, without waiting for the host, and the same
-// whatever the order of thread groups.
+// Selects the largest elements of a whole array. The result is exact and independent of the order of thread blocks. It
+// normally takes one pass over memory, and never waits for the host.
 //
-//   sample      the keys of a sample, and of these the one a little below which the k-th key of all must lie: `lowest`
-//   collect     the one pass over x and state: elements above `lowest` go to a pool, tile by tile; the state becomes v
-//   histogram   three times, the last group picking a digit: radix select of the k-th key among the pool's
-//   count, scan, write   every tile learns its places and writes its chosen elements in order of index
+// The array is cut into tiles of eight rows (elements.h). These kernels run in order:
 //
-// A tile's part of the pool lies wherever there was room when it came, but which elements it holds, and their order in
-// it, do not depend on that. Equal keys on `lowest` are counted, not stored, so that arrays of zeros do not fill the
-// pool. What the sample cannot promise is made good: where the pool is full, or fewer than k elements reach `lowest`,
-// the later kernels read the tiles again (from the state, where it holds v). Only a state that cannot hold v, one of 16
-// bits or of a tile with a non-finite element, is read again and written by the last kernel as a rule.
+//   sample_keys         estimates from a sample a `threshold` slightly below the k-th largest key
+//   collect_candidates  copies the elements above the threshold to a pool, and stores v as the residual
+//   histogram_digit     runs three times, and finds the k-th key among the candidates by radix select
+//   count_chosen        counts the chosen elements of each tile; a scan turns the counts into offsets
+//   write_chosen        writes the chosen elements of each tile, in order of index
 //
-// Bytes an element with feedback and float32: 12, and 8 for each candidate and pass over the pool; five passes over x
-// and state, as before, were 44.
+// Tiles claim their parts of the pool in any order, but the content of each part is deterministic. Keys equal to the
+// threshold are counted and not stored, so that an array of zeros does not fill the pool.
+//
+// If the estimate was bad, so that the pool overflows or fewer than k elements reach the threshold, the later kernels
+// read the tiles again. They take v from the state where it was stored. It is not stored in a 16-bit state, nor for a
+// tile with a non-finite element; with feedback, write_chosen then reads the tile again to update it.
+//
+// With feedback and float32, memory traffic is 12 bytes per element, plus 8 per candidate for each pass over the pool.
 #include "cuda/select.h"
 
 #include "cuda/check.h"
@@ -26,30 +29,34 @@ namespace {
 
 constexpr uint32_t kTileWarps = 8;
 constexpr uint32_t kTileThreads = kTileWarps * kLanes;
-constexpr uint32_t kTile = kTileWarps * kRow;
-using KeyDigit = Digit<11>;
-// Each group of a histogram flushes its own bins, so more groups cost more atomic additions.
+constexpr uint32_t kTile = kTileWarps * kRowSize;
+constexpr uint32_t kSampleThreads = 1024;
+using KeyDigit = Digit<kWideDigitBits>;
+// The largest grid of histogram_digit. Each thread block adds its bins to the global ones, so more would cost more
+// atomics.
 constexpr uint64_t kHistogramGrid = 264;
 
-// What a tile has above and on `lowest`.
+// What collect_candidates records for a tile. `above` and `equal` count its keys relative to the threshold.
 struct Tile {
-  uint32_t place;  // of its part of the pool
+  uint32_t pool_offset;  // where its candidates begin in the pool
   uint32_t above, equal;
-  bool stored;    // whether there was room
-  bool finished;  // whether the state holds v
+  bool is_pooled;  // whether the pool had room for them
+  bool state_holds_v;
 };
 
 // The head of the scratch memory, zeroed before each selection.
 struct Selection {
-  uint32_t bins[KeyDigit::in_key][KeyDigit::bins];
-  uint32_t tickets[KeyDigit::in_key + 1];
-  uint32_t lowest;    // of a sample
-  uint32_t above;     // elements above `lowest`, which is also where the pool ends
-  uint32_t equal;     // elements on it
-  uint32_t unstored;  // tiles without room
-  uint32_t nth;       // the digits of the k-th key found so far, zeros below
-  uint32_t ties;      // which of the keys on these digits it is; in the end, how many on the k-th key are chosen
-  uint32_t count;     // elements chosen
+  uint32_t bins[KeyDigit::kDigitsPerKey][KeyDigit::bins];
+  uint32_t tickets[KeyDigit::kDigitsPerKey + 1];
+  uint32_t threshold;     // as estimated from the sample
+  uint32_t above;         // elements above the threshold, and thus the end of the pool
+  uint32_t equal;         // elements equal to the threshold
+  uint32_t num_unpooled;  // tiles that did not fit into the pool
+  uint32_t kth_key;       // the digits of the k-th key found so far, zeros below
+  // The rank of the k-th key among the keys with these digits. After the last digit, this is the number of chosen
+  // elements that equal the k-th key.
+  uint32_t ties;
+  uint32_t count;  // elements chosen
 };
 
 struct Scratch {
@@ -62,7 +69,8 @@ struct Scratch {
   uint32_t pool_size;
 };
 
-struct Work {
+// The arguments that all kernels share.
+struct SelectArgs {
   SelectJob job;
   Cut cut;
   Scratch scratch;
@@ -70,378 +78,410 @@ struct Work {
   int64_t* nonfinite;
 };
 
-// What the pass over memory has settled. Not `known`: the k-th key is for the histograms to find, among the stored
-// candidates or from all elements.
-struct Settled {
-  uint32_t lowest, count, nth, ties;
-  bool known, from_all;
+// Where the selection cuts: it takes `count` elements, namely all above `kth_key` and the first `ties` equal to it.
+struct Cutoff {
+  uint32_t threshold, count, kth_key, ties;
+  bool at_threshold;     // the threshold itself is the cut, so that no radix select is needed
+  bool needs_full_scan;  // too few elements reach the threshold, so that the radix select reads the whole array
 };
 
-__device__ __forceinline__ Settled settle(const Work& work) {
-  const Selection& found = *work.scratch.selection;
-  const Cut& cut = work.cut;
-  Settled settled;
-  settled.lowest = cut.sample_rank != 0 ? found.lowest : cut.lowest;
-  const uint64_t reach = uint64_t{found.above} + (cut.ties ? found.equal : 0u);
-  const uint64_t count = reach < cut.least ? cut.least : reach > cut.most ? cut.most : reach;
-  settled.count = static_cast<uint32_t>(count);
-  settled.from_all = reach < cut.least;
-  settled.known = !settled.from_all && found.above <= count;
-  settled.nth = settled.known ? settled.lowest : found.nth;
-  settled.ties = settled.known ? settled.count - found.above : found.ties;
-  return settled;
+// Derives the cutoff from the counts of collect_candidates, and from the digits that have been found so far.
+__device__ __forceinline__ Cutoff derive_cutoff(const SelectArgs& args) {
+  const Selection& selection = *args.scratch.selection;
+  const Cut& cut = args.cut;
+  Cutoff cutoff;
+  cutoff.threshold = cut.sample_rank != 0 ? selection.threshold : cut.threshold;
+  const uint64_t num_reaching = uint64_t{selection.above} + (cut.includes_ties ? selection.equal : 0u);
+  const uint64_t count = num_reaching < cut.min_count   ? cut.min_count
+                         : num_reaching > cut.max_count ? cut.max_count
+                                                        : num_reaching;
+  cutoff.count = static_cast<uint32_t>(count);
+  cutoff.needs_full_scan = num_reaching < cut.min_count;
+  cutoff.at_threshold = !cutoff.needs_full_scan && selection.above <= count;
+  cutoff.kth_key = cutoff.at_threshold ? cutoff.threshold : selection.kth_key;
+  cutoff.ties = cutoff.at_threshold ? cutoff.count - selection.above : selection.ties;
+  return cutoff;
 }
 
+// The number of elements in the row that begins at `start`.
 __device__ __forceinline__ uint32_t row_size(uint64_t start, uint64_t numel) {
-  return start >= numel ? 0u : numel - start < kRow ? static_cast<uint32_t>(numel - start) : kRow;
+  return start >= numel ? 0u : numel - start < kRowSize ? static_cast<uint32_t>(numel - start) : kRowSize;
 }
 
-// v of a row; `finished`: the state holds it.
+// Loads v of a row: from the state if that already holds it, and otherwise from x and the state.
 template <Operation op>
 __device__ __forceinline__ void load_values(const Warp& warp, const SelectJob& job, uint64_t start, uint32_t n,
-                                            bool finished, float (&v)[kElementsPerLane]) {
-  Raw raw_x{}, raw_state{};
-  if (op != Operation::feedback || !finished)
-    raw_x = load_raw(warp, job.x, job.dtype, start, n, is_wide(job.x, job.dtype));
+                                            bool state_holds_v, float (&v)[kElementsPerLane]) {
+  RawRow raw_x{}, raw_state{};
+  if (op != Operation::feedback || !state_holds_v) {
+    raw_x = load_raw_row(warp, job.x, job.dtype, start, n, is_vector_aligned(job.x, job.dtype));
+  }
   if (op != Operation::encode) {
-    raw_state = load_raw(warp, job.state, job.state_dtype, start, n, is_wide(job.state, job.state_dtype));
+    raw_state = load_raw_row(warp, job.state, job.state_dtype, start, n, is_vector_aligned(job.state, job.state_dtype));
   }
   float state[kElementsPerLane];
   convert(raw_x, job.dtype, v);
   convert(raw_state, job.state_dtype, state);
 #pragma unroll
-  for (uint32_t t = 0; t < kElementsPerLane; ++t)
-    v[t] = op == Operation::feedback && finished ? state[t] : combine<op>(v[t], state[t]);
+  for (uint32_t t = 0; t < kElementsPerLane; ++t) {
+    v[t] = op == Operation::feedback && state_holds_v ? state[t] : combine<op>(v[t], state[t]);
+  }
 }
 
+// Each thread loads one key of the sample. The last thread block to finish then selects the threshold among them.
 template <Operation op>
-__global__ void __launch_bounds__(1024) sample_keys(Work work) {
+__global__ void __launch_bounds__(kSampleThreads) sample_keys(SelectArgs args) {
   const Warp warp;
-  Selection* selection = work.scratch.selection;
-  const uint32_t own = blockIdx.x * blockDim.x + threadIdx.x, size = work.cut.sample_size;
-  for (uint32_t i = own; i < size; i += gridDim.x * blockDim.x) {
-    const uint64_t at = stratified_index(work.cut.sample_seed, i, size, work.job.numel);
-    work.scratch.sample[i] = selection_key(value_at<op>(work.job, at));
+  Selection* selection = args.scratch.selection;
+  const uint32_t thread_index = blockIdx.x * blockDim.x + threadIdx.x;
+  const uint32_t sample_size = args.cut.sample_size;
+  for (uint32_t i = thread_index; i < sample_size; i += gridDim.x * blockDim.x) {
+    const uint64_t index = stratified_index(args.cut.sample_seed, i, sample_size, args.job.numel);
+    args.scratch.sample[i] = selection_key(load_input_element<op>(args.job, index));
   }
-  if (!last_group(&selection->tickets[KeyDigit::in_key])) return;
-  constexpr uint32_t depth = kMaxSample / 1024;
-  uint32_t key[depth], nth, ties;
+  if (!is_last_thread_block(&selection->tickets[KeyDigit::kDigitsPerKey])) return;
+  constexpr uint32_t kKeysPerThread = kMaxSample / kSampleThreads;
+  uint32_t key[kKeysPerThread], kth_key, ties;
 #pragma unroll
-  for (uint32_t t = 0; t < depth; ++t) {
-    const uint32_t i = t * 1024 + threadIdx.x;
-    key[t] = i < size ? __ldcg(work.scratch.sample + i) : kNoKey;
+  for (uint32_t t = 0; t < kKeysPerThread; ++t) {
+    const uint32_t i = t * kSampleThreads + threadIdx.x;
+    key[t] = i < sample_size ? __ldcg(args.scratch.sample + i) : kNoKey;
   }
-  nth_key<11, depth>(warp, key, work.cut.sample_rank, &nth, &ties);
-  if (threadIdx.x == 0) selection->lowest = nth;
+  find_kth_key<kWideDigitBits, kKeysPerThread>(warp, key, args.cut.sample_rank, &kth_key, &ties);
+  if (threadIdx.x == 0) selection->threshold = kth_key;
 }
 
-// Counts of a row or tile in one word: of elements above `lowest`, on it, and of rows with a value that is not finite.
-struct Packed {
+// Three counts of a row or tile in one word, so that one sum adds them all: the elements above the threshold, those
+// equal to it, and the rows with a non-finite value.
+struct PackedCounts {
   static constexpr uint32_t bits = 12, mask = (1u << bits) - 1u;  // a tile has 2048 elements
   uint32_t word;
 
   __device__ __forceinline__ uint32_t above() const { return word & mask; }
   __device__ __forceinline__ uint32_t equal() const { return word >> bits & mask; }
-  __device__ __forceinline__ uint32_t bad() const { return word >> 2 * bits; }
+  __device__ __forceinline__ uint32_t nonfinite_rows() const { return word >> 2 * bits; }
 };
 
-// One group a tile, one row a warp.
+// Each thread block takes one tile, and each warp one row of it. The warps count their candidates, thread 0 claims room
+// for them in the pool, and each lane copies its own there, in order of index.
 template <Operation op>
-__global__ void __launch_bounds__(kTileThreads) collect(Work work) {
-  __shared__ uint32_t rows[kTileWarps];
+__global__ void __launch_bounds__(kTileThreads) collect_candidates(SelectArgs args) {
+  __shared__ uint32_t row_counts[kTileWarps];
   __shared__ Tile shared_tile;
   const Warp warp;
-  const uint32_t own = threadIdx.x / kLanes;
-  const SelectJob& job = work.job;
-  const Scratch& scratch = work.scratch;
-  const uint32_t lowest = work.cut.sample_rank != 0 ? scratch.selection->lowest : work.cut.lowest;
-  const bool holds = op != Operation::feedback || job.state_dtype == Dtype::float32;
-  for (uint64_t b = blockIdx.x; b < work.num_tiles; b += gridDim.x) {
-    const uint64_t start = b * kTile + own * kRow;
+  const uint32_t warp_index = threadIdx.x / kLanes;
+  const SelectJob& job = args.job;
+  const Scratch& scratch = args.scratch;
+  const uint32_t threshold = args.cut.sample_rank != 0 ? scratch.selection->threshold : args.cut.threshold;
+  const bool state_can_hold_v = op != Operation::feedback || job.state_dtype == Dtype::float32;
+  for (uint64_t tile_index = blockIdx.x; tile_index < args.num_tiles; tile_index += gridDim.x) {
+    const uint64_t start = tile_index * kTile + warp_index * kRowSize;
     const uint32_t n = row_size(start, job.numel);
     float v[kElementsPerLane];
-    load_values<op>(warp, job, start, n, false, v);
-    uint32_t above = 0, equal = 0, largest = 0;  // `above` has a bit for each element
+    load_values<op>(warp, job, start, n, /*state_holds_v=*/false, v);
+    uint32_t above_mask = 0, equal = 0, largest = 0;  // the mask has a bit for each element of the lane
 #pragma unroll
     for (uint32_t t = 0; t < kElementsPerLane; ++t) {
-      const uint32_t size = magnitude(v[t]);
-      above |= size > lowest ? 1u << t : 0u;
-      equal += size == lowest;
-      largest = size > largest ? size : largest;
+      const uint32_t abs_bits = magnitude(v[t]);
+      above_mask |= abs_bits > threshold ? 1u << t : 0u;
+      equal += abs_bits == threshold;
+      largest = abs_bits > largest ? abs_bits : largest;
     }
-    const bool bad = largest >= kInfinityBits;
-    if (bad || n < kRow) {  // magnitudes are not all keys
-      above = equal = 0;
+    const bool has_nonfinite = largest >= kInfinityBits;
+    // Counts again by keys, which differ from magnitudes for non-finite values and padding.
+    if (has_nonfinite || n < kRowSize) {
+      above_mask = equal = 0;
 #pragma unroll
       for (uint32_t t = 0; t < kElementsPerLane; ++t) {
-        const uint32_t e = place_of(warp.lane, t), key = selection_key(v[t]);
-        above |= e < n && key > lowest ? 1u << t : 0u;
-        equal += e < n && key == lowest;
-        if (!is_finite(v[t])) atomic_min_index(work.nonfinite, start + e);
+        const uint32_t e = position_in_row(warp.lane, t);
+        const uint32_t key = selection_key(v[t]);
+        above_mask |= e < n && key > threshold ? 1u << t : 0u;
+        equal += e < n && key == threshold;
+        if (!is_finite(v[t])) atomic_min_index(args.nonfinite, start + e);
       }
     }
-    // Of the lane's first and second run, in the low and the high half.
-    const uint32_t counts = static_cast<uint32_t>(__popc(above & 15u)) | static_cast<uint32_t>(__popc(above >> 4))
-                                                                             << 16;
-    const uint32_t prefix = warp.prefix_sum(counts), sums = warp.shuffle(prefix, kLanes - 1);
+    // The low half counts the candidates of the lane's first run, and the high half those of its second.
+    const uint32_t counts =
+        static_cast<uint32_t>(__popc(above_mask & 15u)) | static_cast<uint32_t>(__popc(above_mask >> 4)) << 16;
+    const uint32_t prefix = warp.prefix_sum(counts);
+    const uint32_t row_totals = warp.shuffle(prefix, kLanes - 1);
     equal = warp.sum(equal);
-    const uint32_t any_bad = warp.ballot(bad) != 0;
+    const uint32_t row_has_nonfinite = warp.ballot(has_nonfinite) != 0;
     if (warp.lane == 0) {
-      rows[own] = ((sums & 0xffffu) + (sums >> 16)) | equal << Packed::bits | any_bad << 2 * Packed::bits;
+      row_counts[warp_index] = ((row_totals & 0xffffu) + (row_totals >> 16)) | equal << PackedCounts::bits |
+                               row_has_nonfinite << 2 * PackedCounts::bits;
     }
     __syncthreads();
-    const uint32_t row = warp.lane < kTileWarps ? rows[warp.lane] : 0u;
-    const Packed all{warp.sum(row)}, before{warp.sum(warp.lane < own ? row : 0u)};
+    const uint32_t row_count = warp.lane < kTileWarps ? row_counts[warp.lane] : 0u;
+    const PackedCounts tile_counts{warp.sum(row_count)},
+        earlier_rows{warp.sum(warp.lane < warp_index ? row_count : 0u)};
     if (threadIdx.x == 0) {
-      Tile tile{0, all.above(), all.equal(), true, holds && all.bad() == 0};
-      if (tile.above > 0) tile.place = atomicAdd(&scratch.selection->above, tile.above);
+      Tile tile{0, tile_counts.above(), tile_counts.equal(), true,
+                state_can_hold_v && tile_counts.nonfinite_rows() == 0};
+      if (tile.above > 0) tile.pool_offset = atomicAdd(&scratch.selection->above, tile.above);
       if (tile.equal > 0) atomicAdd(&scratch.selection->equal, tile.equal);
-      tile.stored = tile.above == 0 || uint64_t{tile.place} + tile.above <= scratch.pool_size;
-      if (!tile.stored) atomicAdd(&scratch.selection->unstored, 1u);
-      scratch.tiles[b] = tile;
+      tile.is_pooled = tile.above == 0 || uint64_t{tile.pool_offset} + tile.above <= scratch.pool_size;
+      if (!tile.is_pooled) atomicAdd(&scratch.selection->num_unpooled, 1u);
+      scratch.tiles[tile_index] = tile;
       shared_tile = tile;
     }
     __syncthreads();
     const Tile tile = shared_tile;
-    if (tile.stored && above != 0) {
-      const uint32_t first = tile.place + before.above();
-      uint32_t place = first + ((prefix - counts) & 0xffffu);
+    if (tile.is_pooled && above_mask != 0) {
+      const uint32_t first = tile.pool_offset + earlier_rows.above();
+      uint32_t pool_offset = first + ((prefix - counts) & 0xffffu);
 #pragma unroll
       for (uint32_t t = 0; t < kElementsPerLane; ++t) {
-        if (t == 4) place = first + (sums & 0xffffu) + ((prefix - counts) >> 16);
-        if (!(above >> t & 1u)) continue;
-        scratch.pool_indices[place] = static_cast<uint32_t>(start + place_of(warp.lane, t));
-        scratch.pool_values[place++] = v[t];
+        if (t == kRunLength) pool_offset = first + (row_totals & 0xffffu) + ((prefix - counts) >> 16);
+        if (!(above_mask >> t & 1u)) continue;
+        scratch.pool_indices[pool_offset] = static_cast<uint32_t>(start + position_in_row(warp.lane, t));
+        scratch.pool_values[pool_offset++] = v[t];
       }
     }
-    if (op == Operation::feedback && tile.finished) {
-      store_row(warp, job.state, job.state_dtype, start, n, is_wide(job.state, job.state_dtype), 0xffu, v);
+    if (op == Operation::feedback && tile.state_holds_v) {
+      store_row(warp, job.state, job.state_dtype, start, n, is_vector_aligned(job.state, job.state_dtype), kAllElements,
+                v);
     }
   }
 }
 
-// Calls f with the keys of a tile's elements: of those in the pool, or of all.
+// The lanes of a warp call f with each key of a tile: with those in the pool if `pooled`, and otherwise with all.
 template <Operation op, class F>
-__device__ __forceinline__ void for_keys(const Warp& warp, const Work& work, const Tile& tile, uint64_t b, bool pooled,
-                                         F&& f) {
+__device__ __forceinline__ void for_each_key(const Warp& warp, const SelectArgs& args, const Tile& tile,
+                                             uint64_t tile_index, bool pooled, F&& f) {
   if (pooled) {
     for (uint32_t i = warp.lane; i < tile.above; i += kLanes) {
-      f(selection_key(work.scratch.pool_values[tile.place + i]));
+      f(selection_key(args.scratch.pool_values[tile.pool_offset + i]));
     }
     return;
   }
-  for (uint64_t start = b * kTile; start < (b + 1) * kTile; start += kRow) {
-    const uint32_t n = row_size(start, work.job.numel);
+  for (uint64_t start = tile_index * kTile; start < (tile_index + 1) * kTile; start += kRowSize) {
+    const uint32_t n = row_size(start, args.job.numel);
     float v[kElementsPerLane];
-    load_values<op>(warp, work.job, start, n, tile.finished, v);
+    load_values<op>(warp, args.job, start, n, tile.state_holds_v, v);
 #pragma unroll
     for (uint32_t t = 0; t < kElementsPerLane; ++t) {
-      if (place_of(warp.lane, t) < n) f(selection_key(v[t]));
+      if (position_in_row(warp.lane, t) < n) f(selection_key(v[t]));
     }
   }
 }
 
-// Whether the elements of a tile that are above the k-th key are all in the pool, and no others are chosen.
-__device__ __forceinline__ bool in_pool(const Tile& tile, const Settled& settled) {
-  return tile.stored && !settled.from_all;
+// Whether the pool holds every element of the tile that is above the k-th key.
+__device__ __forceinline__ bool in_pool(const Tile& tile, const Cutoff& cutoff) {
+  return tile.is_pooled && !cutoff.needs_full_scan;
 }
 
+// One pass of the radix select. Each thread block counts its share of the candidates in shared memory, and adds its
+// bins to the global ones. The last thread block to finish picks digit `digit_index` of the k-th key.
 template <Operation op>
-__global__ void __launch_bounds__(kTileThreads) histogram(Work work, uint32_t number) {
+__global__ void __launch_bounds__(kTileThreads) histogram_digit(SelectArgs args, uint32_t digit_index) {
   __shared__ uint32_t bins[KeyDigit::bins];
   const Warp warp;
-  const Scratch& scratch = work.scratch;
+  const Scratch& scratch = args.scratch;
   Selection* selection = scratch.selection;
-  const Settled settled = settle(work);
-  if (settled.known) return;
-  const KeyDigit digit(number);
-  const uint32_t found = number == 0 ? 0u : selection->nth;
+  const Cutoff cutoff = derive_cutoff(args);
+  if (cutoff.at_threshold) return;
+  const KeyDigit digit(digit_index);
+  const uint32_t prefix = digit_index == 0 ? 0u : selection->kth_key;
   for (uint32_t b = threadIdx.x; b < KeyDigit::bins; b += blockDim.x) bins[b] = 0;
   __syncthreads();
-  const auto count = [&](uint32_t key) {
-    if (digit.counts(key, found)) atomicAdd(&bins[digit.bin(key)], 1u);
+  const auto count_key = [&](uint32_t key) {
+    if (digit.matches_prefix(key, prefix)) atomicAdd(&bins[digit.bin(key)], 1u);
   };
-  if (!settled.from_all && selection->unstored == 0) {
+  if (!cutoff.needs_full_scan && selection->num_unpooled == 0) {
     const uint64_t stride = uint64_t{gridDim.x} * blockDim.x;
 #pragma unroll 4
     for (uint64_t i = uint64_t{blockIdx.x} * blockDim.x + threadIdx.x; i < selection->above; i += stride) {
-      count(selection_key(scratch.pool_values[i]));
+      count_key(selection_key(scratch.pool_values[i]));
     }
   } else {
-    for (uint64_t b = Warp::first(); b < work.num_tiles; b += Warp::stride()) {
+    for (uint64_t b = Warp::first(); b < args.num_tiles; b += Warp::stride()) {
       const Tile tile = scratch.tiles[b];
-      for_keys<op>(warp, work, tile, b, in_pool(tile, settled), [&](uint32_t key) {
-        if (settled.from_all || key > settled.lowest) count(key);
+      for_each_key<op>(warp, args, tile, b, in_pool(tile, cutoff), [&](uint32_t key) {
+        if (cutoff.needs_full_scan || key > cutoff.threshold) count_key(key);
       });
     }
   }
   __syncthreads();
   for (uint32_t b = threadIdx.x; b < KeyDigit::bins; b += blockDim.x) {
-    if (bins[b] != 0) atomicAdd(&selection->bins[number][b], bins[b]);
+    if (bins[b] != 0) atomicAdd(&selection->bins[digit_index][b], bins[b]);
   }
-  if (!last_group(&selection->tickets[number])) return;
-  for (uint32_t b = threadIdx.x; b < KeyDigit::bins; b += blockDim.x) bins[b] = __ldcg(&selection->bins[number][b]);
+  if (!is_last_thread_block(&selection->tickets[digit_index])) return;
+  for (uint32_t b = threadIdx.x; b < KeyDigit::bins; b += blockDim.x) {
+    bins[b] = __ldcg(&selection->bins[digit_index][b]);
+  }
   __syncthreads();
-  uint32_t bin, remaining;
-  pick_bin(warp, bins, number == 0 ? settled.count : settled.ties, &bin, &remaining);
+  uint32_t bin, rank_in_bin;
+  pick_bin(warp, bins, digit_index == 0 ? cutoff.count : cutoff.ties, &bin, &rank_in_bin);
   if (threadIdx.x == 0) {
-    selection->nth = found | bin << digit.shift;
-    selection->ties = remaining;
+    selection->kth_key = prefix | bin << digit.shift;
+    selection->ties = rank_in_bin;
   }
 }
 
-// How many elements of each tile are above and on the k-th key: one warp a tile.
+// Each warp counts the keys of one tile that are above the k-th key, and equal to it.
 template <Operation op>
-__global__ void __launch_bounds__(kTileThreads) count_chosen(Work work, uint32_t* reported) {
+__global__ void __launch_bounds__(kTileThreads) count_chosen(SelectArgs args, uint32_t* count_out) {
   const Warp warp;
-  const Scratch& scratch = work.scratch;
-  const Settled settled = settle(work);
+  const Scratch& scratch = args.scratch;
+  const Cutoff cutoff = derive_cutoff(args);
   if (blockIdx.x == 0 && threadIdx.x == 0) {
-    scratch.selection->count = settled.count;
-    if (reported != nullptr) *reported = settled.count;
+    scratch.selection->count = cutoff.count;
+    if (count_out != nullptr) *count_out = cutoff.count;
   }
-  for (uint64_t b = Warp::first(); b < work.num_tiles; b += Warp::stride()) {
-    const Tile tile = scratch.tiles[b];
-    uint32_t above = 0, equal = 0;
-    if (settled.known) {
-      if (warp.lane == 0) scratch.counts[b] = {tile.above, tile.equal};
+  for (uint64_t tile_index = Warp::first(); tile_index < args.num_tiles; tile_index += Warp::stride()) {
+    const Tile tile = scratch.tiles[tile_index];
+    uint32_t above = 0;
+    uint32_t equal = 0;
+    if (cutoff.at_threshold) {
+      if (warp.lane == 0) scratch.counts[tile_index] = {tile.above, tile.equal};
       continue;
     }
-    for_keys<op>(warp, work, tile, b, in_pool(tile, settled), [&](uint32_t key) {
-      above += key > settled.nth;
-      equal += key == settled.nth;
+    for_each_key<op>(warp, args, tile, tile_index, in_pool(tile, cutoff), [&](uint32_t key) {
+      above += key > cutoff.kth_key;
+      equal += key == cutoff.kth_key;
     });
     above = warp.sum(above);
     equal = warp.sum(equal);
-    if (warp.lane == 0) scratch.counts[b] = {above, equal};
+    if (warp.lane == 0) scratch.counts[tile_index] = {above, equal};
   }
 }
 
-// Writes an element that has `before` ones before it in order of index, if it is chosen.
-__device__ __forceinline__ void put(const Chosen& chosen, const Settled& settled, Counts before, uint32_t key,
-                                    uint32_t index, float v) {
-  if (key < settled.nth || (key == settled.nth && before.equal >= settled.ties)) return;
-  const uint64_t place = uint64_t{before.above} + (before.equal < settled.ties ? before.equal : settled.ties);
-  if (place >= chosen.capacity) return;  // never, unless another stream writes to x meanwhile
-  chosen.indices[place] = index;
-  chosen.values[place] = v;
+// Writes an element to the output if it is chosen. `before` counts the keys above and equal to the k-th key at lower
+// indices, which gives the element's position.
+__device__ __forceinline__ void write_if_chosen(const Chosen& chosen, const Cutoff& cutoff, Counts before, uint32_t key,
+                                                uint32_t index, float v) {
+  if (key < cutoff.kth_key || (key == cutoff.kth_key && before.equal >= cutoff.ties)) return;
+  const uint64_t position = uint64_t{before.above} + (before.equal < cutoff.ties ? before.equal : cutoff.ties);
+  if (position >= chosen.capacity) return;  // never, unless another stream writes to x meanwhile
+  chosen.indices[position] = index;
+  chosen.values[position] = v;
 }
 
+// The slow path of write_chosen: a warp reads the whole tile again, and updates its state if that is still due.
 template <Operation op>
-__device__ __forceinline__ void write_tile(const Warp& warp, const Work& work, const Settled& settled, const Tile& tile,
-                                           uint64_t b, Counts before, const Chosen& chosen) {
-  const SelectJob& job = work.job;
-  for (uint64_t start = b * kTile; start < (b + 1) * kTile; start += kRow) {
+__device__ __forceinline__ void write_tile(const Warp& warp, const SelectArgs& args, const Cutoff& cutoff,
+                                           const Tile& tile, uint64_t tile_index, Counts before, const Chosen& chosen) {
+  const SelectJob& job = args.job;
+  for (uint64_t start = tile_index * kTile; start < (tile_index + 1) * kTile; start += kRowSize) {
     const uint32_t n = row_size(start, job.numel);
     float v[kElementsPerLane];
-    load_values<op>(warp, job, start, n, tile.finished, v);
-    uint32_t finite = 0, counts = 0;  // bytes: above and on the k-th key, of the first and the second run
+    load_values<op>(warp, job, start, n, tile.state_holds_v, v);
+    // `counts` packs four bytes: the keys above and equal to the k-th key in the first run, and then in the second.
+    uint32_t finite_mask = 0;
+    uint32_t counts = 0;
 #pragma unroll
     for (uint32_t t = 0; t < kElementsPerLane; ++t) {
-      const uint32_t key = selection_key(v[t]), shift = t < 4 ? 0 : 16;
-      finite |= is_finite(v[t]) ? 1u << t : 0u;
-      if (place_of(warp.lane, t) >= n) continue;
-      counts += key > settled.nth ? 1u << shift : key == settled.nth ? 256u << shift : 0u;
+      const uint32_t key = selection_key(v[t]);
+      const uint32_t shift = t < 4 ? 0 : 16;
+      finite_mask |= is_finite(v[t]) ? 1u << t : 0u;
+      if (position_in_row(warp.lane, t) >= n) continue;
+      counts += key > cutoff.kth_key ? 1u << shift : key == cutoff.kth_key ? 256u << shift : 0u;
     }
-    const uint32_t prefix = warp.prefix_sum(counts), sums = warp.shuffle(prefix, kLanes - 1);
+    const uint32_t prefix = warp.prefix_sum(counts);
+    const uint32_t row_totals = warp.shuffle(prefix, kLanes - 1);
 #pragma unroll
-    for (uint32_t t = 0; t < kElementsPerLane; t += 4) {
-      const uint32_t of_run = (prefix - counts) >> (t * 4);
-      Counts at{before.above + (of_run & 255u), before.equal + (of_run >> 8 & 255u)};
+    for (uint32_t t = 0; t < kElementsPerLane; t += kRunLength) {
+      const uint32_t earlier_in_run = (prefix - counts) >> (t * 4);
+      Counts running{before.above + (earlier_in_run & 255u), before.equal + (earlier_in_run >> 8 & 255u)};
 #pragma unroll
-      for (uint32_t c = t; c < t + 4; ++c) {
-        const uint32_t e = place_of(warp.lane, c), key = selection_key(v[c]);
+      for (uint32_t c = t; c < t + kRunLength; ++c) {
+        const uint32_t e = position_in_row(warp.lane, c);
+        const uint32_t key = selection_key(v[c]);
         if (e >= n) continue;
-        put(chosen, settled, at, key, static_cast<uint32_t>(start + e), v[c]);
-        at.above += key > settled.nth;
-        at.equal += key == settled.nth;
+        write_if_chosen(chosen, cutoff, running, key, static_cast<uint32_t>(start + e), v[c]);
+        running.above += key > cutoff.kth_key;
+        running.equal += key == cutoff.kth_key;
       }
-      before.above += sums >> (t * 4) & 255u;
-      before.equal += sums >> (t * 4 + 8) & 255u;
+      before.above += row_totals >> (t * 4) & 255u;
+      before.equal += row_totals >> (t * 4 + 8) & 255u;
     }
-    if (op == Operation::feedback && !tile.finished) {
-      store_row(warp, job.state, job.state_dtype, start, n, is_wide(job.state, job.state_dtype), finite, v);
+    if (op == Operation::feedback && !tile.state_holds_v) {
+      store_row(warp, job.state, job.state_dtype, start, n, is_vector_aligned(job.state, job.state_dtype), finite_mask,
+                v);
     }
   }
 }
 
-// One warp a tile.
+// Each warp writes the chosen elements of one tile. As a rule it reads only the tile's candidates, one per lane.
 template <Operation op>
-__global__ void __launch_bounds__(kTileThreads) write_chosen(Work work, Chosen chosen) {
+__global__ void __launch_bounds__(kTileThreads) write_chosen(SelectArgs args, Chosen chosen) {
   const Warp warp;
-  const Scratch& scratch = work.scratch;
-  const Settled settled = settle(work);
-  const uint32_t lanes_before = (1u << warp.lane) - 1u;
-  for (uint64_t b = Warp::first(); b < work.num_tiles; b += Warp::stride()) {
-    const Tile tile = scratch.tiles[b];
-    Counts before = scratch.counts[b];
-    // Elements on `lowest` are not in the pool.
-    const bool takes_unstored = settled.known && tile.equal > 0 && before.equal < settled.ties;
-    if (!in_pool(tile, settled) || takes_unstored || (op == Operation::feedback && !tile.finished)) {
-      write_tile<op>(warp, work, settled, tile, b, before, chosen);
+  const Scratch& scratch = args.scratch;
+  const Cutoff cutoff = derive_cutoff(args);
+  const uint32_t lower_lanes_mask = (1u << warp.lane) - 1u;
+  for (uint64_t tile_index = Warp::first(); tile_index < args.num_tiles; tile_index += Warp::stride()) {
+    const Tile tile = scratch.tiles[tile_index];
+    Counts before = scratch.counts[tile_index];
+    // Elements equal to the threshold are not in the pool, so the tile must be read again if any of them is chosen.
+    const bool takes_ties = cutoff.at_threshold && tile.equal > 0 && before.equal < cutoff.ties;
+    if (!in_pool(tile, cutoff) || takes_ties || (op == Operation::feedback && !tile.state_holds_v)) {
+      write_tile<op>(warp, args, cutoff, tile, tile_index, before, chosen);
       continue;
     }
     for (uint32_t i = 0; i < tile.above; i += kLanes) {
-      const bool inside = i + warp.lane < tile.above;
-      const float v = inside ? scratch.pool_values[tile.place + i + warp.lane] : 0.0f;
-      const uint32_t index = inside ? scratch.pool_indices[tile.place + i + warp.lane] : 0u;
+      const bool has_candidate = i + warp.lane < tile.above;
+      const float v = has_candidate ? scratch.pool_values[tile.pool_offset + i + warp.lane] : 0.0f;
+      const uint32_t index = has_candidate ? scratch.pool_indices[tile.pool_offset + i + warp.lane] : 0u;
       const uint32_t key = selection_key(v);
-      const uint32_t above = warp.ballot(inside && key > settled.nth),
-                     equal = warp.ballot(inside && key == settled.nth);
-      const Counts at{before.above + static_cast<uint32_t>(__popc(above & lanes_before)),
-                      before.equal + static_cast<uint32_t>(__popc(equal & lanes_before))};
-      if (inside) put(chosen, settled, at, key, index, v);
+      const uint32_t above = warp.ballot(has_candidate && key > cutoff.kth_key);
+      const uint32_t equal = warp.ballot(has_candidate && key == cutoff.kth_key);
+      const Counts before_lane{before.above + static_cast<uint32_t>(__popc(above & lower_lanes_mask)),
+                               before.equal + static_cast<uint32_t>(__popc(equal & lower_lanes_mask))};
+      if (has_candidate) write_if_chosen(chosen, cutoff, before_lane, key, index, v);
       before.above += static_cast<uint32_t>(__popc(above));
       before.equal += static_cast<uint32_t>(__popc(equal));
     }
   }
 }
 
-uint64_t tiles_for(uint64_t numel) { return divide_up(numel, kTile); }
+uint64_t count_tiles(uint64_t numel) { return divide_up(numel, kTile); }
 
-// Room for what is expected and six standard deviations of a sample's error.
+// Room for the expected candidates, with a margin of six standard deviations of the sample's error.
 uint64_t pool_size_for(uint64_t numel, uint64_t expected) {
   const uint64_t size = expected + expected / 2 + 4096;
   return size < numel ? size : numel;
 }
 
-// Where everything lies in the scratch memory, aligned to 16, and where it ends.
-uint64_t lay_out(void* memory, uint64_t numel, uint64_t expected, Scratch* scratch) {
+// Divides the scratch memory into arrays aligned to 16 bytes, and returns its total size.
+uint64_t lay_out_scratch(void* memory, uint64_t numel, uint64_t expected, Scratch* scratch) {
   auto* base = static_cast<uint8_t*>(memory);
-  uint64_t at = 0;
-  const auto take = [&](uint64_t num_bytes) {
-    uint8_t* start = base + at;
-    at += divide_up(num_bytes, 16) * 16;
+  uint64_t offset = 0;
+  const auto allocate = [&](uint64_t num_bytes) {
+    uint8_t* start = base + offset;
+    offset += divide_up(num_bytes, 16) * 16;
     return start;
   };
-  const uint64_t num_tiles = tiles_for(numel), pool_size = pool_size_for(numel, expected);
-  scratch->selection = reinterpret_cast<Selection*>(take(sizeof(Selection)));
-  scratch->sample = reinterpret_cast<uint32_t*>(take(sizeof(uint32_t) * (numel < kMaxSample ? numel : kMaxSample)));
-  scratch->tiles = reinterpret_cast<Tile*>(take(sizeof(Tile) * num_tiles));
-  scratch->counts = reinterpret_cast<Counts*>(take(sizeof(Counts) * num_tiles));
-  scratch->pool_indices = reinterpret_cast<uint32_t*>(take(sizeof(uint32_t) * pool_size));
-  scratch->pool_values = reinterpret_cast<float*>(take(sizeof(float) * pool_size));
+  const uint64_t num_tiles = count_tiles(numel);
+  const uint64_t pool_size = pool_size_for(numel, expected);
+  scratch->selection = reinterpret_cast<Selection*>(allocate(sizeof(Selection)));
+  scratch->sample = reinterpret_cast<uint32_t*>(allocate(sizeof(uint32_t) * (numel < kMaxSample ? numel : kMaxSample)));
+  scratch->tiles = reinterpret_cast<Tile*>(allocate(sizeof(Tile) * num_tiles));
+  scratch->counts = reinterpret_cast<Counts*>(allocate(sizeof(Counts) * num_tiles));
+  scratch->pool_indices = reinterpret_cast<uint32_t*>(allocate(sizeof(uint32_t) * pool_size));
+  scratch->pool_values = reinterpret_cast<float*>(allocate(sizeof(float) * pool_size));
   scratch->pool_size = static_cast<uint32_t>(pool_size);
-  return at;
+  return offset;
 }
 
 template <Operation op>
-void run(const Work& work, const Chosen& chosen, uint32_t* count, cudaStream_t stream) {
-  Selection* selection = work.scratch.selection;
+void launch_selection(const SelectArgs& args, const Chosen& chosen, uint32_t* count, cudaStream_t stream) {
+  Selection* selection = args.scratch.selection;
   check(cudaMemsetAsync(selection, 0, sizeof(Selection), stream), "cudaMemsetAsync");
-  if (work.cut.sample_rank != 0) {
-    launch("dance select sample", sample_keys<op>, {divide_up(work.cut.sample_size, 1024), 1024, stream}, work);
+  if (args.cut.sample_rank != 0) {
+    launch("dance select sample", sample_keys<op>,
+           {divide_up(args.cut.sample_size, kSampleThreads), kSampleThreads, stream}, args);
   }
-  launch("dance select collect", collect<op>, {work.num_tiles, kTileThreads, stream}, work);
-  // `known` follows from memory that all groups see, so that either all count or none does.
-  const uint64_t groups = divide_up(work.num_tiles, kTileWarps);
-  for (uint32_t digit = 0; digit < KeyDigit::in_key && work.cut.sample_rank != 0; ++digit) {
-    launch("dance select histogram", histogram<op>,
-           {groups < kHistogramGrid ? groups : kHistogramGrid, kTileThreads, stream}, work, digit);
+  launch("dance select collect", collect_candidates<op>, {args.num_tiles, kTileThreads, stream}, args);
+  // All thread blocks derive the cutoff from the same memory, so either all of them build a histogram or none does.
+  const uint64_t grid = divide_up(args.num_tiles, kTileWarps);
+  for (uint32_t digit = 0; digit < KeyDigit::kDigitsPerKey && args.cut.sample_rank != 0; ++digit) {
+    launch("dance select histogram", histogram_digit<op>,
+           {grid < kHistogramGrid ? grid : kHistogramGrid, kTileThreads, stream}, args, digit);
   }
-  launch("dance select count", count_chosen<op>, {groups, kTileThreads, stream}, work, count);
-  scan_counts(work.scratch.counts, work.num_tiles, stream);
-  launch("dance select write", write_chosen<op>, {groups, kTileThreads, stream}, work, chosen);
+  launch("dance select count", count_chosen<op>, {grid, kTileThreads, stream}, args, count);
+  scan_counts(args.scratch.counts, args.num_tiles, stream);
+  launch("dance select write", write_chosen<op>, {grid, kTileThreads, stream}, args, chosen);
 }
 
 }  // namespace
@@ -449,25 +489,25 @@ void run(const Work& work, const Chosen& chosen, uint32_t* count, cudaStream_t s
 const uint32_t* select_global(Operation operation, const SelectJob& job, const Cut& cut, const Chosen& chosen,
                               int64_t* nonfinite, uint32_t* count, void* scratch, uint64_t expected,
                               cudaStream_t stream) {
-  Work work{job, cut, {}, tiles_for(job.numel), nonfinite};
-  lay_out(scratch, job.numel, expected, &work.scratch);
+  SelectArgs args{job, cut, {}, count_tiles(job.numel), nonfinite};
+  lay_out_scratch(scratch, job.numel, expected, &args.scratch);
   switch (operation) {
     case Operation::encode:
-      run<Operation::encode>(work, chosen, count, stream);
+      launch_selection<Operation::encode>(args, chosen, count, stream);
       break;
     case Operation::feedback:
-      run<Operation::feedback>(work, chosen, count, stream);
+      launch_selection<Operation::feedback>(args, chosen, count, stream);
       break;
     case Operation::difference:
-      run<Operation::difference>(work, chosen, count, stream);
+      launch_selection<Operation::difference>(args, chosen, count, stream);
       break;
   }
-  return &work.scratch.selection->count;
+  return &args.scratch.selection->count;
 }
 
 uint64_t select_scratch_nbytes(uint64_t numel, uint64_t expected) {
   Scratch scratch;
-  return lay_out(nullptr, numel, expected, &scratch);
+  return lay_out_scratch(nullptr, numel, expected, &scratch);
 }
 
 }  // namespace dance::cuda

@@ -8,49 +8,50 @@
 
 namespace dance::cuda {
 
-// Where a selector leaves what it found, in order of index: device memory with room for `capacity`. Values are v, and
-// not finite where that is not. The state of every finite element is v afterwards, where the operation is feedback.
+// The output of a selection, in order of index: device arrays with room for `capacity` entries. The values are v, and
+// may be non-finite. With feedback, a selection also stores v as the state of every finite element.
 struct Chosen {
   uint32_t* indices;
   float* values;
   uint64_t capacity;
 };
 
-// All elements with a key above `lowest` (and, with `ties`, on it) if they are `least` to `most`, else the `least` or
-// `most` largest. Where sample_rank is not 0, `lowest` is that of the keys of a sample drawn by sample_seed.
+// The rule of a selection. It takes all elements whose key is above `threshold`, or with `includes_ties` equal to it.
+// If these are fewer than `min_count` or more than `max_count`, it takes that many of the largest instead. If
+// `sample_rank` is not 0, the threshold is the key of that rank in a sample drawn from `sample_seed`.
 struct Cut {
-  uint64_t least, most;
-  bool ties;
-  uint32_t lowest;
+  uint64_t min_count, max_count;
+  bool includes_ties;
+  uint32_t threshold;
   uint64_t sample_seed;
   uint32_t sample_rank, sample_size;
 };
 
-// The sample of dgc.
+// The size of dgc's sample.
 constexpr uint32_t kMaxSample = 32768;
 constexpr uint32_t dgc_sample(uint64_t numel) { return numel < kMaxSample ? static_cast<uint32_t>(numel) : kMaxSample; }
-// That of topk, for a guess at where the k-th key lies: some 4 sqrt(numel) elements, as drawing more costs more than it
-// saves.
+// The size of topk's sample, about 4 sqrt(numel). It only serves to guess the k-th key, and a larger one would cost
+// more than it saves.
 constexpr uint32_t topk_sample(uint64_t numel) {
   uint32_t size = 1024;
   while (size < kMaxSample && uint64_t{size} * size < 16 * numel) size *= 2;
   return numel < size ? static_cast<uint32_t>(numel) : size;
 }
 
-// Scratch is device memory of select_scratch_nbytes, aligned to 16. The number of elements found is written to `count`
-// (device memory, may be null) and found again at the address that is returned.
+// Selects from the whole array. `scratch` is device memory of select_scratch_nbytes, aligned to 16. Returns the device
+// address of the number of chosen elements, which is also written to `count` unless that is null.
 const uint32_t* select_global(Operation operation, const SelectJob& job, const Cut& cut, const Chosen& chosen,
                               int64_t* nonfinite, uint32_t* count, void* scratch, uint64_t expected,
                               cudaStream_t stream);
-// `expected`: a guess at how many elements lie above `lowest`; a bad one costs time.
+// `expected` is a guess at the number of elements above the threshold. A bad guess only costs time.
 uint64_t select_scratch_nbytes(uint64_t numel, uint64_t expected);
 
-// The `count` largest of each block of `scope` elements (of a last block in proportion); their places in their blocks
-// go to in_block.
+// Selects the `count` largest of each block of `scope` elements, and proportionally fewer of a shorter last block.
+// Their offsets within their blocks are written to `block_offsets`.
 void select_blocks(Operation operation, const SelectJob& job, uint32_t scope, uint32_t count, const Chosen& chosen,
-                   uint16_t* in_block, int64_t* nonfinite, cudaStream_t stream);
+                   uint16_t* block_offsets, int64_t* nonfinite, cudaStream_t stream);
 
-// v of the elements that `chosen` lists already.
+// Fills chosen.values for the indices that `chosen` already lists.
 void gather(Operation operation, const SelectJob& job, const Chosen& chosen, int64_t* nonfinite, cudaStream_t stream);
 
 }  // namespace dance::cuda

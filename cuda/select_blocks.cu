@@ -1,5 +1,8 @@
-// The largest elements of each block of an array: one thread group a block, which holds it in registers, so that x and
-// state are read once and the state is written in the same pass.
+// Selects the largest elements of each block of an array.
+//
+// One thread block takes one block. With T threads, thread i holds the keys of elements i, i + T, i + 2 T, ... They
+// stay on the chip, so that x and the state are read once, and the state is written in the same pass. The threads find
+// the k-th key (radix.h), and prefix sums of their ballots give each chosen element its position in the output.
 #include "cuda/check.h"
 #include "cuda/elements.h"
 #include "cuda/radix.h"
@@ -8,70 +11,91 @@
 namespace dance::cuda {
 namespace {
 
-constexpr uint32_t kMaxGroup = 1024;
+constexpr uint32_t kMaxThreads = 1024;
+// Thread blocks up to this size use narrow digits.
+constexpr uint32_t kMaxNarrowThreads = 256;
+// The digit width that stands for a single warp, which selects without a histogram.
+constexpr uint32_t kSingleWarp = 0;
 
-// Where digit_width is 0 the group is one warp.
-template <Operation op, uint32_t depth, uint32_t digit_width>
-__global__ void __launch_bounds__(digit_width == 0 ? kLanes : kMaxGroup)
-    top_of_blocks(SelectJob job, uint32_t scope, uint32_t count, Chosen chosen, uint16_t* in_block,
-                  int64_t* nonfinite) {
-  // Of each row of the block and each warp: how many elements are above the k-th key, and in the upper half on it.
-  __shared__ uint32_t parts[depth * (digit_width == 0 ? 1 : kMaxGroup / kLanes)];
+// Keys per thread: for the two smallest block sizes, for most, and for blocks that kMaxThreads could not hold
+// otherwise.
+constexpr uint32_t kTinyBlockKeys = 2;
+constexpr uint32_t kSmallBlockKeys = 4;
+constexpr uint32_t kDefaultKeys = 16;
+constexpr uint32_t kLargeBlockKeys = 32;
+
+// Each thread block selects the `count` largest of one block of `scope` elements.
+template <Operation op, uint32_t keys_per_thread, uint32_t digit_width>
+__global__ void __launch_bounds__(digit_width == kSingleWarp ? kLanes : kMaxThreads)
+    topk_per_block(SelectJob job, uint32_t scope, uint32_t count, Chosen chosen, uint16_t* block_offsets,
+                   int64_t* nonfinite) {
+  // One word for each 32 neighbouring elements. Its low half counts the keys above the k-th key, and its high half
+  // those equal to it. The counts are later replaced by their exclusive prefix sums.
+  __shared__ uint32_t part_counts[keys_per_thread * (digit_width == kSingleWarp ? 1 : kMaxThreads / kLanes)];
   const Warp warp;
-  const uint32_t own = threadIdx.x / kLanes, num_warps = blockDim.x / kLanes, num_parts = depth * num_warps;
-  const uint32_t lanes_before = (1u << warp.lane) - 1u;
+  const uint32_t warp_index = threadIdx.x / kLanes;
+  const uint32_t num_warps = blockDim.x / kLanes;
+  const uint32_t num_parts = keys_per_thread * num_warps;
+  const uint32_t lower_lanes_mask = (1u << warp.lane) - 1u;
   const uint64_t num_blocks = divide_up(job.numel, scope);
   for (uint64_t b = blockIdx.x; b < num_blocks; b += gridDim.x) {
-    const uint64_t begin = b * scope, left = job.numel - begin;
-    const uint32_t n = left < scope ? static_cast<uint32_t>(left) : scope;
+    const uint64_t begin = b * scope;
+    const uint64_t remaining = job.numel - begin;
+    const uint32_t n = remaining < scope ? static_cast<uint32_t>(remaining) : scope;
     const uint32_t k = static_cast<uint32_t>(count_of_block(n, scope, count));
-    // A finite v is its key and a sign: so it takes one register instead of two. All else becomes one NaN.
-    Keys<depth, kMaxGroup> key;
-    key.others = reinterpret_cast<uint32_t*>(dynamic_shared());
-    uint32_t negative = 0, bad = 0;
+    // A finite v is rebuilt from its key and one bit of `sign_mask`, which saves a register per element. Non-finite
+    // values all become the same NaN.
+    Keys<keys_per_thread, kMaxThreads> key;
+    key.spilled = reinterpret_cast<uint32_t*>(dynamic_shared());
+    uint32_t sign_mask = 0;
+    uint32_t nonfinite_mask = 0;
 #pragma unroll
-    for (uint32_t t = 0; t < depth; ++t) {
+    for (uint32_t t = 0; t < keys_per_thread; ++t) {
       const uint32_t e = t * blockDim.x + threadIdx.x;
-      const float v = e < n ? value_at<op>(job, begin + e) : 0.0f;
+      const float v = e < n ? load_input_element<op>(job, begin + e) : 0.0f;
       key.set(t, e < n ? selection_key(v) : kNoKey);
-      negative |= float_bits(v) >> 31 << t;
-      bad |= is_finite(v) ? 0u : 1u << t;
+      sign_mask |= float_bits(v) >> 31 << t;
+      nonfinite_mask |= is_finite(v) ? 0u : 1u << t;
     }
-    uint32_t nth, ties;
-    if constexpr (digit_width == 0) {
-      nth_key_of_warp<depth>(warp, key, k, &nth, &ties);
-      warp.sync();  // all have read the parts of the block before; nth_key has barriers of its own
+    uint32_t kth_key, ties;
+    if constexpr (digit_width == kSingleWarp) {
+      find_kth_key_in_warp<keys_per_thread>(warp, key, k, &kth_key, &ties);
+      // Waits until all lanes have read the counts of the previous block. find_kth_key has barriers of its own.
+      warp.sync();
     } else {
-      nth_key<digit_width, depth>(warp, key, k, &nth, &ties);
+      find_kth_key<digit_width, keys_per_thread>(warp, key, k, &kth_key, &ties);
     }
 #pragma unroll
-    for (uint32_t t = 0; t < depth; ++t) {
-      const uint32_t above = warp.ballot(is_above(key[t], nth)), equal = warp.ballot(key[t] == nth);
+    for (uint32_t t = 0; t < keys_per_thread; ++t) {
+      const uint32_t above = warp.ballot(is_above(key[t], kth_key));
+      const uint32_t equal = warp.ballot(key[t] == kth_key);
       if (warp.lane == 0) {
-        parts[t * num_warps + own] = static_cast<uint32_t>(__popc(above)) | static_cast<uint32_t>(__popc(equal)) << 16;
+        part_counts[t * num_warps + warp_index] =
+            static_cast<uint32_t>(__popc(above)) | static_cast<uint32_t>(__popc(equal)) << 16;
       }
     }
     __syncthreads();
     uint32_t total;
-    const uint32_t part = threadIdx.x < num_parts ? parts[threadIdx.x] : 0u;
-    const uint32_t before = group_prefix(warp, part, &total);
-    if (threadIdx.x < num_parts) parts[threadIdx.x] = before;
+    const uint32_t part_count = threadIdx.x < num_parts ? part_counts[threadIdx.x] : 0u;
+    const uint32_t before = sum_earlier_threads(warp, part_count, &total);
+    if (threadIdx.x < num_parts) part_counts[threadIdx.x] = before;
     __syncthreads();
 #pragma unroll
-    for (uint32_t t = 0; t < depth; ++t) {
+    for (uint32_t t = 0; t < keys_per_thread; ++t) {
       const uint32_t e = t * blockDim.x + threadIdx.x;
-      const uint32_t above = warp.ballot(is_above(key[t], nth)), equal = warp.ballot(key[t] == nth);
-      const uint32_t packed = parts[t * num_warps + own];
-      const uint32_t equal_before = (packed >> 16) + static_cast<uint32_t>(__popc(equal & lanes_before));
-      const uint32_t above_before = (packed & 0xffffu) + static_cast<uint32_t>(__popc(above & lanes_before));
+      const uint32_t above = warp.ballot(is_above(key[t], kth_key));
+      const uint32_t equal = warp.ballot(key[t] == kth_key);
+      const uint32_t packed = part_counts[t * num_warps + warp_index];
+      const uint32_t equal_before = (packed >> 16) + static_cast<uint32_t>(__popc(equal & lower_lanes_mask));
+      const uint32_t above_before = (packed & 0xffffu) + static_cast<uint32_t>(__popc(above & lower_lanes_mask));
       if (e >= n) continue;
-      const bool finite = (bad >> t & 1u) == 0;
-      const float v = bits_float(finite ? key[t] | negative >> t << 31 : kMagnitudeMask);
-      if (key[t] > nth || (key[t] == nth && equal_before < ties)) {
-        const uint64_t at = b * count + above_before + (equal_before < ties ? equal_before : ties);
-        in_block[at] = static_cast<uint16_t>(e);
-        chosen.indices[at] = static_cast<uint32_t>(begin + e);
-        chosen.values[at] = v;
+      const bool finite = (nonfinite_mask >> t & 1u) == 0;
+      const float v = bits_float(finite ? key[t] | sign_mask >> t << 31 : kMagnitudeMask);
+      if (key[t] > kth_key || (key[t] == kth_key && equal_before < ties)) {
+        const uint64_t position = b * count + above_before + (equal_before < ties ? equal_before : ties);
+        block_offsets[position] = static_cast<uint16_t>(e);
+        chosen.indices[position] = static_cast<uint32_t>(begin + e);
+        chosen.values[position] = v;
       }
       if (!finite) {
         atomic_min_index(nonfinite, begin + e);
@@ -79,38 +103,39 @@ __global__ void __launch_bounds__(digit_width == 0 ? kLanes : kMaxGroup)
         store_element(job.state, job.state_dtype, begin + e, v);
       }
     }
-    if (b == num_blocks - 1 && threadIdx.x == 0 && chosen.capacity % 2 != 0) in_block[chosen.capacity] = 0;
+    // Pads the 16-bit offsets to a whole word.
+    if (b == num_blocks - 1 && threadIdx.x == 0 && chosen.capacity % 2 != 0) block_offsets[chosen.capacity] = 0;
   }
 }
 
+// Chooses the smallest thread block that holds a block of `scope` elements, and launches the kernel for it.
 template <Operation op>
-void run(const SelectJob& job, uint32_t scope, uint32_t count, const Chosen& chosen, uint16_t* in_block,
-         int64_t* nonfinite, cudaStream_t stream) {
-  uint32_t threads = 32;
-  while (threads < kMaxGroup && threads * 16 < scope) threads *= 2;
-  // A group holds 16 elements a thread, and 32 where blocks are larger than 16 of the largest group.
-  const bool large = threads * 16 < scope;
-  const auto kernel = scope <= 2 * kLanes   ? top_of_blocks<op, 2, 0>
-                      : scope <= 4 * kLanes ? top_of_blocks<op, 4, 0>
-                      : threads <= 256      ? top_of_blocks<op, 16, 8>
-                      : large               ? top_of_blocks<op, 32, 11>
-                                            : top_of_blocks<op, 16, 11>;
-  const uint32_t shared_nbytes = large ? Keys<32, kMaxGroup>::shared_nbytes : 0;
+void launch_topk(const SelectJob& job, uint32_t scope, uint32_t count, const Chosen& chosen, uint16_t* block_offsets,
+                 int64_t* nonfinite, cudaStream_t stream) {
+  uint32_t threads = kLanes;
+  while (threads < kMaxThreads && threads * kDefaultKeys < scope) threads *= 2;
+  const bool is_large = threads * kDefaultKeys < scope;
+  const auto kernel = scope <= kTinyBlockKeys * kLanes    ? topk_per_block<op, kTinyBlockKeys, kSingleWarp>
+                      : scope <= kSmallBlockKeys * kLanes ? topk_per_block<op, kSmallBlockKeys, kSingleWarp>
+                      : threads <= kMaxNarrowThreads      ? topk_per_block<op, kDefaultKeys, kNarrowDigitBits>
+                      : is_large                          ? topk_per_block<op, kLargeBlockKeys, kWideDigitBits>
+                                                          : topk_per_block<op, kDefaultKeys, kWideDigitBits>;
+  const uint32_t shared_nbytes = is_large ? Keys<kLargeBlockKeys, kMaxThreads>::shared_nbytes : 0;
   launch("dance topk of blocks", kernel, {divide_up(job.numel, scope), threads, stream, shared_nbytes}, job, scope,
-         count, chosen, in_block, nonfinite);
+         count, chosen, block_offsets, nonfinite);
 }
 
 }  // namespace
 
 void select_blocks(Operation operation, const SelectJob& job, uint32_t scope, uint32_t count, const Chosen& chosen,
-                   uint16_t* in_block, int64_t* nonfinite, cudaStream_t stream) {
+                   uint16_t* block_offsets, int64_t* nonfinite, cudaStream_t stream) {
   switch (operation) {
     case Operation::encode:
-      return run<Operation::encode>(job, scope, count, chosen, in_block, nonfinite, stream);
+      return launch_topk<Operation::encode>(job, scope, count, chosen, block_offsets, nonfinite, stream);
     case Operation::feedback:
-      return run<Operation::feedback>(job, scope, count, chosen, in_block, nonfinite, stream);
+      return launch_topk<Operation::feedback>(job, scope, count, chosen, block_offsets, nonfinite, stream);
     case Operation::difference:
-      return run<Operation::difference>(job, scope, count, chosen, in_block, nonfinite, stream);
+      return launch_topk<Operation::difference>(job, scope, count, chosen, block_offsets, nonfinite, stream);
   }
 }
 

@@ -5,7 +5,7 @@
 
 namespace dance::cuda {
 
-// x of `dtype` instead of the request's own. Arguments as in cuda/backend.h.
+// Arguments are as in cuda/backend.h. encode_sparse reads `x` of `dtype` in place of request.x.
 void encode_sparse(const EncodeRequest& request, const void* x, Dtype dtype, cudaStream_t stream);
 void decode_sparse(const DecodeRequest& request, cudaStream_t stream);
 uint64_t sparse_scratch_nbytes(const CodecSpec& codec, uint64_t numel);

@@ -1,8 +1,8 @@
-// How a warp reads and writes a block of a codec with kRotates: its elements, and its codes.
+// How a warp reads and writes the elements and codes of one block of a codec with kRotates.
 //
-// Lane l holds the stripe of places l, l + 32, l + 64, ... in registers. The format counts signs, sums and words of
-// codes in that order, so none of them needs an exchange between lanes. Each access of a warp covers 32 neighbouring
-// elements, and needs no alignment.
+// Lane l holds a stripe in registers: positions l, l + 32, l + 64, ... of the block. The format orders signs, sums and
+// words of codes in the same way, so none of them needs an exchange between lanes. Each access of the warp covers 32
+// neighbouring elements, and needs no alignment.
 #pragma once
 
 #include "codecs/eden.h"
@@ -11,51 +11,51 @@
 namespace dance::cuda {
 
 constexpr uint32_t kRotatedBlock = Eden<1>::kFixedBlock;
-constexpr uint32_t kDepth = kRotatedBlock / kLanes;
-static_assert(kDepth == kLanes, "a block is a square, which rotate.h transposes");
+constexpr uint32_t kStripeLength = kRotatedBlock / kLanes;
+static_assert(kStripeLength == kLanes, "a block is a square, which rotate.h transposes");
 
-// [j] is place lane + 32 j of the block.
+// Entry j is position lane + 32 j of the block.
 template <class T>
-using Stripe = T[kDepth];
+using Stripe = T[kStripeLength];
 
-// The shared memory of a warp: a row for each j, padded against bank conflicts in a transposition.
+// The stage is a warp's shared memory. It has a row for each j, padded against bank conflicts in a transposition.
 constexpr uint32_t kStagePitch = kLanes + 4;
-constexpr uint32_t kStageWords = kDepth * kStagePitch;
+constexpr uint32_t kStageWords = kStripeLength * kStagePitch;
 
-// The elements of a last, shorter block lie 1 << shift places apart, with zeros between them. Such a block passes
-// through shared memory, so that its loops need not be unrolled.
+// One block as a warp sees it. In a shorter last block, elements lie 1 << shift positions apart, with zeros between
+// them. Such a block passes through the stage, so that its loops need not be unrolled.
 struct StripedBlock {
   const Warp& warp;
   uint32_t* stage;
-  uint64_t number, start;
+  uint64_t block_index, start;
   uint32_t numel;
   uint32_t shift = 0;
 
-  __device__ __forceinline__ StripedBlock(const Warp& warp_, uint64_t number_, uint64_t array_numel)
+  __device__ __forceinline__ StripedBlock(const Warp& warp_, uint64_t block_index_, uint64_t array_numel)
       : warp(warp_),
         stage(reinterpret_cast<uint32_t*>(dynamic_shared()) + threadIdx.x / kLanes * kStageWords),
-        number(number_),
-        start(number_ * kRotatedBlock),
+        block_index(block_index_),
+        start(block_index_ * kRotatedBlock),
         numel(array_numel - start < kRotatedBlock ? static_cast<uint32_t>(array_numel - start) : kRotatedBlock) {
-    while (num_codes() > kFewest && num_codes() / 2 >= numel) ++shift;
+    while (num_codes() > kMinRotatedCodes && num_codes() / 2 >= numel) ++shift;
   }
 
   __device__ __forceinline__ bool is_full() const { return numel == kRotatedBlock; }
   __device__ __forceinline__ uint32_t num_codes() const { return kRotatedBlock >> shift; }
-  __device__ __forceinline__ uint32_t place(uint32_t j) const { return j * kLanes + warp.lane; }
-  // Whether an element lies at [j], and its index in the array.
+  __device__ __forceinline__ uint32_t position(uint32_t j) const { return j * kLanes + warp.lane; }
+  // Whether entry j of this lane holds an element. If so, index(j) is its index in the array.
   __device__ __forceinline__ bool has_element(uint32_t j) const {
-    const uint32_t element = place(j) >> shift;
-    return element << shift == place(j) && element < numel;
+    const uint32_t element = position(j) >> shift;
+    return element << shift == position(j) && element < numel;
   }
-  __device__ __forceinline__ uint64_t index(uint32_t j) const { return start + (place(j) >> shift); }
+  __device__ __forceinline__ uint64_t index(uint32_t j) const { return start + (position(j) >> shift); }
 
   // Calls visit(index, value) for each element of this lane.
   template <class Visit>
   __device__ __forceinline__ void visit_elements(const Stripe<float>& v, Visit&& visit) const {
-    put_on_stage(v);
+    write_stage(v);
 #pragma unroll 1
-    for (uint32_t j = 0; j < kDepth; ++j) {
+    for (uint32_t j = 0; j < kStripeLength; ++j) {
       if (has_element(j)) visit(index(j), bits_float(staged(j)));
     }
   }
@@ -63,12 +63,12 @@ struct StripedBlock {
   // Sets v to zero where no element lies.
   __device__ __forceinline__ void clear_gaps(Stripe<float>& v) const {
     if (is_full()) return;
-    put_on_stage(v);
+    write_stage(v);
 #pragma unroll 1
-    for (uint32_t j = 0; j < kDepth; ++j) {
+    for (uint32_t j = 0; j < kStripeLength; ++j) {
       if (!has_element(j)) staged(j) = 0;
     }
-    take_from_stage(v);
+    read_stage(v);
   }
 
   __device__ __forceinline__ void load(const void* array, Dtype dtype, Stripe<float>& v) const {
@@ -78,10 +78,10 @@ struct StripedBlock {
       return load_full<Dtype::bfloat16>(array, v);
     }
 #pragma unroll 1
-    for (uint32_t j = 0; j < kDepth; ++j) {
+    for (uint32_t j = 0; j < kStripeLength; ++j) {
       staged(j) = has_element(j) ? float_bits(load_element(array, dtype, index(j))) : 0u;
     }
-    take_from_stage(v);
+    read_stage(v);
   }
 
   __device__ __forceinline__ void store(void* array, Dtype dtype, const Stripe<float>& v) const {
@@ -93,24 +93,24 @@ struct StripedBlock {
     visit_elements(v, [&](uint64_t i, float value) { store_element(array, dtype, i, value); });
   }
 
-  // In a shorter block each code serves 1 << shift places.
+  // Loads the code of each position of this lane. In a shorter block, one code serves 1 << shift positions.
   template <uint32_t bits>
   __device__ __forceinline__ void load_codes(const uint8_t* payload, Stripe<int32_t>& codes) const {
-    const uint32_t* words = reinterpret_cast<const uint32_t*>(payload) + number * (bits * kLanes);
+    const uint32_t* words = reinterpret_cast<const uint32_t*>(payload) + block_index * (bits * kLanes);
     if (shift != 0) {
       const WordLayout layout(num_codes(), bits);
 #pragma unroll 1
-      for (uint32_t j = 0; j < kDepth; ++j) staged(j) = layout.code(words, place(j) >> shift);
-      return take_from_stage(codes);
+      for (uint32_t j = 0; j < kStripeLength; ++j) staged(j) = layout.code(words, position(j) >> shift);
+      return read_stage(codes);
     }
     words += warp.lane;
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) codes[j] = 0;
+    for (uint32_t j = 0; j < kStripeLength; ++j) codes[j] = 0;
 #pragma unroll
     for (uint32_t field = 4; field > 0; field /= 2) {
       if (!(bits & field)) continue;
 #pragma unroll
-      for (uint32_t j = 0; j < kDepth; ++j) {
+      for (uint32_t j = 0; j < kStripeLength; ++j) {
         const uint32_t part = words[j % field * kLanes] >> (j / field * field) & ((1u << field) - 1);
         codes[j] = codes[j] << field | static_cast<int32_t>(part);
       }
@@ -118,10 +118,11 @@ struct StripedBlock {
     }
   }
 
-  // A shorter block sends only some of its codes; `codes` become those that receivers load.
+  // Stores the codes of the block. A shorter block sends only every (1 << shift)-th, and `codes` is then changed to
+  // what receivers will load.
   template <uint32_t bits>
   __device__ __forceinline__ void store_codes(uint8_t* payload, Stripe<int32_t>& codes) const {
-    uint32_t* words = reinterpret_cast<uint32_t*>(payload) + number * (bits * kLanes);
+    uint32_t* words = reinterpret_cast<uint32_t*>(payload) + block_index * (bits * kLanes);
     if (shift != 0) return store_fewer_codes(words, bits, codes);
     words += warp.lane;
 #pragma unroll
@@ -131,7 +132,7 @@ struct StripedBlock {
       for (uint32_t w = 0; w < field; ++w) {
         uint32_t word = 0;
 #pragma unroll
-        for (uint32_t j = w; j < kDepth; j += field) {
+        for (uint32_t j = w; j < kStripeLength; j += field) {
           const uint32_t part = static_cast<uint32_t>(codes[j]) >> (bits & (field - 1)) & ((1u << field) - 1);
           word |= part << (j - w);
         }
@@ -142,61 +143,62 @@ struct StripedBlock {
   }
 
  private:
-  // Only this lane uses these words, except between two calls of warp.sync.
+  // Entry j of this lane in the stage. Other lanes may touch it only between two calls of warp.sync.
   __device__ __forceinline__ uint32_t& staged(uint32_t j) const { return (stage + warp.lane)[j * kLanes]; }
-  __device__ __forceinline__ void put_on_stage(const Stripe<float>& v) const {
+  __device__ __forceinline__ void write_stage(const Stripe<float>& v) const {
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) staged(j) = float_bits(v[j]);
+    for (uint32_t j = 0; j < kStripeLength; ++j) staged(j) = float_bits(v[j]);
   }
-  __device__ __forceinline__ void take_from_stage(Stripe<float>& v) const {
+  __device__ __forceinline__ void read_stage(Stripe<float>& v) const {
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) v[j] = bits_float(staged(j));
+    for (uint32_t j = 0; j < kStripeLength; ++j) v[j] = bits_float(staged(j));
   }
-  __device__ __forceinline__ void put_on_stage(const Stripe<int32_t>& v) const {
+  __device__ __forceinline__ void write_stage(const Stripe<int32_t>& v) const {
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) staged(j) = static_cast<uint32_t>(v[j]);
+    for (uint32_t j = 0; j < kStripeLength; ++j) staged(j) = static_cast<uint32_t>(v[j]);
   }
-  __device__ __forceinline__ void take_from_stage(Stripe<int32_t>& v) const {
+  __device__ __forceinline__ void read_stage(Stripe<int32_t>& v) const {
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) v[j] = static_cast<int32_t>(staged(j));
+    for (uint32_t j = 0; j < kStripeLength; ++j) v[j] = static_cast<int32_t>(staged(j));
   }
 
   template <Dtype dtype>
   __device__ __forceinline__ void load_full(const void* array, Stripe<float>& v) const {
     const auto* elements = static_cast<const typename Element<dtype>::Type*>(array) + start + warp.lane;
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) v[j] = Element<dtype>::load(elements[j * kLanes]);
+    for (uint32_t j = 0; j < kStripeLength; ++j) v[j] = Element<dtype>::load(elements[j * kLanes]);
   }
 
   __device__ __forceinline__ void store_floats(void* array, const Stripe<float>& v) const {
     float* elements = static_cast<float*>(array) + start + warp.lane;
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; ++j) elements[j * kLanes] = v[j];
+    for (uint32_t j = 0; j < kStripeLength; ++j) elements[j * kLanes] = v[j];
   }
 
   template <Dtype dtype>
   __device__ __forceinline__ void store_halves(void* array, const Stripe<float>& v) const {
     uint16_t* elements = static_cast<uint16_t*>(array) + start + warp.lane;
 #pragma unroll
-    for (uint32_t j = 0; j < kDepth; j += 2) {
+    for (uint32_t j = 0; j < kStripeLength; j += 2) {
       const uint32_t pair = narrow_pair<dtype>(v[j], v[j + 1]);
       elements[j * kLanes] = static_cast<uint16_t>(pair);
       elements[(j + 1) * kLanes] = static_cast<uint16_t>(pair >> 16);
     }
   }
 
+  // store_codes for a shorter block: collects the codes that are sent, packs them, and spreads them out again.
   __device__ __forceinline__ void store_fewer_codes(uint32_t* words, uint32_t bits, Stripe<int32_t>& codes) const {
     static_assert(4 * (kStageWords - kRotatedBlock) >= kRotatedBlock / 2, "the sent codes fit behind the block");
     uint8_t* sent = reinterpret_cast<uint8_t*>(stage + kRotatedBlock);
-    put_on_stage(codes);
+    write_stage(codes);
     warp.sync();
 #pragma unroll 1
     for (uint32_t i = warp.lane; i < num_codes(); i += kLanes) sent[i] = static_cast<uint8_t>(stage[i << shift]);
     warp.sync();
     pack_words(warp, sent, 1, num_codes(), bits, words);
 #pragma unroll 1
-    for (uint32_t j = 0; j < kDepth; ++j) staged(j) = sent[place(j) >> shift];
-    take_from_stage(codes);
+    for (uint32_t j = 0; j < kStripeLength; ++j) staged(j) = sent[position(j) >> shift];
+    read_stage(codes);
   }
 };
 

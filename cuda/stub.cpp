@@ -10,7 +10,9 @@ namespace {
 constexpr const char* kProblem =
     "this build of dance has no CUDA code; install nvcc and build with --config-settings cmake.define.DANCE_CUDA=ON";
 
-[[noreturn]] void absent() { throw UnavailableError(std::string(kProblem) + ", or move the array to the CPU"); }
+[[noreturn]] void throw_unavailable() {
+  throw UnavailableError(std::string(kProblem) + ", or move the array to the CPU");
+}
 
 }  // namespace
 
@@ -18,17 +20,17 @@ bool built() { return false; }
 std::string problem() { return kProblem; }
 std::string launch_problem() { return kProblem; }
 std::vector<int> architectures() { return {}; }
-void encode(const EncodeRequest&) { absent(); }
-void decode(const DecodeRequest&) { absent(); }
-void reduce(const ReduceRequest&) { absent(); }
-void mix(void*, const void*, const void*, Dtype, float, uint64_t, Device) { absent(); }
-void run_lowrank(lowrank::Pass, const lowrank::Stack&, Device) { absent(); }
-void encode_patch(const patches::Job&, uint8_t*, ChunkReport*, void*, Device) { absent(); }
-void decode_patch(const patches::Job&, ChunkReport*, void*, Device) { absent(); }
-uint64_t packet_scratch_nbytes(const patches::Job&, uint32_t) { absent(); }
-void encode_packet(const patches::Job&, uint8_t*, uint64_t*, void*, Device, uint32_t) { absent(); }
-void decode_packet(const patches::Job&, void*, Device, uint32_t) { absent(); }
-uint64_t scratch_nbytes(const CodecSpec&, Dtype, uint64_t) { absent(); }
-uint64_t reduce_scratch_nbytes(const ReduceRequest&) { absent(); }
+void encode(const EncodeRequest&) { throw_unavailable(); }
+void decode(const DecodeRequest&) { throw_unavailable(); }
+void reduce(const ReduceRequest&) { throw_unavailable(); }
+void mix(void*, const void*, const void*, Dtype, float, uint64_t, Device) { throw_unavailable(); }
+void run_lowrank(lowrank::Pass, const lowrank::Stack&, Device) { throw_unavailable(); }
+void encode_patch(const patches::Job&, uint8_t*, ChunkReport*, void*, Device) { throw_unavailable(); }
+void decode_patch(const patches::Job&, ChunkReport*, void*, Device) { throw_unavailable(); }
+uint64_t packet_scratch_nbytes(const patches::Job&, uint32_t) { throw_unavailable(); }
+void encode_packet(const patches::Job&, uint8_t*, uint64_t*, void*, Device, uint32_t) { throw_unavailable(); }
+void decode_packet(const patches::Job&, void*, Device, uint32_t) { throw_unavailable(); }
+uint64_t scratch_nbytes(const CodecSpec&, Dtype, uint64_t) { throw_unavailable(); }
+uint64_t reduce_scratch_nbytes(const ReduceRequest&) { throw_unavailable(); }
 
 }  // namespace dance::cuda

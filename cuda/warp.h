@@ -1,5 +1,5 @@
-// A warp as the kernels see it: 32 lanes in step, which exchange values and reduce them in the fixed shape of
-// base/reduce.h; and what thread groups share.
+// Shuffles and reductions over the 32 lanes of a warp, and helpers for thread blocks. In this directory "block" alone
+// means the elements that share a scale or a selection; CUDA's blocks are always called "thread blocks".
 #pragma once
 
 #include <cuda_runtime.h>
@@ -12,7 +12,7 @@ namespace dance::cuda {
 
 constexpr uint32_t kAllLanes = 0xffffffffu;
 
-// The shared memory whose size the launch sets; tests/emulated_cuda has its own.
+// The dynamic shared memory of the thread block. tests/emulated_cuda defines its own version.
 #if defined(__CUDACC__)
 __device__ __forceinline__ uint8_t* dynamic_shared() {
   extern __shared__ uint4 dance_dynamic_shared[];
@@ -26,7 +26,7 @@ struct Warp {
 
   __device__ __forceinline__ Warp() : lane(threadIdx.x % kLanes) {}
 
-  // This warp's number in the grid, and how many there are: the stride of a loop over blocks.
+  // The index of this warp in the grid, and the number of warps: the start and the stride of a grid-stride loop.
   static __device__ __forceinline__ uint64_t first() {
     return uint64_t{blockIdx.x} * (blockDim.x / kLanes) + threadIdx.x / kLanes;
   }
@@ -59,7 +59,7 @@ struct Warp {
     return shuffle(value, 0);
   }
 
-  // Of integers, in any order.
+  // Integers may be added in any order, which takes one instruction from compute capability 8.0 on.
   __device__ __forceinline__ uint32_t sum(uint32_t value) const {
 #if !defined(__CUDA_ARCH__) || __CUDA_ARCH__ >= 800  // on the emulated device, too
     return __reduce_add_sync(kAllLanes, value);
@@ -68,7 +68,7 @@ struct Warp {
 #endif
   }
 
-  // The sum over this lane and those before it. Integers only: its shape is another.
+  // The inclusive prefix sum over the lanes. It is for integers only, since its order is not that of base/reduce.h.
   template <class T>
   __device__ __forceinline__ T prefix_sum(T value) const {
 #pragma unroll
@@ -80,7 +80,7 @@ struct Warp {
   }
 
   // The maximum over groups of `width` neighbouring lanes, a power of two, in every lane of the group.
-  __device__ __forceinline__ uint32_t max_of(uint32_t value, uint32_t width) const {
+  __device__ __forceinline__ uint32_t max_within(uint32_t value, uint32_t width) const {
     for (uint32_t half = width / 2; half > 0; half /= 2) {
       const uint32_t other = shuffle_xor(value, half);
       value = other > value ? other : value;
@@ -91,14 +91,14 @@ struct Warp {
 #if !defined(__CUDA_ARCH__) || __CUDA_ARCH__ >= 800  // on the emulated device, too
     return __reduce_max_sync(kAllLanes, value);
 #else
-    return max_of(value, kLanes);
+    return max_within(value, kLanes);
 #endif
   }
 };
 
-// Whether this thread group is the last of the grid to come here: what all others wrote before is then visible to it.
-// `tickets` counts them and must be 0 before the kernel. Called by all threads.
-__device__ __forceinline__ bool last_group(uint32_t* tickets) {
+// Returns true in the thread block that arrives last, which then sees all that the others wrote before their call.
+// `tickets` counts the arrivals, and must be 0 at the launch. All threads must call it.
+__device__ __forceinline__ bool is_last_thread_block(uint32_t* tickets) {
   __shared__ uint32_t ticket;
   __threadfence();
   __syncthreads();
@@ -108,11 +108,11 @@ __device__ __forceinline__ bool last_group(uint32_t* tickets) {
   return ticket == gridDim.x - 1;
 }
 
-// Lowers *lowest, the index of the first non-finite element; a null pointer means that nobody asks.
+// Lowers *lowest to `index`. Kernels report the first non-finite element this way; a null pointer skips the report.
 __device__ __forceinline__ void atomic_min_index(int64_t* lowest, uint64_t index) {
   static_assert(sizeof(long long) == sizeof(int64_t), "atomicMin takes long long");
   const auto value = static_cast<long long>(index);
-  // Looked at first, so that an array of NaN does not queue up at one address.
+  // The plain read comes first, so that an array full of NaN does not serialize on one atomic.
   if (lowest != nullptr && *static_cast<volatile int64_t*>(lowest) > value) {
     atomicMin(reinterpret_cast<long long*>(lowest), value);
   }

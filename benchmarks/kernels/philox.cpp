@@ -15,16 +15,16 @@ namespace {
 
 constexpr uint32_t kElements = 2048;
 
-Wide plain_multiply(Wide words, uint32_t factor) { return (words & 0xffffffffu) * factor; }
+Lanes64 plain_multiply(Lanes64 words, uint32_t factor) { return (words & 0xffffffffu) * factor; }
 
-template <Wide (*multiply)(Wide, uint32_t)>
+template <Lanes64 (*multiply)(Lanes64, uint32_t)>
 __attribute__((noinline)) void seven_rounds(uint64_t seed, uint16_t* out) {
-  for (uint64_t counter = 0; counter < kElements / 8; counter += kWideLanes, out += 8 * kWideLanes) {
+  for (uint64_t counter = 0; counter < kElements / 8; counter += kNumLanes64, out += 8 * kNumLanes64) {
     uint32_t k0 = static_cast<uint32_t>(seed), k1 = static_cast<uint32_t>(seed >> 32);
-    Wide c0 = kCounters + counter, c1 = c0 >> 32, c2 = {}, c3 = {};
+    Lanes64 c0 = kCounters + counter, c1 = c0 >> 32, c2 = {}, c3 = {};
 #pragma GCC unroll 7
     for (int round = 0; round < 7; ++round) {
-      const Wide p0 = multiply(c0, 0xD2511F53u), p1 = multiply(c2, 0xCD9E8D57u);
+      const Lanes64 p0 = multiply(c0, 0xD2511F53u), p1 = multiply(c2, 0xCD9E8D57u);
       c0 = (p1 >> 32) ^ c1 ^ k0;
       c2 = (p0 >> 32) ^ c3 ^ k1;
       c1 = p1;
@@ -37,7 +37,7 @@ __attribute__((noinline)) void seven_rounds(uint64_t seed, uint16_t* out) {
     const Words even = __builtin_shufflevector(front, back, DANCE_EVEN);
     const Words odd = __builtin_shufflevector(front, back, DANCE_ODD);
     std::memcpy(out, &even, sizeof even);
-    std::memcpy(out + 4 * kWideLanes, &odd, sizeof odd);
+    std::memcpy(out + 4 * kNumLanes64, &odd, sizeof odd);
   }
 }
 

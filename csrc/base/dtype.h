@@ -14,7 +14,8 @@ constexpr uint8_t kNumDtypes = 3;
 
 DANCE_HD uint64_t dtype_nbytes(Dtype dtype) { return dtype == Dtype::float32 ? 4 : 2; }
 
-// How an element lies in memory, and its way to float32 (exact) and back (docs/format.md, "Operations").
+// The storage type of an element, with its conversions to float32, which is exact, and back (docs/format.md,
+// "Operations").
 template <Dtype dtype>
 struct Element;
 

@@ -21,15 +21,15 @@ DANCE_HD float half_to_float(uint32_t half) {
 #endif
 }
 
-// Magnitudes from here on, as bits, are rounded to infinity, or are not finite.
+// The bits of the smallest magnitude that rounds to infinity in bfloat16.
 constexpr uint32_t kBfloatOverflow = 0x7f7f8000u;
-// Of magnitudes below that.
+// Rounds a value whose magnitude is below kBfloatOverflow.
 DANCE_HD uint32_t float_to_bfloat_below(float value) {
   const uint32_t bits = float_bits(value);
   return (bits + 0x7fffu + ((bits >> 16) & 1u)) >> 16;
 }
 
-// Of finite values.
+// Rounds any finite value. One that would overflow becomes the largest finite bfloat16.
 DANCE_HD uint32_t float_to_bfloat(float value) {
   const uint32_t rounded = float_to_bfloat_below(value);
   return rounded - ((rounded & 0x7fffu) == 0x7f80u ? 1u : 0u);
@@ -37,14 +37,14 @@ DANCE_HD uint32_t float_to_bfloat(float value) {
 
 DANCE_HD float bfloat_to_float(uint32_t bfloat) { return bits_float(bfloat << 16); }
 
-// For arrays that are not codes (states, outputs): finite values as above, but infinity and NaN stay what they are, so
-// that a value that was read and not changed is written as it was.
+// Conversions for states and outputs. Finite values are rounded as above, but infinity and NaN are preserved, so that
+// an element that is read and written back does not change.
 DANCE_HD uint32_t store_half(float value) {
 #if defined(__CUDA_ARCH__)
   constexpr float largest = 65504.0f;
-  const float kept = is_finite(value) ? fminf(fmaxf(value, -largest), largest) : value;
+  const float clamped = is_finite(value) ? fminf(fmaxf(value, -largest), largest) : value;
   uint16_t half;
-  asm("cvt.rn.f16.f32 %0, %1;" : "=h"(half) : "f"(kept));
+  asm("cvt.rn.f16.f32 %0, %1;" : "=h"(half) : "f"(clamped));
   return half;
 #else
   const uint32_t bits = float_bits(value);

@@ -54,12 +54,13 @@ DANCE_HD uint32_t magnitude(float value) { return float_bits(value) & kMagnitude
 
 DANCE_HD bool is_finite(float value) { return magnitude(value) < kInfinityBits; }
 
-// Clamps to the finite range, by integers: gcc 12 makes four comparisons of selects between floats and constants. For
-// numbers and infinities; what becomes of NaN may differ between machines.
+// Clamps to the finite range. It compares integers, because GCC 12 turns the same clamp on floats into four
+// comparisons. The result for NaN may differ between machines.
 DANCE_HD float saturate(float value) {
   const uint32_t bits = float_bits(value);
-  const int32_t size = static_cast<int32_t>(bits & kMagnitudeMask), most = static_cast<int32_t>(kInfinityBits) - 1;
-  return bits_float(static_cast<uint32_t>(size < most ? size : most) | (bits & ~kMagnitudeMask));
+  const int32_t abs_bits = static_cast<int32_t>(bits & kMagnitudeMask);
+  const int32_t max_bits = static_cast<int32_t>(kInfinityBits) - 1;
+  return bits_float(static_cast<uint32_t>(abs_bits < max_bits ? abs_bits : max_bits) | (bits & ~kMagnitudeMask));
 }
 
 }  // namespace dance

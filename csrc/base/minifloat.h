@@ -21,7 +21,8 @@ struct MiniFloat {
   static constexpr uint32_t kSign = 1u << (exponent_bits + mantissa_bits);
   static constexpr uint32_t kBias = (1u << (exponent_bits - 1)) - 1;
   static constexpr uint32_t kDropped = 23 - mantissa_bits;
-  // What the exponent of a float is larger by; the smallest normal number; the largest number: as bits of a float.
+  // As bits of a float32: the difference of the two exponent biases, the smallest normal number, and the largest
+  // number.
   static constexpr uint32_t kOffset = (127 - kBias) << 23;
   static constexpr uint32_t kNormal = (128 - kBias) << 23;
   static constexpr uint32_t kLargestBits = (largest_code << kDropped) + kOffset;
@@ -31,26 +32,28 @@ struct MiniFloat {
   // Rounds to nearest, ties to even, saturating; keeps the sign of zero. Adding 2^(e + dropped bits) to a magnitude of
   // exponent e leaves the mantissa that is kept in the last bits of the sum.
   DANCE_HD static Rounded round(float value) {
-    const uint32_t bits = float_bits(value), sign = bits & ~kMagnitudeMask;
-    const int32_t whole = static_cast<int32_t>(bits & kMagnitudeMask);
-    constexpr int32_t most = static_cast<int32_t>(kLargestBits), least = static_cast<int32_t>(kMagic);
-    const int32_t size = whole < most ? whole : most;
-    int32_t magic = (size & static_cast<int32_t>(kInfinityBits)) + static_cast<int32_t>(kDropped << 23);
-    magic = magic > least ? magic : least;
+    const uint32_t bits = float_bits(value);
+    const uint32_t sign = bits & ~kMagnitudeMask;
+    const int32_t abs_bits = static_cast<int32_t>(bits & kMagnitudeMask);
+    constexpr int32_t max_bits = static_cast<int32_t>(kLargestBits);
+    constexpr int32_t min_magic = static_cast<int32_t>(kMagic);
+    const int32_t clamped = abs_bits < max_bits ? abs_bits : max_bits;
+    int32_t magic = (clamped & static_cast<int32_t>(kInfinityBits)) + static_cast<int32_t>(kDropped << 23);
+    magic = magic > min_magic ? magic : min_magic;
     const float unit = bits_float(static_cast<uint32_t>(magic));
-    const float sum = bits_float(static_cast<uint32_t>(size)) + unit;
-    const uint32_t kept = float_bits(sum) - static_cast<uint32_t>(magic);
-    const uint32_t code = kept + ((static_cast<uint32_t>(magic) >> kDropped) - (kMagic >> kDropped));
+    const float sum = bits_float(static_cast<uint32_t>(clamped)) + unit;
+    const uint32_t mantissa = float_bits(sum) - static_cast<uint32_t>(magic);
+    const uint32_t code = mantissa + ((static_cast<uint32_t>(magic) >> kDropped) - (kMagic >> kDropped));
     return {code | sign >> (31 - exponent_bits - mantissa_bits), bits_float(float_bits(sum - unit) | sign)};
   }
 
   // The value of any code but one of infinity or NaN, exactly.
   DANCE_HD static float to_float(uint32_t code) {
     const uint32_t sign = (code & kSign) << (31 - exponent_bits - mantissa_bits);
-    const uint32_t size = (code & (kSign - 1)) << kDropped;
-    // 2^e (1 + m) - 2^e, so that no subnormal float is met.
-    const uint32_t subnormal = float_bits(bits_float(size + kNormal) - bits_float(kNormal));
-    const uint32_t bits = static_cast<int32_t>(size) < 1 << 23 ? subnormal : size + kOffset;
+    const uint32_t abs_bits = (code & (kSign - 1)) << kDropped;
+    // A subnormal code is computed as 2^e (1 + m) - 2^e, which avoids arithmetic on subnormal floats.
+    const uint32_t subnormal = float_bits(bits_float(abs_bits + kNormal) - bits_float(kNormal));
+    const uint32_t bits = static_cast<int32_t>(abs_bits) < 1 << 23 ? subnormal : abs_bits + kOffset;
     return bits_float(bits | sign);
   }
 };

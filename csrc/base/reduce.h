@@ -1,4 +1,5 @@
-// Reductions of fixed shape: 32 striped lanes, then halves of 16, 8, 4, 2, 1, the same bits on every machine.
+// The statistics of a block. Sums have a fixed order, so that every machine gives the same bits: lane l of 32 adds
+// elements l, l + 32, ..., and then adds the sum of lane l + d for d = 16, 8, 4, 2, 1.
 #pragma once
 
 #include "base/vectors.h"
@@ -9,10 +10,10 @@ namespace dance {
 constexpr uint32_t kLanes = 32;
 
 enum class Statistic {
-  none,     // the codec needs no figure of its block
+  none,     // the codec needs no statistic
   max_abs,  // the largest magnitude, an exact integer maximum
-  sum_abs,  // sum of |x| * kSumScale in the fixed shape above
-  l2,       // l2_norm of the largest magnitude and the sum of l2_summand in the fixed shape above
+  sum_abs,  // the sum of |x| * kSumScale, in the fixed order
+  l2,       // the Euclidean norm: l2_norm of the sum of l2_summand, in the fixed order
 };
 
 // Each summand is scaled by 2^-13 so that a block of up to 4096 finite values never overflows; powers of two are exact.

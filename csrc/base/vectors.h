@@ -4,7 +4,7 @@
 
 #include "base/host_device.h"
 
-// With AVX-512 too: loops over these vectors keep memory busier than those that the compiler makes of floats.
+// They are also used with AVX-512, where they reach more memory bandwidth than the loops that the compiler vectorizes.
 #if defined(__AVX2__) && !defined(__CUDACC__) && !defined(DANCE_PLAIN_LOOPS)
 #define DANCE_HAS_VECTORS
 #include <immintrin.h>
@@ -12,22 +12,25 @@
 
 namespace dance {
 
-DANCE_HD float every(float value, float) { return value; }
+// Returns `value` in every lane of the type of the second argument.
+DANCE_HD float broadcast(float value, float) { return value; }
 
 #if defined(DANCE_HAS_VECTORS)
 typedef float Floats __attribute__((vector_size(32)));
 typedef uint32_t FloatsBits __attribute__((vector_size(32)));
-typedef int32_t FloatsSizes __attribute__((vector_size(32)));
+typedef int32_t FloatsInts __attribute__((vector_size(32)));
 
 DANCE_HD FloatsBits float_bits(Floats values) { return (FloatsBits)values; }
 DANCE_HD Floats bits_float(FloatsBits bits) { return (Floats)bits; }
-DANCE_HD Floats bits_float(FloatsSizes sizes) { return (Floats)sizes; }
-DANCE_HD Floats every(float value, Floats) { return value - Floats{}; }
-// Signed, as AVX2 compares; no magnitude uses the sign bit.
-DANCE_HD FloatsSizes magnitude(Floats values) { return (FloatsSizes)values & static_cast<int32_t>(kMagnitudeMask); }
+DANCE_HD Floats bits_float(FloatsInts sizes) { return (Floats)sizes; }
+DANCE_HD Floats broadcast(float value, Floats) { return value - Floats{}; }
+// The result is signed, because AVX2 compares only signed integers. No magnitude uses the sign bit.
+DANCE_HD FloatsInts magnitude(Floats values) { return (FloatsInts)values & static_cast<int32_t>(kMagnitudeMask); }
 DANCE_HD Floats saturate(Floats values) {
-  const FloatsSizes size = magnitude(values), most = FloatsSizes{} + (static_cast<int32_t>(kInfinityBits) - 1);
-  return (Floats)((size < most ? size : most) | ((FloatsSizes)values & ~static_cast<int32_t>(kMagnitudeMask)));
+  const FloatsInts abs_bits = magnitude(values);
+  const FloatsInts max_bits = FloatsInts{} + (static_cast<int32_t>(kInfinityBits) - 1);
+  return (Floats)((abs_bits < max_bits ? abs_bits : max_bits) |
+                  ((FloatsInts)values & ~static_cast<int32_t>(kMagnitudeMask)));
 }
 #endif
 

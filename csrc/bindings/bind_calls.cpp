@@ -15,9 +15,9 @@ namespace py = pybind11;
 namespace dance {
 namespace {
 
-// Arrays on the CPU of fewer elements are coded without releasing the GIL: this takes microseconds, but a thread that
-// gives the lock away may wait 5 ms until it has it again.
-constexpr uint64_t kBrief = 1 << 14;
+// CPU arrays with fewer elements are coded without releasing the GIL. That takes microseconds, whereas a thread that
+// releases the lock may wait 5 ms to get it back.
+constexpr uint64_t kMinNumelWithoutGil = 1 << 14;
 
 // The arguments of a call, taken one after the other.
 class Arguments {
@@ -65,17 +65,17 @@ class Arguments {
   PyObject* const* next_;
 };
 
-// Calls work(), without the GIL where that pays.
+// Calls work(), and releases the GIL meanwhile unless the array is small and on the CPU.
 template <class Work>
-void run(uint64_t numel, Device device, Work&& work) {
-  if (device.ordinal < 0 && numel < kBrief) return work();
+void run_without_gil(uint64_t numel, Device device, Work&& work) {
+  if (device.ordinal < 0 && numel < kMinNumelWithoutGil) return work();
   py::gil_scoped_release release;
   work();
 }
 
 // Returns what body() returns; a C++ exception becomes a Python one.
 template <class Body>
-PyObject* guarded(Body&& body) {
+PyObject* translate_errors(Body&& body) {
   try {
     return body();
   } catch (...) {
@@ -86,7 +86,7 @@ PyObject* guarded(Body&& body) {
 
 // A tuple that takes over new references; null, with a Python error, if one of them is null.
 template <class... Items>
-PyObject* tuple_of(Items*... items) {
+PyObject* make_tuple_of(Items*... items) {
   PyObject* tuple = (... && (items != nullptr)) ? PyTuple_New(sizeof...(items)) : nullptr;
   if (tuple == nullptr) {
     (Py_XDECREF(items), ...);
@@ -98,7 +98,7 @@ PyObject* tuple_of(Items*... items) {
 }
 
 PyObject* encode_array(PyObject* /*module*/, PyObject* const* values, Py_ssize_t count) {
-  return guarded([&] {
+  return translate_errors([&] {
     Arguments arguments("encode", values, count, 14);
     EncodeRequest request;
     request.codec = arguments.spec();
@@ -122,13 +122,13 @@ PyObject* encode_array(PyObject* /*module*/, PyObject* const* values, Py_ssize_t
     request.count = count_of(flags);
     request.scratch = arguments.address<void>();
     EncodeResult result;
-    run(request.numel, request.device, [&] { result = encode(request); });
-    return tuple_of(PyLong_FromLongLong(result.first_nonfinite), PyLong_FromUnsignedLong(result.count));
+    run_without_gil(request.numel, request.device, [&] { result = encode(request); });
+    return make_tuple_of(PyLong_FromLongLong(result.first_nonfinite), PyLong_FromUnsignedLong(result.count));
   });
 }
 
 PyObject* decode_array(PyObject* /*module*/, PyObject* const* values, Py_ssize_t count) {
-  return guarded([&] {
+  return translate_errors([&] {
     Arguments arguments("decode", values, count, 13);
     DecodeRequest request;
     request.codec = arguments.spec();
@@ -144,7 +144,7 @@ PyObject* decode_array(PyObject* /*module*/, PyObject* const* values, Py_ssize_t
     request.device.ordinal = arguments.integer<int>();
     request.device.stream = arguments.integer<uintptr_t>();
     request.scratch = arguments.address<void>();
-    run(request.numel, request.device, [&] { decode(request); });
+    run_without_gil(request.numel, request.device, [&] { decode(request); });
     return py::none().release().ptr();
   });
 }
@@ -153,32 +153,34 @@ PyObject* decode_array(PyObject* /*module*/, PyObject* const* values, Py_ssize_t
 PyObject* address(PyObject* /*module*/, PyObject* array) {
   Py_buffer view;
   if (PyObject_GetBuffer(array, &view, PyBUF_SIMPLE) != 0) return nullptr;
-  PyObject* found = PyLong_FromVoidPtr(view.buf);
+  PyObject* result = PyLong_FromVoidPtr(view.buf);
   PyBuffer_Release(&view);
-  return found;
+  return result;
 }
 
 // The Memory (dance/codecs/arrays/kind.py) of a NumPy array of float32, or None unless it is contiguous and aligned.
-PyObject* memory(PyObject* array, int flags) {
+PyObject* describe_floats(PyObject* array, int flags) {
   Py_buffer view;
   if (PyObject_GetBuffer(array, &view, flags) != 0) {
     PyErr_Clear();
     Py_RETURN_NONE;
   }
-  const auto found = reinterpret_cast<uintptr_t>(view.buf);
+  const auto data_address = reinterpret_cast<uintptr_t>(view.buf);
   const Py_ssize_t numel = view.len / static_cast<Py_ssize_t>(sizeof(float));
   PyBuffer_Release(&view);
-  if (found % alignof(float) != 0) Py_RETURN_NONE;
+  if (data_address % alignof(float) != 0) Py_RETURN_NONE;
   Py_INCREF(array);
-  return tuple_of(PyLong_FromSize_t(found), PyLong_FromSsize_t(numel), PyLong_FromLong(-1), array, PyLong_FromLong(0));
+  return make_tuple_of(PyLong_FromSize_t(data_address), PyLong_FromSsize_t(numel), PyLong_FromLong(-1), array,
+                       PyLong_FromLong(0));
 }
 
-PyObject* readable_floats(PyObject* /*module*/, PyObject* array) { return memory(array, PyBUF_SIMPLE); }
-PyObject* writable_floats(PyObject* /*module*/, PyObject* array) { return memory(array, PyBUF_WRITABLE); }
+PyObject* readable_floats(PyObject* /*module*/, PyObject* array) { return describe_floats(array, PyBUF_SIMPLE); }
+PyObject* writable_floats(PyObject* /*module*/, PyObject* array) { return describe_floats(array, PyBUF_WRITABLE); }
 
-// The same of a tensor of torch, whose exchange API comes first; also None if torch negates it lazily.
+// Like describe_floats, for a torch tensor. The arguments are its DLPack exchange API and the tensor. It also returns
+// None for a tensor that torch negates lazily.
 PyObject* tensor_floats(PyObject* /*module*/, PyObject* const* values, Py_ssize_t count) {
-  return guarded([&]() -> PyObject* {
+  return translate_errors([&]() -> PyObject* {
     if (count != 2) throw py::type_error("tensor_floats: expected 2 arguments, got " + std::to_string(count));
     const auto* api = static_cast<const DlpackExchange*>(PyCapsule_GetPointer(values[0], "dlpack_exchange_api"));
     if (api == nullptr) return nullptr;
@@ -189,45 +191,45 @@ PyObject* tensor_floats(PyObject* /*module*/, PyObject* const* values, Py_ssize_
       Py_RETURN_NONE;
     }
     int64_t numel = 1;
-    bool whole = tensor.is_on_cpu() && tensor.is_float32();
+    bool is_plain = tensor.is_on_cpu() && tensor.is_float32();
     for (int32_t i = tensor.ndim; i-- > 0;) {
-      whole &= tensor.strides[i] == numel || tensor.shape[i] == 1;
+      is_plain &= tensor.strides[i] == numel || tensor.shape[i] == 1;
       numel *= tensor.shape[i];
     }
-    const auto found = reinterpret_cast<uintptr_t>(tensor.data) + tensor.byte_offset;
+    const auto data_address = reinterpret_cast<uintptr_t>(tensor.data) + tensor.byte_offset;
     // An address below 2^40 may be an offset in memory that was freed.
-    if (!whole || found >> 40 == 0) Py_RETURN_NONE;
+    if (!is_plain || data_address >> 40 == 0) Py_RETURN_NONE;
     static PyObject* const is_neg = PyUnicode_InternFromString("is_neg");
     PyObject* negated = PyObject_CallMethodNoArgs(array, is_neg);
     if (negated == nullptr) return nullptr;
     Py_DECREF(negated);  // True or False, which live on
     if (negated != Py_False) Py_RETURN_NONE;
     Py_INCREF(array);
-    return tuple_of(PyLong_FromSize_t(found), PyLong_FromLongLong(numel), PyLong_FromLong(-1), array,
-                    PyLong_FromLong(0));
+    return make_tuple_of(PyLong_FromSize_t(data_address), PyLong_FromLongLong(numel), PyLong_FromLong(-1), array,
+                         PyLong_FromLong(0));
   });
 }
 
 // A new array of bytes and its address.
 PyObject* new_bytes(PyObject* /*module*/, PyObject* num_bytes) {
-  return guarded([&] {
-    py::array_t<uint8_t> made(PyLong_AsSsize_t(num_bytes));
-    PyObject* address = PyLong_FromVoidPtr(made.mutable_data());
-    return tuple_of(made.release().ptr(), address);
+  return translate_errors([&] {
+    py::array_t<uint8_t> array(PyLong_AsSsize_t(num_bytes));
+    PyObject* address = PyLong_FromVoidPtr(array.mutable_data());
+    return make_tuple_of(array.release().ptr(), address);
   });
 }
 
-PyCFunction plain(PyObject* (*function)(PyObject*, PyObject* const*, Py_ssize_t)) noexcept {
+PyCFunction as_c_function(PyObject* (*function)(PyObject*, PyObject* const*, Py_ssize_t)) noexcept {
   return reinterpret_cast<PyCFunction>(reinterpret_cast<void (*)()>(function));
 }
 
-PyMethodDef calls[] = {{"encode", plain(encode_array), METH_FASTCALL, nullptr},
-                       {"decode", plain(decode_array), METH_FASTCALL, nullptr},
+PyMethodDef calls[] = {{"encode", as_c_function(encode_array), METH_FASTCALL, nullptr},
+                       {"decode", as_c_function(decode_array), METH_FASTCALL, nullptr},
                        {"address", address, METH_O, nullptr},
                        {"new_bytes", new_bytes, METH_O, nullptr},
                        {"readable_floats", readable_floats, METH_O, nullptr},
                        {"writable_floats", writable_floats, METH_O, nullptr},
-                       {"tensor_floats", plain(tensor_floats), METH_FASTCALL, nullptr},
+                       {"tensor_floats", as_c_function(tensor_floats), METH_FASTCALL, nullptr},
                        {nullptr, nullptr, 0, nullptr}};
 
 }  // namespace

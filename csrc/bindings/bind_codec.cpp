@@ -12,7 +12,7 @@ namespace dance {
 namespace {
 
 template <class T>
-T* at(uintptr_t address) {
+T* to_pointer(uintptr_t address) {
   return reinterpret_cast<T*>(address);
 }
 
@@ -30,10 +30,10 @@ py::list codec_list() {
   return list;
 }
 
-// A reduce as Python puts it together step by step; the structs it points at live here.
+// A ReduceRequest that Python builds call by call. It owns the structs that the request points to.
 struct Reduction {
   std::vector<DecodeRequest> packets;
-  EncodeRequest again;
+  EncodeRequest encode_request;
   ReduceRequest request;
 
   Reduction(uint64_t numel, float weight, int device, uintptr_t stream) {
@@ -48,7 +48,7 @@ struct Reduction {
     packet.codec = codec;
     packet.dtype = dtype_of(dtype);
     packet.seed = seed;
-    packet.payload = at<const uint8_t>(payload);
+    packet.payload = to_pointer<const uint8_t>(payload);
     packet.payload_size = payload_nbytes;
     packet.numel = numel;
     packet.device = request.device;
@@ -56,39 +56,39 @@ struct Reduction {
   }
 
   void store(uintptr_t out, uint8_t out_dtype) {
-    request.out = at<void>(out);
+    request.out = to_pointer<void>(out);
     request.out_dtype = dtype_of(out_dtype);
   }
 
   void encode(const CodecSpec& codec, uint8_t dtype, uintptr_t residual, uint8_t residual_dtype, uint64_t seed,
               uintptr_t payload, uint64_t payload_nbytes, uintptr_t flags) {
-    again.operation = residual == 0 ? Operation::encode : Operation::feedback;
-    again.codec = codec;
-    again.dtype = dtype_of(dtype);
-    again.state = at<void>(residual);
-    again.state_dtype = dtype_of(residual_dtype);
-    again.numel = request.numel;
-    again.seed = seed;
-    again.payload = at<uint8_t>(payload);
-    again.payload_size = payload_nbytes;
-    again.device = request.device;
-    again.nonfinite = nonfinite_of(flags);
-    again.count = count_of(flags);
-    request.encode_into = &again;
+    encode_request.operation = residual == 0 ? Operation::encode : Operation::feedback;
+    encode_request.codec = codec;
+    encode_request.dtype = dtype_of(dtype);
+    encode_request.state = to_pointer<void>(residual);
+    encode_request.state_dtype = dtype_of(residual_dtype);
+    encode_request.numel = request.numel;
+    encode_request.seed = seed;
+    encode_request.payload = to_pointer<uint8_t>(payload);
+    encode_request.payload_size = payload_nbytes;
+    encode_request.device = request.device;
+    encode_request.nonfinite = nonfinite_of(flags);
+    encode_request.count = count_of(flags);
+    request.encode_into = &encode_request;
   }
 
-  const ReduceRequest& linked() {
+  const ReduceRequest& link_packets() {
     request.packets = packets.data();
     request.num_packets = static_cast<uint32_t>(packets.size());
     return request;
   }
 
-  uint64_t scratch_nbytes() { return cuda_reduce_scratch_nbytes(linked()); }
+  uint64_t scratch_nbytes() { return cuda_reduce_scratch_nbytes(link_packets()); }
 
   py::tuple run(uintptr_t scratch) {
-    linked();
-    request.scratch = at<void>(scratch);
-    again.scratch = request.scratch;
+    link_packets();
+    request.scratch = to_pointer<void>(scratch);
+    encode_request.scratch = request.scratch;
     EncodeResult result;
     {
       py::gil_scoped_release release;
@@ -120,7 +120,7 @@ void bind_spec(py::module_& module) {
              other.count = count;
              return other;
            })
-      // As receivers look at it: what a sender selected by is not theirs.
+      // Compares the parameters that decoding needs. `argument` matters only to the sender's selection.
       .def("decodes_like", [](const CodecSpec& a, const CodecSpec& b) {
         return a.id == b.id && a.mode == b.mode && a.values == b.values && a.block == b.block && a.levels == b.levels &&
                a.scope == b.scope && a.count == b.count;
@@ -164,7 +164,8 @@ void bind_codec(py::module_& module) {
       [](const CodecSpec& codec, uint8_t dtype, uint64_t seed, uintptr_t payload, uint64_t payload_nbytes,
          uint64_t numel, uintptr_t out) {
         py::gil_scoped_release release;
-        indices(codec, dtype_of(dtype), seed, at<const uint8_t>(payload), payload_nbytes, numel, at<int64_t>(out));
+        indices(codec, dtype_of(dtype), seed, to_pointer<const uint8_t>(payload), payload_nbytes, numel,
+                to_pointer<int64_t>(out));
       },
       py::arg("codec"), py::arg("dtype"), py::arg("seed"), py::arg("payload"), py::arg("payload_nbytes"),
       py::arg("numel"), py::arg("out"));
@@ -173,8 +174,8 @@ void bind_codec(py::module_& module) {
       [](uintptr_t x, uintptr_t neighbour_sum, uintptr_t reference, uint8_t dtype, float step_size, uint64_t numel,
          int device, uintptr_t stream) {
         py::gil_scoped_release release;
-        mix(at<void>(x), at<const void>(neighbour_sum), at<const void>(reference), dtype_of(dtype), step_size, numel,
-            {device, stream});
+        mix(to_pointer<void>(x), to_pointer<const void>(neighbour_sum), to_pointer<const void>(reference),
+            dtype_of(dtype), step_size, numel, {device, stream});
       },
       py::arg("x"), py::arg("neighbour_sum"), py::arg("reference"), py::arg("dtype"), py::arg("step_size"),
       py::arg("numel"), py::arg("device"), py::arg("stream"));

@@ -21,9 +21,8 @@
 
 namespace dance {
 
-// A code and what it decodes to; one of the two is dropped by the compiler where it is not needed. Bits of the code
-// above `bits` are not zero for every codec: drivers mask them, but for codecs of one bit. In a vector codes are whole
-// integers, negative ones too.
+// A code and the value that it decodes to. The compiler drops whichever is unused. A code may have bits set above
+// `bits`, which drivers mask, except with codecs of one bit. In a vector, codes are signed 32-bit integers.
 template <class Value>
 struct CodedAs {
   BitsOf<Value> code;
@@ -31,9 +30,9 @@ struct CodedAs {
 };
 using Coded = CodedAs<float>;
 
-// A codec of one kernel, without parameters, blocks or scales.
+// The defaults of a dense codec: one mode, and no parameters, blocks or scales.
 struct DenseCodec {
-  // Which of the kernels of this id it is.
+  // Distinguishes the variants that share an id, such as the two formats of fp8.
   static constexpr uint8_t mode = 0;
   // What one block is reduced to; none means no blocks, no scales.
   static constexpr Statistic statistic = Statistic::none;
@@ -43,19 +42,20 @@ struct DenseCodec {
   static constexpr bool kStochastic = false;
   // Whether codes of 8 bits are cut down to job.bits; drivers extend their sign to 8 bits before decode and valid.
   static constexpr bool kVariableBits = false;
-  // The only block it has (32 for mx*), or 0: any of kMinBlock to kMaxBlock.
+  // The only block size that the codec allows (32 for mx*), or 0 for any from kMinBlock to kMaxBlock.
   static constexpr uint32_t kFixedBlock = 0;
-  // Whether a code depends on all elements of its block, which is rotated first (eden.h says what such a codec has in
-  // place of encode, decode and valid); then a last, shorter block has as many codes as the next power of two, kFewest
-  // at least, and its elements lie that evenly in a full block of zeros.
+  // Whether the block is rotated first, so that each code depends on all of its elements. eden.h shows what such a
+  // codec defines in place of encode, decode and valid. A shorter last block has as many codes as the next power of
+  // two, and at least kMinRotatedCodes; its elements are spread evenly over a full block of zeros.
   static constexpr bool kRotates = false;
-  // What encode needs, its `scale` (a Scale) included.
+  // The parameters with which one block is encoded. They always include `scale`, of type Scale.
   struct Coder {
     float scale;
   };
-  // From the statistic of a block of n elements; `levels` is the spec's, and only qsgd looks at it.
+  // Makes the Coder of a block from its statistic, its number of elements, and the spec's `levels`, which only qsgd
+  // uses.
   DANCE_HD static Coder coder(float, uint32_t, uint32_t) { return {1.0f}; }
-  // No encoder makes a larger one (float bits, or the E8M0 byte), so that code * scale stays finite.
+  // The largest scale that an encoder produces, as float bits or an E8M0 byte. Up to it, code * scale is finite.
   DANCE_HD static uint32_t largest_scale(uint32_t) { return 0; }
 };
 
@@ -68,10 +68,11 @@ constexpr uint32_t kChunk = 1024;
 template <class Codec>
 constexpr bool has_scales = Codec::statistic != Statistic::none;
 
+// Whether codes can be narrower than a byte, and are then packed into 32-bit words.
 template <class Codec>
 constexpr bool packs_words = Codec::bits < 8 || Codec::kVariableBits;
 
-// The integer a code of whole bytes is stored as, and one that holds any other code.
+// The unsigned integer that holds a code of `bits` bits.
 template <uint32_t bits>
 struct CodeType {
   using Type = uint8_t;
@@ -87,21 +88,21 @@ struct CodeType<32> {
 
 DANCE_HD uint64_t divide_up(uint64_t a, uint64_t b) { return a / b + (a % b != 0); }
 
-// The 32-bit words that hold n codes of one block, cut into fields of 4, 2 and 1 bits (those that `bits` is the sum
-// of; from the high field to the low one). A field of f bits takes ceil(n f / 32) words of its own.
-DANCE_HD uint64_t words_of(uint64_t n, uint32_t bits) {
+// Counts the 32-bit words that hold the n codes of one block. Each code is cut into fields of 4, 2 and 1 bits that add
+// up to `bits`, with the widest field first. The fields of f bits fill ceil(n f / 32) words of their own.
+DANCE_HD uint64_t count_code_words(uint64_t n, uint32_t bits) {
   uint64_t words = 0;
   for (uint32_t field = 4; field > 0; field /= 2) words += bits & field ? divide_up(n * field, 32) : 0;
   return words;
 }
 
-constexpr uint32_t kFewest = 16;
+constexpr uint32_t kMinRotatedCodes = 16;
 
-// The codes of a block of n elements.
+// The number of codes of a block of n elements.
 template <class Codec>
 DANCE_HD uint64_t num_codes(uint64_t n) {
   if (!Codec::kRotates || n == 0) return n;
-  uint64_t size = kFewest;
+  uint64_t size = kMinRotatedCodes;
   while (size < n) size *= 2;
   return size;
 }
@@ -109,8 +110,10 @@ DANCE_HD uint64_t num_codes(uint64_t n) {
 // Bytes of all codes, padded so that scales are aligned to 4. `bits` is Codec::bits, or the spec's where it varies.
 template <class Codec>
 DANCE_HD uint64_t codes_nbytes(uint64_t numel, uint64_t block, uint32_t bits) {
-  if (packs_words<Codec> && bits < 8)
-    return 4 * (numel / block * words_of(block, bits) + words_of(num_codes<Codec>(numel % block), bits));
+  if (packs_words<Codec> && bits < 8) {
+    return 4 *
+           (numel / block * count_code_words(block, bits) + count_code_words(num_codes<Codec>(numel % block), bits));
+  }
   const uint64_t bytes = numel * (bits / 8);
   return has_scales<Codec> ? divide_up(bytes, 4) * 4 : bytes;
 }
@@ -122,7 +125,7 @@ DANCE_HD uint64_t dense_nbytes(uint64_t numel, uint64_t block, uint32_t bits) {
          (has_scales<Codec> ? sizeof(typename Codec::Scale) * divide_up(numel, block) : 0);
 }
 
-// The bits of a code that tells `levels` values apart: 2 to 8 for 3 to 255.
+// The number of bits that a code needs for `levels` different values: 2 to 8 for 3 to 255.
 DANCE_HD uint32_t bits_of_levels(uint32_t levels) {
   uint32_t bits = 2;
   while ((1u << bits) < levels) ++bits;
@@ -134,18 +137,19 @@ DANCE_HD float scale_value(uint8_t exponent) {
   return exponent == 0 ? 0.0f : bits_float(static_cast<uint32_t>(exponent) << 23);
 }
 
-// The scale of codes up to `largest` for a block whose largest magnitude is m (any finite number), and its inverse.
-struct Fit {
+// A scale, and the factor that maps values to codes.
+struct FittedScale {
   float scale;
   float inverse;
 };
-DANCE_HD Fit fit(float m, float largest) {
-  float scale = m / largest;
-  // At FLT_MAX the rounded scale times `largest` can overflow.
-  scale = scale * largest <= kLargest ? scale : bits_float(float_bits(scale) - 1);
+// Returns the scale that maps the largest code to the largest magnitude of a block, which must be finite.
+DANCE_HD FittedScale fit_scale(float max_abs, float largest_code) {
+  float scale = max_abs / largest_code;
+  // At FLT_MAX the rounded scale times `largest_code` can overflow.
+  scale = scale * largest_code <= kLargest ? scale : bits_float(float_bits(scale) - 1);
   // A subnormal scale has too few bits to be worth sending, and its inverse could overflow: the block is sent as zeros.
   const bool usable = scale >= kSmallestNormal;
-  return {usable ? scale : 0.0f, usable ? largest / m : 0.0f};
+  return {usable ? scale : 0.0f, usable ? largest_code / max_abs : 0.0f};
 }
 
 // Adding 1.5 * 2^23 rounds to the nearest integer, ties to even, and leaves it in the low bits of the sum.
@@ -163,16 +167,17 @@ DANCE_HD Nearest<float> nearest(float value) {
   return {float_bits(shifted), shifted - kRoundMagic};
 }
 #if defined(DANCE_HAS_VECTORS)
-// One instruction for each, and codes that others narrow without masks.
+// Each result takes one instruction. The codes are plain integers, which callers can narrow without a mask.
 DANCE_HD Nearest<Floats> nearest(Floats values) {
-  const auto integers = (FloatsSizes)_mm256_cvtps_epi32((__m256)values);  // NOLINT(portability-simd-intrinsics)
+  const auto integers = (FloatsInts)_mm256_cvtps_epi32((__m256)values);  // NOLINT(portability-simd-intrinsics)
   return {(FloatsBits)integers, __builtin_convertvector(integers, Floats)};
 }
 #endif
 
 template <class Value>
 DANCE_HD Value clamp(Value value, float bound) {
-  const Value high = every(bound, value), low = every(-bound, value);
+  const Value high = broadcast(bound, value);
+  const Value low = broadcast(-bound, value);
   value = value < high ? value : high;
   return value > low ? value : low;
 }

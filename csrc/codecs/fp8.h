@@ -6,10 +6,10 @@
 
 namespace dance {
 
-template <class Format, uint8_t number>
+template <class Format, uint8_t mode_id>
 struct Fp8 : DenseCodec {
   static constexpr uint8_t id = 6;
-  static constexpr uint8_t mode = number;
+  static constexpr uint8_t mode = mode_id;
   static constexpr const char* name = "fp8";
   static constexpr uint32_t bits = 8;
   static constexpr Statistic statistic = Statistic::max_abs;
@@ -20,7 +20,7 @@ struct Fp8 : DenseCodec {
   };
 
   DANCE_HD static Coder coder(float largest, uint32_t, uint32_t) {
-    const Fit fitted = fit(largest, Format::to_float(Format::kLargestCode));
+    const FittedScale fitted = fit_scale(largest, Format::to_float(Format::kLargestCode));
     return {fitted.scale, fitted.inverse, fitted.scale > 0.0f ? ~0u : 0u};
   }
   DANCE_HD static Coded encode(Coder coder, float value, uint32_t) {

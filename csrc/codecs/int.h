@@ -20,11 +20,12 @@ struct Int : DenseCodec {
   struct Coder {
     float scale;
     float inverse;
-    float bound;  // kLargestCode: compilers clamp to a variable in two instructions, to a constant in many
+    // Equals kLargestCode. Compilers clamp to a variable in two instructions, but need many for a constant.
+    float bound;
   };
 
   DANCE_HD static Coder coder(float largest, uint32_t, uint32_t) {
-    const Fit fitted = fit(largest, kLargestCode);
+    const FittedScale fitted = fit_scale(largest, kLargestCode);
     return {fitted.scale, fitted.inverse, kLargestCode};
   }
   template <class Value>
@@ -35,18 +36,18 @@ struct Int : DenseCodec {
   template <class Value>
   DANCE_HD static CodedAs<Value> encode(Coder coder, Value value, BitsOf<Value> noise) {
     const Value t = scaled(coder, value, noise);
-    // |t| <= L (1 + 2^-22) without noise, so that rounding to nearest needs no clamp.
-    const auto found = nearest(stochastic ? clamp(t, coder.bound) : t);
-    return {found.code, found.value * coder.scale};
+    // Without noise |t| <= kLargestCode (1 + 2^-22), so rounding to nearest needs no clamp.
+    const auto rounded = nearest(stochastic ? clamp(t, coder.bound) : t);
+    return {rounded.code, rounded.value * coder.scale};
   }
   DANCE_HD static float decode(uint32_t code, float scale) {
-    // Compilers know this cast as one instruction.
+    // Compilers turn this sign extension into one instruction.
     if (num_bits == 8) return static_cast<float>(static_cast<int8_t>(code)) * scale;
     constexpr uint32_t shift = 32 - num_bits;
     return static_cast<float>(static_cast<int32_t>(code << shift) >> shift) * scale;
   }
   DANCE_HD static bool valid(uint32_t code, uint32_t) { return code != 1u << (num_bits - 1); }
-  DANCE_HD static uint32_t largest_scale(uint32_t) { return float_bits(fit(kLargest, kLargestCode).scale); }
+  DANCE_HD static uint32_t largest_scale(uint32_t) { return float_bits(fit_scale(kLargest, kLargestCode).scale); }
 };
 
 using Int8 = Int<8, false>;

@@ -70,17 +70,17 @@ constexpr bool is_seeded(uint8_t id) {
   return seeded;
 }
 
-// The dense codec whose bytes are those of codec `id` for an array of dtype: `none` of 16 bits is fp16 or bf16.
+// The codec whose kernels handle codec `id` for an array of `dtype`: `none` of a 16-bit array is fp16 or bf16.
 constexpr uint8_t stored_as(uint8_t id, Dtype dtype) {
   if (id != None::id || dtype == Dtype::float32) return id;
   return dtype == Dtype::float16 ? Fp16::id : Bf16::id;
 }
 
-// nullptr of a codec that is_codec does not know.
+// Returns nullptr for an unknown id.
 constexpr const char* name_of(uint8_t id) {
   const char* name = nullptr;
-  const auto take = [&](auto codec) { name = decltype(codec)::name; };
-  with_codec(DenseCodecs{}, id, take) || with_codec(SparseCodecs{}, id, take);
+  const auto read_name = [&](auto codec) { name = decltype(codec)::name; };
+  with_codec(DenseCodecs{}, id, read_name) || with_codec(SparseCodecs{}, id, read_name);
   return name;
 }
 

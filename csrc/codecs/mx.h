@@ -6,11 +6,11 @@
 
 namespace dance {
 
-// exponent: that of the largest number of the format.
-template <class Format, uint8_t codec, uint8_t number, uint32_t num_bits, uint32_t exponent>
+// `max_exponent` is the exponent of the largest number of the format.
+template <class Format, uint8_t codec_id, uint8_t mode_id, uint32_t num_bits, uint32_t max_exponent>
 struct Mx : DenseCodec {
-  static constexpr uint8_t id = codec;
-  static constexpr uint8_t mode = number;
+  static constexpr uint8_t id = codec_id;
+  static constexpr uint8_t mode = mode_id;
   static constexpr const char* name = num_bits == 8 ? "mxfp8" : "mxfp4";
   static constexpr uint32_t bits = num_bits;
   static constexpr Statistic statistic = Statistic::max_abs;
@@ -24,7 +24,7 @@ struct Mx : DenseCodec {
 
   DANCE_HD static Coder coder(float largest, uint32_t, uint32_t) {
     const uint32_t biased = float_bits(largest) >> 23;
-    uint32_t scale = biased > exponent ? biased - exponent : 1u;
+    uint32_t scale = biased > max_exponent ? biased - max_exponent : 1u;
     scale = biased > 0 ? scale : 0u;
     return {static_cast<uint8_t>(scale), bits_float((254u - scale) << 23), biased > 0 ? ~0u : 0u};
   }
@@ -34,11 +34,14 @@ struct Mx : DenseCodec {
   }
   DANCE_HD static float decode(uint32_t code, float scale) { return Format::to_float(code) * scale; }
   DANCE_HD static bool valid(uint32_t code, uint32_t) { return (code & (Format::kSign - 1)) <= Format::kLargestCode; }
-  DANCE_HD static uint32_t largest_scale(uint32_t) { return 254 - exponent; }
+  DANCE_HD static uint32_t largest_scale(uint32_t) { return 254 - max_exponent; }
 };
 
-using MxFp8E4m3 = Mx<E4m3, 9, 0, 8, 8>;
-using MxFp8E5m2 = Mx<E5m2, 9, 1, 8, 15>;
-using MxFp4 = Mx<E2m1, 10, 0, 4, 2>;
+constexpr uint8_t kMxFp8Id = 9;
+constexpr uint8_t kMxFp4Id = 10;
+
+using MxFp8E4m3 = Mx<E4m3, kMxFp8Id, /*mode_id=*/0, /*num_bits=*/8, /*max_exponent=*/8>;
+using MxFp8E5m2 = Mx<E5m2, kMxFp8Id, /*mode_id=*/1, /*num_bits=*/8, /*max_exponent=*/15>;
+using MxFp4 = Mx<E2m1, kMxFp4Id, /*mode_id=*/0, /*num_bits=*/4, /*max_exponent=*/2>;
 
 }  // namespace dance

@@ -6,6 +6,7 @@
 
 namespace dance {
 
+// Throughout the core, x is the caller's array and v is the value that is actually encoded.
 enum class Operation : int {
   encode = 0,      // v = x
   feedback = 1,    // v = x + state; state = v - decoded
@@ -39,7 +40,7 @@ struct DecodeJob {
   uint64_t seed;
 };
 
-// What a selector reads.
+// The input of a sparse codec's selection. `state` is as in EncodeJob.
 struct SelectJob {
   const void* x;
   void* state;
@@ -47,6 +48,7 @@ struct SelectJob {
   uint64_t numel;
 };
 
+// Returns v, the value to encode.
 template <Operation op, class Value>
 DANCE_HD Value combine(Value x, Value state) {
   if (op == Operation::feedback) return x + state;
@@ -54,35 +56,42 @@ DANCE_HD Value combine(Value x, Value state) {
   return x;
 }
 
+// Returns the state of an element after v was sent and will be decoded as `decoded`.
 template <Operation op, class Value>
 DANCE_HD Value next_state(Value state, Value v, Value decoded) {
   return op == Operation::feedback ? v - decoded : saturate(state + decoded);
 }
 
-// The state of what is sent as zero because it is not finite: a residual stays, and to a reference the sender adds +0.0
-// as receivers do, which makes a difference to -0.0.
+// Returns the state of an element that is sent as zero because it, or its block, is not finite. A residual is
+// unchanged. A reference gets +0.0 added, as at the receivers, which turns -0.0 into +0.0.
 template <Operation op>
-DANCE_HD float kept_state(float state) {
+DANCE_HD float unsent_state(float state) {
   return op == Operation::difference && is_finite(state) ? state + 0.0f : state;
 }
 
-// A sum of finite numbers stays finite, as a sender's own reference does; what was infinite or NaN before stays so.
+// Adds with saturation, as the sender does for its reference: a sum of finite numbers stays finite. If `out` is
+// infinite or NaN, it stays so.
 DANCE_HD float add_finite(float out, float value) {
 #if defined(__aarch64__) && !defined(__CUDA_ARCH__)
-  // The bits below those of an infinity are the largest number. NEON would need up to 20 instructions for the selects.
+  // Subtracting 1 from the bits of infinity gives the largest number. NEON would need up to 20 instructions for the
+  // selects below.
   const uint32_t sum = float_bits(out + value);
-  const uint32_t infinite = sum << 1 == kInfinityBits << 1 ? ~0u : 0u, kept = sum == float_bits(out) ? ~0u : 0u;
-  return bits_float(sum + (infinite & ~kept));
+  const uint32_t infinite = sum << 1 == kInfinityBits << 1 ? ~0u : 0u;
+  const uint32_t unchanged = sum == float_bits(out) ? ~0u : 0u;
+  return bits_float(sum + (infinite & ~unchanged));
 #else
-  // Selects between floats so that a NaN of the sum is what remains, as one vector instruction each.
-  const int32_t size = static_cast<int32_t>(magnitude(out)), most = static_cast<int32_t>(kInfinityBits) - 1;
-  const float high = bits_float(static_cast<uint32_t>(size > most ? size : most)), low = -high;
+  // These selects pass a NaN in the sum through, and each is one vector instruction.
+  const int32_t abs_bits = static_cast<int32_t>(magnitude(out));
+  const int32_t max_bits = static_cast<int32_t>(kInfinityBits) - 1;
+  const float high = bits_float(static_cast<uint32_t>(abs_bits > max_bits ? abs_bits : max_bits));
+  const float low = -high;
   float sum = out + value;
   sum = high < sum ? high : sum;
   return low > sum ? low : sum;
 #endif
 }
 
+// Returns weight * decoded, added to `out` if `add` is set.
 template <bool add>
 DANCE_HD float accumulate(float out, float weight, float decoded) {
   return add ? add_finite(out, weight * decoded) : weight * decoded;

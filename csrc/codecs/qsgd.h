@@ -25,7 +25,7 @@ struct Qsgd : DenseCodec {
   DANCE_HD static int32_t largest_code(uint32_t levels) { return static_cast<int32_t>(levels - 1) / 2; }
   DANCE_HD static Coder coder(float norm, uint32_t, uint32_t levels) {
     const float largest = static_cast<float>(largest_code(levels));
-    const Fit fitted = fit(norm, largest);
+    const FittedScale fitted = fit_scale(norm, largest);
     return {fitted.scale, fitted.inverse, largest};
   }
   template <class Value>
@@ -34,14 +34,14 @@ struct Qsgd : DenseCodec {
   }
   template <class Value>
   DANCE_HD static CodedAs<Value> encode(Coder coder, Value value, BitsOf<Value> noise) {
-    const auto found = nearest(clamp(scaled(coder, value, noise), coder.bound));
-    return {found.code, found.value * coder.scale};
+    const auto rounded = nearest(clamp(scaled(coder, value, noise), coder.bound));
+    return {rounded.code, rounded.value * coder.scale};
   }
   DANCE_HD static float decode(uint32_t code, float scale) {
     return static_cast<float>(static_cast<int8_t>(code)) * scale;
   }
   DANCE_HD static bool valid(uint32_t code, uint32_t levels) {
-    const int32_t value = static_cast<int32_t>(code << 24) >> 24;  // the sign of 8 bits
+    const int32_t value = static_cast<int32_t>(code << 24) >> 24;  // sign extension of the low byte
     const int32_t largest = largest_code(levels);
     return value <= largest && value >= -largest;
   }

@@ -17,10 +17,10 @@ constexpr uint64_t kMaxSparseNumel = 0xffffffffu;
 constexpr uint32_t kMinScope = 64;
 constexpr uint32_t kMaxScope = 32768;
 
-// Order of selection: by magnitude; a non-finite value counts as zero.
+// Elements are selected by this key: their magnitude as bits, or 0 if they are not finite.
 DANCE_HD uint32_t selection_key(float value) {
-  const uint32_t size = magnitude(value);
-  return size < kInfinityBits ? size : 0u;
+  const uint32_t abs_bits = magnitude(value);
+  return abs_bits < kInfinityBits ? abs_bits : 0u;
 }
 
 // Elias-Fano coding of k strictly increasing indices below n (Elias 1974, Fano 1971): the low `low_bits` bits of each
@@ -44,7 +44,7 @@ DANCE_HD uint64_t count_of_block(uint64_t n, uint64_t scope, uint64_t count) {
   return n == 0 ? 0 : divide_up(count * n, scope);
 }
 
-// How many values are sent in all; `scope` 0: global.
+// How many values are sent in all. A `scope` of 0 means that they are selected from the whole array.
 DANCE_HD uint64_t total_count(uint64_t numel, uint64_t scope, uint64_t count) {
   return scope == 0 ? count : numel / scope * count + count_of_block(numel % scope, scope, count);
 }
@@ -55,10 +55,12 @@ DANCE_HD uint64_t indices_nbytes(uint64_t numel, uint64_t scope, uint64_t total)
   return scope == 0 ? EliasFano(numel, total).num_bytes() : 4 * divide_up(total, 2);
 }
 
-// randk and samples: the i-th of `count` strata [i n / k, (i + 1) n / k) of n elements, and the element taken of it.
+// For randk and samples, `numel` elements are cut into `count` strata of equal size, and one random element is taken
+// from each. These functions give the start of stratum i, and the element taken from it.
 DANCE_HD uint64_t stratum_begin(uint64_t i, uint64_t count, uint64_t numel) { return i * numel / count; }
 DANCE_HD uint64_t stratified_index(uint64_t seed, uint64_t i, uint64_t count, uint64_t numel) {
-  const uint64_t begin = stratum_begin(i, count, numel), end = stratum_begin(i + 1, count, numel);
+  const uint64_t begin = stratum_begin(i, count, numel);
+  const uint64_t end = stratum_begin(i + 1, count, numel);
   return begin + ((random_word(seed, i) * (end - begin)) >> 32);
 }
 

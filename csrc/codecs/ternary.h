@@ -13,7 +13,8 @@ struct Ternary : DenseCodec {
   static constexpr Statistic statistic = Statistic::sum_abs;
   struct Coder {
     float scale;
-    uint32_t threshold;  // what is larger in magnitude is sent; in a block that is sent as zeros nothing is
+    // Larger magnitudes are sent as 1 or -1. In a block that is sent as zeros, none is larger.
+    uint32_t threshold;
   };
   static constexpr float kUnscale = 1.5f * kSumUnscale;
 

@@ -1,4 +1,5 @@
-// Which CPUs a thread runs on. Only Linux tells; elsewhere a thread may use all, and stays where it is.
+// Queries and changes the CPUs that a thread runs on. On systems other than Linux, all CPUs count as allowed, and
+// threads are never moved.
 #pragma once
 
 #include <sched.h>
@@ -9,24 +10,27 @@
 namespace dance::cpu {
 
 #if defined(__linux__)
-// Quotas of a container do not show in it.
+// The number of CPUs in this thread's affinity mask. A container's CPU quota is not reflected in it.
 inline uint32_t num_allowed_cpus() {
   cpu_set_t set;
   CPU_ZERO(&set);
-  // The set is too small for machines with more than 1,024 CPUs.
+  // sched_getaffinity fails on machines with more than 1,024 CPUs, which do not fit into the set.
   return sched_getaffinity(0, sizeof set, &set) == 0 ? CPU_COUNT(&set) : std::thread::hardware_concurrency();
 }
 
-// Negative where it is unknown.
+// Returns a negative number if the CPU is unknown.
 inline int current_cpu() { return sched_getcpu(); }
 
-// Moves this thread to another CPU if it runs on that one.
+// If this thread runs on `cpu`, moves it to another one. Its affinity mask is restored afterwards.
 inline void leave_cpu(int cpu) {
-  cpu_set_t all;
-  if (cpu < 0 || cpu != current_cpu() || sched_getaffinity(0, sizeof all, &all) != 0 || CPU_COUNT(&all) < 2) return;
-  cpu_set_t others = all;
+  cpu_set_t allowed;
+  if (cpu < 0 || cpu != current_cpu() || sched_getaffinity(0, sizeof allowed, &allowed) != 0 ||
+      CPU_COUNT(&allowed) < 2) {
+    return;
+  }
+  cpu_set_t others = allowed;
   CPU_CLR(cpu, &others);
-  if (sched_setaffinity(0, sizeof others, &others) == 0) sched_setaffinity(0, sizeof all, &all);
+  if (sched_setaffinity(0, sizeof others, &others) == 0) sched_setaffinity(0, sizeof allowed, &allowed);
 }
 #else
 inline uint32_t num_allowed_cpus() { return std::thread::hardware_concurrency(); }

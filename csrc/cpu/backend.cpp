@@ -15,18 +15,19 @@
 namespace dance::cpu {
 namespace {
 
-// Encodes x of `dtype` with a dense codec; the request's own x and dtype are those of the packet.
+// Encodes `x` of `dtype` with a dense codec, in place of request.x. request.dtype remains the packet's type.
 EncodeResult encode_array(const EncodeRequest& request, const void* x, Dtype dtype) {
   return {encode_dense(dense_layout(request.codec, request.dtype, request.numel), request.operation, x, dtype,
                        request.state, request.state_dtype, request.numel, request.seed, request.payload),
           0};
 }
 
-// A piece of float32 that stays in the first level cache, and the most that a thread's stack should hold.
-constexpr uint64_t kPiece = 4096, kLargestPiece = 16384;
+// A reduction works on pieces of float32. The preferred size stays in the L1 cache, and the largest fits on the stack.
+constexpr uint64_t kPiece = 4096;
+constexpr uint64_t kLargestPiece = 16384;
 
-// Elements of a piece that is whole blocks of every packet, or 0 where there is none.
-uint64_t piece_of(const std::vector<DenseLayout>& layouts) {
+// Returns a piece size that is a multiple of every packet's block size, or 0 if it would be too large.
+uint64_t choose_piece_size(const std::vector<DenseLayout>& layouts) {
   uint64_t piece = 1;
   for (const DenseLayout& layout : layouts) {
     piece = std::lcm(piece, uint64_t{layout.block});
@@ -35,34 +36,37 @@ uint64_t piece_of(const std::vector<DenseLayout>& layouts) {
   return piece < kPiece ? kPiece / piece * piece : piece;
 }
 
-void* at(void* array, Dtype dtype, uint64_t i) {
+void* element_address(void* array, Dtype dtype, uint64_t i) {
   return array == nullptr ? nullptr : static_cast<uint8_t*>(array) + dtype_nbytes(dtype) * i;
 }
 
-// Float32 numbers stored as another dtype: what decoding them as a packet of none does.
-void store(const float* sum, void* out, Dtype dtype, uint64_t numel) {
+// Converts float32 values to `dtype`, by decoding them as a packet of `none`.
+void store_sum(const float* sum, void* out, Dtype dtype, uint64_t numel) {
   const DenseLayout none = dense_layout(None::id, 0, 0, 0, Dtype::float32, numel);
   const DecodeJob job{
       reinterpret_cast<const uint8_t*>(sum), nullptr, out, dtype, numel, 0, none.block, none.bits, 1.0f, 0};
   none.kernels->decode[0](job, 0, divide_up(numel, none.block));
 }
 
+// Sums dense packets one piece at a time, and stores or encodes each piece while it is in the cache. If the sum is
+// encoded, the last of `layouts` is that of the new packet.
 EncodeResult reduce_pieces(const ReduceRequest& request, const std::vector<DenseLayout>& layouts, uint64_t piece) {
-  const EncodeRequest* again = request.encode_into;
+  const EncodeRequest* target = request.encode_into;
   const uint64_t numel = request.numel;
-  const bool direct = again == nullptr && request.out_dtype == Dtype::float32;
-  const DenseLayout* into = again == nullptr ? nullptr : &layouts.back();
-  if (again != nullptr && into->has_scales && into->bits >= 8) {
-    const uint64_t used = numel * (into->bits / 8);
-    std::memset(again->payload + used, 0, into->codes_size - used);
+  const bool in_place = target == nullptr && request.out_dtype == Dtype::float32;
+  const DenseLayout* target_layout = target == nullptr ? nullptr : &layouts.back();
+  if (target != nullptr && target_layout->has_scales && target_layout->bits >= 8) {
+    const uint64_t used_nbytes = numel * (target_layout->bits / 8);
+    std::memset(target->payload + used_nbytes, 0, target_layout->codes_size - used_nbytes);
   }
-  int64_t bad[kMaxParts];
-  for (int64_t& index : bad) index = -1;
-  auto body = [&](uint32_t part, uint64_t first, uint64_t last) {
+  int64_t first_nonfinite[kMaxParts];
+  for (int64_t& index : first_nonfinite) index = -1;
+  auto reduce_range = [&](uint32_t part, uint64_t first, uint64_t last) {
     alignas(64) float buffer[kLargestPiece];
     for (uint64_t p = first; p < last; ++p) {
-      const uint64_t begin = p * piece, n = numel - begin < piece ? numel - begin : piece;
-      float* sum = direct ? static_cast<float*>(request.out) + begin : buffer;
+      const uint64_t begin = p * piece;
+      const uint64_t n = numel - begin < piece ? numel - begin : piece;
+      float* sum = in_place ? static_cast<float*>(request.out) + begin : buffer;
       for (uint32_t i = 0; i < request.num_packets; ++i) {
         const DenseLayout& layout = layouts[i];
         const uint8_t* payload = request.packets[i].payload;
@@ -71,44 +75,51 @@ EncodeResult reduce_pieces(const ReduceRequest& request, const std::vector<Dense
             request.weight, request.packets[i].seed};
         layout.kernels->decode[i > 0](job, begin / layout.block, divide_up(begin + n, layout.block));
       }
-      if (again == nullptr) {
-        if (!direct) store(buffer, at(request.out, request.out_dtype, begin), request.out_dtype, n);
+      if (target == nullptr) {
+        if (!in_place) store_sum(buffer, element_address(request.out, request.out_dtype, begin), request.out_dtype, n);
         continue;
       }
-      const EncodeJob job{buffer,         at(again->state, again->state_dtype, begin),
-                          Dtype::float32, again->state_dtype,
-                          again->payload, again->payload + into->codes_size,
-                          numel,          begin,
-                          into->block,    into->bits,
-                          into->levels,   again->seed};
-      const int64_t index = into->kernels->encode[static_cast<int>(again->operation)](
-          job, begin / into->block, divide_up(begin + n, into->block));
-      if (bad[part] < 0) bad[part] = index;
+      const EncodeJob job{buffer,
+                          element_address(target->state, target->state_dtype, begin),
+                          Dtype::float32,
+                          target->state_dtype,
+                          target->payload,
+                          target->payload + target_layout->codes_size,
+                          numel,
+                          begin,
+                          target_layout->block,
+                          target_layout->bits,
+                          target_layout->levels,
+                          target->seed};
+      const int64_t index = target_layout->kernels->encode[static_cast<int>(target->operation)](
+          job, begin / target_layout->block, divide_up(begin + n, target_layout->block));
+      if (first_nonfinite[part] < 0) first_nonfinite[part] = index;
     }
   };
-  const uint64_t each = piece * request.num_packets;
-  parallel_for(divide_up(numel, piece), each < kGrain ? kGrain / each : 1,
-               [&](uint32_t part, uint64_t first, uint64_t last) { body(part, first, last); });
-  for (const int64_t index : bad) {
+  const uint64_t work_per_piece = piece * request.num_packets;
+  parallel_for(divide_up(numel, piece), work_per_piece < kGrain ? kGrain / work_per_piece : 1,
+               [&](uint32_t part, uint64_t first, uint64_t last) { reduce_range(part, first, last); });
+  for (const int64_t index : first_nonfinite) {
     if (index >= 0) return {index, 0};  // parts are in order
   }
   return {};
 }
 
-// Encodes the float32 sum as `again` says, whose own x and dtype are those of the packet.
-EncodeResult encode_sum(const EncodeRequest& again, const float* sum) {
-  if (!is_sparse(again.codec.id)) return encode_array(again, sum, Dtype::float32);
-  EncodeRequest request = again;
+// Encodes the float32 `sum` in place of target.x. target.dtype remains the packet's type.
+EncodeResult encode_sum(const EncodeRequest& target, const float* sum) {
+  if (!is_sparse(target.codec.id)) return encode_array(target, sum, Dtype::float32);
+  EncodeRequest request = target;
   request.x = sum;
   request.dtype = Dtype::float32;
-  request.codec.values = stored_as(again.codec.values, again.dtype);
+  request.codec.values = stored_as(target.codec.values, target.dtype);
   return encode_sparse(request);
 }
 
-EncodeResult reduce_whole(const ReduceRequest& request) {
-  const bool direct = request.encode_into == nullptr && request.out_dtype == Dtype::float32;
+// Sums packets of any codec into a float32 array of the full size, and then stores or encodes it.
+EncodeResult reduce_via_buffer(const ReduceRequest& request) {
+  const bool in_place = request.encode_into == nullptr && request.out_dtype == Dtype::float32;
   thread_local Buffer<float> buffer;
-  float* sum = direct ? static_cast<float*>(request.out) : buffer.at_least(request.numel);
+  float* sum = in_place ? static_cast<float*>(request.out) : buffer.reserve(request.numel);
   for (uint32_t i = 0; i < request.num_packets; ++i) {
     DecodeRequest packet = request.packets[i];
     packet.out = sum;
@@ -119,14 +130,14 @@ EncodeResult reduce_whole(const ReduceRequest& request) {
   }
   if (request.encode_into != nullptr) {
     const EncodeResult result = encode_sum(*request.encode_into, sum);
-    buffer.trim(kKeptByReduction);
+    buffer.trim(kReductionCacheNbytes);
     return result;
   }
-  if (!direct) {
+  if (!in_place) {
     parallel_for(request.numel, kGrain, [&](uint32_t, uint64_t first, uint64_t last) {
-      store(sum + first, at(request.out, request.out_dtype, first), request.out_dtype, last - first);
+      store_sum(sum + first, element_address(request.out, request.out_dtype, first), request.out_dtype, last - first);
     });
-    buffer.trim(kKeptByReduction);
+    buffer.trim(kReductionCacheNbytes);
   }
   return {};
 }
@@ -144,18 +155,18 @@ void decode(const DecodeRequest& request) {
 }
 
 EncodeResult reduce(const ReduceRequest& request) {
-  const EncodeRequest* again = request.encode_into;
-  bool sparse = again != nullptr && is_sparse(again->codec.id);
+  const EncodeRequest* target = request.encode_into;
+  bool sparse = target != nullptr && is_sparse(target->codec.id);
   for (uint32_t i = 0; i < request.num_packets; ++i) sparse = sparse || is_sparse(request.packets[i].codec.id);
-  if (sparse) return reduce_whole(request);
+  if (sparse) return reduce_via_buffer(request);
   std::vector<DenseLayout> layouts;
   layouts.reserve(request.num_packets + 1);
   for (uint32_t i = 0; i < request.num_packets; ++i) {
     layouts.push_back(dense_layout(request.packets[i].codec, request.packets[i].dtype, request.numel));
   }
-  if (again != nullptr) layouts.push_back(dense_layout(again->codec, again->dtype, request.numel));
-  const uint64_t piece = piece_of(layouts);
-  return piece == 0 ? reduce_whole(request) : reduce_pieces(request, layouts, piece);
+  if (target != nullptr) layouts.push_back(dense_layout(target->codec, target->dtype, request.numel));
+  const uint64_t piece = choose_piece_size(layouts);
+  return piece == 0 ? reduce_via_buffer(request) : reduce_pieces(request, layouts, piece);
 }
 
 void mix(void* x, const void* neighbour_sum, const void* reference, Dtype dtype, float step_size, uint64_t numel) {

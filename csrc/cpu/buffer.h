@@ -9,12 +9,13 @@
 
 namespace dance::cpu {
 
-// What a thread keeps from call to call, in bytes: of a selector, of the parts of a selection, and of a reduction.
-constexpr uint64_t kKeptBySelector = uint64_t{16} << 20, kKeptByParts = uint64_t{16} << 20;
-constexpr uint64_t kKeptByReduction = uint64_t{8} << 20;
+// How many bytes a thread keeps between calls: for sparse codecs, for the parts of a selection, and for a reduction.
+constexpr uint64_t kSelectorCacheNbytes = uint64_t{16} << 20;
+constexpr uint64_t kPartsCacheNbytes = uint64_t{16} << 20;
+constexpr uint64_t kReductionCacheNbytes = uint64_t{8} << 20;
 
-// First touches of fresh pages cost more than the loops; what a large array needed is given back at the end of the call
-// (trim). Pages that are never touched cost nothing.
+// A buffer is reused because page faults on fresh memory cost more than the kernels. A call that needed a large one
+// frees it with trim. Pages that are never touched cost nothing.
 template <class T>
 class Buffer {
  public:
@@ -23,8 +24,8 @@ class Buffer {
   Buffer(const Buffer&) = delete;
   Buffer& operator=(const Buffer&) = delete;
 
-  // Room for so many; what was there is lost. Throws std::bad_alloc.
-  T* at_least(uint64_t capacity) {
+  // Returns memory for at least `capacity` elements. Growing discards the content. Throws std::bad_alloc.
+  T* reserve(uint64_t capacity) {
     if (capacity > capacity_) {
       std::free(data_);
       capacity_ = 0;
@@ -32,16 +33,18 @@ class Buffer {
       if (data_ == nullptr) throw std::bad_alloc();
       capacity_ = capacity;
 #if defined(MADV_HUGEPAGE)
-      // What is not kept is touched anew in each call: with small pages that takes a fifth of the time of topk.
+      // A large buffer is faulted in again by every call. With small pages that takes a fifth of the time of topk.
       constexpr uintptr_t kHugePage = 2 << 20;
-      const uintptr_t skipped = -reinterpret_cast<uintptr_t>(data_) % 4096, nbytes = capacity * sizeof(T);
+      const uintptr_t skipped = -reinterpret_cast<uintptr_t>(data_) % 4096;
+      const uintptr_t nbytes = capacity * sizeof(T);
       if (nbytes > 2 * kHugePage) madvise(reinterpret_cast<char*>(data_) + skipped, nbytes - skipped, MADV_HUGEPAGE);
 #endif
     }
     return data_;
   }
-  void trim(uint64_t most_nbytes) {
-    if (capacity_ * sizeof(T) <= most_nbytes) return;
+  // Frees the memory if it is larger than `max_nbytes`.
+  void trim(uint64_t max_nbytes) {
+    if (capacity_ * sizeof(T) <= max_nbytes) return;
     std::free(data_);
     data_ = nullptr;
     capacity_ = 0;

@@ -18,10 +18,10 @@ const DenseKernels& find_kernels(uint8_t id, uint8_t mode) {
   throw ArgumentError("codec " + std::to_string(id) + ", mode " + std::to_string(mode) + ": not a dense codec");
 }
 
-// Blocks a thread takes at least.
-uint64_t grain_of(const DenseLayout& layout) { return divide_up(kGrain, layout.block); }
+// The fewest blocks that are worth a thread.
+uint64_t min_blocks_per_thread(const DenseLayout& layout) { return divide_up(kGrain, layout.block); }
 
-// Unused bits occur in the last slots of a field whose codes do not fill its words.
+// Throws unless the unused bits of a block of n codes are zero. They are the last slots of the words of each field.
 void check_unused_bits(const char* name, const uint8_t* words, uint64_t first_word, uint64_t n, uint32_t bits) {
   for (uint32_t field = 4; field > 0; field /= 2) {
     if ((bits & field) == 0) continue;
@@ -39,6 +39,7 @@ void check_unused_bits(const char* name, const uint8_t* words, uint64_t first_wo
   }
 }
 
+// Throws unless all padding between and after the codes is zero.
 void check_padding(const DenseLayout& layout, const char* name, const uint8_t* payload, uint64_t numel) {
   if (layout.bits >= 8) {
     for (uint64_t i = numel * (layout.bits / 8); i < layout.codes_size; ++i) {
@@ -48,25 +49,30 @@ void check_padding(const DenseLayout& layout, const char* name, const uint8_t* p
     }
     return;
   }
-  const uint64_t full = numel / layout.block, tail = layout.tail_codes, each = words_of(layout.block, layout.bits);
+  const uint64_t num_full_blocks = numel / layout.block;
+  const uint64_t tail_codes = layout.tail_codes;
+  const uint64_t words_per_block = count_code_words(layout.block, layout.bits);
   if (layout.block % 32 != 0) {
-    for (uint64_t b = 0; b < full; ++b) check_unused_bits(name, payload, b * each, layout.block, layout.bits);
+    for (uint64_t b = 0; b < num_full_blocks; ++b) {
+      check_unused_bits(name, payload, b * words_per_block, layout.block, layout.bits);
+    }
   }
-  if (tail != 0) check_unused_bits(name, payload, full * each, tail, layout.bits);
+  if (tail_codes != 0) check_unused_bits(name, payload, num_full_blocks * words_per_block, tail_codes, layout.bits);
 }
 
-// Zero, or from `smallest` to `largest`, as unsigned integers (so no sign).
+// Throws unless each scale is zero or in [smallest, largest]. Scales are compared as unsigned integers, so negative
+// ones fail. The first loop has no branch, and the second runs only to name the block.
 template <class Bits>
 void check_scales(const char* name, const uint8_t* scales, uint64_t num_scales, uint32_t smallest, uint32_t largest) {
-  const auto wrong = [&](uint64_t b) -> uint32_t {
+  const auto is_invalid = [&](uint64_t b) -> uint32_t {
     Bits bits;
     std::memcpy(&bits, scales + b * sizeof bits, sizeof bits);
     return bits != 0 && bits - smallest > largest - smallest ? 1 : 0;
   };
-  uint32_t any = 0;
-  for (uint64_t b = 0; b < num_scales; ++b) any |= wrong(b);
-  for (uint64_t b = 0; any != 0 && b < num_scales; ++b) {
-    if (wrong(b) == 0) continue;
+  uint32_t any_invalid = 0;
+  for (uint64_t b = 0; b < num_scales; ++b) any_invalid |= is_invalid(b);
+  for (uint64_t b = 0; any_invalid != 0 && b < num_scales; ++b) {
+    if (is_invalid(b) == 0) continue;
     throw FrameError(std::string(name) + ": the scale of block " + std::to_string(b) +
                      " is negative, NaN or otherwise not one that an encoder makes");
   }
@@ -87,7 +93,7 @@ DenseLayout dense_layout(uint8_t id, uint8_t mode, uint32_t block, uint32_t leve
     layout.payload_size = dense_nbytes<Codec>(numel, layout.block, layout.bits);
     layout.tail_codes = num_codes<Codec>(numel % layout.block);
     layout.has_scales = has_scales<Codec>;
-    layout.is_float_scale = has_scales<Codec> && sizeof(typename Codec::Scale) == sizeof(float);
+    layout.has_float_scales = has_scales<Codec> && sizeof(typename Codec::Scale) == sizeof(float);
     layout.largest_scale = Codec::largest_scale(levels);
   });
   return layout;
@@ -100,12 +106,12 @@ int64_t encode_dense(const DenseLayout& layout, Operation operation, const void*
   const EncodeJob job{x,     state, dtype,        state_dtype, payload,       payload + layout.codes_size,
                       numel, 0,     layout.block, layout.bits, layout.levels, seed};
   const uint64_t num_blocks = divide_up(numel, layout.block);
-  if (num_threads_for(num_blocks, grain_of(layout)) == 1) return encode(job, 0, num_blocks);
-  int64_t bad[kMaxParts];
-  for (int64_t& index : bad) index = -1;
-  parallel_for(num_blocks, grain_of(layout),
-               [&](uint32_t part, uint64_t first, uint64_t last) { bad[part] = encode(job, first, last); });
-  for (const int64_t index : bad) {
+  if (num_threads_for(num_blocks, min_blocks_per_thread(layout)) == 1) return encode(job, 0, num_blocks);
+  int64_t first_nonfinite[kMaxParts];
+  for (int64_t& index : first_nonfinite) index = -1;
+  parallel_for(num_blocks, min_blocks_per_thread(layout),
+               [&](uint32_t part, uint64_t first, uint64_t last) { first_nonfinite[part] = encode(job, first, last); });
+  for (const int64_t index : first_nonfinite) {
     if (index >= 0) return index;
   }
   return -1;
@@ -116,32 +122,34 @@ void decode_dense(const DenseLayout& layout, const uint8_t* payload, uint64_t se
   const DecodeBlocks decode = layout.kernels->decode[add ? 1 : 0];
   const DecodeJob job{payload, payload + layout.codes_size, out, out_dtype, numel, 0, layout.block, layout.bits, weight,
                       seed};
-  parallel_for(divide_up(numel, layout.block), grain_of(layout),
+  parallel_for(divide_up(numel, layout.block), min_blocks_per_thread(layout),
                [&](uint32_t, uint64_t first, uint64_t last) { decode(job, first, last); });
 }
 
-void check_dense(const DenseLayout& layout, const char* name, const uint8_t* payload, uint64_t numel, bool codes) {
+void check_dense(const DenseLayout& layout, const char* name, const uint8_t* payload, uint64_t numel,
+                 bool check_codes) {
   const uint64_t num_blocks = divide_up(numel, layout.block);
   const uint8_t* scales = payload + layout.codes_size;
   check_padding(layout, name, payload, numel);
-  if (layout.is_float_scale) {
+  if (layout.has_float_scales) {
     check_scales<uint32_t>(name, scales, num_blocks, float_bits(kSmallestNormal), layout.largest_scale);
   } else if (layout.has_scales) {
     check_scales<uint8_t>(name, scales, num_blocks, 1, layout.largest_scale);
   }
-  if (!codes) return;
+  if (!check_codes) return;
   const DecodeJob job{payload, scales, nullptr, Dtype::float32, numel, 0, layout.block, layout.bits, 1.0f, 0};
-  const auto valid = [&](uint64_t first, uint64_t last) {
+  const auto are_valid = [&](uint64_t first, uint64_t last) {
     return layout.kernels->check(job, layout.levels, first, last);
   };
-  bool good[kMaxParts];
-  for (bool& part : good) part = true;
-  parallel_for(num_blocks, grain_of(layout),
-               [&](uint32_t part, uint64_t first, uint64_t last) { good[part] = valid(first, last); });
-  bool all = true;
-  for (const bool part : good) all &= part;
-  for (uint64_t b = 0; !all && b < num_blocks; ++b) {
-    if (valid(b, b + 1)) continue;
+  // The parts are checked in parallel. Only if one fails are the blocks checked one by one, to name the first.
+  bool parts_valid[kMaxParts];
+  for (bool& part : parts_valid) part = true;
+  parallel_for(num_blocks, min_blocks_per_thread(layout),
+               [&](uint32_t part, uint64_t first, uint64_t last) { parts_valid[part] = are_valid(first, last); });
+  bool all_valid = true;
+  for (const bool part : parts_valid) all_valid &= part;
+  for (uint64_t b = 0; !all_valid && b < num_blocks; ++b) {
+    if (are_valid(b, b + 1)) continue;
     throw FrameError(std::string(name) + ": elements " + std::to_string(b * layout.block) + " and up hold a " +
                      (layout.has_scales ? "code that no encoder makes" : "value that is NaN or infinite"));
   }

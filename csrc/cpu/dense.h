@@ -1,4 +1,4 @@
-// Dense codecs on the CPU over several threads: what the front door and the sparse codecs' values share.
+// Runs the dense codecs on several CPU threads, for whole arrays and for the values of sparse packets.
 #pragma once
 
 #include "codec_api.h"
@@ -10,18 +10,18 @@ namespace dance::cpu {
 // the kernels of fp16 or bf16.
 struct DenseLayout {
   const DenseKernels* kernels;
-  uint32_t block;  // elements a kernel takes as one block: the codec's, or kChunk
+  uint32_t block;  // the codec's block size, or kChunk if it has none
   uint32_t bits, levels;
   uint64_t codes_size, payload_size;
-  uint64_t tail_codes;  // of the last block, if it is shorter than the others
-  bool has_scales, is_float_scale;
+  uint64_t tail_codes;  // the number of codes in a shorter last block
+  bool has_scales, has_float_scales;
   uint32_t largest_scale;  // float bits, or the byte; no encoder makes a larger one
 };
 
-// id, mode, block, levels are those of a dense codec, checked.
+// The caller has checked that id, mode, block and levels describe a dense codec.
 DenseLayout dense_layout(uint8_t id, uint8_t mode, uint32_t block, uint32_t levels, Dtype dtype, uint64_t numel);
 
-// Of a dense codec's elements, or of the `count` values of a sparse codec.
+// The layout of the `count` elements of a dense codec, or of the `count` values of a sparse codec.
 inline DenseLayout dense_layout(const CodecSpec& codec, Dtype dtype, uint64_t count) {
   const uint8_t id = is_sparse(codec.id) ? codec.values : codec.id;
   return dense_layout(id, codec.mode, codec.block, codec.levels, dtype, count);
@@ -34,7 +34,7 @@ int64_t encode_dense(const DenseLayout& layout, Operation operation, const void*
 void decode_dense(const DenseLayout& layout, const uint8_t* payload, uint64_t seed, void* out, Dtype out_dtype,
                   uint64_t numel, bool add, float weight);
 
-// Throws FrameError on padding that is not zero or a scale that no encoder makes; with `codes` also on such a code.
-void check_dense(const DenseLayout& layout, const char* name, const uint8_t* payload, uint64_t numel, bool codes);
+// Throws FrameError for nonzero padding, for a scale that no encoder makes, and with `check_codes` for such a code.
+void check_dense(const DenseLayout& layout, const char* name, const uint8_t* payload, uint64_t numel, bool check_codes);
 
 }  // namespace dance::cpu

@@ -15,7 +15,8 @@ std::string join(const std::vector<std::string>& names) {
   return text;
 }
 
-const Target& choose() {
+// Returns the target that DANCE_CPU names, or else the widest that this CPU supports.
+const Target& choose_target() {
   const char* forced = std::getenv("DANCE_CPU");
   if (forced == nullptr || *forced == '\0') {
     const Target* best = &targets().front();
@@ -40,20 +41,20 @@ const Target& choose() {
   throw ArgumentError("DANCE_CPU=" + name + ": unknown CPU target" + remedy);
 }
 
-const Target& chosen() {
-  static const Target& target = choose();
+const Target& active_target() {
+  static const Target& target = choose_target();
   return target;
 }
 
 }  // namespace
 
 const Kernels& kernels() {
-  static const Kernels& table = chosen().kernels();
+  static const Kernels& table = active_target().kernels();
   return table;
 }
 
 const SelectKernels& select_kernels() {
-  static const SelectKernels& table = chosen().select_kernels();
+  static const SelectKernels& table = active_target().select_kernels();
   return table;
 }
 

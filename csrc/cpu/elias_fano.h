@@ -13,14 +13,14 @@ inline uint32_t load_word(const uint8_t* words, uint64_t w) {
   return word;
 }
 
-// Writes all of the code; `payload` has room for code.num_bytes() and code.count > 0.
+// Writes the whole code. `payload` has room for code.num_bytes(), and code.count > 0.
 void write_elias_fano(const EliasFano& code, const uint32_t* indices, uint8_t* payload);
 
-// What is wrong with num_bytes() arbitrary bytes, or nullptr: then they are the code of `count` indices that increase
-// and are less than `numel`.
+// Checks code.num_bytes() untrusted bytes. Returns nullptr if they hold code.count increasing indices below code.numel,
+// and otherwise a description of the fault.
 const char* check_elias_fano(const EliasFano& code, const uint8_t* payload);
 
-// Part `part` of `num_parts` of the words of the bit vector, and the number of the first index they hold.
+// A range of words of the bit vector, and how many indices come before it. Threads can read such parts independently.
 struct EliasFanoPart {
   uint64_t first_word, last_word, first_value;
 };
@@ -37,7 +37,7 @@ void read_elias_fano(const EliasFano& code, const uint8_t* payload, EliasFanoPar
       const uint64_t bucket = 32 * w + static_cast<uint32_t>(__builtin_ctz(word)) - i;
       uint64_t low = 0;
       if (code.low_bits > 0) {
-        // The second word is there: low words are followed by at least one high word.
+        // Reading two words is safe, because the bit vector follows the low words.
         const uint64_t bit = i * code.low_bits;
         std::memcpy(&low, payload + 4 * (bit / 32), 8);
         low = low >> bit % 32 & mask;

@@ -1,5 +1,8 @@
 // The encode half of the CPU driver: one loop over blocks for every dense codec and operation. Included by kernels.cpp
 // alone, once for each CPU target.
+//
+// A thread takes a range of blocks, and encodes them in groups that stay in the L1 cache. The template parameter
+// kFixedSize is the block size if that is known at compile time, and 0 if the argument n gives it.
 #pragma once
 
 #include "codecs/operation.h"
@@ -12,39 +15,39 @@
 namespace dance::cpu {
 namespace {
 
-// Trip counts known at compile time for full blocks of the default size; Fixed == 0 means: only known at run time.
-template <uint32_t Fixed>
-inline __attribute__((always_inline)) uint32_t count(uint32_t n) {
-  return Fixed ? Fixed : n;
+// The length of a loop over a block, as a constant where possible.
+template <uint32_t kFixedSize>
+inline __attribute__((always_inline)) uint32_t loop_length(uint32_t n) {
+  return kFixedSize ? kFixedSize : n;
 }
 
-// v of element i. The second pass over a block computes it again: both arrays are in L1, and a buffer for it would cost
-// a store, which is dearer than a load.
+// Computes v of element i. The second pass over a block computes it again: both arrays are in L1, and storing it in a
+// buffer would cost more than the extra load.
 template <Operation op>
-inline __attribute__((always_inline)) float value_at(const float* x, const float* state, uint32_t i) {
+inline __attribute__((always_inline)) float load_input(const float* x, const float* state, uint32_t i) {
   return combine<op>(x[i], op == Operation::encode ? 0.0f : state[i]);
 }
 
 // The largest magnitude of the block as bits.
-template <Operation op, uint32_t Fixed>
-inline uint32_t load_max(const float* __restrict x, const float* __restrict state, uint32_t n) {
+template <Operation op, uint32_t kFixedSize>
+inline uint32_t find_max_magnitude(const float* __restrict x, const float* __restrict state, uint32_t n) {
   uint32_t largest = 0;
-  for (uint32_t i = 0; i < count<Fixed>(n); ++i) {
-    const uint32_t size = magnitude(value_at<op>(x, state, i));
-    largest = size > largest ? size : largest;
+  for (uint32_t i = 0; i < loop_length<kFixedSize>(n); ++i) {
+    const uint32_t abs_bits = magnitude(load_input<op>(x, state, i));
+    largest = abs_bits > largest ? abs_bits : largest;
   }
   return largest;
 }
 
-// The sum of term(i) in the fixed shape of base/reduce.h.
-template <uint32_t Fixed, class Term>
+// Sums term(i) over a block, in the fixed order of base/reduce.h.
+template <uint32_t kFixedSize, class Term>
 inline float striped_sum(uint32_t n, Term&& term) {
   float lane[kLanes] = {};
-  const uint32_t striped = count<Fixed>(n) / kLanes * kLanes;
+  const uint32_t striped = loop_length<kFixedSize>(n) / kLanes * kLanes;
   for (uint32_t i = 0; i < striped; i += kLanes) {
     for (uint32_t l = 0; l < kLanes; ++l) lane[l] += term(i + l);
   }
-  for (uint32_t i = striped; i < count<Fixed>(n); ++i) lane[i - striped] += term(i);
+  for (uint32_t i = striped; i < loop_length<kFixedSize>(n); ++i) lane[i - striped] += term(i);
   for (uint32_t half = kLanes / 2; half > 0; half /= 2) {
     for (uint32_t l = 0; l < half; ++l) lane[l] += lane[l + half];
   }
@@ -52,85 +55,88 @@ inline float striped_sum(uint32_t n, Term&& term) {
 }
 
 template <Operation op>
-int64_t first_nonfinite(const float* x, const float* state, uint32_t n) {
+int64_t find_nonfinite(const float* x, const float* state, uint32_t n) {
   for (uint32_t i = 0; i < n; ++i) {
-    if (!is_finite(value_at<op>(x, state, i))) return i;
+    if (!is_finite(load_input<op>(x, state, i))) return i;
   }
   return -1;
 }
 
-// Codecs without scales: a non-finite element is sent as zero and its state kept. Returns the largest magnitude.
-template <class Codec, Operation op, uint32_t Fixed>
-inline uint32_t encode_plain(const float* __restrict x, float* __restrict state, float* __restrict v,
-                             uint8_t* __restrict codes, uint32_t n) {
+// Encodes n elements with a codec without scales. A non-finite element is sent as zero and keeps its state. With a
+// state, v is also written to `v`. Returns the largest magnitude as bits.
+template <class Codec, Operation op, uint32_t kFixedSize>
+inline uint32_t encode_unscaled(const float* __restrict x, float* __restrict state, float* __restrict v,
+                                uint8_t* __restrict codes, uint32_t n) {
   using Code = typename CodeType<Codec::bits>::Type;
   auto* __restrict out = reinterpret_cast<Code*>(codes);
   const typename Codec::Coder coder = Codec::coder(0.0f, n, 0);
   uint32_t largest = 0;
-  for (uint32_t i = 0; i < count<Fixed>(n); ++i) {
-    const float old = op == Operation::encode ? 0.0f : state[i];
-    const float value = combine<op>(x[i], old);
+  for (uint32_t i = 0; i < loop_length<kFixedSize>(n); ++i) {
+    const float old_state = op == Operation::encode ? 0.0f : state[i];
+    const float value = combine<op>(x[i], old_state);
     if (op != Operation::encode) v[i] = value;
-    const uint32_t size = magnitude(value);
-    largest = size > largest ? size : largest;
-    const float sent = size < kInfinityBits ? value : 0.0f;
+    const uint32_t abs_bits = magnitude(value);
+    largest = abs_bits > largest ? abs_bits : largest;
+    const float sent = abs_bits < kInfinityBits ? value : 0.0f;
     const Coded coded = Codec::encode(coder, sent, 0);
     out[i] = static_cast<Code>(coded.code);
     if (op != Operation::encode) {
-      const float next = next_state<op>(old, sent, coded.decoded);
-      state[i] = size < kInfinityBits ? next : kept_state<op>(old);
+      const float new_state = next_state<op>(old_state, sent, coded.decoded);
+      state[i] = abs_bits < kInfinityBits ? new_state : unsent_state<op>(old_state);
     }
   }
   return largest;
 }
 
-// Codes of 16 bits of v = x; false where they are to be written anew: by encode_plain, which also knows where v is not
-// finite.
+// The fast path of fp16 and bf16 without a state. If it returns false, the caller must encode again with
+// encode_unscaled, which handles overflow and non-finite values.
 template <class Codec>
-inline bool encode_finite(const float* x, uint8_t* codes, uint32_t n) {
-  auto* to = reinterpret_cast<uint16_t*>(codes);
-  return Codec::id == Fp16::id ? narrow_halves(x, to, n) : narrow_bfloats(x, to, n);
+inline bool try_encode_16bit(const float* x, uint8_t* codes, uint32_t n) {
+  auto* target = reinterpret_cast<uint16_t*>(codes);
+  return Codec::id == Fp16::id ? narrow_halves(x, target, n) : narrow_bfloats(x, target, n);
 }
 
-// encode_plain with a state and for codes that are float16 numbers, in passes over L1, so that instructions can convert
-// them.
+// Like encode_unscaled for fp16 with a state. It makes separate passes over L1, so that it can use conversion
+// instructions. Returns 0 if all values are finite.
 template <Operation op>
 inline uint32_t encode_halves(const float* __restrict x, float* __restrict state, float* __restrict v,
                               uint8_t* __restrict codes, uint32_t n) {
   alignas(64) float decoded[kChunk];
-  for (uint32_t i = 0; i < n; ++i) decoded[i] = value_at<op>(x, state, i);
-  if (!encode_finite<Fp16>(decoded, codes, n)) return encode_plain<Fp16, op, 0>(x, state, v, codes, n);
+  for (uint32_t i = 0; i < n; ++i) decoded[i] = load_input<op>(x, state, i);
+  if (!try_encode_16bit<Fp16>(decoded, codes, n)) return encode_unscaled<Fp16, op, kRuntimeSize>(x, state, v, codes, n);
   widen_halves(reinterpret_cast<const uint16_t*>(codes), decoded, n, 1.0f);
-  for (uint32_t i = 0; i < n; ++i) state[i] = next_state<op>(state[i], value_at<op>(x, state, i), decoded[i]);
+  for (uint32_t i = 0; i < n; ++i) state[i] = next_state<op>(state[i], load_input<op>(x, state, i), decoded[i]);
   return 0;
 }
 
-// Codes of a byte, in the order of the elements.
-template <class Codec, Operation op, uint32_t Fixed>
+// Writes one code per byte, in the order of the elements, and updates the state.
+template <class Codec, Operation op, uint32_t kFixedSize>
 inline void encode_bytes(typename Codec::Coder coder, const float* __restrict x, float* __restrict state,
                          const uint16_t* __restrict noise, uint8_t* __restrict codes, uint32_t n) {
-  for (uint32_t i = 0; i < count<Fixed>(n); ++i) {
-    const float v = value_at<op>(x, state, i);
+  for (uint32_t i = 0; i < loop_length<kFixedSize>(n); ++i) {
+    const float v = load_input<op>(x, state, i);
     const Coded coded = Codec::encode(coder, v, Codec::kStochastic ? noise[i] : 0);
     codes[i] = static_cast<uint8_t>(coded.code);
     if (op != Operation::encode) state[i] = next_state<op>(state[i], v, coded.decoded);
   }
 }
 
-// Codes of 1, 2 or 4 bits of a block of 32 or 256, without a detour over bytes: lane l of 32 collects the
-// elements l, l + 32, l + 64, ... as fields of a word, then the lanes of one word are joined.
-template <class Codec, Operation op, uint32_t Fixed>
+// Writes packed codes of 1, 2 or 4 bits for a block of 32 or 256, without going through bytes. Each of 32 lanes
+// collects the codes of elements l, l + 32, l + 64, ... in a word, and then the lanes that share an output word are
+// merged.
+template <class Codec, Operation op, uint32_t kFixedSize>
 inline void encode_lanes(typename Codec::Coder coder, const float* __restrict x, float* __restrict state,
                          const uint16_t* __restrict noise, uint32_t* __restrict words) {
   constexpr uint32_t mask = (1u << Codec::bits % 32) - 1;
-  constexpr uint32_t num_words = Fixed * Codec::bits / 32, per_word = kLanes / num_words;
+  constexpr uint32_t num_words = kFixedSize * Codec::bits / 32;
+  constexpr uint32_t per_word = kLanes / num_words;
   alignas(64) uint32_t lane[kLanes];
   for (uint32_t l = 0; l < kLanes; ++l) {
     uint32_t word = 0;
 #pragma GCC unroll 8
-    for (uint32_t t = 0; t < Fixed / kLanes; ++t) {
+    for (uint32_t t = 0; t < kFixedSize / kLanes; ++t) {
       const uint32_t i = t * kLanes + l;
-      const float v = value_at<op>(x, state, i);
+      const float v = load_input<op>(x, state, i);
       const Coded coded = Codec::encode(coder, v, Codec::kStochastic ? noise[i] : 0);
       word |= (coded.code & mask) << t * per_word * Codec::bits;
       if (op != Operation::encode) state[i] = next_state<op>(state[i], v, coded.decoded);
@@ -145,6 +151,7 @@ inline void encode_lanes(typename Codec::Coder coder, const float* __restrict x,
   }
 }
 
+// A thread's buffers: float32 copies of 16-bit arrays, the noise, and codes before they are packed.
 struct Scratch {
   alignas(64) float x[kMaxBlock], state[kMaxBlock], v[kChunk];
   alignas(64) uint16_t noise[kNoiseSize];
@@ -152,49 +159,52 @@ struct Scratch {
 };
 
 // The statistic of a block; infinite or NaN where the block holds such a value.
-template <class Codec, Operation op, uint32_t Fixed>
-inline float measure(const float* x, const float* state, uint32_t n) {
+template <class Codec, Operation op, uint32_t kFixedSize>
+inline float compute_statistic(const float* x, const float* state, uint32_t n) {
   if constexpr (Codec::statistic == Statistic::sum_abs) {
-    return striped_sum<Fixed>(n, [&](uint32_t i) { return summand(value_at<op>(x, state, i)); });
+    return striped_sum<kFixedSize>(n, [&](uint32_t i) { return summand(load_input<op>(x, state, i)); });
   } else {
-    const uint32_t largest = load_max<op, Fixed>(x, state, n);
+    const uint32_t largest = find_max_magnitude<op, kFixedSize>(x, state, n);
     if (Codec::statistic == Statistic::max_abs || largest >= kInfinityBits) return bits_float(largest);
     const float factor = l2_factor(largest);
-    const auto term = [&](uint32_t i) { return l2_summand(value_at<op>(x, state, i), factor); };
-    return l2_norm(striped_sum<Fixed>(n, term), largest);
+    const auto term = [&](uint32_t i) { return l2_summand(load_input<op>(x, state, i), factor); };
+    return l2_norm(striped_sum<kFixedSize>(n, term), largest);
   }
 }
 
-// One block of a codec with scales and finite values.
-template <class Codec, Operation op, uint32_t Fixed>
+// Encodes one block of finite values with a codec that has scales.
+template <class Codec, Operation op, uint32_t kFixedSize>
 inline void encode_block(const EncodeJob& job, Scratch& scratch, typename Codec::Coder coder, const float* x,
                          float* state, const uint16_t* noise, uint8_t* codes, uint32_t n) {
-  if constexpr (packs_words<Codec> && !Codec::kVariableBits && Fixed != 0) {
-    encode_lanes<Codec, op, Fixed>(coder, x, state, noise, reinterpret_cast<uint32_t*>(codes));
+  if constexpr (packs_words<Codec> && !Codec::kVariableBits && kFixedSize != 0) {
+    encode_lanes<Codec, op, kFixedSize>(coder, x, state, noise, reinterpret_cast<uint32_t*>(codes));
   } else {
-    const bool words = packs_words<Codec> && job.bits < 8;
-    encode_bytes<Codec, op, Fixed>(coder, x, state, noise, words ? scratch.codes : codes, n);
-    if (words) pack(scratch.codes, job.bits, reinterpret_cast<uint32_t*>(codes), n);
+    const bool is_packed = packs_words<Codec> && job.bits < 8;
+    encode_bytes<Codec, op, kFixedSize>(coder, x, state, noise, is_packed ? scratch.codes : codes, n);
+    if (is_packed) pack(scratch.codes, job.bits, reinterpret_cast<uint32_t*>(codes), n);
   }
 }
 
-// One block of a codec that rotates: n elements at x and state, block b of the array. Returns whether all are finite.
+// The general path of a rotating codec, for short blocks and for extreme or non-finite values. Encodes the n elements
+// at x and state as block b of the array, and returns whether all are finite.
 template <class Codec, Operation op>
-__attribute__((noinline)) bool encode_any(const EncodeJob& job, const Signs& signs, uint64_t b,
-                                          const float* __restrict x, float* __restrict state, uint32_t n) {
-  const uint32_t size = static_cast<uint32_t>(num_codes<Codec>(n)), apart = kRotated / size;
-  const uint32_t largest = load_max<op, 0>(x, state, n);
-  alignas(64) float v[kRotated] = {}, decoded[kRotated] = {};
-  for (uint32_t i = 0; i < n; ++i) v[i * apart] = value_at<op>(x, state, i);
-  const auto square = [&](float factor) {
-    return striped_sum<kRotated>(kRotated, [&](uint32_t i) { return l2_summand(v[i], factor); });
+__attribute__((noinline)) bool encode_rotated_general(const EncodeJob& job, const Signs& signs, uint64_t b,
+                                                      const float* __restrict x, float* __restrict state, uint32_t n) {
+  const uint32_t block_codes = static_cast<uint32_t>(num_codes<Codec>(n));
+  const uint32_t spacing = kRotatedBlock / block_codes;
+  const uint32_t largest = find_max_magnitude<op, kRuntimeSize>(x, state, n);
+  alignas(64) float v[kRotatedBlock] = {}, decoded[kRotatedBlock] = {};
+  for (uint32_t i = 0; i < n; ++i) v[i * spacing] = load_input<op>(x, state, i);
+  const auto sum_squares = [&](float factor) {
+    return striped_sum<kRotatedBlock>(kRotatedBlock, [&](uint32_t i) { return l2_summand(v[i], factor); });
   };
-  float unit = 1.0f, sum = square(1.0f);
-  if (!Codec::is_sound(sum)) {
-    const float near_one = l2_factor(largest);
+  float unit = 1.0f;
+  float sum = sum_squares(1.0f);
+  if (!Codec::is_in_safe_range(sum)) {
+    const float normalizer = l2_factor(largest);
     unit = bits_float(l2_exponent(largest) << 23);
-    sum = square(near_one);
-    for (float& each : v) each *= near_one;
+    sum = sum_squares(normalizer);
+    for (float& value : v) value *= normalizer;
   }
   const bool finite = largest < kInfinityBits;
   const typename Codec::Coder coder = Codec::coder(sum, unit);
@@ -202,25 +212,27 @@ __attribute__((noinline)) bool encode_any(const EncodeJob& job, const Signs& sig
   auto* words = reinterpret_cast<uint32_t*>(job.codes + codes_offset<Codec>(b, job.block, job.bits));
   static_cast<float*>(job.scales)[b] = scale;
   if (scale == 0.0f) {
-    for (uint32_t w = 0; w < words_of(size, Codec::bits); ++w) words[w] = 0;
+    for (uint32_t w = 0; w < count_code_words(block_codes, Codec::bits); ++w) words[w] = 0;
   } else {
-    uint32_t all[kRotated * Codec::bits / 32];
-    encode_full<Codec, Operation::encode>(signs, coder.factor, v, nullptr, all);
-    resize_codes<Codec>(all, kRotated, words, size);
-    if (op != Operation::encode) decode_any<Codec>(signs, words, scale, decoded, n);
+    uint32_t full_words[kRotatedBlock * Codec::bits / 32];
+    encode_full<Codec, Operation::encode>(signs, coder.factor, v, nullptr, full_words);
+    resize_codes<Codec>(full_words, kRotatedBlock, words, block_codes);
+    if (op != Operation::encode) decode_rotated_general<Codec>(signs, words, scale, decoded, n);
   }
   for (uint32_t i = 0; op != Operation::encode && i < n; ++i) {
-    state[i] =
-        finite ? saturate(next_state<op>(state[i], value_at<op>(x, state, i), decoded[i])) : kept_state<op>(state[i]);
+    state[i] = finite ? saturate(next_state<op>(state[i], load_input<op>(x, state, i), decoded[i]))
+                      : unsent_state<op>(state[i]);
   }
   return finite;
 }
 
-// The same for a full block, whose sum of squares is given.
+// The fast path of a rotating codec, for a full block with the given sum of squares. Returns whether all are finite.
 template <class Codec, Operation op>
 inline bool encode_rotated(const EncodeJob& job, const Signs& signs, float sum, uint64_t b, const float* __restrict x,
                            float* __restrict state) {
-  if (__builtin_expect(!Codec::is_sound(sum), 0)) return encode_any<Codec, op>(job, signs, b, x, state, kRotated);
+  if (__builtin_expect(!Codec::is_in_safe_range(sum), 0)) {
+    return encode_rotated_general<Codec, op>(job, signs, b, x, state, kRotatedBlock);
+  }
   const typename Codec::Coder coder = Codec::coder(sum, 1.0f);
   auto* words = reinterpret_cast<uint32_t*>(job.codes + codes_offset<Codec>(b, job.block, job.bits));
   static_cast<float*>(job.scales)[b] = coder.scale;
@@ -229,191 +241,210 @@ inline bool encode_rotated(const EncodeJob& job, const Signs& signs, float sum, 
     decode_full<Codec>(
         signs, words, coder.scale,
         [=](uint32_t i, Words decoded) {
-          const Words next = combined<op>(x, state, i) - decoded;
+          const Words next = load_input_vector<op>(x, state, i) - decoded;
           std::memcpy(state + i, &next, sizeof next);
         },
         Prefetch<op>{x, state});
   }
   if constexpr (op == Operation::difference) {
-    alignas(64) float decoded[kRotated];
+    alignas(64) float decoded[kRotatedBlock];
     decode_full<Codec>(signs, words, coder.scale,
-                       [to = decoded](uint32_t i, Words v) { std::memcpy(to + i, &v, sizeof v); });
-    for (uint32_t i = 0; i < kRotated; ++i) state[i] = next_state<op>(state[i], 0.0f, decoded[i]);
+                       [target = decoded](uint32_t i, Words v) { std::memcpy(target + i, &v, sizeof v); });
+    for (uint32_t i = 0; i < kRotatedBlock; ++i) state[i] = next_state<op>(state[i], 0.0f, decoded[i]);
   }
   return true;
 }
 
-// First the statistics of all blocks, then their coders, then their codes: the latency of the reductions and divisions
-// of one block is hidden behind the work on others. num blocks of n elements each, the first of which is block b of the
-// array; returns the offset of the first non-finite element, or -1. A bad block is sent as zeros and its state kept.
-template <class Codec, Operation op, uint32_t Fixed>
-inline int64_t encode_group(const EncodeJob& job, Scratch& scratch, uint64_t b, uint32_t num, const float* x,
+// Encodes `num_blocks` blocks of n elements each, from block b of the array on. It computes all statistics, then all
+// coders, then all codes, which hides the latency of one block's reductions and divisions behind the others.
+//
+// A block with a non-finite element is sent as zeros, and keeps its state. Returns the offset of the first such
+// element, or -1.
+template <class Codec, Operation op, uint32_t kFixedSize>
+inline int64_t encode_group(const EncodeJob& job, Scratch& scratch, uint64_t b, uint32_t num_blocks, const float* x,
                             float* state, uint32_t n) {
-  constexpr uint32_t most = kGroup / (Fixed ? Fixed : kGroup);
-  float statistic[most];
-  typename Codec::Coder coder[most];
+  constexpr uint32_t kMaxBlocks = kGroupNumel / (kFixedSize ? kFixedSize : kGroupNumel);
+  float statistic[kMaxBlocks];
+  typename Codec::Coder coder[kMaxBlocks];
   auto* scales = static_cast<typename Codec::Scale*>(job.scales) + b;
   const uint64_t codes_nbytes = codes_offset<Codec>(1, job.block, job.bits);
   uint8_t* codes = job.codes + b * codes_nbytes;
   const uint16_t* noise =
-      Codec::kStochastic ? fill_noise(job.seed, b * job.block, scratch.noise, num * n) : scratch.noise;
+      Codec::kStochastic ? fill_noise(job.seed, b * job.block, scratch.noise, num_blocks * n) : scratch.noise;
   uint32_t largest = 0;
-  for (uint32_t i = 0; i < num; ++i) statistic[i] = measure<Codec, op, Fixed>(x + i * n, state + i * n, n);
-  for (uint32_t i = 0; i < num; ++i) {
-    const uint32_t size = magnitude(statistic[i]);
-    largest = size > largest ? size : largest;
+  for (uint32_t i = 0; i < num_blocks; ++i) {
+    statistic[i] = compute_statistic<Codec, op, kFixedSize>(x + i * n, state + i * n, n);
+  }
+  for (uint32_t i = 0; i < num_blocks; ++i) {
+    const uint32_t abs_bits = magnitude(statistic[i]);
+    largest = abs_bits > largest ? abs_bits : largest;
     coder[i] = Codec::coder(statistic[i], n, job.levels);
     scales[i] = coder[i].scale;
   }
   if (__builtin_expect(largest < kInfinityBits, 1)) {
-    for (uint32_t i = 0; i < num; ++i) {
-      encode_block<Codec, op, Fixed>(job, scratch, coder[i], x + i * n, state + i * n, noise + i * n,
-                                     codes + i * codes_nbytes, n);
+    for (uint32_t i = 0; i < num_blocks; ++i) {
+      encode_block<Codec, op, kFixedSize>(job, scratch, coder[i], x + i * n, state + i * n, noise + i * n,
+                                          codes + i * codes_nbytes, n);
     }
     return -1;
   }
-  int64_t bad = -1;
-  for (uint32_t i = 0; i < num; ++i) {
+  int64_t nonfinite_offset = -1;
+  for (uint32_t i = 0; i < num_blocks; ++i) {
     if (is_finite(statistic[i])) {
-      encode_block<Codec, op, 0>(job, scratch, coder[i], x + i * n, state + i * n, noise + i * n,
-                                 codes + i * codes_nbytes, n);
+      encode_block<Codec, op, kRuntimeSize>(job, scratch, coder[i], x + i * n, state + i * n, noise + i * n,
+                                            codes + i * codes_nbytes, n);
       continue;
     }
     scales[i] = 0;
-    const uint64_t size = packs_words<Codec> && job.bits < 8 ? 4 * words_of(n, job.bits) : n;
-    for (uint64_t at = 0; at < size; ++at) codes[i * codes_nbytes + at] = 0;
-    if (bad < 0) bad = i * n + first_nonfinite<op>(x + i * n, state + i * n, n);
-    for (uint32_t e = i * n; op == Operation::difference && e < (i + 1) * n; ++e) state[e] = kept_state<op>(state[e]);
+    const uint64_t size = packs_words<Codec> && job.bits < 8 ? 4 * count_code_words(n, job.bits) : n;
+    for (uint64_t byte = 0; byte < size; ++byte) codes[i * codes_nbytes + byte] = 0;
+    if (nonfinite_offset < 0) nonfinite_offset = i * n + find_nonfinite<op>(x + i * n, state + i * n, n);
+    for (uint32_t e = i * n; op == Operation::difference && e < (i + 1) * n; ++e) state[e] = unsent_state<op>(state[e]);
   }
-  return bad;
+  return nonfinite_offset;
 }
 
 #if defined(DANCE_HAS_VECTORS)
-// `num` whole blocks of 256, from block b on, by vectors. False where one of them is not finite; then nothing has been
-// written but scales.
-template <class Codec, Operation op, uint32_t num>
-inline bool encode_vectors(const EncodeJob& job, Scratch& scratch, uint64_t b, const float* x, float* state) {
+// Encodes `num_blocks` full blocks of 256 from block b on, with the loops of try_encode_vectors.h. Returns false if one
+// of them is not finite; then only scales have been written.
+template <class Codec, Operation op, uint32_t num_blocks>
+inline bool try_encode_vectors(const EncodeJob& job, Scratch& scratch, uint64_t b, const float* x, float* state) {
   constexpr uint32_t n = kDefaultBlock;
   const uint32_t bits = Codec::kVariableBits ? job.bits : Codec::bits;
   auto* scales = static_cast<typename Codec::Scale*>(job.scales) + b;
-  typename Codec::Coder coder[num];
+  typename Codec::Coder coder[num_blocks];
   uint32_t largest = 0;
-  // Tried: folding the lanes of eight blocks together, by shuffles of pairs of vectors: no faster from L2.
-  for (uint32_t i = 0; i < num; ++i) {
-    const float statistic = VectorLoops<Codec, op>::measure(x + i * n, state + i * n, scratch.v + i * n);
-    const uint32_t size = magnitude(statistic);
-    largest = size > largest ? size : largest;
+  // Reducing the lanes of eight blocks together, by shuffles of pairs of vectors, is no faster from L2.
+  for (uint32_t i = 0; i < num_blocks; ++i) {
+    const float statistic = VectorLoops<Codec, op>::compute_statistic(x + i * n, state + i * n, scratch.v + i * n);
+    const uint32_t abs_bits = magnitude(statistic);
+    largest = abs_bits > largest ? abs_bits : largest;
     coder[i] = Codec::coder(statistic, n, job.levels);
     scales[i] = coder[i].scale;
   }
   if (__builtin_expect(largest >= kInfinityBits, 0)) return false;
-  // The first half of the next group is asked for while noise is made, the second while codes are.
-  constexpr uint32_t ahead = kTogether<Codec> * n;
+  // The first half of the next batch is prefetched while the noise is drawn, and the second while codes are written.
+  constexpr uint32_t kPrefetchDistance = kBlocksPerBatch<Codec> * n;
   const uint16_t* noise = scratch.noise;
   if constexpr (Codec::kStochastic) {
-    noise =
-        fill_noise<op == Operation::encode ? 1 : 2>(job.seed, b * n, scratch.noise, num * n, x + ahead, state + ahead);
+    noise = fill_noise<op == Operation::encode ? 1 : 2>(job.seed, b * n, scratch.noise, num_blocks * n,
+                                                        x + kPrefetchDistance, state + kPrefetchDistance);
   }
   const float* v = op == Operation::encode ? x : scratch.v;
-  for (uint32_t i = 0; i < num; ++i) {
+  for (uint32_t i = 0; i < num_blocks; ++i) {
     uint8_t* codes = job.codes + codes_offset<Codec>(b + i, n, bits);
-    const bool packs = Codec::kVariableBits && bits < 8;
-    VectorLoops<Codec, op>::encode(coder[i], Codec::kStochastic ? ahead + (num - i) * n / 2 : ahead, x + i * n,
-                                   v + i * n, state + i * n, noise + i * n, packs ? scratch.codes : codes);
-    if (packs) pack(scratch.codes, bits, reinterpret_cast<uint32_t*>(codes), n);
+    const bool is_packed = Codec::kVariableBits && bits < 8;
+    VectorLoops<Codec, op>::encode(
+        coder[i], Codec::kStochastic ? kPrefetchDistance + (num_blocks - i) * n / 2 : kPrefetchDistance, x + i * n,
+        v + i * n, state + i * n, noise + i * n, is_packed ? scratch.codes : codes);
+    if (is_packed) pack(scratch.codes, bits, reinterpret_cast<uint32_t*>(codes), n);
   }
   return true;
 }
 #endif
 
-// Encodes blocks from b on by vectors, as far as that goes; returns how many of the `num` whole ones.
+// Encodes up to `num_blocks` full blocks from b on with vectors, and returns how many. It stops at a non-finite block.
 template <class Codec, Operation op>
-inline uint64_t encode_quickly([[maybe_unused]] const EncodeJob& job, [[maybe_unused]] Scratch& scratch,
-                               [[maybe_unused]] uint64_t b, [[maybe_unused]] uint64_t num,
-                               [[maybe_unused]] const float* x, [[maybe_unused]] float* state) {
-  uint64_t done = 0;
+inline uint64_t encode_finite_prefix([[maybe_unused]] const EncodeJob& job, [[maybe_unused]] Scratch& scratch,
+                                     [[maybe_unused]] uint64_t b, [[maybe_unused]] uint64_t num_blocks,
+                                     [[maybe_unused]] const float* x, [[maybe_unused]] float* state) {
+  uint64_t num_done = 0;
 #if defined(DANCE_HAS_VECTORS)
   if constexpr (takes_vectors<Codec>) {
-    constexpr uint32_t most = kTogether<Codec>;
-    while (done < num) {
-      const uint64_t at = done * kDefaultBlock;
-      if (num - done >= most && encode_vectors<Codec, op, most>(job, scratch, b + done, x + at, state + at)) {
-        done += most;
-      } else if (encode_vectors<Codec, op, 1>(job, scratch, b + done, x + at, state + at)) {
-        ++done;
+    constexpr uint32_t kBatch = kBlocksPerBatch<Codec>;
+    while (num_done < num_blocks) {
+      const uint64_t offset = num_done * kDefaultBlock;
+      if (num_blocks - num_done >= kBatch &&
+          try_encode_vectors<Codec, op, kBatch>(job, scratch, b + num_done, x + offset, state + offset)) {
+        num_done += kBatch;
+      } else if (try_encode_vectors<Codec, op, /*num_blocks=*/1>(job, scratch, b + num_done, x + offset,
+                                                                 state + offset)) {
+        ++num_done;
       } else {
         break;
       }
     }
   }
 #endif
-  return done;
+  return num_done;
 }
 
+// Encodes blocks [first, last), and returns the index of the first non-finite element, or -1. Each round of the loop
+// loads a group of blocks as float32, encodes it by the path that suits the codec, and stores its state.
 template <class Codec, Operation op>
 int64_t encode_blocks(const EncodeJob& job, uint64_t first, uint64_t last) {
-  constexpr uint32_t fixed = fixed_block<Codec>;
+  constexpr uint32_t kBlock = fixed_block<Codec>;
+  constexpr uint32_t kMaxDirectBlocks = 4096;
   Scratch scratch;
-  int64_t bad = -1;
+  int64_t nonfinite_index = -1;
   const Blocks blocks{job.numel, job.block};
-  for (uint64_t b = first, num; b < last; b += num) {
-    const uint64_t start = b * job.block, at = start - job.begin;
-    const bool grouped = job.block == fixed && b < blocks.num_full();
-    // Vectors go on where nothing has to be converted.
+  for (uint64_t b = first, num_blocks; b < last; b += num_blocks) {
+    const uint64_t start = b * job.block;
+    const uint64_t array_offset = start - job.begin;
+    const bool grouped = job.block == kBlock && b < blocks.num_full();
+    // Arrays that need no conversion are not limited by the size of the buffers.
     const bool direct = takes_vectors<Codec> && job.dtype == Dtype::float32 &&
                         (op == Operation::encode || job.state_dtype == Dtype::float32);
-    num = grouped ? blocks.group(b, last, direct ? 4096 : kGroup / fixed) : 1;
+    num_blocks = grouped ? blocks.count_in_group(b, last, direct ? kMaxDirectBlocks : kGroupNumel / kBlock) : 1;
     const uint32_t n = blocks.size(b);
-    uint32_t size = n * static_cast<uint32_t>(num);
-    const float* x = load_elements(job.x, job.dtype, at, scratch.x, size);
+    uint32_t group_numel = n * static_cast<uint32_t>(num_blocks);
+    const float* x = load_elements(job.x, job.dtype, array_offset, scratch.x, group_numel);
     float* state = scratch.state;
     if (op != Operation::encode) {
-      state = const_cast<float*>(load_elements(job.state, job.state_dtype, at, scratch.state, size));
+      state = const_cast<float*>(load_elements(job.state, job.state_dtype, array_offset, scratch.state, group_numel));
     }
-    int64_t offset = -1;
+    int64_t nonfinite_offset = -1;
     if constexpr (takes_vectors<Codec>) {
-      const uint64_t done = grouped ? encode_quickly<Codec, op>(job, scratch, b, num, x, state) : 0;
-      num = done > 0 ? done : 1;
-      size = n * static_cast<uint32_t>(num);
-      if (done == 0) offset = encode_group<Codec, op, 0>(job, scratch, b, 1, x, state, n);
+      const uint64_t num_done = grouped ? encode_finite_prefix<Codec, op>(job, scratch, b, num_blocks, x, state) : 0;
+      num_blocks = num_done > 0 ? num_done : 1;
+      group_numel = n * static_cast<uint32_t>(num_blocks);
+      if (num_done == 0) nonfinite_offset = encode_group<Codec, op, kRuntimeSize>(job, scratch, b, 1, x, state, n);
     } else if constexpr (Codec::kRotates) {
-      const Signs signs = Signs::fill(job.seed, b, static_cast<uint32_t>(num), scratch.noise);
-      float sum[kGroup / fixed];
-      for (uint32_t i = 0; grouped && i < num; ++i) {
-        sum[i] = striped_sum<fixed>(
-            fixed, [&](uint32_t e) { return l2_summand(value_at<op>(x + i * fixed, state + i * fixed, e), 1.0f); });
+      const Signs signs = Signs::fill(job.seed, b, static_cast<uint32_t>(num_blocks), scratch.noise);
+      float sum[kGroupNumel / kBlock];
+      for (uint32_t i = 0; grouped && i < num_blocks; ++i) {
+        sum[i] = striped_sum<kBlock>(kBlock, [&](uint32_t e) {
+          return l2_summand(load_input<op>(x + i * kBlock, state + i * kBlock, e), 1.0f);
+        });
       }
-      for (uint32_t i = 0; i < num; ++i) {
-        const uint32_t from = i * fixed;
-        const bool finite = grouped ? encode_rotated<Codec, op>(job, signs.of(i), sum[i], b + i, x + from, state + from)
-                                    : encode_any<Codec, op>(job, signs, b, x, state, n);
-        if (!finite && offset < 0) offset = from + first_nonfinite<op>(x + from, state + from, n);
+      for (uint32_t i = 0; i < num_blocks; ++i) {
+        const uint32_t block_start = i * kBlock;
+        const bool finite = grouped ? encode_rotated<Codec, op>(job, signs.of_block(i), sum[i], b + i, x + block_start,
+                                                                state + block_start)
+                                    : encode_rotated_general<Codec, op>(job, signs, b, x, state, n);
+        if (!finite && nonfinite_offset < 0) {
+          nonfinite_offset = block_start + find_nonfinite<op>(x + block_start, state + block_start, n);
+        }
       }
     } else if constexpr (has_scales<Codec>) {
-      offset = grouped ? encode_group<Codec, op, fixed>(job, scratch, b, static_cast<uint32_t>(num), x, state, fixed)
-                       : encode_group<Codec, op, 0>(job, scratch, b, 1, x, state, n);
+      nonfinite_offset = grouped ? encode_group<Codec, op, kBlock>(job, scratch, b, static_cast<uint32_t>(num_blocks),
+                                                                   x, state, kBlock)
+                                 : encode_group<Codec, op, kRuntimeSize>(job, scratch, b, 1, x, state, n);
     } else {
-      for (uint32_t i = 0; i < num; ++i) {
+      for (uint32_t i = 0; i < num_blocks; ++i) {
         uint8_t* codes = job.codes + codes_offset<Codec>(b + i, job.block, job.bits);
-        const uint32_t from = i * fixed;
+        const uint32_t block_start = i * kBlock;
         uint32_t largest;
-        if constexpr (op != Operation::encode && sends_halves<Codec>) {
-          largest = encode_halves<op>(x + from, state + from, scratch.v, codes, n);
+        if constexpr (op != Operation::encode && has_float16_codes<Codec>) {
+          largest = encode_halves<op>(x + block_start, state + block_start, scratch.v, codes, n);
         } else {
-          if (op == Operation::encode && Codec::bits == 16 && encode_finite<Codec>(x + from, codes, n)) continue;
-          largest = grouped ? encode_plain<Codec, op, fixed>(x + from, state + from, scratch.v, codes, fixed)
-                            : encode_plain<Codec, op, 0>(x, state, scratch.v, codes, n);
+          if (op == Operation::encode && Codec::bits == 16 && try_encode_16bit<Codec>(x + block_start, codes, n)) {
+            continue;
+          }
+          largest = grouped ? encode_unscaled<Codec, op, kBlock>(x + block_start, state + block_start, scratch.v, codes,
+                                                                 kBlock)
+                            : encode_unscaled<Codec, op, kRuntimeSize>(x, state, scratch.v, codes, n);
         }
-        if (__builtin_expect(largest >= kInfinityBits, 0) && offset < 0) {
-          offset =
-              from + first_nonfinite<Operation::encode>(op == Operation::encode ? x + from : scratch.v, nullptr, n);
+        if (__builtin_expect(largest >= kInfinityBits, 0) && nonfinite_offset < 0) {
+          nonfinite_offset = block_start + find_nonfinite<Operation::encode>(
+                                               op == Operation::encode ? x + block_start : scratch.v, nullptr, n);
         }
       }
     }
-    if (op != Operation::encode) store_elements(state, job.state, job.state_dtype, at, size);
-    if (offset >= 0 && bad < 0) bad = static_cast<int64_t>(start) + offset;
+    if (op != Operation::encode) store_elements(state, job.state, job.state_dtype, array_offset, group_numel);
+    if (nonfinite_offset >= 0 && nonfinite_index < 0) nonfinite_index = static_cast<int64_t>(start) + nonfinite_offset;
   }
-  return bad;
+  return nonfinite_index;
 }
 
 }  // namespace

@@ -1,5 +1,6 @@
-// The loops over a whole block of 256 for codecs that encode vectors, with AVX2 or AVX-512. gcc 12 makes 1.3 to 2 times
-// as many instructions of the loops in encode.h, and memory is idle while they encode a group of 2,048 elements.
+// Hand-vectorized loops over a full block of 256, with AVX2 or AVX-512, for codecs whose encode accepts vectors. From
+// the plain loops in encode.h, GCC 12 makes 1.3 to 2 times as many instructions, and those leave memory idle while they
+// encode a group of 2,048 elements.
 #pragma once
 
 #include <type_traits>
@@ -14,7 +15,7 @@ namespace {
 template <class Codec, class = void>
 constexpr bool takes_vectors = false;
 
-// The loops of such a codec: `measure` and `encode`.
+// The two passes over a block for such a codec: compute_statistic and encode.
 template <class Codec, Operation op>
 struct VectorLoops;
 
@@ -25,26 +26,27 @@ constexpr bool
 
 constexpr uint32_t kFloats = 8;
 
-// Blocks that are driven together. So little is left to compute that memory counts: they and those behind them, which
-// are asked for meanwhile, fit into L1.
+// Blocks that are encoded together. These loops are bound by memory, so a batch is small enough to share the L1 cache
+// with the next one, which is prefetched meanwhile.
 template <class Codec>
-constexpr uint32_t kTogether = Codec::kStochastic ? 4 : 2;
+constexpr uint32_t kBlocksPerBatch = Codec::kStochastic ? 4 : 2;
 
-inline __attribute__((always_inline)) Floats load_floats(const float* from) {
+inline __attribute__((always_inline)) Floats load_floats(const float* source) {
   Floats values;
-  std::memcpy(&values, from, sizeof values);
+  std::memcpy(&values, source, sizeof values);
   return values;
 }
 
-// Joins 32 lanes in the order of base/reduce.h.
-template <class Vector, class Join>
-inline __attribute__((always_inline)) Vector join_lanes(const Vector* lanes, const Join& join) {
-  Vector all = join(join(lanes[0], lanes[2]), join(lanes[1], lanes[3]));
-  all = join(all, shuffle<4, 5, 6, 7, 0, 1, 2, 3>(all, all));
-  all = join(all, shuffle<2, 3, 0, 1, 6, 7, 4, 5>(all, all));
-  return join(all, shuffle<1, 0, 3, 2, 5, 4, 7, 6>(all, all));
+// Reduces the 32 lanes of four vectors in the order of base/reduce.h. Every lane of the result holds the total.
+template <class Vector, class Reduce>
+inline __attribute__((always_inline)) Vector reduce_lanes(const Vector* lanes, const Reduce& reduce) {
+  Vector total = reduce(reduce(lanes[0], lanes[2]), reduce(lanes[1], lanes[3]));
+  total = reduce(total, shuffle<4, 5, 6, 7, 0, 1, 2, 3>(total, total));
+  total = reduce(total, shuffle<2, 3, 0, 1, 6, 7, 4, 5>(total, total));
+  return reduce(total, shuffle<1, 0, 3, 2, 5, 4, 7, 6>(total, total));
 }
 
+// Sums term(v) over a block, in the order of base/reduce.h.
 template <class Term>
 inline __attribute__((always_inline)) float sum_block(const float* v, const Term& term) {
   Floats lanes[4] = {};
@@ -52,7 +54,7 @@ inline __attribute__((always_inline)) float sum_block(const float* v, const Term
 #pragma GCC unroll 4
     for (uint32_t k = 0; k < 4; ++k) lanes[k] += term(load_floats(v + i + k * kFloats));
   }
-  return join_lanes(lanes, [](Floats a, Floats b) { return a + b; })[0];
+  return reduce_lanes(lanes, [](Floats a, Floats b) { return a + b; })[0];
 }
 
 // NOLINTBEGIN(portability-simd-intrinsics): beside the rest of what AVX2 alone runs
@@ -60,122 +62,124 @@ inline __attribute__((always_inline)) FloatsBits load_noise(const uint16_t* nois
   return (FloatsBits)_mm256_cvtepu16_epi32(_mm_loadu_si128(reinterpret_cast<const __m128i*>(noise)));
 }
 
-// 32 codes of -128 to 127 as bytes, in another order: each half of a vector is narrowed by itself.
+// Narrows 32 codes from -128 to 127 to bytes. Each half of a vector is narrowed separately, which permutes them.
 inline __attribute__((always_inline)) __m256i narrow(const FloatsBits* codes) {
   return _mm256_packs_epi16(_mm256_packs_epi32((__m256i)codes[0], (__m256i)codes[1]),
                             _mm256_packs_epi32((__m256i)codes[2], (__m256i)codes[3]));
 }
 
 inline __attribute__((always_inline)) __m256i clamp_bytes(__m256i bytes, float bound) {
-  const __m256i high = _mm256_set1_epi8(static_cast<char>(bound)), low = _mm256_set1_epi8(static_cast<char>(-bound));
+  const __m256i high = _mm256_set1_epi8(static_cast<char>(bound));
+  const __m256i low = _mm256_set1_epi8(static_cast<char>(-bound));
   return _mm256_max_epi8(_mm256_min_epi8(bytes, high), low);
 }
 
-// What was narrowed, in the order of the elements.
-inline __attribute__((always_inline)) void store_bytes(__m256i bytes, uint8_t* to) {
-  _mm256_storeu_si256(reinterpret_cast<__m256i*>(to),
+// Stores the result of narrow in the order of the elements.
+inline __attribute__((always_inline)) void store_bytes(__m256i bytes, uint8_t* out) {
+  _mm256_storeu_si256(reinterpret_cast<__m256i*>(out),
                       _mm256_permutevar8x32_epi32(bytes, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7)));
 }
 // NOLINTEND(portability-simd-intrinsics)
 
 template <class Codec, Operation op>
 struct VectorLoops {
-  // The statistic of a block; infinite or NaN where the block holds such a value. Unless v is x, it is kept.
-  static inline float measure(const float* x, const float* state, float* v) {
-    FloatsSizes largest[4] = {};
+  // Returns the statistic of a block, which is infinite or NaN if an element is. With a state it also writes v.
+  static inline float compute_statistic(const float* x, const float* state, float* v) {
+    FloatsInts largest[4] = {};
     Floats sums[4] = {};
-    // Not unrolled: gcc 12 would take the maxima last of all, from copies of v on the stack.
+    // If this loop were unrolled, GCC 12 would take the maxima at the very end, from copies of v on the stack.
 #pragma GCC unroll 1
     for (uint32_t i = 0; i < kDefaultBlock; i += 4 * kFloats) {
 #pragma GCC unroll 4
       for (uint32_t k = 0; k < 4; ++k) {
-        const uint32_t at = i + k * kFloats;
-        Floats value = load_floats(x + at);
+        const uint32_t offset = i + k * kFloats;
+        Floats value = load_floats(x + offset);
         if (op != Operation::encode) {
-          value = combine<op>(value, load_floats(state + at));
-          std::memcpy(v + at, &value, sizeof value);
+          value = combine<op>(value, load_floats(state + offset));
+          std::memcpy(v + offset, &value, sizeof value);
         }
         if (Codec::statistic == Statistic::sum_abs) {
           sums[k] += summand(value);
         } else {
-          const FloatsSizes size = magnitude(value);
-          largest[k] = size > largest[k] ? size : largest[k];
+          const FloatsInts abs_bits = magnitude(value);
+          largest[k] = abs_bits > largest[k] ? abs_bits : largest[k];
         }
       }
     }
-    if (Codec::statistic == Statistic::sum_abs) return join_lanes(sums, [](Floats a, Floats b) { return a + b; })[0];
-    const auto larger = [](FloatsSizes a, FloatsSizes b) { return a > b ? a : b; };
-    const uint32_t most = static_cast<uint32_t>(join_lanes(largest, larger)[0]);
-    if (Codec::statistic == Statistic::max_abs || most >= kInfinityBits) return bits_float(most);
-    const float factor = l2_factor(most);
-    return l2_norm(sum_block(op == Operation::encode ? x : v, [&](Floats a) { return l2_summand(a, factor); }), most);
+    if (Codec::statistic == Statistic::sum_abs) return reduce_lanes(sums, [](Floats a, Floats b) { return a + b; })[0];
+    const auto larger = [](FloatsInts a, FloatsInts b) { return a > b ? a : b; };
+    const uint32_t max_abs = static_cast<uint32_t>(reduce_lanes(largest, larger)[0]);
+    if (Codec::statistic == Statistic::max_abs || max_abs >= kInfinityBits) return bits_float(max_abs);
+    const float factor = l2_factor(max_abs);
+    return l2_norm(sum_block(op == Operation::encode ? x : v, [&](Floats a) { return l2_summand(a, factor); }),
+                   max_abs);
   }
 
-  // Encodes a block whose v is known, and meanwhile asks for the elements that lie `ahead` behind it: as many
-  // as it has, or half as many if it needs noise.
-  static inline void encode(typename Codec::Coder coder, uint32_t ahead, const float* x, const float* v, float* state,
-                            const uint16_t* noise, uint8_t* codes) {
-    constexpr bool words = Codec::bits < 8;
-    FloatsBits found[4];
-    const auto code = [&](uint64_t at) __attribute__((always_inline)) {
-      Floats value = load_floats(v + at);
-      // Else gcc 12 loads it a second time for the state.
+  // Encodes a block from its v. Meanwhile it prefetches the elements `prefetch_distance` further on: a whole block of
+  // them, or half a block if the codec is stochastic, since fill_noise prefetches the other half.
+  static inline void encode(typename Codec::Coder coder, uint32_t prefetch_distance, const float* x, const float* v,
+                            float* state, const uint16_t* noise, uint8_t* codes) {
+    constexpr bool kIsPacked = Codec::bits < 8;
+    FloatsBits lane_codes[4];
+    const auto encode_vector = [&](uint64_t offset) __attribute__((always_inline)) {
+      Floats value = load_floats(v + offset);
+      // Keeps GCC 12 from loading the value a second time for the state.
       if (op != Operation::encode) asm("" : "+x"(value));  // NOLINT(portability-no-assembler)
-      const auto coded = Codec::encode(coder, value, Codec::kStochastic ? load_noise(noise + at) : FloatsBits{});
+      const auto coded = Codec::encode(coder, value, Codec::kStochastic ? load_noise(noise + offset) : FloatsBits{});
       if (op != Operation::encode) {
-        const Floats next =
-            next_state<op>(op == Operation::feedback ? value : load_floats(state + at), value, coded.decoded);
-        std::memcpy(state + at, &next, sizeof next);
+        const Floats new_state =
+            next_state<op>(op == Operation::feedback ? value : load_floats(state + offset), value, coded.decoded);
+        std::memcpy(state + offset, &new_state, sizeof new_state);
       }
       return coded.code;
     };
-    const auto ask = [&](uint64_t at) __attribute__((always_inline)) {
+    const auto prefetch = [&](uint64_t offset) __attribute__((always_inline)) {
 #pragma GCC unroll 2
       for (uint64_t i = 0; i < (Codec::kStochastic ? 16 : 32); i += 16) {
-        const uint64_t later = ahead + (Codec::kStochastic ? at / 2 : at) + i;
-        __builtin_prefetch(x + later);
-        if (op != Operation::encode) __builtin_prefetch(state + later);
+        const uint64_t target = prefetch_distance + (Codec::kStochastic ? offset / 2 : offset) + i;
+        __builtin_prefetch(x + target);
+        if (op != Operation::encode) __builtin_prefetch(state + target);
       }
     };
-    if constexpr (words) {
-      // Word w of a block holds elements w, w + W, w + 2 W, ..., the first in its lowest bits: from the last element
-      // on, each sum makes room for 32 elements more. Negative codes borrow from their neighbours, until they are no
-      // longer negative for a number that every field is larger by.
-      constexpr uint32_t per_field = Codec::bits,
-                         negative = Codec::bits == 1 ? 0 : 0x88888888u | 0x22222222u * (Codec::bits == 2);
-      for (FloatsBits& sum : found) sum = FloatsBits{};
-      // Not unrolled further, for the reason above.
+    if constexpr (kIsPacked) {
+      // Word w of a block holds elements w, w + W, w + 2 W, ..., with the first in its lowest bits. So the loop runs
+      // backwards, and shifts its sums before it adds the next 32 codes. Negative codes borrow from their neighbours.
+      // Adding kSignBits makes every field non-negative, and the final XOR restores two's complement.
+      constexpr uint32_t kWordVectors = Codec::bits;
+      constexpr uint32_t kSignBits = Codec::bits == 1 ? 0 : 0x88888888u | 0x22222222u * (Codec::bits == 2);
+      for (FloatsBits& sum : lane_codes) sum = FloatsBits{};
+      // This loop is not unrolled, for the same reason as in compute_statistic.
 #pragma GCC unroll 1
       for (uint64_t i = kDefaultBlock; i > 0;) {
-        ask(kDefaultBlock - i);
+        prefetch(kDefaultBlock - i);
         i -= 4 * kFloats;
 #pragma GCC unroll 4
-        for (uint32_t k = 0; k < 4; ++k) found[k] = (found[k] << 4) + code(i + k * kFloats);
+        for (uint32_t k = 0; k < 4; ++k) lane_codes[k] = (lane_codes[k] << 4) + encode_vector(i + k * kFloats);
       }
 #pragma GCC unroll 4
-      for (uint32_t w = 0; w < per_field; ++w) {
-        FloatsBits word = found[w] + negative;
+      for (uint32_t w = 0; w < kWordVectors; ++w) {
+        FloatsBits word = lane_codes[w] + kSignBits;
 #pragma GCC unroll 4
-        for (uint32_t k = 1; k < 4 / per_field; ++k) word += found[w + k * per_field] << k * Codec::bits;
-        word ^= negative;
+        for (uint32_t k = 1; k < 4 / kWordVectors; ++k) word += lane_codes[w + k * kWordVectors] << k * Codec::bits;
+        word ^= kSignBits;
         std::memcpy(codes + 4 * kFloats * w, &word, sizeof word);
       }
     } else {
 #pragma GCC unroll 1
       for (uint64_t i = 0; i < kDefaultBlock; i += 4 * kFloats) {
-        ask(i);
-        // Where only codes are wanted, four times as many are clamped at once.
+        prefetch(i);
+        // Without a state no decoded values are needed, so codes are clamped as bytes, four times as many at once.
         if constexpr (Codec::kStochastic && op == Operation::encode) {
 #pragma GCC unroll 4
           for (uint32_t k = 0; k < 4; ++k) {
-            const uint64_t at = i + k * kFloats;
-            found[k] = nearest(Codec::scaled(coder, load_floats(v + at), load_noise(noise + at))).code;
+            const uint64_t offset = i + k * kFloats;
+            lane_codes[k] = nearest(Codec::scaled(coder, load_floats(v + offset), load_noise(noise + offset))).code;
           }
-          store_bytes(clamp_bytes(narrow(found), coder.bound), codes + i);
+          store_bytes(clamp_bytes(narrow(lane_codes), coder.bound), codes + i);
         } else {
 #pragma GCC unroll 4
-          for (uint32_t k = 0; k < 4; ++k) found[k] = code(i + k * kFloats);
-          store_bytes(narrow(found), codes + i);
+          for (uint32_t k = 0; k < 4; ++k) lane_codes[k] = encode_vector(i + k * kFloats);
+          store_bytes(narrow(lane_codes), codes + i);
         }
       }
     }

@@ -9,15 +9,15 @@
 
 namespace dance::cpu {
 
-// Sets the mode of this thread while it lives: torch.set_flush_denormal and libraries linked with -ffast-math change it
-// for the caller's thread, and packets would have other bits.
+// Sets this thread's floating-point mode to the default for its lifetime. torch.set_flush_denormal and libraries linked
+// with -ffast-math change that mode, which would change the bits of packets.
 class FloatMode {
  public:
-  FloatMode() : kept_(get()) {
-    if ((kept_ & kControl) != kDefault) set(kDefault);
+  FloatMode() : saved_(get()) {
+    if ((saved_ & kControl) != kDefault) set(kDefault);
   }
   ~FloatMode() {
-    if ((kept_ & kControl) != kDefault) set(kept_);
+    if ((saved_ & kControl) != kDefault) set(saved_);
   }
   FloatMode(const FloatMode&) = delete;
   FloatMode& operator=(const FloatMode&) = delete;
@@ -39,11 +39,12 @@ class FloatMode {
   static void set(Register value) { asm volatile("msr fpcr, %0" : : "r"(value)); }
 #else
   using Register = uint32_t;
-  static constexpr Register kDefault = 0, kControl = 0;
+  static constexpr Register kDefault = 0;
+  static constexpr Register kControl = 0;
   static Register get() { return 0; }
   static void set(Register) {}
 #endif
-  Register kept_;
+  Register saved_;
 };
 
 }  // namespace dance::cpu

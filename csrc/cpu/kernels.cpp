@@ -13,11 +13,12 @@ namespace {
 template <Dtype dtype>
 void mix_as(void* x, const void* neighbour_sum, const void* reference, float step_size, uint64_t first, uint64_t last) {
   using Format = Element<dtype>;
-  auto* __restrict moved = static_cast<typename Format::Type*>(x);
-  const auto* __restrict sum = static_cast<const typename Format::Type*>(neighbour_sum);
-  const auto* __restrict own = static_cast<const typename Format::Type*>(reference);
+  auto* __restrict target = static_cast<typename Format::Type*>(x);
+  const auto* __restrict sums = static_cast<const typename Format::Type*>(neighbour_sum);
+  const auto* __restrict reference_values = static_cast<const typename Format::Type*>(reference);
   for (uint64_t i = first; i < last; ++i) {
-    moved[i] = Format::store(Format::load(moved[i]) + step_size * (Format::load(sum[i]) - Format::load(own[i])));
+    target[i] = Format::store(Format::load(target[i]) +
+                              step_size * (Format::load(sums[i]) - Format::load(reference_values[i])));
   }
 }
 
@@ -34,18 +35,18 @@ void mix(void* x, const void* neighbour_sum, const void* reference, Dtype dtype,
 }
 
 template <class Codec>
-constexpr DenseKernels kernels_of() {
+constexpr DenseKernels make_kernels() {
   return {Codec::id,
           Codec::mode,
           {encode_blocks<Codec, Operation::encode>, encode_blocks<Codec, Operation::feedback>,
            encode_blocks<Codec, Operation::difference>},
-          {decode_blocks<Codec, false>, decode_blocks<Codec, true>},
+          {decode_blocks<Codec, /*add=*/false>, decode_blocks<Codec, /*add=*/true>},
           check_blocks<Codec>};
 }
 
 template <class... Codecs>
 constexpr Kernels make_table(CodecList<Codecs...>) {
-  return {DANCE_TARGET_NAME, {kernels_of<Codecs>()...}, mix};
+  return {DANCE_TARGET_NAME, {make_kernels<Codecs>()...}, mix};
 }
 
 constexpr Kernels table = make_table(DenseCodecs{});

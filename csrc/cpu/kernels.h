@@ -10,9 +10,9 @@ namespace dance::cpu {
 
 constexpr int kNumDense = DenseCodecs::size;
 
-// Blocks first <= b < last; returns the index of the first non-finite element of a block that was sent as zeros, or -1.
+// Encodes blocks [first, last). Returns the index of the first non-finite element, or -1.
 using EncodeBlocks = int64_t (*)(const EncodeJob&, uint64_t first, uint64_t last);
-// decode[..][1] adds to out.
+// Decodes blocks [first, last). In DenseKernels, decode[0] overwrites the output and decode[1] adds to it.
 using DecodeBlocks = void (*)(const DecodeJob&, uint64_t first, uint64_t last);
 // Whether every code of the blocks is one that an encoder makes (and, without scales, every value is finite).
 using CheckBlocks = bool (*)(const DecodeJob&, uint32_t levels, uint64_t first, uint64_t last);
@@ -27,7 +27,7 @@ struct DenseKernels {
 struct Kernels {
   const char* target;
   DenseKernels dense[kNumDense];
-  // Elements [first, last).
+  // The gossip step (codec_api.h) for elements [first, last).
   void (*mix)(void* x, const void* neighbour_sum, const void* reference, Dtype dtype, float step_size, uint64_t first,
               uint64_t last);
 };

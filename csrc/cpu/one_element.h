@@ -1,4 +1,4 @@
-// Single elements of arrays whose type is known at run time only: for the few that a sparse codec sends.
+// Loads and stores single elements of a run-time dtype, for the few that a sparse codec sends.
 #pragma once
 
 #include "codecs/operation.h"
@@ -20,8 +20,8 @@ inline void store_element(void* array, Dtype dtype, uint64_t i, float value) {
   }
 }
 
-// v of one element.
-inline float element(Operation operation, const SelectJob& job, uint64_t i) {
+// Computes v of element i.
+inline float load_input_element(Operation operation, const SelectJob& job, uint64_t i) {
   const float x = load_element(job.x, job.dtype, i);
   if (operation == Operation::encode) return x;
   const float state = load_element(job.state, job.state_dtype, i);

@@ -1,4 +1,5 @@
-// Works in pieces that stay in the first level cache, so that each array crosses the memory bus once.
+// The passes of outer_step.h. They work in pieces that stay in the L1 cache, so that each array crosses the memory bus
+// once.
 #include "cpu/outer_step.h"
 
 #include <algorithm>
@@ -16,8 +17,11 @@
 namespace dance::cpu {
 namespace {
 
-// Pieces are too short for the CPU to read ahead by itself: with prefetching both passes are 1.7 times as fast.
-constexpr uint64_t kPiece = 512, kAhead = 768, kLine = 16;
+// In elements: a piece, the prefetch distance, and a cache line. Pieces are too short for the hardware prefetcher, and
+// explicit prefetching makes both passes 1.7 times as fast.
+constexpr uint64_t kPiece = 512;
+constexpr uint64_t kPrefetchDistance = 768;
+constexpr uint64_t kCacheLine = 16;
 static_assert(kPiece <= kMaxBlock);
 
 DenseLayout checked_layout(const CodecSpec& codec, uint64_t payload_size, uint64_t numel) {
@@ -32,18 +36,19 @@ void check_runs(const Runs& runs, uint64_t numel) {
   if (numel != 0) throw ArgumentError("outer step: expected as many weights as the start has elements");
 }
 
-// Walks forwards through runs.
+// Finds ranges of the flat weight vector in its tensors. The ranges must be visited in increasing order.
 class Cursor {
  public:
   explicit Cursor(const Runs& runs) : run_(runs.begin()) {}
 
-  // Calls body(offset, data, count) for the parts of the elements begin to begin + n; offsets count from begin.
+  // Calls body(offset, data, count) for each contiguous part of elements [begin, begin + n). Offsets count from
+  // `begin`.
   template <class Body>
-  void over(uint64_t begin, uint64_t n, Body&& body) {
-    for (uint64_t at = begin, count = 0; at < begin + n; at += count) {
-      while (at >= first_ + run_->numel) first_ += (run_++)->numel;
-      count = std::min(begin + n, first_ + run_->numel) - at;
-      body(at - begin, run_->data + (at - first_), count);
+  void visit_range(uint64_t begin, uint64_t n, Body&& body) {
+    for (uint64_t position = begin, count = 0; position < begin + n; position += count) {
+      while (position >= first_ + run_->numel) first_ += (run_++)->numel;
+      count = std::min(begin + n, first_ + run_->numel) - position;
+      body(position - begin, run_->data + (position - first_), count);
     }
   }
 
@@ -54,7 +59,7 @@ class Cursor {
 
 // Calls body(part, cursor, begin, n) for pieces of whole blocks, on several threads.
 template <class Body>
-void for_pieces(uint64_t numel, uint64_t block, const Runs& runs, Body&& body) {
+void for_each_piece(uint64_t numel, uint64_t block, const Runs& runs, Body&& body) {
   const uint64_t piece = std::max<uint64_t>(1, kPiece / block) * block;
   const FloatMode mode;
   parallel_for(divide_up(numel, piece), kGrain / piece, [&](uint32_t part, uint64_t first, uint64_t last) {
@@ -66,33 +71,33 @@ void for_pieces(uint64_t numel, uint64_t block, const Runs& runs, Body&& body) {
   });
 }
 
-// The address may lie behind the array.
+// Prefetches at a byte offset, which may lie past the end of the array.
 void prefetch(const void* array, uint64_t num_bytes) {
   __builtin_prefetch(reinterpret_cast<const void*>(reinterpret_cast<uintptr_t>(array) + num_bytes), 0, 2);
 }
 
-// Calls body(i) for n elements, and reads ahead in `arrays`.
+// Calls body(i) for n elements, and prefetches from `arrays`.
 template <class Body, class... Arrays>
-void for_elements(uint64_t n, Body&& body, const Arrays*... arrays) {
+void for_each_element(uint64_t n, Body&& body, const Arrays*... arrays) {
   uint64_t i = 0;
-  for (; i + kLine <= n; i += kLine) {
-    (prefetch(arrays + i, 4 * kAhead), ...);
+  for (; i + kCacheLine <= n; i += kCacheLine) {
+    (prefetch(arrays + i, 4 * kPrefetchDistance), ...);
 #if !defined(__clang__)
 #pragma GCC ivdep
 #endif
-    for (uint64_t k = 0; k < kLine; ++k) body(i + k);
+    for (uint64_t k = 0; k < kCacheLine; ++k) body(i + k);
   }
   for (; i < n; ++i) body(i);
 }
 
-// An ordinary store would first read the memory that it overwrites.
-void copy_past_cache(const float* from, float* to, uint64_t n) {
+// Copies with non-temporal stores, since an ordinary store first reads the cache line that it overwrites.
+void copy_past_cache(const float* source, float* target, uint64_t n) {
   uint64_t i = 0;
 #if defined(__x86_64__)
-  for (; i < n && reinterpret_cast<uintptr_t>(to + i) % 16 != 0; ++i) to[i] = from[i];
-  for (; i + 4 <= n; i += 4) _mm_stream_ps(to + i, _mm_loadu_ps(from + i));
+  for (; i < n && reinterpret_cast<uintptr_t>(target + i) % 16 != 0; ++i) target[i] = source[i];
+  for (; i + 4 <= n; i += 4) _mm_stream_ps(target + i, _mm_loadu_ps(source + i));
 #endif
-  std::memcpy(to + i, from + i, (n - i) * sizeof(float));
+  std::memcpy(target + i, source + i, (n - i) * sizeof(float));
 }
 
 }  // namespace
@@ -102,27 +107,29 @@ int64_t encode_update(const EncodeRequest& request, const Runs& weights) {
   const DenseLayout layout = checked_layout(request.codec, request.payload_size, numel);
   check_runs(weights, numel);
   if (layout.bits == 8) std::memset(request.payload + numel, 0, layout.codes_size - numel);
-  int64_t bad[kMaxParts];
-  std::fill_n(bad, kMaxParts, -1);
-  for_pieces(numel, layout.block, weights, [&](uint32_t part, Cursor& cursor, uint64_t begin, uint64_t n) {
+  int64_t first_nonfinite[kMaxParts];
+  std::fill_n(first_nonfinite, kMaxParts, -1);
+  for_each_piece(numel, layout.block, weights, [&](uint32_t part, Cursor& cursor, uint64_t begin, uint64_t n) {
     alignas(64) float update[kMaxBlock];
     const float* start = static_cast<const float*>(request.x) + begin;
     float* residual = request.state == nullptr ? nullptr : static_cast<float*>(request.state) + begin;
-    cursor.over(begin, n, [&](uint64_t at, const float* own, uint64_t count) {
-      const float* from = start + at;
-      float* to = update + at;
-      for_elements(
-          count, [=](uint64_t i) { to[i] = from[i] - own[i]; }, from, own, residual == nullptr ? own : residual + at);
+    cursor.visit_range(begin, n, [&](uint64_t offset, const float* local, uint64_t count) {
+      const float* shared = start + offset;
+      float* difference = update + offset;
+      for_each_element(
+          count, [=](uint64_t i) { difference[i] = shared[i] - local[i]; }, shared, local,
+          residual == nullptr ? local : residual + offset);
     });
     const EncodeJob job{
         update, residual, Dtype::float32, Dtype::float32, request.payload, request.payload + layout.codes_size,
         numel,  begin,    layout.block,   layout.bits,    layout.levels,   request.seed};
     const int64_t index = layout.kernels->encode[static_cast<int>(request.operation)](
         job, begin / layout.block, divide_up(begin + n, layout.block));
-    if (bad[part] < 0) bad[part] = index;
+    if (first_nonfinite[part] < 0) first_nonfinite[part] = index;
   });
-  const int64_t* found = std::find_if(bad, bad + kMaxParts, [](int64_t index) { return index >= 0; });
-  return found == bad + kMaxParts ? -1 : *found;
+  const int64_t* first_hit =
+      std::find_if(first_nonfinite, first_nonfinite + kMaxParts, [](int64_t index) { return index >= 0; });
+  return first_hit == first_nonfinite + kMaxParts ? -1 : *first_hit;
 }
 
 void outer_step(const ReduceRequest& request, float rate, float lr, const Runs& weights) {
@@ -136,7 +143,7 @@ void outer_step(const ReduceRequest& request, float rate, float lr, const Runs& 
   if (layouts.empty()) throw ArgumentError("outer step: expected at least one packet");
   if (!weights.empty()) check_runs(weights, numel);
   const uint32_t block = layouts[0].block;
-  for_pieces(numel, block, weights, [&](uint32_t, Cursor& cursor, uint64_t begin, uint64_t n) {
+  for_each_piece(numel, block, weights, [&](uint32_t, Cursor& cursor, uint64_t begin, uint64_t n) {
     alignas(64) float sum[kMaxBlock];
     for (uint32_t k = 0; k < request.num_packets; ++k) {
       const DecodeRequest& packet = request.packets[k];
@@ -151,13 +158,17 @@ void outer_step(const ReduceRequest& request, float rate, float lr, const Runs& 
                           request.weight,
                           packet.seed};
       const uint8_t* codes = packet.payload + begin * layouts[k].bits / 8;
-      for (uint64_t at = 0; at < n * layouts[k].bits / 8; at += 64) prefetch(codes, at + 2 * kAhead);
+      for (uint64_t offset = 0; offset < n * layouts[k].bits / 8; offset += 64) {
+        prefetch(codes, offset + 2 * kPrefetchDistance);
+      }
       layouts[k].kernels->decode[k > 0](job, begin / block, divide_up(begin + n, block));
     }
     float* start = static_cast<float*>(request.out) + begin;
-    for_elements(n, [&sum, start, lr, rate](uint64_t i) { start[i] -= lr * (rate * sum[i]); }, start);
+    for_each_element(n, [&sum, start, lr, rate](uint64_t i) { start[i] -= lr * (rate * sum[i]); }, start);
     if (weights.empty()) return;
-    cursor.over(begin, n, [&](uint64_t at, float* own, uint64_t count) { copy_past_cache(start + at, own, count); });
+    cursor.visit_range(begin, n, [&](uint64_t offset, float* local, uint64_t count) {
+      copy_past_cache(start + offset, local, count);
+    });
   });
 }
 

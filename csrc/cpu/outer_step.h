@@ -8,19 +8,19 @@
 
 namespace dance::cpu {
 
-// The weights of several tensors, which count as one vector.
+// The weights of one tensor. A list of runs is treated as one flat vector.
 struct Run {
   float* data;
   uint64_t numel;
 };
 using Runs = std::vector<Run>;
 
-// `encode` of start - weights, where start is request.x and all arrays are float32. The difference is never stored.
-// Returns the first non-finite index or -1.
+// Encodes the update start - weights without storing it, where `start` is request.x. All arrays are float32. Returns
+// the first non-finite index, or -1.
 int64_t encode_update(const EncodeRequest& request, const Runs& weights);
 
-// start -= lr * (rate * sum), where start is request.out and the sum that of `reduce`; then weights = start, if there
-// are any. The packets must have been checked or encoded here.
+// Computes start -= lr * (rate * sum), where `start` is request.out and `sum` is the weighted sum of the packets. It
+// then copies `start` to the weights, if any are given. The packets must have been checked, or encoded locally.
 void outer_step(const ReduceRequest& request, float rate, float lr, const Runs& weights);
 
 }  // namespace dance::cpu

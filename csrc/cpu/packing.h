@@ -7,32 +7,35 @@
 namespace dance::cpu {
 namespace {
 
-// Bits [shift, shift + field) of every code; returns the words behind.
+// Packs bits [shift, shift + field) of every code into words, and returns the end of those words.
 template <uint32_t field>
 inline uint32_t* pack_field(const uint8_t* __restrict codes, uint32_t shift, uint32_t* __restrict words, uint32_t n) {
   constexpr uint32_t mask = (1u << field) - 1;
   const uint32_t num_words = static_cast<uint32_t>(divide_up(n * field, 32));
   for (uint32_t w = 0; w < num_words; ++w) words[w] = 0;
-  for (uint32_t base = 0, at = 0; base < n; base += num_words, at += field) {
-    const uint32_t here = n - base < num_words ? n - base : num_words;
-    for (uint32_t w = 0; w < here; ++w) words[w] |= (codes[base + w] >> shift & mask) << at;
+  for (uint32_t base = 0, slot_shift = 0; base < n; base += num_words, slot_shift += field) {
+    const uint32_t count = n - base < num_words ? n - base : num_words;
+    for (uint32_t w = 0; w < count; ++w) words[w] |= (codes[base + w] >> shift & mask) << slot_shift;
   }
   return words + num_words;
 }
 
+// The inverse of pack_field. It ORs the field into `codes`.
 template <uint32_t field>
 inline const uint32_t* unpack_field(const uint32_t* __restrict words, uint32_t shift, uint8_t* __restrict codes,
                                     uint32_t n) {
   constexpr uint32_t mask = (1u << field) - 1;
   const uint32_t num_words = static_cast<uint32_t>(divide_up(n * field, 32));
-  for (uint32_t base = 0, at = 0; base < n; base += num_words, at += field) {
-    const uint32_t here = n - base < num_words ? n - base : num_words;
-    for (uint32_t w = 0; w < here; ++w) codes[base + w] |= static_cast<uint8_t>((words[w] >> at & mask) << shift);
+  for (uint32_t base = 0, slot_shift = 0; base < n; base += num_words, slot_shift += field) {
+    const uint32_t count = n - base < num_words ? n - base : num_words;
+    for (uint32_t w = 0; w < count; ++w) {
+      codes[base + w] |= static_cast<uint8_t>((words[w] >> slot_shift & mask) << shift);
+    }
   }
   return words + num_words;
 }
 
-// Codes of `bits` < 8 bits, one a byte, into the words of a block of n.
+// Packs the n codes of a block, given one per byte, into words. `bits` is less than 8.
 inline void pack(const uint8_t* codes, uint32_t bits, uint32_t* words, uint32_t n) {
   if (bits & 4) words = pack_field<4>(codes, bits & 3, words, n);
   if (bits & 2) words = pack_field<2>(codes, bits & 1, words, n);
@@ -46,7 +49,7 @@ inline void unpack(const uint32_t* words, uint32_t bits, uint8_t* codes, uint32_
   if (bits & 1) unpack_field<1>(words, 0, codes, n);
 }
 
-// The sign of a code of `bits` bits over the whole byte.
+// Sign-extends codes of `bits` bits to whole bytes.
 inline void extend_sign(uint8_t* codes, uint32_t bits, uint32_t n) {
   const uint32_t sign = 1u << (bits - 1);
   for (uint32_t i = 0; i < n; ++i) codes[i] = static_cast<uint8_t>((codes[i] ^ sign) - sign);
@@ -55,7 +58,7 @@ inline void extend_sign(uint8_t* codes, uint32_t bits, uint32_t n) {
 // Where the codes of block b begin.
 template <class Codec>
 inline uint64_t codes_offset(uint64_t b, uint32_t block, uint32_t bits) {
-  if (packs_words<Codec> && bits < 8) return 4 * b * words_of(block, bits);
+  if (packs_words<Codec> && bits < 8) return 4 * b * count_code_words(block, bits);
   return b * block * (bits / 8);
 }
 

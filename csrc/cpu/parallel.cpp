@@ -22,24 +22,26 @@
 namespace dance::cpu {
 namespace {
 
-// Longer than it takes to wake a thread of a virtual machine (20 to 50 us), and to come back from Python with the next
-// array.
+// How long an idle thread spins before it sleeps. This is longer than waking a thread of a virtual machine takes (20 to
+// 50 us), and than Python takes to come back with the next array.
 constexpr std::chrono::microseconds kSpin{50};
 
-// The whole number that the text begins with, from 1 on, at most kMaxThreads; 0 where it begins with none.
-uint32_t leading_number(const char* text, char** end) {
+// Parses the integer at the start of `text`, capped at kMaxThreads. Returns 0 unless there is a positive one.
+uint32_t parse_leading_number(const char* text, char** end) {
   const long value = std::strtol(text, end, 10);
   return value < 1 ? 0 : value > static_cast<long>(kMaxThreads) ? kMaxThreads : static_cast<uint32_t>(value);
 }
 
-// Of a variable that belongs to others, like OMP_NUM_THREADS=4,2: what is not a number is theirs to complain about.
+// Reads a count from a variable that other software defines, such as OMP_NUM_THREADS=4,2. An invalid value is ignored,
+// since its owner will report it.
 uint32_t from_environment(const char* name) {
   const char* text = std::getenv(name);
   char* end = nullptr;
-  return text == nullptr ? 0 : leading_number(text, &end);
+  return text == nullptr ? 0 : parse_leading_number(text, &end);
 }
 
-uint32_t own_setting() {
+// Returns DANCE_NUM_THREADS, or 0 if it is not set.
+uint32_t read_thread_setting() {
   const char* text = std::getenv("DANCE_NUM_THREADS");
   if (text == nullptr || *text == '\0') return 0;
   char* end = nullptr;
@@ -53,16 +55,17 @@ uint32_t own_setting() {
 
 uint32_t usable_cpus() { return std::clamp<uint32_t>(num_allowed_cpus(), 1, kMaxThreads); }
 
-// The CPUs that are this process's own: those that a launcher started side by side share them.
-uint32_t own_cpus() {
-  const uint32_t neighbours = from_environment("LOCAL_WORLD_SIZE"), cpus = usable_cpus();
-  return neighbours > 1 ? (cpus > neighbours ? cpus / neighbours : 1) : cpus;
+// This process's share of the CPUs, which are divided among the processes that a launcher started on this machine.
+uint32_t count_cpu_share() {
+  const uint32_t local_world_size = from_environment("LOCAL_WORLD_SIZE");
+  const uint32_t cpus = usable_cpus();
+  return local_world_size > 1 ? (cpus > local_world_size ? cpus / local_world_size : 1) : cpus;
 }
 
 uint32_t default_num_threads() {
-  if (const uint32_t own = own_setting()) return own;
+  if (const uint32_t requested = read_thread_setting()) return requested;
   if (const uint32_t openmp = from_environment("OMP_NUM_THREADS")) return openmp;
-  return own_cpus();
+  return count_cpu_share();
 }
 
 std::atomic<uint32_t>& num_threads_setting() {
@@ -78,12 +81,14 @@ struct Task {
   void* context = nullptr;
   uint64_t num_items = 0;
   uint32_t num_parts = 0;
-  uint32_t num_together = 0;  // so many threads take a part each before any runs one
+  // For tests: this many threads must each hold a part before any of them runs one.
+  uint32_t num_together = 0;
 
   void run(uint32_t part) const {
-    const uint64_t each = num_items / num_parts, extra = num_items % num_parts;
-    const uint64_t first = part * each + (part < extra ? part : extra);
-    body(context, part, first, first + each + (part < extra ? 1 : 0));
+    const uint64_t part_size = num_items / num_parts;
+    const uint64_t extra = num_items % num_parts;
+    const uint64_t first = part * part_size + (part < extra ? part : extra);
+    body(context, part, first, first + part_size + (part < extra ? 1 : 0));
   }
 };
 
@@ -95,14 +100,14 @@ void relax() {
 #endif
 }
 
-// Asks `done` again and again for about kSpin, and lets others on this CPU go first; false where it stayed false.
+// Polls `done` for about kSpin, yielding the CPU in between. Returns whether it became true.
 template <class Done>
 bool spin_until(const Done& done) {
   using Clock = std::chrono::steady_clock;
-  constexpr int kLooksPerTurn = 16;
+  constexpr int kPollsPerYield = 16;
   const Clock::time_point end = Clock::now() + kSpin;
   do {
-    for (int i = 0; i < kLooksPerTurn; ++i) {
+    for (int i = 0; i < kPollsPerYield; ++i) {
       if (done()) return true;
       relax();
     }
@@ -111,67 +116,71 @@ bool spin_until(const Done& done) {
   return done();
 }
 
-// A task has seats for as many workers as are useful. Who is seated takes parts until none is left; the caller, too.
-// The caller waits for those who are seated, and never for one that has not come yet: it does the work itself instead.
+// A task opens one slot for each worker that it can use. Workers that claim a slot take parts until none is left, and
+// so does the caller. The caller then waits only for workers that hold a slot, never for one that has yet to wake up.
 //
-// A worker without work looks out for more for kSpin before it sleeps, and a caller for the last part, as long as
-// the process has a CPU for each: to wake a sleeper takes longer than to code a hundred thousand elements. Workers
-// are detached and the pool is never destroyed: a process may end while they sleep. After fork() the child, which has
-// no workers, gets a fresh pool.
+// Waking a thread takes longer than encoding a hundred thousand elements. So if the process has a CPU for each thread,
+// idle workers and the waiting caller spin for kSpin before they sleep. Workers are detached and the pool is never
+// destroyed, so a process may exit while they sleep. The child of a fork() has no workers, and gets a fresh pool.
 class Pool {
  public:
-  // Nothing is done, and false, where another thread uses the pool or the system gives no more threads.
-  bool run(const Task& task, uint32_t helpers) {
+  // Runs the task with the caller and up to `num_helpers` workers. Returns false without running anything if another
+  // thread is using the pool, or if the system cannot start more threads.
+  bool run(const Task& task, uint32_t num_helpers) {
     if (in_use_.test_and_set(std::memory_order_acquire)) return false;
-    const bool enough = hire(helpers);
-    if (enough) {
+    const bool has_workers = start_workers(num_helpers);
+    if (has_workers) {
       caller_cpu_.store(current_cpu(), std::memory_order_relaxed);
       task_ = task;
-      ends_.store(task.num_parts, std::memory_order_relaxed);
+      untaken_parts_.store(task.num_parts, std::memory_order_relaxed);
       num_begun_.store(0, std::memory_order_relaxed);
-      places_.store(helpers * kSeat);
-      wake(helpers);
-      take_parts(true);
-      places_.fetch_and(kSeat - 1);
-      wait_for_seated();
+      slots_.store(num_helpers * kFreeSlot);
+      wake(num_helpers);
+      take_parts(/*from_front=*/true);
+      slots_.fetch_and(kFreeSlot - 1);
+      wait_for_workers();
     }
     in_use_.clear(std::memory_order_release);
-    return enough;
+    return has_workers;
   }
 
  private:
-  bool hire(uint32_t helpers) {
-    spins_ = helpers < cpus_;
+  bool start_workers(uint32_t num_helpers) {
+    spins_ = num_helpers < cpus_;
     try {
-      for (; num_workers_ < helpers; ++num_workers_) std::thread(&Pool::work, this).detach();
+      for (; num_workers_ < num_helpers; ++num_workers_) std::thread(&Pool::work, this).detach();
     } catch (const std::exception&) {
       return false;
     }
     return true;
   }
 
-  void wake(uint32_t helpers) {
-    const uint32_t sleeping = num_sleeping_.load(), awake = num_workers_ - sleeping;
-    if (sleeping == 0 || awake >= helpers) return;
+  void wake(uint32_t num_helpers) {
+    const uint32_t sleeping = num_sleeping_.load();
+    const uint32_t awake = num_workers_ - sleeping;
+    if (sleeping == 0 || awake >= num_helpers) return;
+    // Passing through the lock ensures that a worker which has just seen no free slot is waiting by now.
     {
       const std::lock_guard<std::mutex> lock(mutex_);
-    }  // who has looked in vain is asleep now
-    for (uint32_t n = std::min(sleeping, helpers - awake); n > 0; --n) seats_.notify_one();
+    }
+    for (uint32_t n = std::min(sleeping, num_helpers - awake); n > 0; --n) slot_opened_.notify_one();
   }
 
-  // The caller from the front, workers from the back: so each finds what it had in its cache at the last call.
+  // Runs parts until none is left. The caller takes them from the front and workers from the back, so that each thread
+  // tends to get the data that it cached in the previous call.
   void take_parts(bool from_front) {
     bool waits = task_.num_together > 0;
-    uint32_t ends = ends_.load(std::memory_order_relaxed);
+    uint32_t range = untaken_parts_.load(std::memory_order_relaxed);
     for (;;) {
-      const uint32_t front = ends >> 16, back = ends & 0xffff;
+      const uint32_t front = range >> 16;
+      const uint32_t back = range & 0xffff;
       if (front == back) return;
-      const uint32_t rest = from_front ? ends + (1u << 16) : ends - 1;
-      if (!ends_.compare_exchange_weak(ends, rest, std::memory_order_relaxed)) continue;
+      const uint32_t remaining = from_front ? range + (1u << 16) : range - 1;
+      if (!untaken_parts_.compare_exchange_weak(range, remaining, std::memory_order_relaxed)) continue;
       if (waits) begin_together();
       waits = false;
       task_.run(from_front ? front : back - 1);
-      ends = ends_.load(std::memory_order_relaxed);
+      range = untaken_parts_.load(std::memory_order_relaxed);
     }
   }
 
@@ -181,79 +190,85 @@ class Pool {
     while (num_begun_.load() < task_.num_together) sched_yield();
   }
 
-  void wait_for_seated() {
-    const auto none = [this] { return places_.load() == 0; };
-    if (none() || (spins_ && spin_until(none))) return;
+  void wait_for_workers() {
+    const auto all_done = [this] { return slots_.load() == 0; };
+    if (all_done() || (spins_ && spin_until(all_done))) return;
     std::unique_lock<std::mutex> lock(mutex_);
     caller_sleeps_.store(true);
-    left_.wait(lock, none);
+    workers_done_.wait(lock, all_done);
     caller_sleeps_.store(false);
   }
 
-  bool sit() {
-    uint32_t places = places_.load();
-    while (places >= kSeat) {
-      if (places_.compare_exchange_weak(places, places - kSeat + 1)) return true;
+  // Turns a free slot into a held one, if there is any.
+  bool claim_slot() {
+    uint32_t slots = slots_.load();
+    while (slots >= kFreeSlot) {
+      if (slots_.compare_exchange_weak(slots, slots - kFreeSlot + 1)) return true;
     }
     return false;
   }
 
-  void leave() {
-    if (places_.fetch_sub(1) != 1 || !caller_sleeps_.load()) return;
+  // Gives up a slot. The last worker wakes the caller if that has gone to sleep.
+  void release_slot() {
+    if (slots_.fetch_sub(1) != 1 || !caller_sleeps_.load()) return;
     {
       const std::lock_guard<std::mutex> lock(mutex_);
     }
-    left_.notify_one();
+    workers_done_.notify_one();
   }
 
-  // Some kernels, of virtual machines above all, wake a thread on the CPU where it slept last, even while its waker
-  // works there and another CPU is idle, and do not part the two for a long time.
+  // Some operating system kernels, mostly in virtual machines, wake a thread on the CPU where it last slept, even if
+  // the waker is busy there and another CPU is idle. They then take a long time to separate the two.
   void leave_cpu_of_caller() const {
     if (spins_) leave_cpu(caller_cpu_.load(std::memory_order_relaxed));
   }
 
   void work() {
     const FloatMode mode;
-    const auto has_seat = [this] { return places_.load() >= kSeat; };
+    const auto has_free_slot = [this] { return slots_.load() >= kFreeSlot; };
     for (;;) {
       leave_cpu_of_caller();
-      while (sit()) {
-        take_parts(false);
-        leave();
+      while (claim_slot()) {
+        take_parts(/*from_front=*/false);
+        release_slot();
       }
-      if (spins_ && spin_until(has_seat)) continue;
+      if (spins_ && spin_until(has_free_slot)) continue;
       std::unique_lock<std::mutex> lock(mutex_);
       ++num_sleeping_;
-      seats_.wait(lock, has_seat);
+      slot_opened_.wait(lock, has_free_slot);
       --num_sleeping_;
     }
   }
 
-  static constexpr uint32_t kSeat = 1 << 16;
+  static constexpr uint32_t kFreeSlot = 1 << 16;
 
-  uint32_t cpus_ = own_cpus();
+  uint32_t cpus_ = count_cpu_share();
   std::atomic_flag in_use_ = ATOMIC_FLAG_INIT;
-  Task task_;                        // stays as it is while anybody is seated
-  std::atomic<uint32_t> places_{0};  // free seats * kSeat + workers that are seated
-  std::atomic<uint32_t> ends_{0};    // of the parts that nobody has begun: the first * 2^16 + behind the last
+  Task task_;                               // constant while any worker holds a slot
+  std::atomic<uint32_t> slots_{0};          // free slots * kFreeSlot + held slots
+  std::atomic<uint32_t> untaken_parts_{0};  // the range of parts that nobody has taken: begin * 2^16 + end
   std::atomic<bool> spins_{false}, caller_sleeps_{false};
   std::atomic<int> caller_cpu_{-1};
   std::atomic<uint32_t> num_sleeping_{0}, num_begun_{0};
   uint32_t num_workers_ = 0;
   std::mutex mutex_;
-  std::condition_variable seats_, left_;
+  std::condition_variable slot_opened_, workers_done_;
 };
 
-uint64_t finer(uint64_t grain) { return std::max<uint64_t>(1, grain >> grain_shift.load(std::memory_order_relaxed)); }
+// The grain, made smaller if a test has called set_grain_shift.
+uint64_t scale_grain(uint64_t grain) {
+  return std::max<uint64_t>(1, grain >> grain_shift.load(std::memory_order_relaxed));
+}
 
-// Never destroyed, and made without allocating: who encodes may count on an error coming before anything is written.
+// The pool is never destroyed. It is created without allocating, because callers rely on any error being thrown before
+// they have written anything.
 Pool& pool() {
   alignas(Pool) static unsigned char storage[sizeof(Pool)];
-  static Pool* const made = [] {
+  static Pool* const instance = [] {
     pthread_atfork(nullptr, nullptr, [] { new (storage) Pool; });
     return new (storage) Pool;
   }();
-  return *made;
+  return *instance;
 }
 
 }  // namespace
@@ -263,8 +278,9 @@ void parallel_for(uint64_t num_items, uint64_t grain, void (*body)(void*, uint32
   if (num_items == 0) return;
   const uint32_t threads = num_threads_for(num_items, grain);
   if (threads > 1) {
-    const uint64_t most = std::min<uint64_t>(num_items, kMaxParts), fine = num_items / finer(grain) * kPartsPerGrain;
-    const uint32_t num_parts = static_cast<uint32_t>(std::min(most, fine));
+    const uint64_t max_parts = std::min<uint64_t>(num_items, kMaxParts);
+    const uint64_t wanted_parts = num_items / scale_grain(grain) * kPartsPerGrain;
+    const uint32_t num_parts = static_cast<uint32_t>(std::min(max_parts, wanted_parts));
     const uint32_t together = grain_shift.load(std::memory_order_relaxed) > 0 ? threads : 0;
     if (pool().run({body, context, num_items, num_parts, together}, threads - 1)) return;
   }
@@ -272,11 +288,12 @@ void parallel_for(uint64_t num_items, uint64_t grain, void (*body)(void*, uint32
 }
 
 uint32_t num_threads_for(uint64_t num_items, uint64_t grain) {
-  const uint64_t most = num_items / finer(grain), threads = get_num_threads();
-  return most < 2 ? 1 : static_cast<uint32_t>(std::min(most, threads));
+  const uint64_t num_grains = num_items / scale_grain(grain);
+  const uint64_t threads = get_num_threads();
+  return num_grains < 2 ? 1 : static_cast<uint32_t>(std::min(num_grains, threads));
 }
 
-uint64_t num_shares(uint64_t numel) {
+uint64_t count_parts(uint64_t numel) {
   const uint32_t threads = num_threads_for(numel, kGrain);
   return threads > 1 ? threads * kPartsPerGrain : 1;
 }

@@ -21,35 +21,36 @@ void parallel_for(uint64_t num_items, uint64_t grain, Body&& body) {
       const_cast<void*>(static_cast<const void*>(&body)));
 }
 
-// How many threads that is: one for each `grain` (at least 1) items, at least one.
+// The number of threads that parallel_for uses: one for each `grain` items, and at least one. `grain` is at least 1.
 uint32_t num_threads_for(uint64_t num_items, uint64_t grain);
 
-// Elements a thread takes at least. Measured on two virtual cores: twice as many take 50 us or more on one thread,
-// which is what it costs to wake another that has slept; of half as many, 2 threads were up to 1.8 times as fast in a
-// row of calls, but 0.8 times after 3 ms of rest.
+// The fewest elements that are worth a thread. On two virtual cores, twice this many take 50 us or more on one thread,
+// which is also the cost of waking another. With half this grain, two threads were up to 1.8 times as fast in
+// back-to-back calls, but only 0.8 times as fast after 3 ms of idling.
 constexpr uint64_t kGrain = 1 << 18;
 
-// Values of a sparse packet that a thread takes at least.
+// The fewest values of a sparse packet that are worth a thread.
 constexpr uint64_t kValueGrain = 1 << 14;
 
-// Parts a thread's share is cut into, so that who comes late takes fewer.
+// A thread's share is cut into this many parts, so that a thread that starts late can take fewer.
 constexpr uint64_t kPartsPerGrain = 4;
 
-// Into how many parts a task over numel elements is best cut that keeps something for each part: grains of
-// kPartsPerGrain of them.
-uint64_t num_shares(uint64_t numel);
+// The number of parts for a task over `numel` elements that needs buffers for each part. Pass it to parallel_for with a
+// grain of kPartsPerGrain.
+uint64_t count_parts(uint64_t numel);
 
-constexpr uint32_t kMaxThreads = 256, kMaxParts = 256;
+constexpr uint32_t kMaxThreads = 256;
+constexpr uint32_t kMaxParts = 256;
 
 // Default: DANCE_NUM_THREADS, else OMP_NUM_THREADS, else the CPUs this process may run on, divided by LOCAL_WORLD_SIZE
 // (how many processes torchrun started beside it). Throws ArgumentError where DANCE_NUM_THREADS is not a number.
 uint32_t get_num_threads();
 void set_num_threads(uint32_t num_threads);
 
-// For tests, which would otherwise need large arrays to meet threads: grains are 2^shift times smaller from now on, and
-// where shift > 0 each thread of a task has a part before any runs one. 0 is what was measured.
+// Lets tests reach several threads with small arrays. Grains become 2^shift times smaller, and if shift > 0, every
+// thread of a task takes a part before any runs one. The default of 0 gives the measured grains.
 void set_grain_shift(uint32_t shift);
-// How often a thread has begun so, callers included.
+// Counts how often a thread, the caller included, has waited for the others in that way.
 uint64_t num_begun_together();
 
 }  // namespace dance::cpu

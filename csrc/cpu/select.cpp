@@ -1,6 +1,6 @@
-// Which elements a global selector sends. A sample gives a magnitude that a few more than the wanted elements reach;
-// one pass over the array collects these candidates, and the exact choice is made among them. The sample decides how
-// long that takes, never the result.
+// Selects the largest elements of a whole array. A sample gives a threshold that slightly more than the wanted number
+// of elements reach. One pass over the array collects these candidates, with one Part for each range of a thread, and
+// the exact choice is made among them. The sample affects only the speed, never the result.
 #include "cpu/select.h"
 
 #include <algorithm>
@@ -22,20 +22,22 @@ struct Part {
   Buffer<uint32_t> indices;
   Buffer<float> values, scratch;
   Buffer<uint32_t> nonfinite;
-  Buffer<float> aside;
-  uint64_t first, last;  // the elements it is of
-  uint64_t room;         // for candidates
-  uint64_t found, settled, num_nonfinite, num_aside;
-  uint32_t lowest, sent;
+  Buffer<float> saved_states;  // the states of the non-finite elements, during collect_from_state
+  uint64_t first, last;        // its range of elements
+  uint64_t capacity;           // of the buffers of candidates
+  uint64_t num_candidates;
+  uint64_t num_checked;  // candidates that have been checked for non-finite values
+  uint64_t num_nonfinite, num_saved;
+  uint32_t threshold, sent_threshold;  // as in Bounds
   int64_t first_nonfinite;
 };
 
 struct Parts {
-  std::vector<std::unique_ptr<Part>> all;
-  uint64_t used = 0;
+  std::vector<std::unique_ptr<Part>> list;
+  uint64_t num_used = 0;
 };
 
-Parts& parts_of_thread() {
+Parts& thread_local_parts() {
   thread_local Parts parts;
   return parts;
 }
@@ -44,286 +46,309 @@ struct Request {
   Operation operation;
   SelectJob job;
   Bounds bounds;
-  uint64_t most;
-  bool write;  // then elements that are not finite are listed
+  uint64_t max_count;
+  bool writes_state;  // if set, non-finite elements are also listed
 };
 
-// Where chunks end, so that all but the first start on a cache line of the array that is written, or read: NumPy's
-// arrays seldom do, and vectors that straddle two lines make feedback a third slower.
-struct Cuts {
+// Cuts an array into chunks that, except for the first, start on a cache line of the state, or of x without one.
+// NumPy's arrays are seldom aligned to a line, and vectors that straddle two make feedback a third slower.
+struct ChunkBounds {
   uint64_t shift;
 
-  Cuts(Operation operation, const SelectJob& job) {
+  ChunkBounds(Operation operation, const SelectJob& job) {
     const bool encodes = operation == Operation::encode;
     const uint64_t size = dtype_nbytes(encodes ? job.dtype : job.state_dtype);
     shift = reinterpret_cast<uintptr_t>(encodes ? job.x : job.state) % 64 / size;
   }
   // The end of the chunk that i lies in.
-  uint64_t after(uint64_t i) const { return (i + shift) / kSelectChunk * kSelectChunk + kSelectChunk - shift; }
+  uint64_t chunk_end(uint64_t i) const { return (i + shift) / kSelectChunk * kSelectChunk + kSelectChunk - shift; }
 };
 
-// Cuts the array, and makes room for whatever the passes may find: from here on no memory is asked for, as they write
-// the state. `write`: the first pass does, so elements that are not finite may have to be set aside.
-void make_room(const SelectJob& job, uint64_t most, bool write) {
-  Parts& parts = parts_of_thread();
+// Divides the array into parts, and allocates for the worst case. Nothing may fail later, when the passes have begun to
+// write the state. With `writes_state` it also makes room to save the states of non-finite elements.
+void reserve_parts(const SelectJob& job, uint64_t max_count, bool writes_state) {
+  Parts& parts = thread_local_parts();
   const uint64_t numel = job.numel;
-  parts.used = num_shares(numel);
-  while (parts.all.size() < parts.used) parts.all.push_back(std::make_unique<Part>());
-  for (uint64_t p = 0; p < parts.used; ++p) {
-    // Whole chunks, and no 64-bit overflow: numel < 2^32.
-    const auto cut = [&](uint64_t at) {
-      return at == parts.used ? numel : numel * at / parts.used / kSelectChunk * kSelectChunk;
+  parts.num_used = count_parts(numel);
+  while (parts.list.size() < parts.num_used) parts.list.push_back(std::make_unique<Part>());
+  for (uint64_t p = 0; p < parts.num_used; ++p) {
+    // Parts consist of whole chunks. The product cannot overflow, since numel < 2^32.
+    const auto part_begin = [&](uint64_t part_index) {
+      return part_index == parts.num_used ? numel : numel * part_index / parts.num_used / kSelectChunk * kSelectChunk;
     };
-    Part& part = *parts.all[p];
-    part.first = cut(p);
-    part.last = cut(p + 1);
-    part.room = std::min(part.last - part.first, 2 * most + 2 * kSelectChunk) + kSelectChunk + kSelectSlack;
-    const uint64_t gathered = p == 0 ? std::min(numel, parts.used * most) + kSelectSlack : 0;
-    const uint64_t room = std::max(part.room, gathered);
-    part.indices.at_least(room);
-    part.values.at_least(room);
-    part.scratch.at_least(room);
-    if (!write) continue;
-    part.nonfinite.at_least(part.last - part.first);
-    part.aside.at_least(part.last - part.first);
+    Part& part = *parts.list[p];
+    part.first = part_begin(p);
+    part.last = part_begin(p + 1);
+    part.capacity = std::min(part.last - part.first, 2 * max_count + 2 * kSelectChunk) + kSelectChunk + kSelectSlack;
+    const uint64_t gathered = p == 0 ? std::min(numel, parts.num_used * max_count) + kSelectSlack : 0;
+    const uint64_t capacity = std::max(part.capacity, gathered);
+    part.indices.reserve(capacity);
+    part.values.reserve(capacity);
+    part.scratch.reserve(capacity);
+    if (!writes_state) continue;
+    part.nonfinite.reserve(part.last - part.first);
+    part.saved_states.reserve(part.last - part.first);
   }
 }
 
-// Notes which of the new candidates are not finite, and drops these unless zeros are candidates, too.
-void settle(const SelectKernels& table, const Request& request, Part& part) {
-  uint32_t* indices = part.indices.data() + part.settled;
-  float* values = part.values.data() + part.settled;
-  const uint64_t n = part.found - part.settled;
-  part.settled = part.found;
-  // Infinity and NaN carry into the sign bit. Not a maximum, which SSE2 lacks.
+// Records which of the new candidates are not finite. They count as zeros, and are dropped unless the threshold is 0.
+void drop_nonfinite(const SelectKernels& table, const Request& request, Part& part) {
+  uint32_t* indices = part.indices.data() + part.num_checked;
+  float* values = part.values.data() + part.num_checked;
+  const uint64_t n = part.num_candidates - part.num_checked;
+  part.num_checked = part.num_candidates;
+  // Only infinity and NaN carry into the sign bit here. A maximum would be simpler, but SSE2 has no instruction for it.
   uint32_t carried = 0;
   for (uint64_t i = 0; i < n; ++i) carried |= magnitude(values[i]) + (0x80000000u - kInfinityBits);
   if (carried >> 31 == 0) return;
   for (uint64_t i = 0; i < n; ++i) {
     if (is_finite(values[i])) continue;
     if (part.first_nonfinite < 0) part.first_nonfinite = indices[i];
-    if (!request.write) break;
+    if (!request.writes_state) break;
     part.nonfinite.data()[part.num_nonfinite++] = indices[i];
   }
-  if (part.lowest > 0) {
-    part.settled = part.found = part.found - n + table.keep(indices, values, n, part.lowest - 1, 0);
+  if (part.threshold > 0) {
+    part.num_checked = part.num_candidates =
+        part.num_candidates - n + table.keep_largest(indices, values, n, part.threshold - 1, 0);
   }
 }
 
-// Gives states that were set to 0 the v that they are left with if the element is not sent, but for magnitudes from
-// `sure` on.
-void undo_sent(const SelectJob& job, Part& part, uint32_t sure = kInfinityBits) {
-  if (part.sent >= sure) return;
-  const uint32_t sent = part.sent;
+// The pass has zeroed the state of elements that it expected to be sent. This restores v as the state of those with a
+// magnitude below `safe_key`, which may turn out not to be sent.
+void restore_states(const SelectJob& job, Part& part, uint32_t safe_key = kInfinityBits) {
+  if (part.sent_threshold >= safe_key) return;
+  const uint32_t sent_threshold = part.sent_threshold;
   const float* values = part.values.data();
-  for (uint64_t i = 0; i < part.found; ++i) {
-    if (magnitude(values[i]) - sent < sure - sent) static_cast<float*>(job.state)[part.indices.data()[i]] = values[i];
+  for (uint64_t i = 0; i < part.num_candidates; ++i) {
+    if (magnitude(values[i]) - sent_threshold < safe_key - sent_threshold) {
+      static_cast<float*>(job.state)[part.indices.data()[i]] = values[i];
+    }
   }
-  part.sent = sure;
+  part.sent_threshold = safe_key;
 }
 
-// Keeps the `most` largest. What follows has higher indices, so it must be larger than the smallest of them.
-void prune(const SelectKernels& table, const SelectJob& job, uint64_t most, Part& part) {
-  undo_sent(job, part);
+// Keeps the `max_count` largest candidates, and raises the threshold above the smallest of them. Later elements have
+// higher indices, and so would lose a tie.
+void prune(const SelectKernels& table, const SelectJob& job, uint64_t max_count, Part& part) {
+  restore_states(job, part);
   uint64_t ties;
-  const uint32_t key = table.nth_key(part.values.data(), part.found, most, 0, part.lowest, part.scratch.data(), &ties);
-  part.found = table.keep(part.indices.data(), part.values.data(), part.found, key, ties);
-  part.settled = part.found;
-  part.lowest = key + 1;
+  const uint32_t key = table.find_kth_key(part.values.data(), part.num_candidates, max_count, 0, part.threshold,
+                                          part.scratch.data(), &ties);
+  part.num_candidates = table.keep_largest(part.indices.data(), part.values.data(), part.num_candidates, key, ties);
+  part.num_checked = part.num_candidates;
+  part.threshold = key + 1;
 }
 
+// Collects the candidates of one part, chunk by chunk.
 void collect_part(const SelectKernels& table, const Request& request, Part& part) {
-  part.found = part.settled = part.num_nonfinite = 0;
-  part.lowest = request.bounds.lowest;
-  part.sent = request.bounds.sent;
+  part.num_candidates = part.num_checked = part.num_nonfinite = 0;
+  part.threshold = request.bounds.threshold;
+  part.sent_threshold = request.bounds.sent_threshold;
   part.first_nonfinite = -1;
   const auto collect = table.collect[static_cast<int>(request.operation)];
-  const Cuts cuts(request.operation, request.job);
+  const ChunkBounds chunks(request.operation, request.job);
   for (uint64_t i = part.first, end; i < part.last; i = end) {
-    end = std::min(cuts.after(i), part.last);
-    // Only where the room is not for all: then what has not been pruned is more than twice the most.
-    if (part.found + (end - i) + kSelectSlack > part.room) {
-      settle(table, request, part);
-      if (part.found > request.most) prune(table, request.job, request.most, part);
+    end = std::min(chunks.chunk_end(i), part.last);
+    // The buffers run out only if they are smaller than the part. They then hold over twice the candidates that are
+    // needed.
+    if (part.num_candidates + (end - i) + kSelectSlack > part.capacity) {
+      drop_nonfinite(table, request, part);
+      if (part.num_candidates > request.max_count) prune(table, request.job, request.max_count, part);
     }
-    part.found += collect(request.job, i, end, part.lowest, request.write, part.sent, part.indices.data() + part.found,
-                          part.values.data() + part.found);
+    part.num_candidates += collect(request.job, i, end, part.threshold, request.writes_state, part.sent_threshold,
+                                   part.indices.data() + part.num_candidates, part.values.data() + part.num_candidates);
   }
-  settle(table, request, part);
-  // So that `gather` has room; one part alone keeps all it has.
-  if (part.last - part.first < request.job.numel && part.found > request.most)
-    prune(table, request.job, request.most, part);
+  drop_nonfinite(table, request, part);
+  // With several parts, each is pruned so that all fit into the buffers of the first.
+  if (part.last - part.first < request.job.numel && part.num_candidates > request.max_count) {
+    prune(table, request.job, request.max_count, part);
+  }
 }
 
-// Fills the parts of this thread; returns the number of candidates in all. make_room was called, for as many or more.
+// Collects the candidates of all parts, and returns their number. reserve_parts must have been called for at least
+// request.max_count.
 uint64_t collect_all(const Request& request) {
   const SelectKernels& table = select_kernels();
-  Parts& parts = parts_of_thread();
-  parallel_for(parts.used, kPartsPerGrain, [&](uint32_t, uint64_t first, uint64_t last) {
-    for (uint64_t p = first; p < last; ++p) collect_part(table, request, *parts.all[p]);
+  Parts& parts = thread_local_parts();
+  parallel_for(parts.num_used, kPartsPerGrain, [&](uint32_t, uint64_t first, uint64_t last) {
+    for (uint64_t p = first; p < last; ++p) collect_part(table, request, *parts.list[p]);
   });
   uint64_t total = 0;
-  for (uint64_t p = 0; p < parts.used; ++p) total += parts.all[p]->found;
+  for (uint64_t p = 0; p < parts.num_used; ++p) total += parts.list[p]->num_candidates;
   return total;
 }
 
-int64_t first_nonfinite() {
-  const Parts& parts = parts_of_thread();
-  for (uint64_t p = 0; p < parts.used; ++p) {
-    if (parts.all[p]->first_nonfinite >= 0) return parts.all[p]->first_nonfinite;
+int64_t find_first_nonfinite() {
+  const Parts& parts = thread_local_parts();
+  for (uint64_t p = 0; p < parts.num_used; ++p) {
+    if (parts.list[p]->first_nonfinite >= 0) return parts.list[p]->first_nonfinite;
   }
   return -1;
 }
 
-void undo_all(const SelectJob& job, uint32_t sure = kInfinityBits) {
-  const Parts& parts = parts_of_thread();
-  for (uint64_t p = 0; p < parts.used; ++p) undo_sent(job, *parts.all[p], sure);
+void restore_all_states(const SelectJob& job, uint32_t safe_key = kInfinityBits) {
+  const Parts& parts = thread_local_parts();
+  for (uint64_t p = 0; p < parts.num_used; ++p) restore_states(job, *parts.list[p], safe_key);
 }
 
-uint32_t finished() {
-  const Parts& parts = parts_of_thread();
-  uint32_t sent = 0;
-  for (uint64_t p = 0; p < parts.used; ++p) sent = std::max(sent, parts.all[p]->sent);
-  return sent;
+// The key from which every part has already zeroed the state.
+uint32_t find_zeroed_from() {
+  const Parts& parts = thread_local_parts();
+  uint32_t sent_threshold = 0;
+  for (uint64_t p = 0; p < parts.num_used; ++p) {
+    sent_threshold = std::max(sent_threshold, parts.list[p]->sent_threshold);
+  }
+  return sent_threshold;
 }
 
-// Collects the `count` largest and perhaps more, after a first pass has found too few and has replaced the state by v:
-// now the state is the input. What was not finite kept its state, which is set aside meanwhile.
+// The second attempt, after a first pass has found too few candidates and has stored v as the state. It collects at
+// least the `count` largest from the state. Non-finite elements kept their old state, which is replaced by NaN for this
+// pass and then restored.
 uint64_t collect_from_state(const SelectJob& job, uint64_t count) {
   auto* state = static_cast<float*>(job.state);
-  Parts& parts = parts_of_thread();
-  for (uint64_t p = 0; p < parts.used; ++p) {
-    Part& part = *parts.all[p];
-    part.num_aside = part.num_nonfinite;
-    for (uint64_t i = 0; i < part.num_aside; ++i) {
-      float& kept = state[part.nonfinite.data()[i]];
-      part.aside.data()[i] = kept;
-      kept = std::numeric_limits<float>::quiet_NaN();
+  Parts& parts = thread_local_parts();
+  for (uint64_t p = 0; p < parts.num_used; ++p) {
+    Part& part = *parts.list[p];
+    part.num_saved = part.num_nonfinite;
+    for (uint64_t i = 0; i < part.num_saved; ++i) {
+      float& element = state[part.nonfinite.data()[i]];
+      part.saved_states.data()[i] = element;
+      element = std::numeric_limits<float>::quiet_NaN();
     }
   }
-  const SelectJob again{job.state, nullptr, Dtype::float32, Dtype::float32, job.numel};
-  const uint64_t total = collect_all({Operation::encode, again, {0, kInfinityBits}, count, false});
-  for (uint64_t p = 0; p < parts.used; ++p) {
-    const Part& part = *parts.all[p];
-    for (uint64_t i = 0; i < part.num_aside; ++i) state[part.nonfinite.data()[i]] = part.aside.data()[i];
+  const SelectJob state_job{job.state, nullptr, Dtype::float32, Dtype::float32, job.numel};
+  const uint64_t total = collect_all({Operation::encode, state_job, {0, kInfinityBits}, count, false});
+  for (uint64_t p = 0; p < parts.num_used; ++p) {
+    const Part& part = *parts.list[p];
+    for (uint64_t i = 0; i < part.num_saved; ++i) state[part.nonfinite.data()[i]] = part.saved_states.data()[i];
   }
   return total;
 }
 
-// The candidates of all parts, one after the other, in the buffers of the first.
-Chosen gather(uint64_t total) {
-  Parts& parts = parts_of_thread();
-  Part& head = *parts.all[0];
+// Concatenates the candidates of all parts in the buffers of the first.
+Chosen concatenate_parts(uint64_t total) {
+  Parts& parts = thread_local_parts();
+  Part& head = *parts.list[0];
   uint32_t* indices = head.indices.data();
   float* values = head.values.data();
-  uint64_t n = head.found;
-  for (uint64_t p = 1; p < parts.used; ++p) {
-    const Part& part = *parts.all[p];
-    std::copy_n(part.indices.data(), part.found, indices + n);
-    std::copy_n(part.values.data(), part.found, values + n);
-    n += part.found;
+  uint64_t n = head.num_candidates;
+  for (uint64_t p = 1; p < parts.num_used; ++p) {
+    const Part& part = *parts.list[p];
+    std::copy_n(part.indices.data(), part.num_candidates, indices + n);
+    std::copy_n(part.values.data(), part.num_candidates, values + n);
+    n += part.num_candidates;
   }
   return {indices, values, total, -1, kInfinityBits};
 }
 
-uint32_t nth_key(const float* values, uint64_t n, uint64_t rank, uint64_t slack, uint32_t lowest, uint64_t* ties) {
-  Parts& parts = parts_of_thread();
-  if (parts.all.empty()) parts.all.push_back(std::make_unique<Part>());
-  float* scratch = parts.all[0]->scratch.at_least(n);
-  return select_kernels().nth_key(values, n, rank, slack, lowest, scratch, ties);
+uint32_t find_kth_key(const float* values, uint64_t n, uint64_t rank, uint64_t slack, uint32_t threshold,
+                      uint64_t* ties) {
+  Parts& parts = thread_local_parts();
+  if (parts.list.empty()) parts.list.push_back(std::make_unique<Part>());
+  float* scratch = parts.list[0]->scratch.reserve(n);
+  return select_kernels().find_kth_key(values, n, rank, slack, threshold, scratch, ties);
 }
 
 }  // namespace
 
 Bounds estimate_bounds(Operation operation, const SelectJob& job, uint64_t count) {
-  constexpr uint64_t kMostSampled = 16384;
-  uint64_t size = 256;
-  while (size < kMostSampled && size * size < 16 * job.numel) size *= 2;
-  if (job.numel < 4 * size) return {0, kInfinityBits};
-  alignas(64) float sample[kMostSampled];
-  const uint64_t step = job.numel / size;
-  // One of each stratum, so that no regular pattern of the array meets one of the sample.
-  const auto place = [&](uint64_t i) { return i * step + (static_cast<uint32_t>(i * 0x9E3779B1u) * step >> 32); };
-  const uint64_t x_nbytes = dtype_nbytes(job.dtype), state_nbytes = dtype_nbytes(job.state_dtype);
-  for (uint64_t i = 0; i < size; ++i) {
-    // Each element is a cache miss, and more of them can be under way than the CPU starts by itself.
-    const uint64_t ahead = place((i + 32) & (size - 1));
-    __builtin_prefetch(static_cast<const uint8_t*>(job.x) + ahead * x_nbytes);
-    if (operation != Operation::encode)
-      __builtin_prefetch(static_cast<const uint8_t*>(job.state) + ahead * state_nbytes);
-    sample[i] = element(operation, job, place(i));
+  constexpr uint64_t kMaxSampleSize = 16384;
+  uint64_t sample_size = 256;
+  while (sample_size < kMaxSampleSize && sample_size * sample_size < 16 * job.numel) sample_size *= 2;
+  if (job.numel < 4 * sample_size) return {0, kInfinityBits};
+  alignas(64) float sample[kMaxSampleSize];
+  const uint64_t step = job.numel / sample_size;
+  // Takes one element of each stratum at a hashed offset, so that the sample cannot resonate with a pattern in the
+  // array.
+  const auto sample_index = [&](uint64_t i) {
+    return i * step + (static_cast<uint32_t>(i * 0x9E3779B1u) * step >> 32);
+  };
+  const uint64_t x_nbytes = dtype_nbytes(job.dtype);
+  const uint64_t state_nbytes = dtype_nbytes(job.state_dtype);
+  for (uint64_t i = 0; i < sample_size; ++i) {
+    // Every element is a cache miss, and prefetching keeps more of them in flight than the CPU would.
+    const uint64_t later_index = sample_index((i + 32) & (sample_size - 1));
+    __builtin_prefetch(static_cast<const uint8_t*>(job.x) + later_index * x_nbytes);
+    if (operation != Operation::encode) {
+      __builtin_prefetch(static_cast<const uint8_t*>(job.state) + later_index * state_nbytes);
+    }
+    sample[i] = load_input_element(operation, job, sample_index(i));
   }
-  const double expected = static_cast<double>(count) * static_cast<double>(size) / static_cast<double>(job.numel);
+  const double expected =
+      static_cast<double>(count) * static_cast<double>(sample_size) / static_cast<double>(job.numel);
   const double margin = 4 * std::sqrt(expected) + 4;
   const uint64_t rank = static_cast<uint64_t>(expected + margin);
   Bounds bounds{0, kInfinityBits};
   uint64_t ties;
-  if (rank < size) bounds.lowest = nth_key(sample, size, rank, rank / 32, 0, &ties);
-  // Each wrong guess, too low or too high, costs a cache miss when its state is corrected.
+  if (rank < sample_size) bounds.threshold = find_kth_key(sample, sample_size, rank, rank / 32, 0, &ties);
+  // This is the best guess at the k-th key. An error in either direction costs a cache miss for each corrected state.
   if (operation == Operation::feedback && expected > margin + 1) {
     const auto likely = static_cast<uint64_t>(expected);
-    bounds.sent = nth_key(sample, size, likely, likely / 64, 0, &ties);
+    bounds.sent_threshold = find_kth_key(sample, sample_size, likely, likely / 64, 0, &ties);
   }
   return bounds;
 }
 
-int64_t pass_over(Operation operation, const SelectJob& job) {
+int64_t update_all_states(Operation operation, const SelectJob& job) {
   const auto collect = select_kernels().collect[static_cast<int>(operation)];
-  int64_t bad[kMaxParts];
-  std::fill_n(bad, kMaxParts, int64_t{-1});
-  const Cuts cuts(operation, job);
+  int64_t nonfinite_index[kMaxParts];
+  std::fill_n(nonfinite_index, kMaxParts, int64_t{-1});
+  const ChunkBounds chunks(operation, job);
   parallel_for(job.numel, kGrain, [&](uint32_t part, uint64_t first, uint64_t last) {
     uint32_t indices[kSelectChunk + kSelectSlack];
     float values[kSelectChunk + kSelectSlack];
     for (uint64_t i = first, end; i < last; i = end) {
-      end = std::min(cuts.after(i), last);
-      const uint64_t found = collect(job, i, end, kInfinityBits, true, kInfinityBits, indices, values);
-      if (found > 0 && bad[part] < 0) bad[part] = indices[0];
+      end = std::min(chunks.chunk_end(i), last);
+      const uint64_t num_nonfinite =
+          collect(job, i, end, kInfinityBits, /*writes_state=*/true, kInfinityBits, indices, values);
+      if (num_nonfinite > 0 && nonfinite_index[part] < 0) nonfinite_index[part] = indices[0];
     }
   });
-  for (const int64_t index : bad) {
+  for (const int64_t index : nonfinite_index) {
     if (index >= 0) return index;
   }
   return -1;
 }
 
-Chosen select_global(Operation operation, const SelectJob& job, Bounds bounds, uint64_t least, uint64_t most) {
-  // A state of 16 bits holds v rounded, from which no second attempt could start: it is written when all is decided.
-  const bool write = operation == Operation::feedback && job.state_dtype == Dtype::float32;
-  // Only candidates can be undone.
-  bounds.sent = write ? std::max(bounds.sent, bounds.lowest) : kInfinityBits;
-  make_room(job, most, write);
-  uint64_t total = collect_all({operation, job, bounds, most, write});
-  const int64_t bad = first_nonfinite();
-  if (total < least) {
-    undo_all(job);
-    total = write ? collect_from_state(job, least) : collect_all({operation, job, {0, kInfinityBits}, least, false});
-    most = least;
+Chosen select_global(Operation operation, const SelectJob& job, Bounds bounds, uint64_t min_count, uint64_t max_count) {
+  // A 16-bit state would hold v only rounded, which a second attempt could not use. It is therefore written at the end.
+  const bool writes_state = operation == Operation::feedback && job.state_dtype == Dtype::float32;
+  // Only the states of candidates can be restored, so no others may be zeroed.
+  bounds.sent_threshold = writes_state ? std::max(bounds.sent_threshold, bounds.threshold) : kInfinityBits;
+  reserve_parts(job, max_count, writes_state);
+  uint64_t total = collect_all({operation, job, bounds, max_count, writes_state});
+  const int64_t nonfinite_index = find_first_nonfinite();
+  if (total < min_count) {
+    restore_all_states(job);
+    total = writes_state ? collect_from_state(job, min_count)
+                         : collect_all({operation, job, {0, kInfinityBits}, min_count, false});
+    max_count = min_count;
     bounds = {0, kInfinityBits};
   }
-  Chosen chosen = gather(total);
-  if (total > most) {
+  Chosen chosen = concatenate_parts(total);
+  if (total > max_count) {
     uint64_t ties;
-    const uint32_t key = nth_key(chosen.values, total, most, 0, bounds.lowest, &ties);
-    undo_all(job, key + 1);
-    chosen.count = select_kernels().keep(chosen.indices, chosen.values, total, key, ties);
+    const uint32_t key = find_kth_key(chosen.values, total, max_count, 0, bounds.threshold, &ties);
+    restore_all_states(job, key + 1);
+    chosen.count = select_kernels().keep_largest(chosen.indices, chosen.values, total, key, ties);
   }
-  chosen.finished = finished();
-  if (operation == Operation::feedback && !write) pass_over(operation, job);
-  chosen.first_nonfinite = bad;
+  chosen.zeroed_from = find_zeroed_from();
+  if (operation == Operation::feedback && !writes_state) update_all_states(operation, job);
+  chosen.first_nonfinite = nonfinite_index;
   return chosen;
 }
 
 void trim_selection() {
-  Parts& parts = parts_of_thread();
-  // Half of it for candidates, and half for what was not finite, which is seldom touched but asked for.
-  const uint64_t half = kKeptByParts / 2 / (parts.all.empty() ? 1 : parts.all.size());
-  for (auto& part : parts.all) {
+  Parts& parts = thread_local_parts();
+  // Half of the budget goes to candidates. The other half goes to non-finite elements, whose buffers are always
+  // allocated but seldom touched.
+  const uint64_t half = kPartsCacheNbytes / 2 / (parts.list.empty() ? 1 : parts.list.size());
+  for (auto& part : parts.list) {
     part->indices.trim(half / 3);
     part->values.trim(half / 3);
     part->scratch.trim(half / 3);
     part->nonfinite.trim(half / 2);
-    part->aside.trim(half / 2);
+    part->saved_states.trim(half / 2);
   }
 }
 

@@ -1,38 +1,42 @@
-// Which elements a global selector sends: exact, whatever the number of threads.
+// Selects the largest elements of a whole array. The result is exact, and independent of the number of threads.
 #pragma once
 
 #include "codec_api.h"
 
 namespace dance::cpu {
 
-// Chosen elements in order of index. Both arrays live until the next selection of this thread. From key `finished` on
-// the state is what it shall be, 0.
+// The chosen elements in order of index. Both arrays are valid until this thread's next selection. Elements whose key
+// is `zeroed_from` or more already have their final state, which is 0.
 struct Chosen {
   uint32_t* indices;
   float* values;
   uint64_t count;
   int64_t first_nonfinite;
-  uint32_t finished;
+  uint32_t zeroed_from;
 };
 
-// What a selection starts from. Feedback may be told that what is sent is v itself: then the pass sets states from key
-// `sent` on to 0, where they are at hand (a second visit to 1 % of the elements costs a fifth of the time); where this
-// turns out wrong it is undone. kInfinityBits: nothing is known.
+// The starting guess of a selection. Candidates are the elements with a key of `threshold` or more.
+//
+// If v is sent without loss, the residual of a sent element is 0. The pass then zeroes the state from key
+// `sent_threshold` on while it is in the cache, since a second visit to 1 % of the elements costs a fifth of the time.
+// Wrong guesses are undone. A `sent_threshold` of kInfinityBits turns this off.
 struct Bounds {
-  uint32_t lowest, sent;
+  uint32_t threshold, sent_threshold;
 };
 
-// All elements with a key >= lowest if they are `least` to `most`, else the `least` or `most` largest. The state of
-// every other finite element is v afterwards, where the operation is feedback. Throws std::bad_alloc before that.
-Chosen select_global(Operation operation, const SelectJob& job, Bounds bounds, uint64_t least, uint64_t most);
+// Selects all elements with a key of bounds.threshold or more. If these are fewer than `min_count` or more than
+// `max_count`, it selects that many of the largest instead. With feedback, v becomes the state of every other finite
+// element. std::bad_alloc is thrown only before any state is written.
+Chosen select_global(Operation operation, const SelectJob& job, Bounds bounds, uint64_t min_count, uint64_t max_count);
 
-// The state of all elements, where the selection does not depend on them; returns the first non-finite index or -1.
-int64_t pass_over(Operation operation, const SelectJob& job);
+// With feedback, stores v as the state of every finite element. Returns the first non-finite index, or -1.
+int64_t update_all_states(Operation operation, const SelectJob& job);
 
-// Keys that most likely no fewer than `count` elements reach, and about as many: from a sample.
+// Estimates from a sample a threshold that at least `count` elements very likely reach, and a `sent_threshold` that
+// about `count` reach.
 Bounds estimate_bounds(Operation operation, const SelectJob& job, uint64_t count);
 
-// Gives back what a large array needed.
+// Frees this thread's buffers if a large array has grown them.
 void trim_selection();
 
 }  // namespace dance::cpu

@@ -10,11 +10,16 @@
 namespace dance::cpu {
 namespace {
 
-// Elements whose masks are made together.
-constexpr uint64_t kStep = 16 * kGroup;
+// Masks are computed for this many elements at a time.
+constexpr uint64_t kStep = 16 * kMaskBits;
+// How many hits of each mask `scan` writes without a branch, where hits are rare and where they are frequent.
+constexpr uint32_t kFewHits = 2;
+constexpr uint32_t kManyHits = 8;
 
-template <Operation op, Dtype dtype, Dtype state_dtype, bool write>
-void combine_chunk(const SelectJob& job, uint64_t first, uint32_t n, uint32_t sent, float* __restrict v) {
+// Computes v of n elements. With `writes_state` it stores v as their state, or 0 from `sent_threshold` on. The
+// overloads below choose the template arguments at run time.
+template <Operation op, Dtype dtype, Dtype state_dtype, bool writes_state>
+void combine_chunk(const SelectJob& job, uint64_t first, uint32_t n, uint32_t sent_threshold, float* __restrict v) {
   using X = Element<dtype>;
   using State = Element<state_dtype>;
   const typename X::Type* __restrict x = static_cast<const typename X::Type*>(job.x) + first;
@@ -22,9 +27,9 @@ void combine_chunk(const SelectJob& job, uint64_t first, uint32_t n, uint32_t se
   for (uint32_t i = 0; i < n; ++i) {
     const float value = combine<op>(X::load(x[i]), State::load(state[i]));
     v[i] = value;
+    const float residual = magnitude(value) < sent_threshold ? value : 0.0f;
     // The state of an element that is not finite keeps its bits.
-    const float rest = magnitude(value) < sent ? value : 0.0f;
-    if (write) state[i] = is_finite(value) ? State::store(rest) : state[i];
+    if (writes_state) state[i] = is_finite(value) ? State::store(residual) : state[i];
   }
 }
 
@@ -36,199 +41,229 @@ void convert_chunk(const SelectJob& job, uint64_t first, uint32_t n, float* __re
 }
 
 template <Operation op, Dtype dtype, Dtype state_dtype>
-void combine_chunk(const SelectJob& job, uint64_t first, uint32_t n, bool write, uint32_t sent, float* v) {
-  if (op == Operation::feedback && write) {
-    combine_chunk<op, dtype, state_dtype, true>(job, first, n, sent, v);
+void combine_chunk(const SelectJob& job, uint64_t first, uint32_t n, bool writes_state, uint32_t sent_threshold,
+                   float* v) {
+  if (op == Operation::feedback && writes_state) {
+    combine_chunk<op, dtype, state_dtype, /*writes_state=*/true>(job, first, n, sent_threshold, v);
   } else {
-    combine_chunk<op, dtype, state_dtype, false>(job, first, n, sent, v);
+    combine_chunk<op, dtype, state_dtype, /*writes_state=*/false>(job, first, n, sent_threshold, v);
   }
 }
 
 template <Operation op, Dtype dtype>
-void combine_chunk(const SelectJob& job, uint64_t first, uint32_t n, bool write, uint32_t sent, float* v) {
+void combine_chunk(const SelectJob& job, uint64_t first, uint32_t n, bool writes_state, uint32_t sent_threshold,
+                   float* v) {
   if constexpr (op == Operation::encode) {
     convert_chunk<dtype>(job, first, n, v);
   } else {
-    if (job.state_dtype == Dtype::float32) combine_chunk<op, dtype, Dtype::float32>(job, first, n, write, sent, v);
-    if (job.state_dtype == Dtype::float16) combine_chunk<op, dtype, Dtype::float16>(job, first, n, write, sent, v);
-    if (job.state_dtype == Dtype::bfloat16) combine_chunk<op, dtype, Dtype::bfloat16>(job, first, n, write, sent, v);
+    if (job.state_dtype == Dtype::float32) {
+      combine_chunk<op, dtype, Dtype::float32>(job, first, n, writes_state, sent_threshold, v);
+    }
+    if (job.state_dtype == Dtype::float16) {
+      combine_chunk<op, dtype, Dtype::float16>(job, first, n, writes_state, sent_threshold, v);
+    }
+    if (job.state_dtype == Dtype::bfloat16) {
+      combine_chunk<op, dtype, Dtype::bfloat16>(job, first, n, writes_state, sent_threshold, v);
+    }
   }
 }
 
-// Where v of elements [first, first + n) lies: in x itself, or made in `buffer`.
+// Returns v of elements [first, first + n): x itself, or the values computed in `buffer`.
 template <Operation op>
-const float* load_chunk(const SelectJob& job, uint64_t first, uint32_t n, bool write, uint32_t sent, float* buffer) {
+const float* load_chunk(const SelectJob& job, uint64_t first, uint32_t n, bool writes_state, uint32_t sent_threshold,
+                        float* buffer) {
   if (op == Operation::encode && job.dtype == Dtype::float32) return static_cast<const float*>(job.x) + first;
-  if (job.dtype == Dtype::float32) combine_chunk<op, Dtype::float32>(job, first, n, write, sent, buffer);
-  if (job.dtype == Dtype::float16) combine_chunk<op, Dtype::float16>(job, first, n, write, sent, buffer);
-  if (job.dtype == Dtype::bfloat16) combine_chunk<op, Dtype::bfloat16>(job, first, n, write, sent, buffer);
+  if (job.dtype == Dtype::float32) {
+    combine_chunk<op, Dtype::float32>(job, first, n, writes_state, sent_threshold, buffer);
+  }
+  if (job.dtype == Dtype::float16) {
+    combine_chunk<op, Dtype::float16>(job, first, n, writes_state, sent_threshold, buffer);
+  }
+  if (job.dtype == Dtype::bfloat16) {
+    combine_chunk<op, Dtype::bfloat16>(job, first, n, writes_state, sent_threshold, buffer);
+  }
   return buffer;
 }
 
-// Asks for the memory of later groups, half of a group in each of the two loops of `scan`, so that it is never idle.
+// Prefetches later elements for `scan`. Each of its two loops requests half of them, so that memory is never idle.
 template <uint32_t num_arrays>
-struct Ahead {
+struct Prefetcher {
   const float* arrays[2];
 
-  inline __attribute__((always_inline)) void operator()(uint64_t at, uint32_t loop) const {
-    const uint64_t later = 2 * kStep + at / kStep * kStep + loop * kStep / 2 + at % kStep / 2;
+  inline __attribute__((always_inline)) void operator()(uint64_t offset, uint32_t loop) const {
+    const uint64_t later = 2 * kStep + offset / kStep * kStep + loop * kStep / 2 + offset % kStep / 2;
     for (uint32_t a = 0; a != num_arrays; ++a) {
       __builtin_prefetch(arrays[a] + later);
       __builtin_prefetch(arrays[a] + later + 16);
-      // One line of a page further on, so that its address is translated in time.
-      if (loop == 1 && at % kStep == 0) __builtin_prefetch(arrays[a] + at + 8 * kStep, 0, 2);
+      // Touches one line a few pages ahead, so that its address translation is ready in time.
+      if (loop == 1 && offset % kStep == 0) __builtin_prefetch(arrays[a] + offset + 8 * kStep, 0, 2);
     }
   }
 };
 
-// `Sure` elements of a group are written whether there are as many or not: how many it has can't be predicted, and a
-// group seldom has more (two: twice the speed of a loop over the bits alone where one in 80 is taken).
-template <uint32_t Sure, class Mask, class Fetch>
-inline uint64_t scan(const float* v, uint64_t n, uint64_t first_index, uint32_t lowest, const Mask& mask_of,
-                     const Fetch& ahead, uint32_t* indices, float* values) {
-  static_assert(Sure <= kSelectSlack);
-  uint64_t found = 0, i = 0;
-  const auto take = [&](uint64_t at) {
-    indices[found] = static_cast<uint32_t>(first_index + at);
+// Appends the index and the value of each element that reaches the threshold, and returns their number. The first
+// kBranchFreeHits of every mask are written even if it has fewer, because the number of hits is unpredictable and
+// seldom larger. With 2, this is twice as fast as a plain loop over the bits when one element in 80 is a hit.
+template <uint32_t kBranchFreeHits, class Mask, class Fetch>
+inline uint64_t scan(const float* v, uint64_t n, uint64_t first_index, uint32_t threshold, const Mask& mask_of,
+                     const Fetch& prefetch, uint32_t* indices, float* values) {
+  static_assert(kBranchFreeHits <= kSelectSlack);
+  uint64_t num_found = 0;
+  uint64_t i = 0;
+  const auto append = [&](uint64_t offset) {
+    indices[num_found] = static_cast<uint32_t>(first_index + offset);
     // NOLINTNEXTLINE(clang-analyzer-core.uninitialized.Assign): load_chunk knows all dtypes there are
-    values[found] = v[at];
+    values[num_found] = v[offset];
   };
-  // First the masks of some groups: stores to addresses that depend on the array would hold up the next loads from it.
-  uint64_t masks[kStep / kGroup];
-  while (i + kGroup <= n) {
-    const uint64_t num = (n - i < kStep ? n - i : kStep) / kGroup;
-    for (uint64_t g = 0; g < num; ++g) {
-      ahead(i + g * kGroup, 0);
-      masks[g] = mask_of(i + g * kGroup);
+  // Several masks are computed first, because stores to data-dependent addresses would delay the following loads.
+  uint64_t masks[kStep / kMaskBits];
+  while (i + kMaskBits <= n) {
+    const uint64_t num_masks = (n - i < kStep ? n - i : kStep) / kMaskBits;
+    for (uint64_t g = 0; g < num_masks; ++g) {
+      prefetch(i + g * kMaskBits, 0);
+      masks[g] = mask_of(i + g * kMaskBits);
     }
-    for (uint64_t g = 0; g < num; ++g, i += kGroup) {
-      ahead(i, 1);
+    for (uint64_t g = 0; g < num_masks; ++g, i += kMaskBits) {
+      prefetch(i, 1);
       uint64_t mask = masks[g];
-      const uint64_t end = found + static_cast<uint32_t>(__builtin_popcountll(mask));
+      const uint64_t end = num_found + static_cast<uint32_t>(__builtin_popcountll(mask));
 #pragma GCC unroll 8
-      for (uint32_t j = 0; j < Sure; ++j, ++found, mask &= mask - 1) {
-        take(i + static_cast<uint32_t>(__builtin_ctzll(mask | uint64_t{1} << 63)));
+      for (uint32_t j = 0; j < kBranchFreeHits; ++j, ++num_found, mask &= mask - 1) {
+        append(i + static_cast<uint32_t>(__builtin_ctzll(mask | uint64_t{1} << 63)));
       }
-      for (; __builtin_expect(mask != 0, 0); mask &= mask - 1, ++found) {
-        take(i + static_cast<uint32_t>(__builtin_ctzll(mask)));
+      for (; __builtin_expect(mask != 0, 0); mask &= mask - 1, ++num_found) {
+        append(i + static_cast<uint32_t>(__builtin_ctzll(mask)));
       }
-      found = end;
+      num_found = end;
     }
   }
   for (; i < n; ++i) {
-    take(i);
-    found += order(v[i]) >= static_cast<int32_t>(lowest);
+    append(i);
+    num_found += signed_magnitude(v[i]) >= static_cast<int32_t>(threshold);
   }
-  return found;
+  return num_found;
 }
 
-// v lies in an array of the caller's, or in a buffer.
-template <uint32_t Sure, bool in_array = false>
-inline uint64_t scan(const float* v, uint64_t n, uint64_t first_index, uint32_t lowest, uint32_t* indices,
+// Scans with threshold_mask. `in_array` says that v lies in the caller's array, and is worth prefetching.
+template <uint32_t kBranchFreeHits, bool in_array = false>
+inline uint64_t scan(const float* v, uint64_t n, uint64_t first_index, uint32_t threshold, uint32_t* indices,
                      float* values) {
-  const auto mask = [&](uint64_t i) { return threshold_mask(v + i, lowest); };
-  return scan<Sure>(v, n, first_index, lowest, mask, Ahead<in_array>{{v}}, indices, values);
+  const auto mask = [&](uint64_t i) { return threshold_mask(v + i, threshold); };
+  return scan<kBranchFreeHits>(v, n, first_index, threshold, mask, Prefetcher<in_array>{{v}}, indices, values);
 }
 
 template <Operation op>
-uint64_t collect(const SelectJob& job, uint64_t first, uint64_t last, uint32_t lowest, bool write, uint32_t sent,
-                 uint32_t* indices, float* values) {
+uint64_t collect(const SelectJob& job, uint64_t first, uint64_t last, uint32_t threshold, bool writes_state,
+                 uint32_t sent_threshold, uint32_t* indices, float* values) {
   alignas(64) float buffer[kStep];
   constexpr uint64_t step = sizeof buffer / sizeof *buffer;
-  uint64_t found = 0;
-  bool many = false;  // the chunk before had more than two a group
+  uint64_t num_found = 0;
+  bool has_many_hits = false;  // whether the previous step had more than two hits per mask
   for (uint64_t i = first; i < last; i += step) {
     const uint32_t n = static_cast<uint32_t>(last - i < step ? last - i : step);
 #if defined(DANCE_HAS_VECTORS)
-    if (op == Operation::feedback && write && job.dtype == Dtype::float32 && job.state_dtype == Dtype::float32 &&
-        n % kGroup == 0) {
+    if (op == Operation::feedback && writes_state && job.dtype == Dtype::float32 && job.state_dtype == Dtype::float32 &&
+        n % kMaskBits == 0) {
       const float* x = static_cast<const float*>(job.x) + i;
       float* state = static_cast<float*>(job.state) + i;
-      const Ahead<2> ahead{{x, state}};
-      const auto mask = [&](uint64_t at) { return add_and_mask(x + at, state + at, buffer + at, lowest, sent); };
-      const uint64_t here = many ? scan<8>(buffer, n, i, lowest, mask, ahead, indices + found, values + found)
-                                 : scan<2>(buffer, n, i, lowest, mask, ahead, indices + found, values + found);
-      many = here * kGroup > 2 * n;
-      found += here;
+      const Prefetcher</*num_arrays=*/2> prefetch{{x, state}};
+      const auto mask = [&](uint64_t offset) {
+        return add_and_mask(x + offset, state + offset, buffer + offset, threshold, sent_threshold);
+      };
+      const uint64_t num_hits =
+          has_many_hits
+              ? scan<kManyHits>(buffer, n, i, threshold, mask, prefetch, indices + num_found, values + num_found)
+              : scan<kFewHits>(buffer, n, i, threshold, mask, prefetch, indices + num_found, values + num_found);
+      has_many_hits = num_hits * kMaskBits > 2 * n;
+      num_found += num_hits;
       continue;
     }
 #endif
-    const float* v = load_chunk<op>(job, i, n, write, sent, buffer);
-    const uint64_t here = many ? scan<8, op == Operation::encode>(v, n, i, lowest, indices + found, values + found)
-                               : scan<2, op == Operation::encode>(v, n, i, lowest, indices + found, values + found);
-    many = here * kGroup > 2 * n;
-    found += here;
+    const float* v = load_chunk<op>(job, i, n, writes_state, sent_threshold, buffer);
+    const uint64_t num_hits =
+        has_many_hits
+            ? scan<kManyHits, op == Operation::encode>(v, n, i, threshold, indices + num_found, values + num_found)
+            : scan<kFewHits, op == Operation::encode>(v, n, i, threshold, indices + num_found, values + num_found);
+    has_many_hits = num_hits * kMaskBits > 2 * n;
+    num_found += num_hits;
   }
-  return found;
+  return num_found;
 }
 
-void stratified(uint64_t seed, uint64_t count, uint64_t numel, uint64_t first, uint64_t last, uint32_t* indices) {
-  // Noise is words of Philox cut in halves: two of them are a random_word.
+void draw_strata(uint64_t seed, uint64_t count, uint64_t numel, uint64_t first, uint64_t last, uint32_t* indices) {
+  // The noise consists of Philox words cut in halves, so two of its entries make one random_word.
   alignas(64) uint16_t noise[kNoiseSize];
-  constexpr uint64_t most = kMaxBlock / 2;
-  const uint64_t step = numel / count, step_rest = numel % count;
-  uint64_t begin = stratum_begin(first, count, numel), rest = first * numel % count;
-  for (uint64_t i = first; i < last; i += most) {
-    const uint32_t n = static_cast<uint32_t>(last - i < most ? last - i : most);
+  constexpr uint64_t kBatch = kMaxBlock / 2;
+  const uint64_t step = numel / count;
+  const uint64_t step_remainder = numel % count;
+  uint64_t begin = stratum_begin(first, count, numel);
+  uint64_t remainder = first * numel % count;
+  for (uint64_t i = first; i < last; i += kBatch) {
+    const uint32_t n = static_cast<uint32_t>(last - i < kBatch ? last - i : kBatch);
     const uint16_t* words = fill_noise(seed, 2 * i, noise, 2 * n);
     for (uint32_t j = 0; j < n; ++j) {
-      rest += step_rest;
-      const uint64_t longer = rest >= count ? 1 : 0, size = step + longer;
-      rest -= longer * count;
+      remainder += step_remainder;
+      const uint64_t longer = remainder >= count ? 1 : 0;
+      const uint64_t stratum_size = step + longer;
+      remainder -= longer * count;
       uint32_t word;
       std::memcpy(&word, words + 2 * j, sizeof word);
-      *indices++ = static_cast<uint32_t>(begin + (word * size >> 32));
-      begin += size;
+      *indices++ = static_cast<uint32_t>(begin + (word * stratum_size >> 32));
+      begin += stratum_size;
     }
   }
 }
 
-inline uint64_t count_at_least(const float* __restrict values, uint64_t n, uint32_t lowest) {
+inline uint64_t count_at_least(const float* __restrict values, uint64_t n, uint32_t threshold) {
   uint32_t total = 0;
-  for (uint64_t i = 0; i < n; ++i) total += order(values[i]) >= static_cast<int32_t>(lowest);
+  for (uint64_t i = 0; i < n; ++i) total += signed_magnitude(values[i]) >= static_cast<int32_t>(threshold);
   return total;
 }
 
-// Writes the words of a group whose bits are set in `mask` one after the other; `to` may be `from` or lie before it,
-// and has room for a whole group.
+// Copies those of 64 words whose bit is set in `mask` to consecutive positions, and returns their number. `target` may
+// equal `source` or lie before it, and needs room for all 64.
 template <class Word>
-inline __attribute__((always_inline)) uint32_t gather_marked(const Word* from, uint64_t mask, Word* to) {
-  uint32_t kept = 0;
+inline __attribute__((always_inline)) uint32_t compress_by_mask(const Word* source, uint64_t mask, Word* target) {
+  uint32_t num_kept = 0;
 #if defined(__AVX512F__) && !defined(DANCE_PLAIN_LOOPS)
-  // Into a register, since AMD's Zen 4 is slow at compressing into memory.
-  for (uint32_t i = 0; i < kGroup; i += 16) {
-    const auto some = static_cast<__mmask16>(mask >> i);
-    _mm512_storeu_si512(to + kept, _mm512_maskz_compress_epi32(some, _mm512_loadu_si512(from + i)));
-    kept += static_cast<uint32_t>(__builtin_popcount(some));
+  // Compresses into a register, because AMD's Zen 4 is slow at compressing into memory.
+  for (uint32_t i = 0; i < kMaskBits; i += 16) {
+    const auto submask = static_cast<__mmask16>(mask >> i);
+    _mm512_storeu_si512(target + num_kept, _mm512_maskz_compress_epi32(submask, _mm512_loadu_si512(source + i)));
+    num_kept += static_cast<uint32_t>(__builtin_popcount(submask));
   }
 #elif defined(DANCE_HAS_VECTORS)
-  for (uint32_t i = 0; i < kGroup; i += 8) {
-    const uint32_t some = mask >> i & 255;
-    const __m256i places = _mm256_cvtepu8_epi32(_mm_cvtsi64_si128(static_cast<long long>(kShuffles.compress[some])));
-    const __m256i words = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(from + i));
-    _mm256_storeu_si256(reinterpret_cast<__m256i*>(to + kept), _mm256_permutevar8x32_epi32(words, places));
-    kept += static_cast<uint32_t>(__builtin_popcount(some));
+  for (uint32_t i = 0; i < kMaskBits; i += 8) {
+    const uint32_t submask = mask >> i & 255;
+    const __m256i permutation =
+        _mm256_cvtepu8_epi32(_mm_cvtsi64_si128(static_cast<long long>(kShuffles.compress[submask])));
+    const __m256i words = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(source + i));
+    _mm256_storeu_si256(reinterpret_cast<__m256i*>(target + num_kept), _mm256_permutevar8x32_epi32(words, permutation));
+    num_kept += static_cast<uint32_t>(__builtin_popcount(submask));
   }
 #else
-  for (; mask != 0; mask &= mask - 1) to[kept++] = from[__builtin_ctzll(mask)];
+  for (; mask != 0; mask &= mask - 1) target[num_kept++] = source[__builtin_ctzll(mask)];
 #endif
-  return kept;
+  return num_kept;
 }
 
-// Bisection over the keys: counting is the fastest loop there is. As soon as only few of the values looked at are still
-// in question, they are copied out and the others dropped.
-uint32_t nth_key(const float* values, uint64_t n, uint64_t rank, uint64_t slack, uint32_t lowest,
-                 float* __restrict scratch, uint64_t* ties) {
-  const uint64_t given = n;
+// Finds the key by bisection, since counting is the fastest loop there is. Whenever fewer than a quarter of the
+// remaining values lie within the interval, the others are dropped.
+uint32_t find_kth_key(const float* values, uint64_t n, uint64_t rank, uint64_t slack, uint32_t threshold,
+                      float* __restrict scratch, uint64_t* ties) {
+  const uint64_t num_values = n;
   int32_t largest = 0;
   for (uint64_t i = 0; i < n; ++i) {
     const float finite = is_finite(values[i]) ? values[i] : 0.0f;
     scratch[i] = finite;
-    largest = order(finite) > largest ? order(finite) : largest;
+    largest = signed_magnitude(finite) > largest ? signed_magnitude(finite) : largest;
   }
-  uint32_t low = lowest, high = static_cast<uint32_t>(largest);  // low <= the answer <= high
-  // Of the values at hand `above` were dropped for being larger than high, at_low are >= low, past_high are > high.
-  uint64_t above = 0, at_low = n, past_high = 0;
+  uint32_t low = threshold, high = static_cast<uint32_t>(largest);  // low <= the answer <= high
+  // `above` counts the dropped values that exceed `high`. Of the remaining values, `at_low` reach `low`, and
+  // `past_high` exceed `high`.
+  uint64_t above = 0;
+  uint64_t at_low = n;
+  uint64_t past_high = 0;
   while (low < high && above + at_low > rank + slack) {
     const uint32_t middle = low + (high - low + 1) / 2;
     const uint64_t at_middle = count_at_least(scratch, n, middle);
@@ -240,123 +275,127 @@ uint32_t nth_key(const float* values, uint64_t n, uint64_t rank, uint64_t slack,
       past_high = at_middle;
     }
     if ((at_low - past_high) * 4 < n && n > 1024) {
-      uint64_t kept = 0, i = 0;
-      for (; i + kGroup <= n; i += kGroup) {
+      uint64_t num_kept = 0;
+      uint64_t i = 0;
+      for (; i + kMaskBits <= n; i += kMaskBits) {
         const uint64_t mask = threshold_mask(scratch + i, low) & ~threshold_mask(scratch + i, high + 1);
-        kept += gather_marked(scratch + i, mask, scratch + kept);
+        num_kept += compress_by_mask(scratch + i, mask, scratch + num_kept);
       }
       for (; i < n; ++i) {
-        const uint32_t own = magnitude(scratch[i]);
-        if (own >= low && own <= high) scratch[kept++] = scratch[i];
+        const uint32_t key = magnitude(scratch[i]);
+        if (key >= low && key <= high) scratch[num_kept++] = scratch[i];
       }
       above += past_high;
       past_high = 0;
-      n = at_low = kept;
+      n = at_low = num_kept;
     }
   }
-  *ties = above + at_low > rank + slack ? rank - above - past_high : given;
+  *ties = above + at_low > rank + slack ? rank - above - past_high : num_values;
   return low;
 }
 
-// Keeps elements with selection keys >= least.
-inline uint64_t compact(const uint32_t* from_indices, const float* from_values, uint64_t n, uint32_t least,
+// Copies the elements whose selection key is `min_key` or more, and returns their number.
+inline uint64_t compact(const uint32_t* from_indices, const float* from_values, uint64_t n, uint32_t min_key,
                         uint32_t* indices, float* values) {
-  uint64_t kept = 0, i = 0;
-  for (; i + kGroup <= n; i += kGroup) {
-    uint64_t mask = threshold_mask(from_values + i, least) & ~threshold_mask(from_values + i, kInfinityBits);
-    if (least == 0) mask = ~uint64_t{0};
+  uint64_t num_kept = 0;
+  uint64_t i = 0;
+  for (; i + kMaskBits <= n; i += kMaskBits) {
+    uint64_t mask = threshold_mask(from_values + i, min_key) & ~threshold_mask(from_values + i, kInfinityBits);
+    if (min_key == 0) mask = ~uint64_t{0};
 #if defined(DANCE_HAS_VECTORS)
-    gather_marked(from_indices + i, mask, indices + kept);
-    kept += gather_marked(from_values + i, mask, values + kept);
+    compress_by_mask(from_indices + i, mask, indices + num_kept);
+    num_kept += compress_by_mask(from_values + i, mask, values + num_kept);
 #else
-    for (; mask != 0; mask &= mask - 1, ++kept) {
-      const uint64_t at = i + static_cast<uint32_t>(__builtin_ctzll(mask));
-      indices[kept] = from_indices[at];
-      values[kept] = from_values[at];
+    for (; mask != 0; mask &= mask - 1, ++num_kept) {
+      const uint64_t offset = i + static_cast<uint32_t>(__builtin_ctzll(mask));
+      indices[num_kept] = from_indices[offset];
+      values[num_kept] = from_values[offset];
     }
 #endif
   }
   for (; i < n; ++i) {
-    const bool stays = selection_key(from_values[i]) >= least;
-    indices[kept] = from_indices[i];
-    values[kept] = from_values[i];
-    kept += stays;
+    const bool stays = selection_key(from_values[i]) >= min_key;
+    indices[num_kept] = from_indices[i];
+    values[num_kept] = from_values[i];
+    num_kept += stays;
   }
-  return kept;
+  return num_kept;
 }
 
-uint64_t keep(uint32_t* indices, float* values, uint64_t n, uint32_t key, uint64_t ties) {
-  // Up to the last tie that stays all ties stay, behind it none.
+uint64_t keep_largest(uint32_t* indices, float* values, uint64_t n, uint32_t key, uint64_t ties) {
+  // Finds the position after the last tie that is kept. All ties before it are kept, and none after it.
   uint64_t cut = ties < n ? 0 : n;
   while (ties > 0 && cut < n) {
     const uint64_t step = n - cut < 512 ? n - cut : 512;
-    uint64_t here = 0;
-    for (uint64_t i = 0; i < step; ++i) here += selection_key(values[cut + i]) == key;
-    if (here >= ties) {
+    uint64_t num_ties = 0;
+    for (uint64_t i = 0; i < step; ++i) num_ties += selection_key(values[cut + i]) == key;
+    if (num_ties >= ties) {
       for (; ties > 0; ++cut) ties -= selection_key(values[cut]) == key;
     } else {
-      ties -= here;
+      ties -= num_ties;
       cut += step;
     }
   }
-  const uint64_t kept = compact(indices, values, cut, key, indices, values);
-  return kept + compact(indices + cut, values + cut, n - cut, key + 1, indices + kept, values + kept);
+  const uint64_t num_kept = compact(indices, values, cut, key, indices, values);
+  return num_kept + compact(indices + cut, values + cut, n - cut, key + 1, indices + num_kept, values + num_kept);
 }
 
-// (A loop over a constant number of lanes inside this one is unrolled into scalar code by gcc 12, 4 times as slow.)
-inline __attribute__((noinline)) void take_maxima(const float* __restrict v, uint32_t n, int32_t* __restrict largest) {
+// Raises each of n maxima to the key of the matching value. The loop is flat, because GCC 12 unrolls an inner
+// loop over a constant number of lanes into scalar code, which is 4 times as slow.
+inline __attribute__((noinline)) void update_maxima(const float* __restrict v, uint32_t n,
+                                                    int32_t* __restrict largest) {
   for (uint32_t i = 0; i < n; ++i) {
-    const int32_t own = static_cast<int32_t>(selection_key(v[i]));
-    largest[i] = own > largest[i] ? own : largest[i];
+    const int32_t key = static_cast<int32_t>(selection_key(v[i]));
+    largest[i] = key > largest[i] ? key : largest[i];
   }
 }
 
-// A lower bound of the rank-th largest key with few elements above it: the rank-th largest of the maxima of groups
-// that share no element. 0 where groups would be too small to help.
-inline uint32_t lower_bound(const float* v, uint32_t n, uint32_t rank, int32_t* largest, float* maxima) {
+// Returns a tight lower bound of the rank-th largest key: the rank-th largest among the maxima of disjoint groups.
+// Returns 0 if the groups would be too small to help.
+inline uint32_t bound_kth_key(const float* v, uint32_t n, uint32_t rank, int32_t* largest, float* maxima) {
   uint32_t num_groups = 256;
   while (num_groups < 4 * rank) num_groups *= 2;
   if (n < 4 * num_groups) return 0;
   for (uint32_t g = 0; g < num_groups; ++g) largest[g] = 0;
-  for (uint32_t i = 0; i + num_groups <= n; i += num_groups) take_maxima(v + i, num_groups, largest);
+  for (uint32_t i = 0; i + num_groups <= n; i += num_groups) update_maxima(v + i, num_groups, largest);
   for (uint32_t g = 0; g < num_groups; ++g) maxima[g] = bits_float(static_cast<uint32_t>(largest[g]));
   uint64_t ties;
-  return nth_key(maxima, num_groups, rank, rank / 8, 0, maxima + num_groups, &ties);
+  return find_kth_key(maxima, num_groups, rank, rank / 8, 0, maxima + num_groups, &ties);
 }
 
 template <Operation op>
-int64_t top_of_block(const SelectJob& job, uint64_t first, uint32_t n, uint32_t count, float* scratch,
-                     uint32_t* indices, float* values) {
-  constexpr uint32_t room = kMaxScope + kSelectSlack;
-  float* candidates = scratch + room;
-  uint32_t* places = reinterpret_cast<uint32_t*>(scratch + 2 * room);
-  float* rest = scratch + 3 * room;
-  const float* v = load_chunk<op>(job, first, n, true, kInfinityBits, scratch);
-  const uint32_t lowest = lower_bound(v, n, count, reinterpret_cast<int32_t*>(places), rest);
-  uint64_t found = scan<2>(v, n, first, lowest, places, candidates);
-  int64_t bad = -1;
-  for (uint64_t i = 0; i < found; ++i) {
+int64_t topk_of_block(const SelectJob& job, uint64_t first, uint32_t n, uint32_t count, float* scratch,
+                      uint32_t* indices, float* values) {
+  constexpr uint32_t kCapacity = kMaxScope + kSelectSlack;
+  float* candidates = scratch + kCapacity;
+  uint32_t* candidate_indices = reinterpret_cast<uint32_t*>(scratch + 2 * kCapacity);
+  float* workspace = scratch + 3 * kCapacity;
+  const float* v = load_chunk<op>(job, first, n, /*writes_state=*/true, kInfinityBits, scratch);
+  const uint32_t threshold = bound_kth_key(v, n, count, reinterpret_cast<int32_t*>(candidate_indices), workspace);
+  uint64_t num_found = scan<kFewHits>(v, n, first, threshold, candidate_indices, candidates);
+  int64_t first_nonfinite = -1;
+  for (uint64_t i = 0; i < num_found; ++i) {
     if (__builtin_expect(is_finite(candidates[i]), 1)) continue;
-    bad = places[i];
-    // Below, these count as zeros; here they must make room for elements that are larger.
-    if (lowest > 0) found = keep(places, candidates, found, lowest - 1, 0);
+    first_nonfinite = candidate_indices[i];
+    // Non-finite values count as zeros, so they must not take the places of elements that reach the threshold.
+    if (threshold > 0) num_found = keep_largest(candidate_indices, candidates, num_found, threshold - 1, 0);
     break;
   }
   uint64_t ties;
-  const uint32_t least = nth_key(candidates, found, count, 0, lowest, rest, &ties);
-  keep(places, candidates, found, least, ties);
-  std::memcpy(indices, places, count * sizeof *indices);
+  const uint32_t kth_key = find_kth_key(candidates, num_found, count, 0, threshold, workspace, &ties);
+  keep_largest(candidate_indices, candidates, num_found, kth_key, ties);
+  std::memcpy(indices, candidate_indices, count * sizeof *indices);
   std::memcpy(values, candidates, count * sizeof *values);
-  return bad;
+  return first_nonfinite;
 }
 
 constexpr SelectKernels table = {
     DANCE_TARGET_NAME,
     {collect<Operation::encode>, collect<Operation::feedback>, collect<Operation::difference>},
-    stratified,
-    nth_key,
-    keep,
-    {top_of_block<Operation::encode>, top_of_block<Operation::feedback>, top_of_block<Operation::difference>}};
+    draw_strata,
+    find_kth_key,
+    keep_largest,
+    {topk_of_block<Operation::encode>, topk_of_block<Operation::feedback>, topk_of_block<Operation::difference>}};
 
 }  // namespace
 

@@ -6,7 +6,7 @@
 namespace dance::cpu {
 namespace {
 
-// The given lanes of a and b, where those of b are counted after those of a.
+// Returns the given lanes of the concatenation of a and b.
 template <uint32_t... lane, class Vector>
 inline __attribute__((always_inline)) Vector shuffle(Vector a, Vector b) {
 #if defined(__clang__)
@@ -16,15 +16,16 @@ inline __attribute__((always_inline)) Vector shuffle(Vector a, Vector b) {
 #endif
 }
 
-// For each mask of eight bits: the places of its ones, and the number of ones below each place.
+// Byte permutations for each 8-bit mask. `compress` lists the positions of its ones, and `expand` gives the number of
+// ones below each position.
 struct Shuffles {
   uint64_t compress[256], expand[256];
 
   constexpr Shuffles() : compress(), expand() {
     for (uint32_t mask = 0; mask < 256; ++mask) {
-      for (uint64_t place = 0, ones = 0; place < 8; ++place) {
-        expand[mask] |= ones << 8 * place;
-        if (mask >> place & 1) compress[mask] |= place << 8 * ones++;
+      for (uint64_t position = 0, ones = 0; position < 8; ++position) {
+        expand[mask] |= ones << 8 * position;
+        if (mask >> position & 1) compress[mask] |= position << 8 * ones++;
       }
     }
   }

@@ -18,41 +18,44 @@
 namespace dance::cpu {
 namespace {
 
-// The most elements that dgc's sample has (docs/format.md).
+// The largest size of dgc's sample (docs/format.md).
 constexpr uint64_t kDgcSample = 32768;
-// Bytes of output that a thread gets at least.
+// The fewest bytes of output that are worth a thread.
 constexpr uint64_t kFillGrain = 1 << 18;
 
-// Calls body(i, index) for first <= i < last <= count.
+// Calls body(i, index) with the index that the seed draws from each stratum i in [first, last).
 template <class Body>
 void for_each_stratum(uint64_t seed, uint64_t count, uint64_t numel, uint64_t first, uint64_t last, Body&& body) {
   uint32_t indices[512];
-  constexpr uint64_t most = sizeof indices / sizeof *indices;
-  for (uint64_t i = first; i < last; i += most) {
-    const uint64_t n = last - i < most ? last - i : most;
-    select_kernels().stratified(seed, count, numel, i, i + n, indices);
+  constexpr uint64_t kBatch = sizeof indices / sizeof *indices;
+  for (uint64_t i = first; i < last; i += kBatch) {
+    const uint64_t n = last - i < kBatch ? last - i : kBatch;
+    select_kernels().draw_strata(seed, count, numel, i, i + n, indices);
     for (uint64_t j = 0; j < n; ++j) body(i + j, uint64_t{indices[j]});
   }
 }
 
-// Calls body(b, begin, n, first_value, count) for blocks [first, last) of the codec's scope: block b is elements
-// [begin, begin + n), and sends `count` values from number first_value on.
+// Calls body(b, begin, n, first_value, count) for each block b in [first, last). The block has elements [begin, begin +
+// n), and sends `count` values from number first_value on.
 template <class Body>
 void for_each_block(const CodecSpec& codec, uint64_t numel, uint64_t first, uint64_t last, Body&& body) {
   for (uint64_t b = first; b < last; ++b) {
-    const uint64_t begin = b * codec.scope, rest = numel - begin, n = rest < codec.scope ? rest : codec.scope;
+    const uint64_t begin = b * codec.scope;
+    const uint64_t remaining = numel - begin;
+    const uint64_t n = remaining < codec.scope ? remaining : codec.scope;
     const uint64_t count = n == codec.scope ? codec.count : count_of_block(n, codec.scope, codec.count);
     body(b, begin, n, b * codec.count, count);
   }
 }
 
-// Reads values in increasing order; one for each thread.
+// Decodes the values of a packet on demand, a few blocks at a time. They must be read in increasing order, so each
+// thread needs a reader of its own.
 class ValueReader {
  public:
   ValueReader(const DenseLayout& layout, const uint8_t* payload, uint64_t seed, uint64_t count, float weight)
       : layout_(layout), payload_(payload), seed_(seed), count_(count), weight_(weight) {}
 
-  // fl(weight * decoded) of value i.
+  // Returns the weight times decoded value i.
   float operator()(uint64_t i) {
     if (i >= end_) refill(i);
     return piece_[i - begin_];
@@ -61,7 +64,8 @@ class ValueReader {
  private:
   void refill(uint64_t i) {
     const uint32_t block = layout_.block;
-    const uint64_t first = i / block, last = divide_up(count_, block);
+    const uint64_t first = i / block;
+    const uint64_t last = divide_up(count_, block);
     const uint64_t end = first + kMaxBlock / block < last ? first + kMaxBlock / block : last;
     begin_ = first * block;
     end_ = end * block < count_ ? end * block : count_;
@@ -84,7 +88,8 @@ uint32_t load_u16(const uint8_t* payload, uint64_t i) {
   return value;
 }
 
-// Calls body(i, index) for all values, in order within each of several parts; `make_body` makes one for each.
+// Calls body(i, index) for each value of a packet, on several threads. Each part gets its own body from `make_body`,
+// and visits its values in order.
 template <class MakeBody>
 void for_each_index(const CodecSpec& codec, uint64_t seed, const uint8_t* payload, uint64_t numel,
                     MakeBody&& make_body) {
@@ -95,14 +100,15 @@ void for_each_index(const CodecSpec& codec, uint64_t seed, const uint8_t* payloa
     const uint64_t grain = std::max<uint64_t>(1, kValueGrain / codec.count);
     parallel_for(divide_up(numel, codec.scope), grain, [&](uint32_t, uint64_t first, uint64_t last) {
       auto body = make_body();
-      for_each_block(codec, numel, first, last, [&](uint64_t b, uint64_t begin, uint64_t n, uint64_t at, uint64_t k) {
-        if (seeded) {
-          for_each_stratum(seed_of_block(seed, b), k, n, 0, k,
-                           [&](uint64_t i, uint64_t index) { body(at + i, begin + index); });
-        } else {
-          for (uint64_t i = at; i < at + k; ++i) body(i, begin + load_u16(payload, i));
-        }
-      });
+      for_each_block(codec, numel, first, last,
+                     [&](uint64_t b, uint64_t begin, uint64_t n, uint64_t first_value, uint64_t k) {
+                       if (seeded) {
+                         for_each_stratum(seed_of_block(seed, b), k, n, 0, k,
+                                          [&](uint64_t i, uint64_t index) { body(first_value + i, begin + index); });
+                       } else {
+                         for (uint64_t i = first_value; i < first_value + k; ++i) body(i, begin + load_u16(payload, i));
+                       }
+                     });
     });
   } else if (seeded) {
     parallel_for(total, kValueGrain, [&](uint32_t, uint64_t first, uint64_t last) {
@@ -121,161 +127,175 @@ void for_each_index(const CodecSpec& codec, uint64_t seed, const uint8_t* payloa
   }
 }
 
-struct Room {
+// The buffers that a thread reuses from call to call.
+struct Buffers {
   Buffer<uint32_t> indices;
-  Buffer<float> values, sent, scratch;
+  Buffer<float> values, finite_values, scratch;
 
   void trim() {
-    indices.trim(kKeptBySelector / 4);
-    values.trim(kKeptBySelector / 4);
-    sent.trim(kKeptBySelector / 4);
-    scratch.trim(kKeptBySelector / 4);
+    indices.trim(kSelectorCacheNbytes / 4);
+    values.trim(kSelectorCacheNbytes / 4);
+    finite_values.trim(kSelectorCacheNbytes / 4);
+    scratch.trim(kSelectorCacheNbytes / 4);
   }
 };
 
-Room& room_of_thread() {
-  thread_local Room room;
-  return room;
+Buffers& thread_local_buffers() {
+  thread_local Buffers buffers;
+  return buffers;
 }
 
-SelectJob job_of(const EncodeRequest& request) {
+SelectJob make_select_job(const EncodeRequest& request) {
   return {request.x, request.state, request.dtype, request.state_dtype, request.numel};
 }
 
+// The selection of randk: one random element of each stratum, of the whole array or of each block.
 Chosen select_strata(const EncodeRequest& request, uint64_t total) {
   const CodecSpec& codec = request.codec;
-  const SelectJob job = job_of(request);
-  Room& room = room_of_thread();
-  uint32_t* indices = room.indices.at_least(total);
-  float* values = room.values.at_least(total);
-  const auto take = [&](uint64_t i, uint64_t index) {
+  const SelectJob job = make_select_job(request);
+  Buffers& buffers = thread_local_buffers();
+  uint32_t* indices = buffers.indices.reserve(total);
+  float* values = buffers.values.reserve(total);
+  const auto gather_element = [&](uint64_t i, uint64_t index) {
     indices[i] = static_cast<uint32_t>(index);
-    values[i] = element(request.operation, job, index);
+    values[i] = load_input_element(request.operation, job, index);
   };
   if (codec.scope == 0) {
     parallel_for(total, kValueGrain, [&](uint32_t, uint64_t first, uint64_t last) {
-      for_each_stratum(request.seed, total, request.numel, first, last, take);
+      for_each_stratum(request.seed, total, request.numel, first, last, gather_element);
     });
   } else {
     parallel_for(divide_up(request.numel, codec.scope), std::max<uint64_t>(1, kValueGrain / codec.count),
                  [&](uint32_t, uint64_t first, uint64_t last) {
                    for_each_block(codec, request.numel, first, last,
-                                  [&](uint64_t b, uint64_t begin, uint64_t n, uint64_t at, uint64_t k) {
+                                  [&](uint64_t b, uint64_t begin, uint64_t n, uint64_t first_value, uint64_t k) {
                                     for_each_stratum(seed_of_block(request.seed, b), k, n, 0, k,
-                                                     [&](uint64_t i, uint64_t index) { take(at + i, begin + index); });
+                                                     [&](uint64_t i, uint64_t index) {
+                                                       gather_element(first_value + i, begin + index);
+                                                     });
                                   });
                  });
   }
-  return {indices, values, total, pass_over(request.operation, job), kInfinityBits};
+  return {indices, values, total, update_all_states(request.operation, job), kInfinityBits};
 }
 
-// top-k of each block; the indices within the blocks go to the payload.
+// The selection of topk with a scope. It also writes the offsets within the blocks to the payload.
 Chosen select_blocks(const EncodeRequest& request, uint64_t total) {
   const CodecSpec& codec = request.codec;
-  const SelectJob job = job_of(request);
-  const auto top_of_block = select_kernels().top_of_block[static_cast<int>(request.operation)];
-  Room& room = room_of_thread();
-  uint32_t* indices = room.indices.at_least(total);
-  float* values = room.values.at_least(total);
+  const SelectJob job = make_select_job(request);
+  const auto topk_of_block = select_kernels().topk_of_block[static_cast<int>(request.operation)];
+  Buffers& buffers = thread_local_buffers();
+  uint32_t* indices = buffers.indices.reserve(total);
+  float* values = buffers.values.reserve(total);
   const uint64_t num_blocks = divide_up(request.numel, codec.scope);
-  const uint64_t num_parts = num_shares(request.numel);
-  float* scratch = room.scratch.at_least(num_parts * kBlockScratch);
-  int64_t bad[kMaxParts];
-  std::fill_n(bad, kMaxParts, int64_t{-1});
-  parallel_for(num_parts, kPartsPerGrain, [&](uint32_t run, uint64_t first_part, uint64_t last_part) {
+  const uint64_t num_parts = count_parts(request.numel);
+  float* scratch = buffers.scratch.reserve(num_parts * kBlockScratch);
+  int64_t part_nonfinite[kMaxParts];
+  std::fill_n(part_nonfinite, kMaxParts, int64_t{-1});
+  parallel_for(num_parts, kPartsPerGrain, [&](uint32_t thread_part, uint64_t first_part, uint64_t last_part) {
     for (uint64_t part = first_part; part < last_part; ++part) {
-      const uint64_t first = num_blocks * part / num_parts, last = num_blocks * (part + 1) / num_parts;
-      for_each_block(
-          codec, request.numel, first, last, [&](uint64_t, uint64_t begin, uint64_t n, uint64_t at, uint64_t k) {
-            const int64_t found = top_of_block(job, begin, static_cast<uint32_t>(n), static_cast<uint32_t>(k),
-                                               scratch + part * kBlockScratch, indices + at, values + at);
-            if (found >= 0 && bad[run] < 0) bad[run] = found;
-            for (uint64_t i = at; i < at + k; ++i) {
-              const uint16_t place = static_cast<uint16_t>(indices[i] - begin);
-              std::memcpy(request.payload + 2 * i, &place, 2);
-            }
-          });
+      const uint64_t first = num_blocks * part / num_parts;
+      const uint64_t last = num_blocks * (part + 1) / num_parts;
+      for_each_block(codec, request.numel, first, last,
+                     [&](uint64_t, uint64_t begin, uint64_t n, uint64_t first_value, uint64_t k) {
+                       const int64_t block_nonfinite =
+                           topk_of_block(job, begin, static_cast<uint32_t>(n), static_cast<uint32_t>(k),
+                                         scratch + part * kBlockScratch, indices + first_value, values + first_value);
+                       if (block_nonfinite >= 0 && part_nonfinite[thread_part] < 0) {
+                         part_nonfinite[thread_part] = block_nonfinite;
+                       }
+                       for (uint64_t i = first_value; i < first_value + k; ++i) {
+                         const uint16_t offset = static_cast<uint16_t>(indices[i] - begin);
+                         std::memcpy(request.payload + 2 * i, &offset, 2);
+                       }
+                     });
     }
   });
   if (total % 2 != 0) std::memset(request.payload + 2 * total, 0, 2);
-  int64_t first_bad = -1;
-  for (const int64_t index : bad) {
-    if (first_bad < 0) first_bad = index;
+  int64_t first_nonfinite = -1;
+  for (const int64_t index : part_nonfinite) {
+    if (first_nonfinite < 0) first_nonfinite = index;
   }
-  return {indices, values, total, first_bad, kInfinityBits};
+  return {indices, values, total, first_nonfinite, kInfinityBits};
 }
 
-// A key that just those elements reach that reach the `rank`-th largest: dgc's threshold where its sample would be the
-// whole array.
+// The threshold of dgc where its sample would be the whole array: a key that selects the same elements as the rank-th
+// largest.
 uint32_t exact_threshold(const EncodeRequest& request, uint64_t rank) {
-  const SelectJob job = job_of(request);
+  const SelectJob job = make_select_job(request);
   const SelectKernels& table = select_kernels();
-  Room& room = room_of_thread();
-  uint32_t* indices = room.indices.at_least(job.numel + kSelectSlack);
-  float* values = room.values.at_least(2 * (job.numel + kSelectSlack));
+  Buffers& buffers = thread_local_buffers();
+  uint32_t* indices = buffers.indices.reserve(job.numel + kSelectSlack);
+  float* values = buffers.values.reserve(2 * (job.numel + kSelectSlack));
   uint64_t ties;
-  // What is not finite counts as 0, and would hide that the bound is too high.
-  for (uint32_t lowest = estimate_bounds(request.operation, job, rank).lowest;; lowest = 0) {
-    const uint64_t found = table.collect[static_cast<int>(request.operation)](job, 0, job.numel, lowest, false,
-                                                                              kInfinityBits, indices, values);
-    const bool finite = std::all_of(values, values + found, [](float v) { return is_finite(v); });
-    if (lowest > 0 && (found < rank || !finite)) continue;
-    return table.nth_key(values, found, rank, 0, lowest, values + job.numel + kSelectSlack, &ties);
+  // Tries the estimated bound first, and 0 if that fails. Non-finite values count as 0, and so could hide that the
+  // bound is too high.
+  for (uint32_t threshold = estimate_bounds(request.operation, job, rank).threshold;; threshold = 0) {
+    const uint64_t num_candidates = table.collect[static_cast<int>(request.operation)](
+        job, 0, job.numel, threshold, /*writes_state=*/false, kInfinityBits, indices, values);
+    const bool finite = std::all_of(values, values + num_candidates, [](float v) { return is_finite(v); });
+    if (threshold > 0 && (num_candidates < rank || !finite)) continue;
+    return table.find_kth_key(values, num_candidates, rank, 0, threshold, values + job.numel + kSelectSlack, &ties);
   }
 }
 
 // The `rank`-th largest key of dgc's sample of `size` elements.
 uint32_t sampled_threshold(const EncodeRequest& request, uint64_t size, uint64_t rank) {
-  const SelectJob job = job_of(request);
-  float* sample = room_of_thread().values.at_least(2 * size);
+  const SelectJob job = make_select_job(request);
+  float* sample = thread_local_buffers().values.reserve(2 * size);
   for_each_stratum(request.seed, size, job.numel, 0, size,
-                   [&](uint64_t i, uint64_t index) { sample[i] = element(request.operation, job, index); });
+                   [&](uint64_t i, uint64_t index) { sample[i] = load_input_element(request.operation, job, index); });
   uint64_t ties;
-  const uint32_t bound = select_kernels().nth_key(sample, size, rank, 0, 0, sample + size, &ties);
+  const uint32_t bound = select_kernels().find_kth_key(sample, size, rank, 0, 0, sample + size, &ties);
   if (ties < size) return bound;
-  // Signed, so that compilers vectorise it for any CPU; keys fit.
+  // The search has only found a bound, so the key is the smallest one that reaches it. Keys fit into signed integers,
+  // with which compilers vectorize this loop for any CPU.
   constexpr auto infinity = static_cast<int32_t>(kInfinityBits);
-  const auto least = static_cast<int32_t>(bound);
+  const auto signed_bound = static_cast<int32_t>(bound);
   int32_t key = infinity;
   for (uint64_t i = 0; i < size; ++i) {
-    const auto whole = static_cast<int32_t>(magnitude(sample[i]));
-    const int32_t own = whole < infinity ? whole : 0, other = own >= least ? own : infinity;
-    key = other < key ? other : key;
+    const auto abs_bits = static_cast<int32_t>(magnitude(sample[i]));
+    const int32_t sample_key = abs_bits < infinity ? abs_bits : 0;
+    const int32_t candidate = sample_key >= signed_bound ? sample_key : infinity;
+    key = candidate < key ? candidate : key;
   }
   return static_cast<uint32_t>(key);
 }
 
-// Whether receivers decode just v.
-bool sends_v(const EncodeRequest& request) {
+// Whether receivers decode exactly v, so that the residual of a sent element is 0.
+bool sends_exact_values(const EncodeRequest& request) {
   return request.codec.values == None::id && request.dtype == Dtype::float32;
 }
 
 Chosen select_dgc(const EncodeRequest& request) {
-  const uint64_t k = request.codec.count, numel = request.numel, size = std::min(numel, kDgcSample);
+  const uint64_t k = request.codec.count;
+  const uint64_t numel = request.numel;
+  const uint64_t size = std::min(numel, kDgcSample);
   const uint64_t rank = std::min(size, divide_up(3 * k * size, 2 * numel));
-  const SelectJob job = job_of(request);
-  const uint32_t lowest = size == numel ? exact_threshold(request, rank) : sampled_threshold(request, size, rank);
-  return select_global(request.operation, job, {lowest, sends_v(request) ? lowest : kInfinityBits}, k,
+  const SelectJob job = make_select_job(request);
+  const uint32_t threshold = size == numel ? exact_threshold(request, rank) : sampled_threshold(request, size, rank);
+  return select_global(request.operation, job, {threshold, sends_exact_values(request) ? threshold : kInfinityBits}, k,
                        std::min(2 * k, numel));
 }
 
 Chosen select_topk(const EncodeRequest& request, uint64_t total) {
   if (request.codec.scope > 0) return select_blocks(request, total);
-  const SelectJob job = job_of(request);
+  const SelectJob job = make_select_job(request);
   Bounds bounds = estimate_bounds(request.operation, job, total);
-  if (!sends_v(request)) bounds.sent = kInfinityBits;
+  if (!sends_exact_values(request)) bounds.sent_threshold = kInfinityBits;
   return select_global(request.operation, job, bounds, total, total);
 }
 
 Chosen select(const EncodeRequest& request, uint64_t total) {
-  const SelectJob job = job_of(request);
+  const SelectJob job = make_select_job(request);
   switch (request.codec.id) {
     case RandK::id:
       return select_strata(request, total);
     case Threshold::id:
-      return select_global(request.operation, job,
-                           {request.codec.argument, sends_v(request) ? request.codec.argument : kInfinityBits}, 0,
-                           request.numel);
+      return select_global(
+          request.operation, job,
+          {request.codec.argument, sends_exact_values(request) ? request.codec.argument : kInfinityBits}, 0,
+          request.numel);
     case Dgc::id:
       return select_dgc(request);
     case TopK::id:
@@ -285,19 +305,21 @@ Chosen select(const EncodeRequest& request, uint64_t total) {
   }
 }
 
-// What receivers decode goes into the state of the elements that are sent. Where v is not finite a residual stays, but
-// a reference moves as receivers' do, unless it is not finite itself: then theirs do not change either.
-void finish_state(const EncodeRequest& request, const Chosen& chosen, const DenseLayout& layout,
-                  const uint8_t* payload) {
+// Updates the state of the sent elements by what receivers will decode. If v is not finite, a residual is left alone. A
+// reference still follows the receivers' copies, unless it is not finite itself, in which case theirs do not change
+// either.
+void update_sent_states(const EncodeRequest& request, const Chosen& chosen, const DenseLayout& layout,
+                        const uint8_t* payload) {
   const bool feedback = request.operation == Operation::feedback;
   parallel_for(chosen.count, kValueGrain, [&](uint32_t, uint64_t first, uint64_t last) {
     ValueReader decoded(layout, payload, request.seed, chosen.count, 1.0f);
     if (feedback && request.state_dtype == Dtype::float32) {
       auto* state = static_cast<float*>(request.state);
       for (uint64_t i = first; i < last; ++i) {
-        // Nearly all are finished, or none. What is not finite is larger than any key.
+        // Skips states that the selection has zeroed, and non-finite values, whose magnitude exceeds any key. The
+        // branch is predictable, since it is taken nearly always or nearly never.
         const float v = chosen.values[i];
-        if (magnitude(v) >= chosen.finished) continue;
+        if (magnitude(v) >= chosen.zeroed_from) continue;
         state[chosen.indices[i]] = saturate(next_state<Operation::feedback>(0.0f, v, decoded(i)));
       }
       return;
@@ -314,17 +336,18 @@ void finish_state(const EncodeRequest& request, const Chosen& chosen, const Dens
   });
 }
 
+// Encodes the chosen values with the dense codec, with zeros for non-finite ones, and updates their state.
 void send_values(const EncodeRequest& request, const Chosen& chosen, uint8_t* payload) {
   const DenseLayout layout = dense_layout(request.codec, request.dtype, chosen.count);
-  const float* sent = chosen.values;
+  const float* values = chosen.values;
   if (chosen.first_nonfinite >= 0) {
-    float* finite = room_of_thread().sent.data();
-    for (uint64_t i = 0; i < chosen.count; ++i) finite[i] = is_finite(sent[i]) ? sent[i] : 0.0f;
-    sent = finite;
+    float* finite = thread_local_buffers().finite_values.data();
+    for (uint64_t i = 0; i < chosen.count; ++i) finite[i] = is_finite(values[i]) ? values[i] : 0.0f;
+    values = finite;
   }
-  encode_dense(layout, Operation::encode, sent, Dtype::float32, nullptr, Dtype::float32, chosen.count, request.seed,
+  encode_dense(layout, Operation::encode, values, Dtype::float32, nullptr, Dtype::float32, chosen.count, request.seed,
                payload);
-  if (request.operation != Operation::encode) finish_state(request, chosen, layout, payload);
+  if (request.operation != Operation::encode) update_sent_states(request, chosen, layout, payload);
 }
 
 }  // namespace
@@ -332,8 +355,10 @@ void send_values(const EncodeRequest& request, const Chosen& chosen, uint8_t* pa
 EncodeResult encode_sparse(const EncodeRequest& request) {
   const CodecSpec& codec = request.codec;
   const uint64_t total = total_count(request.numel, codec.scope, codec.count);
-  // Memory is asked for before the state is touched: an error leaves it as it was.
-  room_of_thread().sent.at_least(codec.id == Threshold::id ? request.numel : codec.id == Dgc::id ? 2 * total : total);
+  // Memory is allocated before the state is touched, so that a failure leaves the state unchanged.
+  thread_local_buffers().finite_values.reserve(codec.id == Threshold::id ? request.numel
+                                               : codec.id == Dgc::id     ? 2 * total
+                                                                         : total);
   const Chosen chosen = select(request, total);
   if (chosen.count > 0) {
     if (codec.scope == 0 && !is_seeded(codec.id)) {
@@ -342,7 +367,7 @@ EncodeResult encode_sparse(const EncodeRequest& request) {
     send_values(request, chosen, request.payload + sent_indices_nbytes(codec, request.numel, chosen.count));
   }
   trim_selection();
-  room_of_thread().trim();
+  thread_local_buffers().trim();
   return {chosen.first_nonfinite, is_fixed_size(codec.id) ? codec.count : static_cast<uint32_t>(chosen.count)};
 }
 
@@ -356,15 +381,15 @@ void check_indices(const CodecSpec& codec, const uint8_t* payload, uint64_t nume
     return;
   }
   for_each_block(codec, numel, 0, divide_up(numel, codec.scope),
-                 [&](uint64_t b, uint64_t, uint64_t n, uint64_t at, uint64_t k) {
-                   bool increase = true;
+                 [&](uint64_t b, uint64_t, uint64_t n, uint64_t first_value, uint64_t k) {
+                   bool is_increasing = true;
                    uint32_t next = 0;
-                   for (uint64_t i = at; i < at + k; ++i) {
+                   for (uint64_t i = first_value; i < first_value + k; ++i) {
                      const uint32_t index = load_u16(payload, i);
-                     increase &= index >= next;
+                     is_increasing &= index >= next;
                      next = index + 1;
                    }
-                   if (increase && next <= n) return;
+                   if (is_increasing && next <= n) return;
                    throw FrameError(name_of(codec.id) + std::string(": indices of block ") + std::to_string(b) +
                                     " do not increase or are out of range");
                  });

@@ -13,10 +13,10 @@ EncodeResult encode_sparse(const EncodeRequest& request);
 // Throws FrameError unless the indices are those of the codec (nothing to check where none are sent).
 void check_indices(const CodecSpec& codec, const uint8_t* payload, uint64_t numel);
 
-// Scatters, after check_indices has passed: everywhere else out becomes +0.0, or stays where the request adds.
+// Scatters the values, once check_indices has passed. All other elements become +0.0, or are kept if the request adds.
 void decode_sparse(const DecodeRequest& request);
 
-// The indices themselves, increasing; num_values of them.
+// Writes the indices of a packet's values to `out`, in increasing order.
 void read_indices(const CodecSpec& codec, uint64_t seed, const uint8_t* payload, uint64_t numel, int64_t* out);
 
 }  // namespace dance::cpu

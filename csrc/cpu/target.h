@@ -1,4 +1,4 @@
-// What an object that is compiled once for each CPU target calls itself: cmake/cpu_targets.cmake sets DANCE_TARGET.
+// Names for code that is compiled once for each CPU target. cmake/cpu_targets.cmake sets DANCE_TARGET.
 #pragma once
 
 #define DANCE_JOIN_(a, b) a##b
@@ -6,6 +6,6 @@
 #define DANCE_STRING_(a) #a
 #define DANCE_STRING(a) DANCE_STRING_(a)
 
-// The function `prefix` of this target, say kernels_avx2, and the target's name as text.
+// A function name with this target appended, such as kernels_avx2, and the target's name as a string.
 #define DANCE_TARGET_FUNCTION(prefix) DANCE_JOIN(prefix, DANCE_TARGET)
 #define DANCE_TARGET_NAME DANCE_STRING(DANCE_TARGET)

@@ -13,7 +13,7 @@ struct Target {
   const char* name;
   const Kernels& (*kernels)();
   const SelectKernels& (*select_kernels)();
-  bool (*supported)();  // has this CPU all instructions that the target is compiled with
+  bool (*supported)();  // whether this CPU has all instructions that the target uses
 };
 
 // From the plainest to the widest.

@@ -13,9 +13,25 @@ namespace dance {
 namespace {
 
 constexpr char kMagic[4] = {'D', 'N', 'C', 'E'};
-constexpr std::size_t kVersionAt = 4, kCodec = 5, kDtype = 6, kFlags = 7, kNumel = 8, kPayloadSize = 16, kBlock = 24,
-                      kLevels = 26, kMode = 28, kValues = 29, kScope = 30, kCount = 32, kArgument = 36, kSeed = 40,
-                      kRound = 48, kSender = 52, kPayloadCrc = 56, kHeaderCrc = 60;
+// The byte offset of each field.
+constexpr std::size_t kVersionAt = 4;
+constexpr std::size_t kCodec = 5;
+constexpr std::size_t kDtype = 6;
+constexpr std::size_t kFlags = 7;
+constexpr std::size_t kNumel = 8;
+constexpr std::size_t kPayloadSize = 16;
+constexpr std::size_t kBlock = 24;
+constexpr std::size_t kLevels = 26;
+constexpr std::size_t kMode = 28;
+constexpr std::size_t kValues = 29;
+constexpr std::size_t kScope = 30;
+constexpr std::size_t kCount = 32;
+constexpr std::size_t kArgument = 36;
+constexpr std::size_t kSeed = 40;
+constexpr std::size_t kRound = 48;
+constexpr std::size_t kSender = 52;
+constexpr std::size_t kPayloadCrc = 56;
+constexpr std::size_t kHeaderCrc = 60;
 
 template <class Integer>
 void put(uint8_t* out, std::size_t offset, Integer value) {
@@ -29,19 +45,20 @@ Integer get(const uint8_t* data, std::size_t offset) {
   return value;
 }
 
-[[noreturn]] void refuse(const std::string& what) { throw FrameError(what); }
+[[noreturn]] void refuse(const std::string& reason) { throw FrameError(reason); }
 
-// For a field whose checksum is right, so that a later version has probably written it.
-[[noreturn]] void refuse_unknown(const std::string& what) { refuse(what + "; upgrade dance"); }
+// Refuses a field whose checksum is right, which a later version has therefore probably written.
+[[noreturn]] void refuse_unknown(const std::string& reason) { refuse(reason + "; upgrade dance"); }
 
 // The codec `lossless` is not in codecs/list.h: no kernel of that list reads it, and its size follows from no
 // parameter.
 constexpr uint8_t kLosslessId = 17;
 
 void check_lossless(const Header& header, const uint8_t* data) {
-  for (std::size_t at = kBlock; at < kSeed; ++at) {
-    if (data[at] != 0)
-      refuse("lossless: has no parameters, so byte " + std::to_string(at) + " of the header must be 0");
+  for (std::size_t offset = kBlock; offset < kSeed; ++offset) {
+    if (data[offset] != 0) {
+      refuse("lossless: has no parameters, so byte " + std::to_string(offset) + " of the header must be 0");
+    }
   }
   if (header.numel > kMaxNumel || header.payload_size < (header.numel + patches::kChunk - 1) / patches::kChunk ||
       header.payload_size > patches::payload_bound(header.numel, dtype_nbytes(header.dtype))) {
@@ -77,15 +94,17 @@ void write_header(const Header& header, uint8_t out[kHeaderSize]) {
 Header parse_header(const uint8_t* data, std::size_t size) {
   if (size < kHeaderSize) refuse("a packet has at least 64 bytes, got " + std::to_string(size));
   if (std::memcmp(data, kMagic, sizeof kMagic) != 0) refuse("this is no dance packet: it does not begin with DNCE");
-  if (get<uint32_t>(data, kHeaderCrc) != crc32c(data, kHeaderCrc))
+  if (get<uint32_t>(data, kHeaderCrc) != crc32c(data, kHeaderCrc)) {
     refuse("the header's checksum does not match its bytes");
+  }
   if (data[kVersionAt] != kHeaderVersion)
     refuse_unknown("packet version " + std::to_string(data[kVersionAt]) + " is unknown; this build reads version " +
                    std::to_string(kHeaderVersion));
   Header header;
   header.codec.id = data[kCodec];
-  if (!is_codec(header.codec.id) && header.codec.id != kLosslessId)
+  if (!is_codec(header.codec.id) && header.codec.id != kLosslessId) {
     refuse_unknown("codec " + std::to_string(header.codec.id) + " is unknown to this build");
+  }
   if (data[kDtype] >= kNumDtypes) refuse_unknown("dtype " + std::to_string(data[kDtype]) + " is unknown");
   if (data[kFlags] != 0) refuse_unknown("flags " + std::to_string(data[kFlags]) + " are unknown to version 1");
   header.dtype = static_cast<Dtype>(data[kDtype]);
@@ -106,22 +125,24 @@ Header parse_header(const uint8_t* data, std::size_t size) {
     check_lossless(header, data);
     return header;
   }
-  uint64_t implied = 0;
+  uint64_t implied_size = 0;
   try {
-    implied = payload_nbytes(header.codec, header.dtype, header.numel);  // checks the parameters, too
+    implied_size = payload_nbytes(header.codec, header.dtype, header.numel);  // checks the parameters, too
   } catch (const ArgumentError& error) {
     refuse(std::string(error.what()) + "; if a later version has made the packet, upgrade dance");
   }
-  if (header.payload_size != implied)
+  if (header.payload_size != implied_size) {
     refuse("the header announces a payload of " + std::to_string(header.payload_size) +
-           " bytes, but its codec and numel imply " + std::to_string(implied));
+           " bytes, but its codec and numel imply " + std::to_string(implied_size));
+  }
   return header;
 }
 
 void check_payload(const Header& header, const uint8_t* payload, std::size_t size) {
-  if (size != header.payload_size)
+  if (size != header.payload_size) {
     refuse("the header announces a payload of " + std::to_string(header.payload_size) + " bytes, got " +
            std::to_string(size));
+  }
   if (crc32c(payload, size) != header.payload_crc) refuse("the payload's checksum does not match its bytes");
   if (header.codec.id != kLosslessId) check_received(header.codec, header.dtype, payload, size, header.numel);
 }

@@ -25,9 +25,9 @@ struct Header {
 // Writes all 64 bytes, the header's own checksum included.
 void write_header(const Header& header, uint8_t out[kHeaderSize]);
 
-// Reads an untrusted header: every field is checked, and the payload size must be exactly what codec, parameters and
-// numel imply. Throws FrameError naming the field. Nothing is allocated on the header's word: compare the result with
-// what you expect, or with a limit, before making room for the payload.
+// Parses an untrusted header, and throws a FrameError that names the faulty field. The payload size must be exactly
+// what the codec, its parameters and numel imply. It allocates nothing. Compare the result with what you expect, or
+// with a limit, before you allocate for the payload.
 Header parse_header(const uint8_t* data, std::size_t size);
 
 // Throws FrameError unless `payload`, aligned to 4 bytes, is what the header announced and encode could have made. The

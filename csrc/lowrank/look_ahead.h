@@ -9,6 +9,9 @@ namespace dance::lowrank {
 
 enum class Move : uint8_t { ahead, back, measure };
 
+// ahead: adds the buffer to the weights, and saves the old weights in it.
+// back: restores the saved weights, and leaves their change in the buffer.
+// measure: replaces the buffer by length * (weights - buffer).
 inline void move_range(Move move, float* __restrict weights, float* __restrict buffer, uint64_t numel, float length) {
   if (move == Move::ahead) {
     for (uint64_t i = 0; i < numel; ++i) {

@@ -10,14 +10,16 @@ namespace dance::lowrank {
 template <Dtype dtype, class Team>
 DANCE_HD void gather(const Team& team, const Stack& stack, uint64_t item) {
   using Format = Element<dtype>;
-  const uint64_t index = item / stack.rows, row = item % stack.rows;
+  const uint64_t index = item / stack.rows;
+  const uint64_t row = item % stack.rows;
   const Tile& tile = stack.tiles[index];
   const uint32_t columns = stack.columns;
   const auto* __restrict grad = static_cast<typename Format::Type*>(stack.grads) + tile.grad_offset + row * tile.stride;
   const float* __restrict residual = tile.residual + row * tile.stride;
   const float* __restrict column_scales = stack.scales_of(index) + stack.rows;
   float* __restrict balanced = stack.local_matrix + item * columns;
-  const float row_scale = stack.scales_of(index)[row], weight = stack.weight;
+  const float row_scale = stack.scales_of(index)[row];
+  const float weight = stack.weight;
 
   uint32_t grad_bits = 0;
   for (uint32_t j = team.first(); j < columns; j += Team::kSize) {
@@ -38,7 +40,8 @@ DANCE_HD void gather(const Team& team, const Stack& stack, uint64_t item) {
 template <Dtype dtype, class Team>
 DANCE_HD void scatter(const Team& team, const Stack& stack, uint64_t item) {
   using Format = Element<dtype>;
-  const uint64_t index = item / stack.rows, row = item % stack.rows;
+  const uint64_t index = item / stack.rows;
+  const uint64_t row = item % stack.rows;
   const Tile& tile = stack.tiles[index];
   const uint32_t columns = stack.columns;
   auto* __restrict grad = static_cast<typename Format::Type*>(stack.grads) + tile.grad_offset + row * tile.stride;
@@ -46,7 +49,9 @@ DANCE_HD void scatter(const Team& team, const Stack& stack, uint64_t item) {
   const float* __restrict column_scales = stack.scales_of(index) + stack.rows;
   const float* __restrict sent = stack.local_matrix + item * columns;
   const float* __restrict mean = stack.mean_matrix + item * columns;
-  const float row_scale = stack.scales_of(index)[row], weight = stack.weight, share = stack.share;
+  const float row_scale = stack.scales_of(index)[row];
+  const float weight = stack.weight;
+  const float share = stack.share;
   const bool updates_residual = stack.verdicts[index].updates_residual != 0.0f;
 
   for (uint32_t j = team.first(); j < columns; j += Team::kSize) {

@@ -93,14 +93,16 @@ DANCE_HD void add_squares(const Team& team, const float* factor, float scale, ui
 template <class Team>
 DANCE_HD void prepare(const Team& team, const Stack& stack, uint64_t index) {
   const Tile tile = stack.tiles[index];
-  const uint32_t rows = stack.rows, positions = rows + stack.columns;
+  const uint32_t rows = stack.rows;
+  const uint32_t positions = rows + stack.columns;
   const float unit = unit_of(stack, *tile.history) * (stack.rank == 0 ? 1.0f : kMaxCode);
   float* scales = stack.scales_of(index);
   for (uint32_t i = team.first(); i < positions; i += Team::kSize) {
     scales[i] = 1.0f / (square_root(tile.powers[i] + kMinPower) * (i < rows ? unit : 1.0f));
   }
 
-  const uint32_t length = stack.basis_length(), seed = stack.seed;
+  const uint32_t length = stack.basis_length();
+  const uint32_t seed = stack.seed;
   for (uint32_t k = 0; k < stack.rank; ++k) {
     const int8_t* __restrict codes = tile.factors + k * tile.factor_stride + stack.first_basis_position();
     float* __restrict vector = stack.basis_of(index) + uint64_t{k} * length;
@@ -118,7 +120,10 @@ DANCE_HD void subtract_earlier(const Team& team, const float* cholesky, uint64_t
   uint64_t l = 0;
   for (; l + 4 <= k; l += 4) {  // four at a time save loads and stores
     const float* weights = cholesky + l * rank + k;
-    const float w0 = weights[0], w1 = weights[rank], w2 = weights[2 * rank], w3 = weights[3 * rank];
+    const float w0 = weights[0];
+    const float w1 = weights[rank];
+    const float w2 = weights[2 * rank];
+    const float w3 = weights[3 * rank];
     const float* __restrict earlier = vectors + l * length;
     for (uint64_t i = start + team.first(); i < length; i += Team::kSize) {
       vector[i] -=
@@ -135,7 +140,8 @@ DANCE_HD void subtract_earlier(const Team& team, const float* cholesky, uint64_t
 // Cholesky QR: factors the Gram matrix into U'U in place, solves U' Q = basis, and rounds kMaxCode * Q to integers.
 template <class Team>
 DANCE_HD void orthonormalize(const Team& team, const Stack& stack, uint64_t index) {
-  const uint64_t rank = stack.rank, length = stack.basis_length();
+  const uint64_t rank = stack.rank;
+  const uint64_t length = stack.basis_length();
   float* gram = stack.gram + index * rank * rank;
   float* basis = stack.basis_of(index);
   for (uint64_t k = 0; k < rank; ++k) {
@@ -159,7 +165,8 @@ DANCE_HD void orthonormalize(const Team& team, const Stack& stack, uint64_t inde
 template <class Team>
 DANCE_HD void report(const Team& team, const Stack& stack, uint64_t index) {
   const Tile tile = stack.tiles[index];
-  const uint32_t rows = stack.rows, length = stack.factor_length();
+  const uint32_t rows = stack.rows;
+  const uint32_t length = stack.factor_length();
   const float* factor = stack.local_factor + index * stack.factor_numel();
   const float* used_rows = stack.used_rows + index * rows;
   float* fields = stack.reports + tile.report_offset;
@@ -189,7 +196,8 @@ DANCE_HD void report(const Team& team, const Stack& stack, uint64_t index) {
 template <class Team>
 DANCE_HD float age_rows(const Team& team, const Stack& stack, const Tile& tile, float* scales) {
   const float* words = stack.reports + tile.report_offset + kRowCounts;
-  const uint32_t rows_per_word = kExactBits / stack.count_bits, count_mask = (1u << stack.count_bits) - 1;
+  const uint32_t rows_per_word = kExactBits / stack.count_bits;
+  const uint32_t count_mask = (1u << stack.count_bits) - 1;
   for (uint32_t row = team.first(); row < stack.rows; row += Team::kSize) {
     const auto counts = static_cast<uint32_t>(smaller(larger(words[row / rows_per_word], 0.0f), 0x1p24f));
     const bool is_used = (counts >> (row % rows_per_word * stack.count_bits) & count_mask) != 0;
@@ -207,7 +215,8 @@ template <class Team>
 DANCE_HD void round_factors(const Team& team, const Stack& stack, uint64_t index, float code_size) {
   const uint32_t length = stack.factor_length();
   const float* __restrict scales = stack.scales_of(index) + stack.first_factor_position();
-  const float inverse_size = 1.0f / code_size, share = stack.share;
+  const float inverse_size = 1.0f / code_size;
+  const float share = stack.share;
   const bool is_whole = stack.rank == 0;
   for (uint64_t k = 0; k < stack.directions(); ++k) {
     const uint64_t start = index * stack.factor_numel() + k * length;
@@ -269,7 +278,9 @@ template <class Team>
 DANCE_HD void accept(const Team& team, const Stack& stack, uint64_t index) {
   const Tile tile = stack.tiles[index];
   const History history = *tile.history;
-  const uint32_t rows = stack.rows, positions = rows + stack.columns, length = stack.factor_length();
+  const uint32_t rows = stack.rows;
+  const uint32_t positions = rows + stack.columns;
+  const uint32_t length = stack.factor_length();
   const float* fields = stack.reports + tile.report_offset;
   const float* mean = stack.mean_factor + index * stack.factor_numel();
   float* scales = stack.scales_of(index);

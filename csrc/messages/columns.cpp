@@ -39,7 +39,7 @@ template <class Visit>
 void visit_elements(const Columns& columns, Visit visit) {
   const uint64_t row_numel = columns.row_numel();
   for (uint64_t start = 0; start < columns.numel(); start += row_numel) {
-    for (uint64_t place = 0; place < row_numel; ++place) visit(start + place, place);
+    for (uint64_t position = 0; position < row_numel; ++position) visit(start + position, position);
   }
 }
 
@@ -47,7 +47,8 @@ void visit_elements(const Columns& columns, Visit visit) {
 template <class Select>
 void append_extremes(const Columns& columns, Floats& scales, Select select) {
   Floats row(columns.values, columns.values + columns.row_numel());
-  visit_elements(columns, [&](uint64_t i, uint64_t place) { row[place] = select(row[place], columns.values[i]); });
+  visit_elements(columns,
+                 [&](uint64_t i, uint64_t position) { row[position] = select(row[position], columns.values[i]); });
   for (uint64_t start = 0; start < row.size(); start += columns.after) {
     float extreme = row[start];
     for (uint64_t i = 1; i < columns.after; ++i) extreme = select(extreme, row[start + i]);
@@ -81,17 +82,17 @@ Floats normalize(const Columns& columns, Form form, const Floats& scales) {
   Floats normalized(columns.numel());
   if (form == Form::scaled) {
     const Floats magnitudes = spread(scales.data(), columns);
-    visit_elements(columns, [&](uint64_t i, uint64_t place) {
-      const float magnitude = magnitudes[place];
+    visit_elements(columns, [&](uint64_t i, uint64_t position) {
+      const float magnitude = magnitudes[position];
       normalized[i] = columns.values[i] / std::max(magnitude, kMinScale);
     });
     return normalized;
   }
   const Floats minima = spread(scales.data(), columns);
   const Floats maxima = spread(scales.data() + columns.count, columns);
-  visit_elements(columns, [&](uint64_t i, uint64_t place) {
-    const float width = std::max(maxima[place] - minima[place], kMinScale);
-    normalized[i] = (columns.values[i] - minima[place]) / width * 2.0f - 1.0f;
+  visit_elements(columns, [&](uint64_t i, uint64_t position) {
+    const float width = std::max(maxima[position] - minima[position], kMinScale);
+    normalized[i] = (columns.values[i] - minima[position]) / width * 2.0f - 1.0f;
   });
   return normalized;
 }
@@ -102,15 +103,15 @@ float limit(float value, float low, float high) { return std::min(std::max(value
 void denormalize(const Columns& columns, Form form, const Floats& scales) {
   if (form == Form::scaled) {
     const Floats magnitudes = spread(scales.data(), columns);
-    visit_elements(columns, [&](uint64_t i, uint64_t place) { columns.values[i] *= magnitudes[place]; });
+    visit_elements(columns, [&](uint64_t i, uint64_t position) { columns.values[i] *= magnitudes[position]; });
     return;
   }
   const Floats minima = spread(scales.data(), columns);
   const Floats maxima = spread(scales.data() + columns.count, columns);
-  visit_elements(columns, [&](uint64_t i, uint64_t place) {
+  visit_elements(columns, [&](uint64_t i, uint64_t position) {
     const float fraction = (limit(columns.values[i], -1.0f, 1.0f) + 1.0f) * 0.5f;
-    const float value = (1.0f - fraction) * minima[place] + fraction * maxima[place];
-    columns.values[i] = limit(value, minima[place], maxima[place]);
+    const float value = (1.0f - fraction) * minima[position] + fraction * maxima[position];
+    columns.values[i] = limit(value, minima[position], maxima[position]);
   });
 }
 

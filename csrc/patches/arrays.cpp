@@ -17,11 +17,12 @@
 namespace dance::patches {
 namespace {
 
+// One chunk of a job, which is the unit of work of a thread.
 struct Task {
   Job* job;
-  uint64_t first;  // element
+  uint64_t first;  // the index of its first element
   Chunk chunk;
-  const uint8_t* bytes = nullptr;  // of the chunk in a payload, behind its frame
+  const uint8_t* bytes = nullptr;  // its encoded bytes in a payload, after the frame
 
   uint64_t offset() const { return first * chunk.layout.width; }
   uint32_t nbytes() const { return chunk.n * chunk.layout.width; }
@@ -29,18 +30,19 @@ struct Task {
   const char* old() const { return job->old == nullptr ? nullptr : static_cast<const char*>(job->old) + offset(); }
   char* now() const { return job->now == nullptr ? nullptr : static_cast<char*>(job->now) + offset(); }
 
-  // `data`, or a copy of it in `room` if the chunk does not end with a whole block.
-  const void* whole(const void* data, void* room) const {
-    return data == nullptr || chunk.n % kBlock == 0 ? data : copied(data, room);
+  // Returns `data` if the chunk consists of whole blocks, and otherwise a zero-padded copy in `buffer`.
+  const void* pad_if_needed(const void* data, void* buffer) const {
+    return data == nullptr || chunk.n % kBlock == 0 ? data : copy_padded(data, buffer);
   }
-  void* copied(const void* data, void* room) const {
-    if (data != nullptr) std::memcpy(room, data, nbytes());
-    std::memset(static_cast<char*>(room) + nbytes(), 0, size_t{padded(chunk.n) - chunk.n} * chunk.layout.width);
-    return room;
+  void* copy_padded(const void* data, void* buffer) const {
+    if (data != nullptr) std::memcpy(buffer, data, nbytes());
+    std::memset(static_cast<char*>(buffer) + nbytes(), 0, size_t{padded(chunk.n) - chunk.n} * chunk.layout.width);
+    return buffer;
   }
 };
 
-std::vector<Task> tasks_of(std::vector<Job>& jobs) {
+// Checks the layout of each job, and cuts it into chunks.
+std::vector<Task> make_tasks(std::vector<Job>& jobs) {
   std::vector<Task> tasks;
   for (Job& job : jobs) {
     const auto [width, exponent_bits] = job.layout;
@@ -57,30 +59,32 @@ std::vector<Task> tasks_of(std::vector<Job>& jobs) {
   return tasks;
 }
 
-// Finds the chunks in their payloads; false if the frames do not fill them exactly.
-bool locate(std::vector<Job>& jobs, std::vector<Task>& tasks) {
+// Makes the tasks of a decode, and finds their bytes. Returns false unless the frames fill each payload exactly.
+bool locate_chunks(std::vector<Job>& jobs, std::vector<Task>& tasks) {
   for (const Job& job : jobs) {
-    if (job.nbytes < (job.numel + kChunk - 1) / kChunk || job.nbytes > payload_bound(job.numel, job.layout.width))
+    if (job.nbytes < (job.numel + kChunk - 1) / kChunk || job.nbytes > payload_bound(job.numel, job.layout.width)) {
       return false;
+    }
   }
-  tasks = tasks_of(jobs);
-  const uint8_t *at = nullptr, *end = nullptr;
+  tasks = make_tasks(jobs);
+  const uint8_t *cursor = nullptr, *end = nullptr;
   for (Task& task : tasks) {
     if (task.first == 0) {
-      if (at != end) return false;
-      at = task.job->payload;
-      end = at + task.job->nbytes;
+      if (cursor != end) return false;
+      cursor = task.job->payload;
+      end = cursor + task.job->nbytes;
     }
     Frame frame = {};
-    if (!read_frame(at, end, frame) || (task.job->old == nullptr && frame.mode != Mode::plain)) return false;
+    if (!read_frame(cursor, end, frame) || (task.job->old == nullptr && frame.mode != Mode::plain)) return false;
     task.chunk.mode = frame.mode;
     task.chunk.nbytes = frame.nbytes;
     task.bytes = frame.bytes;
   }
-  return at == end;
+  return cursor == end;
 }
 
-void add_up(std::vector<Job>& jobs, const std::vector<Task>& tasks) {
+// Sums the digests and the counts of changes of each job's chunks.
+void sum_chunk_results(std::vector<Job>& jobs, const std::vector<Task>& tasks) {
   for (Job& job : jobs) job.base = job.result = job.changed = 0;
   for (const Task& task : tasks) {
     task.job->base += task.chunk.base;
@@ -89,33 +93,35 @@ void add_up(std::vector<Job>& jobs, const std::vector<Task>& tasks) {
   }
 }
 
-Scratch& own_scratch() {
+Scratch& thread_local_scratch() {
   thread_local std::unique_ptr<Scratch> scratch;
   if (scratch == nullptr) scratch.reset(new Scratch);  // NOLINT(modernize-make-unique): that would touch every page
   return *scratch;
 }
 
-// Calls body(part, index, last, scratch, ahead) for the tasks of each part in their order, until one returns false.
-// Throws std::bad_alloc once all threads have stopped.
+// Calls body(part, index, last, scratch, prefetcher) for every task on several threads, in order within each part.
+// Stops and returns false as soon as a body does. std::bad_alloc is thrown only after all threads have stopped.
 template <class Body>
-bool for_each(const std::vector<Task>& tasks, const Body& body) {
-  std::atomic<bool> failed{false}, exhausted{false};
+bool for_each_task(const std::vector<Task>& tasks, const Body& body) {
+  std::atomic<bool> failed{false}, out_of_memory{false};
   const auto run = [&](uint32_t part, uint64_t first, uint64_t last) {
     try {
-      Scratch& scratch = own_scratch();
-      Ahead ahead;
+      Scratch& scratch = thread_local_scratch();
+      Prefetcher prefetcher;
       for (uint64_t i = first; i < last && !failed.load(std::memory_order_relaxed); ++i) {
         const Task& task = tasks[i];
         const Job& job = *task.job;
-        ahead.at = task.first == 0 ? 0 : std::max<int64_t>(ahead.at - task.chunk.layout.width * int64_t{kChunk}, 0);
-        ahead.end = static_cast<int64_t>(std::min<uint64_t>(job.numel - task.first, 2 * kChunk) * job.layout.width);
-        ahead.first = job.old != nullptr ? task.old() : task.now();
-        ahead.second = job.now != nullptr ? task.now() : task.old();
-        if (ahead.first == nullptr) ahead.end = 0;
-        if (!body(part, i, last, scratch, ahead)) failed = true;
+        prefetcher.offset =
+            task.first == 0 ? 0 : std::max<int64_t>(prefetcher.offset - task.chunk.layout.width * int64_t{kChunk}, 0);
+        prefetcher.end =
+            static_cast<int64_t>(std::min<uint64_t>(job.numel - task.first, 2 * kChunk) * job.layout.width);
+        prefetcher.first = job.old != nullptr ? task.old() : task.now();
+        prefetcher.second = job.now != nullptr ? task.now() : task.old();
+        if (prefetcher.first == nullptr) prefetcher.end = 0;
+        if (!body(part, i, last, scratch, prefetcher)) failed = true;
       }
     } catch (const std::bad_alloc&) {
-      failed = exhausted = true;
+      failed = out_of_memory = true;
     }
   };
   constexpr uint64_t kChunksPerThread = 8;
@@ -125,12 +131,13 @@ bool for_each(const std::vector<Task>& tasks, const Body& body) {
   } else {
     run(0, 0, tasks.size());
   }
-  if (exhausted) throw std::bad_alloc();
+  if (out_of_memory) throw std::bad_alloc();
   return !failed;
 }
 
-// Decodes into `data`, which holds the base and is padded.
-bool decode_chunk(Task& task, void* data, Scratch& scratch, Ahead& ahead) {
+// Decodes a chunk into `data`, which holds its base and is padded to whole blocks. A chunk near an end of its payload
+// is copied first, because the kernels read up to kReadSlack bytes beyond it. The padding must decode to zeros.
+bool decode_chunk(Task& task, void* data, Scratch& scratch, Prefetcher& prefetcher) {
   const uint8_t* bytes = task.bytes;
   if (task.job->payload + task.job->nbytes - (bytes + task.chunk.nbytes) < kReadSlack ||
       (task.chunk.mode == Mode::dense && bytes - task.job->payload < kReadSlack)) {
@@ -139,66 +146,69 @@ bool decode_chunk(Task& task, void* data, Scratch& scratch, Ahead& ahead) {
     bytes = scratch.bytes + kReadSlack;
     std::memset(scratch.bytes + kReadSlack + task.chunk.nbytes, 0, kReadSlack);
   }
-  if (!task.kernels().decode(task.chunk, bytes, task.job->old != nullptr, data, scratch, ahead)) return false;
-  const char* all = static_cast<const char*>(data);
-  return std::all_of(all + task.nbytes(), all + size_t{padded(task.chunk.n)} * task.chunk.layout.width,
+  if (!task.kernels().decode(task.chunk, bytes, task.job->old != nullptr, data, scratch, prefetcher)) return false;
+  const char* elements = static_cast<const char*>(data);
+  return std::all_of(elements + task.nbytes(), elements + size_t{padded(task.chunk.n)} * task.chunk.layout.width,
                      [](char byte) { return byte == 0; });
 }
 
-// Decodes into task.now(), or only to find the digests.
-bool decode_task(Task& task, bool writes, Scratch& scratch, Ahead& ahead) {
+// Decodes a chunk and computes its digests. The elements are written to task.now() only if `writes` is set.
+bool decode_task(Task& task, bool writes, Scratch& scratch, Prefetcher& prefetcher) {
   if (writes && task.chunk.n % kBlock == 0) {
     if (task.old() != nullptr && task.old() != task.now()) std::memcpy(task.now(), task.old(), task.nbytes());
-    return decode_chunk(task, task.now(), scratch, ahead);
+    return decode_chunk(task, task.now(), scratch, prefetcher);
   }
-  if (!decode_chunk(task, task.copied(task.old(), scratch.now), scratch, ahead)) return false;
+  if (!decode_chunk(task, task.copy_padded(task.old(), scratch.now), scratch, prefetcher)) return false;
   if (writes) std::memcpy(task.now(), scratch.now, task.nbytes());
   return true;
 }
 
-// Takes back the chunks of one part. Their steps depend only on the old exponents, so it keeps the few elements whose
-// exponent has changed; with those restored, decoding a chunk again gives its steps.
+// Lets `apply` undo the chunks of one part without a copy of them. Decoding depends only on the old exponents, so the
+// log keeps just the few elements whose exponent changed. With those restored, decoding again adds the same steps once
+// more, which reveals them, and they can be subtracted.
 class UndoLog {
  public:
-  // Makes room for any chunk; the other methods do not throw.
+  // Makes room for the record of any chunk. The other methods do not throw.
   void prepare() {
     if (records_.size() == records_.capacity()) records_.reserve(2 * records_.size() + 64);
-    if (end_ - at_ >= 6 * int64_t{kChunk}) return;
+    if (end_ - next_ >= 6 * int64_t{kChunk}) return;
     const size_t nbytes = slabs_.empty() ? kHugePage / 2 : 2 * kHugePage;
     slabs_.emplace_back(nullptr, std::free);
     slabs_.back().reset(static_cast<char*>(std::aligned_alloc(std::min(nbytes, kHugePage), nbytes)));
     if (slabs_.back() == nullptr) throw std::bad_alloc();
-    at_ = slabs_.back().get();
-    end_ = at_ + nbytes;
+    next_ = slabs_.back().get();
+    end_ = next_ + nbytes;
 #if defined(MADV_HUGEPAGE)
-    if (nbytes >= kHugePage) madvise(at_, nbytes, MADV_HUGEPAGE);  // small pages would cost a tenth of the time
+    if (nbytes >= kHugePage) madvise(next_, nbytes, MADV_HUGEPAGE);  // small pages would cost a tenth of the time
 #endif
   }
 
-  // Returns the bytes that it takes.
-  int64_t keep(const Task& task, const Scratch& scratch) {
-    const size_t count = task.chunk.changed, nbytes = (2 + task.chunk.layout.width) * count;
-    records_.push_back({&task, at_});
-    std::memcpy(at_, scratch.places, 2 * count);
-    std::memcpy(at_ + 2 * count, scratch.moved, nbytes - 2 * count);
-    at_ += nbytes;
+  // Records a chunk that was just decoded, and returns the number of bytes that this takes.
+  int64_t record(const Task& task, const Scratch& scratch) {
+    const size_t count = task.chunk.changed;
+    const size_t nbytes = (2 + task.chunk.layout.width) * count;
+    records_.push_back({&task, next_});
+    std::memcpy(next_, scratch.positions, 2 * count);
+    std::memcpy(next_ + 2 * count, scratch.old_values, nbytes - 2 * count);
+    next_ += nbytes;
     return static_cast<int64_t>(nbytes);
   }
 
   void roll_back(Scratch& scratch) const {
-    for (const auto& [kept_task, kept] : records_) {
-      Task task = *kept_task;
-      const size_t width = task.chunk.layout.width, count = task.chunk.changed;
-      const auto restore = [&, values = kept + 2 * count, places = kept] {
+    for (const auto& [logged_task, entries] : records_) {
+      Task task = *logged_task;
+      const size_t width = task.chunk.layout.width;
+      const size_t count = task.chunk.changed;
+      const auto restore = [&, values = entries + 2 * count, positions = entries] {
         for (size_t i = 0; i < count; ++i) {
-          uint16_t place;
-          std::memcpy(&place, places + 2 * i, 2);
-          std::memcpy(task.now() + width * place, values + width * i, width);
+          uint16_t position;
+          std::memcpy(&position, positions + 2 * i, 2);
+          std::memcpy(task.now() + width * position, values + width * i, width);
         }
       };
       restore();
-      Ahead none;
-      decode_task(task, false, scratch, none);
+      Prefetcher no_prefetch;
+      decode_task(task, /*writes=*/false, scratch, no_prefetch);
       (width == 1 ? step_back<uint8_t> : width == 2 ? step_back<uint16_t> : step_back<uint32_t>)(task, scratch.now);
       restore();
     }
@@ -207,82 +217,91 @@ class UndoLog {
  private:
   struct Record {
     const Task* task;
-    const char* kept;
+    const char* entries;
   };
   static constexpr size_t kHugePage = size_t{2} << 20;
 
+  // `stepped_twice` is now + step, so 2 * now - stepped_twice is the old element.
   template <class T>
-  static void step_back(const Task& task, const void* further) {
+  static void step_back(const Task& task, const void* stepped_twice) {
     T* now = reinterpret_cast<T*>(task.now());
-    for (uint32_t i = 0; i < task.chunk.n; ++i) now[i] = static_cast<T>(2 * now[i] - static_cast<const T*>(further)[i]);
+    for (uint32_t i = 0; i < task.chunk.n; ++i) {
+      now[i] = static_cast<T>(2 * now[i] - static_cast<const T*>(stepped_twice)[i]);
+    }
   }
 
   std::vector<std::unique_ptr<char, void (*)(void*)>> slabs_;
   std::vector<Record> records_;
-  char *at_ = nullptr, *end_ = nullptr;
+  char *next_ = nullptr, *end_ = nullptr;
 };
 
 }  // namespace
 
 std::vector<const Kernels*> supported_kernels() {
 #if defined(DANCE_HAS_NEON)
-  std::vector<const Kernels*> all = {patch_kernels_neon()};
+  std::vector<const Kernels*> supported = {patch_kernels_neon()};
 #else
-  std::vector<const Kernels*> all = {patch_kernels_baseline()};
+  std::vector<const Kernels*> supported = {patch_kernels_baseline()};
 #endif
 #if defined(DANCE_HAS_AVX512)
-  if (!__builtin_cpu_supports("avx2") || !__builtin_cpu_supports("bmi") || !__builtin_cpu_supports("bmi2")) return all;
-  all.push_back(patch_kernels_avx2());
+  if (!__builtin_cpu_supports("avx2") || !__builtin_cpu_supports("bmi") || !__builtin_cpu_supports("bmi2")) {
+    return supported;
+  }
+  supported.push_back(patch_kernels_avx2());
   if (__builtin_cpu_supports("avx512bw") && __builtin_cpu_supports("avx512dq") && __builtin_cpu_supports("avx512vl") &&
       __builtin_cpu_supports("avx512vbmi") && __builtin_cpu_supports("avx512vbmi2") &&
       __builtin_cpu_supports("avx512vpopcntdq")) {
-    all.push_back(patch_kernels_avx512());
+    supported.push_back(patch_kernels_avx512());
   }
 #endif
-  return all;
+  return supported;
 }
 
 const Kernels*& active_kernels() {
   static const Kernels* active = [] {
     const char* forced = std::getenv("DANCE_CPU");
     const std::string name = forced == nullptr ? "" : forced;
-    const std::vector<const Kernels*> all = supported_kernels();
-    return all[std::min<size_t>(name == "baseline" ? 0 : name == "avx2" ? 1 : 2, all.size() - 1)];
+    const std::vector<const Kernels*> supported = supported_kernels();
+    return supported[std::min<size_t>(name == "baseline" ? 0 : name == "avx2" ? 1 : 2, supported.size() - 1)];
   }();
   return active;
 }
 
 void digest(std::vector<Job>& jobs) {
-  std::vector<Task> tasks = tasks_of(jobs);
-  for_each(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
+  std::vector<Task> tasks = make_tasks(jobs);
+  for_each_task(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Prefetcher& prefetcher) {
     Task& task = tasks[i];
-    task.chunk.result = task.kernels().digest(task.chunk, task.whole(task.now(), scratch.now), scratch, ahead);
+    task.chunk.result =
+        task.kernels().digest(task.chunk, task.pad_if_needed(task.now(), scratch.now), scratch, prefetcher);
     return true;
   });
-  add_up(jobs, tasks);
+  sum_chunk_results(jobs, tasks);
 }
 
 void encode(std::vector<Job>& jobs, uint8_t* out, uint64_t capacity) {
-  std::vector<Task> tasks = tasks_of(jobs);
-  // A part writes from where its first chunk would lie if all before it took their most bytes.
+  std::vector<Task> tasks = make_tasks(jobs);
+  // Each part starts writing where it would if all earlier chunks had their largest size. The gaps are closed
+  // afterwards.
   std::vector<uint64_t> bounds = {0};
   for (const Task& task : tasks) bounds.push_back(bounds.back() + task.nbytes() + kChunkOverhead);
-  if (bounds.back() > capacity)
+  if (bounds.back() > capacity) {
     throw ArgumentError("lossless: the payloads need " + std::to_string(bounds.back()) + " bytes");
+  }
   struct alignas(64) Part {
     uint8_t *begin = nullptr, *end = nullptr;
   };
   std::vector<Part> parts(cpu::kMaxParts);
-  for_each(tasks, [&](uint32_t number, uint64_t i, uint64_t last, Scratch& scratch, Ahead& ahead) {
+  for_each_task(tasks, [&](uint32_t part_index, uint64_t i, uint64_t last, Scratch& scratch, Prefetcher& prefetcher) {
     Task& task = tasks[i];
-    Part& part = parts[number];
+    Part& part = parts[part_index];
     if (part.begin == nullptr) part.begin = part.end = out + bounds[i];
-    uint8_t* room = out + bounds[last] - part.end >= 3 + kEncodeRoom ? part.end + 3 : scratch.bytes;
-    task.kernels().encode(task.chunk, task.whole(task.old(), scratch.old), task.whole(task.now(), scratch.now), room,
-                          scratch, ahead);
+    // The chunk is encoded in place, after the longest frame of 3 bytes, if the part has room for the worst case.
+    uint8_t* target = out + bounds[last] - part.end >= 3 + kEncodeRoom ? part.end + 3 : scratch.bytes;
+    task.kernels().encode(task.chunk, task.pad_if_needed(task.old(), scratch.old),
+                          task.pad_if_needed(task.now(), scratch.now), target, scratch, prefetcher);
     write_frame(part.end, task.chunk.nbytes, task.chunk.mode);
     part.end += frame_nbytes(task.chunk.nbytes);
-    if (room != part.end) std::memmove(part.end, room, task.chunk.nbytes);
+    if (target != part.end) std::memmove(part.end, target, task.chunk.nbytes);
     part.end += task.chunk.nbytes;
     return true;
   });
@@ -293,23 +312,24 @@ void encode(std::vector<Job>& jobs, uint8_t* out, uint64_t capacity) {
   }
   for (Job& job : jobs) job.nbytes = 0;
   for (const Task& task : tasks) task.job->nbytes += frame_nbytes(task.chunk.nbytes) + task.chunk.nbytes;
-  add_up(jobs, tasks);
+  sum_chunk_results(jobs, tasks);
 }
 
 bool decode(std::vector<Job>& jobs) {
   std::vector<Task> tasks;
-  const bool valid =
-      locate(jobs, tasks) && for_each(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
-        return decode_task(tasks[i], tasks[i].now() != nullptr, scratch, ahead);
-      });
-  add_up(jobs, tasks);
+  const bool valid = locate_chunks(jobs, tasks) && for_each_task(tasks, [&](uint32_t, uint64_t i, uint64_t,
+                                                                            Scratch& scratch, Prefetcher& prefetcher) {
+                       return decode_task(tasks[i], tasks[i].now() != nullptr, scratch, prefetcher);
+                     });
+  sum_chunk_results(jobs, tasks);
   return valid;
 }
 
 bool check(std::vector<Job>& jobs) {
   std::vector<Task> tasks;
-  return locate(jobs, tasks) && for_each(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
-           return tasks[i].kernels().check(tasks[i].chunk, tasks[i].bytes, scratch, ahead);
+  return locate_chunks(jobs, tasks) &&
+         for_each_task(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Prefetcher& prefetcher) {
+           return tasks[i].kernels().check(tasks[i].chunk, tasks[i].bytes, scratch, prefetcher);
          });
 }
 
@@ -317,49 +337,54 @@ bool apply(std::vector<Job>& jobs) {
   const std::vector<Job> expected = jobs;
   for (Job& job : jobs) job.old = job.now;
   std::vector<Task> tasks;
-  if (!locate(jobs, tasks)) return false;
+  if (!locate_chunks(jobs, tasks)) return false;
+  // Unless they are cleared, the logs undo their chunks on any return or exception.
   struct Logs {
-    Scratch& scratch = own_scratch();
-    std::vector<UndoLog> of{cpu::kMaxParts};
+    Scratch& scratch = thread_local_scratch();
+    std::vector<UndoLog> per_part{cpu::kMaxParts};
     ~Logs() {
-      for (const UndoLog& log : of) log.roll_back(scratch);
+      for (const UndoLog& log : per_part) log.roll_back(scratch);
     }
   } logs;
-  std::atomic<int64_t> room{0};
-  for (const Job& job : jobs) room += static_cast<int64_t>(job.numel * job.layout.width / 8);
-  bool valid = for_each(tasks, [&](uint32_t part, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
+  // The first pass decodes in place while the logs have budget. For all other chunks it only computes the digests.
+  std::atomic<int64_t> undo_budget{0};
+  for (const Job& job : jobs) undo_budget += static_cast<int64_t>(job.numel * job.layout.width / 8);
+  bool valid = for_each_task(tasks, [&](uint32_t part, uint64_t i, uint64_t, Scratch& scratch, Prefetcher& prefetcher) {
     Task& task = tasks[i];
-    if (task.chunk.nbytes == 0 && task.chunk.mode == Mode::coarse)
-      return decode_task(task, task.chunk.n % kBlock == 0, scratch, ahead);
-    if (task.chunk.mode == Mode::plain || task.chunk.n % kBlock != 0 || room <= 0)
-      return decode_task(task, false, scratch, ahead);
-    logs.of[part].prepare();
+    if (task.chunk.nbytes == 0 && task.chunk.mode == Mode::coarse) {
+      return decode_task(task, task.chunk.n % kBlock == 0, scratch, prefetcher);
+    }
+    if (task.chunk.mode == Mode::plain || task.chunk.n % kBlock != 0 || undo_budget <= 0) {
+      return decode_task(task, /*writes=*/false, scratch, prefetcher);
+    }
+    logs.per_part[part].prepare();
     task.chunk.undoable = true;
-    const bool decoded = decode_task(task, true, scratch, ahead);
-    room -= logs.of[part].keep(task, scratch);
+    const bool decoded = decode_task(task, /*writes=*/true, scratch, prefetcher);
+    undo_budget -= logs.per_part[part].record(task, scratch);
     return decoded;
   });
-  add_up(jobs, tasks);
-  uint64_t base = 0, result = 0;
+  sum_chunk_results(jobs, tasks);
+  uint64_t base = 0;
+  uint64_t result = 0;
   for (size_t i = 0; i < jobs.size(); ++i) {
     base += jobs[i].base - expected[i].base;
     result += jobs[i].result - expected[i].result;
     if (i + 1 == jobs.size() || jobs[i + 1].start == 0) valid &= base == 0 && result == 0;
   }
   if (!valid) return false;
-  // Nothing may fail from here on: the calling thread writes what the others lack the memory for.
-  const auto write = [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
+  // The second pass writes the remaining chunks, and must not fail. If other threads lack memory, the caller finishes.
+  const auto write = [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Prefetcher& prefetcher) {
     Task& task = tasks[i];
-    if (!task.chunk.undoable && task.chunk.nbytes != 0) decode_task(task, true, scratch, ahead);
+    if (!task.chunk.undoable && task.chunk.nbytes != 0) decode_task(task, /*writes=*/true, scratch, prefetcher);
     task.chunk.nbytes = 0;
     return true;
   };
-  logs.of.clear();
+  logs.per_part.clear();
   try {
-    for_each(tasks, write);
+    for_each_task(tasks, write);
   } catch (const std::bad_alloc&) {
-    Ahead none;
-    for (uint64_t i = 0; i < tasks.size(); ++i) write(0, i, 0, logs.scratch, none);
+    Prefetcher no_prefetch;
+    for (uint64_t i = 0; i < tasks.size(); ++i) write(0, i, 0, logs.scratch, no_prefetch);
   }
   return true;
 }

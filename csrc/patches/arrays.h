@@ -10,14 +10,16 @@ namespace dance::patches {
 
 // One array, or a part of one that begins at element `start`, a multiple of kChunk. Addresses are aligned to elements.
 struct Job {
-  const void* old = nullptr;  // null: there is no base
-  void* now = nullptr;
-  uint64_t numel = 0, start = 0;
+  const void* old = nullptr;  // the base, or null if there is none
+  void* now = nullptr;        // the new elements
+  uint64_t numel = 0;
+  uint64_t start = 0;
   Layout layout = {1, 0};
   const uint8_t* payload = nullptr;
   uint64_t nbytes = 0;
-  uint64_t base = 0, result = 0, changed = 0;
-  bool digests = true;  // false: without a base `result` is not needed; for the CPU
+  uint64_t base = 0, result = 0;  // the digests of `old` and `now`
+  uint64_t changed = 0;           // the number of elements that differ
+  bool digests = true;            // if false, the CPU skips `result` where there is no base
 };
 
 // Sets `result` to the digest of `now`.
@@ -33,9 +35,9 @@ bool decode(std::vector<Job>& jobs);
 // Whether payloads without a base are valid; much faster than decoding them.
 bool check(std::vector<Job>& jobs);
 
-// Decodes into `now`, which is the base, and compares the digests with those of the jobs, each summed over the parts of
-// an array. If it returns false or throws, all arrays are as before. For that it takes up to an eighth of their bytes,
-// and decodes twice what it cannot take back.
+// Patches `now` in place, and compares the digests with those in the jobs, summed over the parts of each array. If it
+// returns false or throws, all arrays are unchanged. Its undo log takes up to an eighth of their size, and chunks that
+// do not fit into it are decoded twice.
 bool apply(std::vector<Job>& jobs);
 
 // The kernels that the functions above use: the widest that this CPU runs and DANCE_CPU allows. Tests replace them.

@@ -7,30 +7,40 @@
 
 namespace dance::patches {
 
-// Elements that are coded together, and that are hashed together. Both arrays count as padded with zeros to whole
-// blocks.
-constexpr uint32_t kChunk = 1 << 16, kBlock = 1 << 10;
+// A chunk of elements is coded independently, and a block is hashed as a unit. Arrays are treated as if padded with
+// zeros to whole blocks.
+constexpr uint32_t kChunk = 1 << 16;
+constexpr uint32_t kBlock = 1 << 10;
 
-// Coarse and fine are sparse chunks, with a class for each two exponents or for each one.
+// How a chunk is coded. Coarse and fine chunks are sparse: they list the changed elements by class, with two exponents
+// or one in each class. A dense chunk codes the step of every element, and a plain chunk needs no base.
 enum class Mode : uint32_t { coarse = 0, fine = 1, dense = 2, plain = 3 };
 
 constexpr uint32_t kClasses = 16;
-constexpr uint32_t kTopSamples = 32, kPlainSamples = 256;
+constexpr uint32_t kTopSamples = 32;
+constexpr uint32_t kPlainSamples = 256;
 constexpr uint32_t kEscape = 8;  // the largest quotient of a Rice code
-constexpr uint32_t kLanes = 32, kSymbols = 64, kScaleBits = 10, kScale = 1 << kScaleBits, kStateBits = 15;
-constexpr uint32_t kLevels = 6;  // of a plain chunk's bytes
-constexpr uint32_t kMostSparse = kChunk / 4;
+constexpr uint32_t kLanes = 32;
+constexpr uint32_t kSymbols = 64;
+constexpr uint32_t kScaleBits = 10;
+constexpr uint32_t kScale = 1 << kScaleBits;
+constexpr uint32_t kStateBits = 15;
+constexpr uint32_t kLevels = 6;  // the most coded levels of a plane in a plain chunk
+constexpr uint32_t kMaxSparseChanges = kChunk / 4;
 
-// No chunk takes more bytes than its elements and these.
+// The most bytes that an encoded chunk can take beyond those of its elements.
 constexpr uint32_t kChunkOverhead = 7;
-// What an encoder may write before it finds that a plain chunk is shorter; what a decoder may read beside a chunk.
-constexpr uint32_t kEncodeRoom = 16 * kChunk, kReadSlack = 128;
+// How many bytes an encoder may write before it finds that a plain chunk is shorter, and how many a decoder may read on
+// either side of a chunk.
+constexpr uint32_t kEncodeRoom = 16 * kChunk;
+constexpr uint32_t kReadSlack = 128;
 
 DANCE_HD uint64_t payload_bound(uint64_t numel, uint32_t width) {
   return numel * width + (numel + kChunk - 1) / kChunk * kChunkOverhead;
 }
 
-// Of an element: 1, 2 or 4 bytes, and the bits of the exponent behind the sign; 0 for integers.
+// The format of an element: its width of 1, 2 or 4 bytes, and the number of exponent bits after the sign, or 0 for
+// integers.
 struct Layout {
   uint32_t width, exponent_bits;
 
@@ -41,7 +51,7 @@ struct Layout {
   DANCE_HD uint32_t low_bits() const { return exponent_bits == 0 ? 0 : 8 - exponent_bits; }
 };
 
-DANCE_HD uint32_t least(uint32_t a, uint32_t b) { return a < b ? a : b; }
+DANCE_HD uint32_t min_of(uint32_t a, uint32_t b) { return a < b ? a : b; }
 DANCE_HD uint32_t padded(uint32_t n) { return (n + kBlock - 1) / kBlock * kBlock; }
 
 #if defined(__CUDA_ARCH__)
@@ -54,20 +64,22 @@ DANCE_HD uint32_t count_ones(uint64_t bits) { return __builtin_popcountll(bits);
 DANCE_HD uint32_t lowest_one(uint64_t bits) { return __builtin_ctzll(bits); }
 #endif
 
-// The i-th of evenly spread places below n <= 2^16, by the golden ratio: a stride would meet few columns of a matrix.
+// The position of sample i among n <= 2^16 elements. Multiples of the golden ratio spread evenly, whereas a fixed
+// stride would hit only a few columns of a matrix.
 DANCE_HD uint32_t sample_at(uint32_t i, uint32_t n) { return (i * 40503 & 0xffff) * n >> 16; }
 
-DANCE_HD uint32_t class_of(uint32_t exponent, uint32_t top) {
-  return exponent >= top ? 0 : least(top - exponent, kClasses - 1);
+// An element's class is the distance of its old exponent below the largest exponent in the chunk's sample.
+DANCE_HD uint32_t class_of(uint32_t exponent, uint32_t top_exponent) {
+  return exponent >= top_exponent ? 0 : min_of(top_exponent - exponent, kClasses - 1);
 }
 
-// How the encoder codes a chunk of n elements with a base. Short chunks cannot pay for the tables of a dense one.
-DANCE_HD Mode mode_for(uint32_t changed, uint32_t n) {
+// Chooses how to code a chunk of n elements with a base. Short chunks cannot pay for the tables of a dense one.
+DANCE_HD Mode choose_mode(uint32_t changed, uint32_t n) {
   if (changed > n / 4 && changed > 4096) return Mode::dense;
   return changed > 1536 ? Mode::fine : Mode::coarse;
 }
 
-// Whether the encoder then tries a plain chunk, too.
+// Whether a patch of `nbytes` is so large that the encoder also tries a plain chunk.
 DANCE_HD bool tries_plain(uint32_t nbytes, uint32_t n, Layout layout) { return 2 * nbytes > n * layout.width; }
 
 // ---- digests
@@ -83,29 +95,33 @@ DANCE_HD constexpr uint64_t mix(uint64_t x) {
 
 DANCE_HD constexpr uint64_t key_of(uint64_t word) { return mix((word + 1) * kGolden); }
 
-// What a block adds to the digest, from the sum over its words (NH, Black et al. 1999).
+// A block's term of the digest, from the sum over its words (the NH hash of Black et al. 1999).
 DANCE_HD uint64_t block_digest(uint64_t sum, uint64_t block) { return mix(sum + (block + 1) * kGolden); }
 
 // ---- dense chunks
 
-// Turns the weights of a class's symbols into frequencies whose sum is kScale.
-DANCE_HD void frequencies_of(uint32_t* weights, uint32_t count) {
-  uint32_t used = 0, total = 0, largest = 0, given = 0;
+// Replaces the weights of a class's symbols by frequencies that add up to kScale. They are proportional to the squared
+// weights, and the largest takes the rounding error.
+DANCE_HD void normalize_weights(uint32_t* weights, uint32_t count) {
+  uint32_t num_used = 0;
+  uint32_t total = 0;
+  uint32_t largest = 0;
+  uint32_t assigned = 0;
   for (uint32_t s = 0; s < count; ++s) {
-    used += weights[s] != 0;
+    num_used += weights[s] != 0;
     total += weights[s] * weights[s];
     if (weights[s] > weights[largest]) largest = s;
   }
   for (uint32_t s = 0; s < count; ++s) {
-    if (weights[s] != 0) weights[s] = 1 + weights[s] * weights[s] * (kScale - used) / total;
-    given += weights[s];
+    if (weights[s] != 0) weights[s] = 1 + weights[s] * weights[s] * (kScale - num_used) / total;
+    assigned += weights[s];
   }
-  weights[largest] += kScale - given;
+  weights[largest] += kScale - assigned;
 }
 
 constexpr uint32_t kLargestWeight = 128;
 
-// About half the square root: finer steps would only describe the noise of the count.
+// The weight that is sent for a symbol's count: about half its square root. Finer steps would only describe noise.
 DANCE_HD uint32_t weight_of(uint32_t count) {
   uint32_t root = 0;
   for (uint32_t bit = count == 0 ? 0 : 256; bit != 0; bit >>= 1) {
@@ -118,30 +134,36 @@ DANCE_HD uint32_t weight_of(uint32_t count) {
 
 // The first byte of a plane. kCoded + e is a coded plane with e extra rows of low bits, so that a code stands for 2^e
 // neighbouring bytes: that suits exponents which spread widely.
-constexpr uint8_t kRaw = 0, kConstant = 1, kCoded = 2;
+constexpr uint8_t kRaw = 0;
+constexpr uint8_t kConstant = 1;
+constexpr uint8_t kCoded = 2;
 
-// The encoder codes a plane of at least so many bytes, if its three commonest cover so many samples.
-constexpr uint32_t kLeastCoded = 64, kLeastCovered = 96;
+// The encoder codes a plane if it has this many bytes, and its three commonest bytes cover this many samples.
+constexpr uint32_t kMinCodedBytes = 64;
+constexpr uint32_t kMinCoveredSamples = 96;
 
-DANCE_HD uint32_t max_extra_bits(uint32_t low, uint32_t level) { return low == 0 && level == 0 ? 2 : 0; }
+DANCE_HD uint32_t max_extra_bits(uint32_t num_low_bits, uint32_t level) {
+  return num_low_bits == 0 && level == 0 ? 2 : 0;
+}
 
 // Whether the encoder tries another extra bit. Random bytes cover fewer samples, and are not worth a second look.
 DANCE_HD bool is_spread(uint32_t covered) { return covered >= 32 && covered < 112; }
 
-DANCE_HD bool is_valid_kind(uint32_t kind, uint32_t low, uint32_t level) {
-  return kind < kCoded || (level < kLevels && kind - kCoded <= max_extra_bits(low, level));
+DANCE_HD bool is_valid_kind(uint32_t kind, uint32_t num_low_bits, uint32_t level) {
+  return kind < kCoded || (level < kLevels && kind - kCoded <= max_extra_bits(num_low_bits, level));
 }
 
-// Of one bit for each of n bytes.
+// The size of a row with one bit for each of n bytes, padded to 8 bytes.
 DANCE_HD uint32_t plane_nbytes(uint32_t n) { return (n + 63) / 64 * 8; }
 
-// What follows the first byte of a plane, up to its escapes.
-DANCE_HD uint32_t level_nbytes(uint32_t kind, uint32_t n, uint32_t low) {
+// The size of a level after the byte that gives its kind, without its escapes.
+DANCE_HD uint32_t level_nbytes(uint32_t kind, uint32_t n, uint32_t num_low_bits) {
   if (kind == kRaw) return n;
-  return kind == kConstant ? 1 : 3 + (2 + low) * plane_nbytes(n);
+  return kind == kConstant ? 1 : 3 + (2 + num_low_bits) * plane_nbytes(n);
 }
 
-// Rotates the highest 16 bits (of a byte: all) so that the exponent leads, and back.
+// Rotates the highest 16 bits of an element, or all of a single byte, so that the exponent comes first. sign_first is
+// the inverse.
 template <class T>
 DANCE_HD T exponent_first(T x) {
   if constexpr (sizeof(T) == 4) return T{exponent_first(static_cast<uint16_t>(x >> 16))} << 16 | (x & 0xffff);
@@ -154,18 +176,21 @@ DANCE_HD T sign_first(T x) {
   return static_cast<T>(static_cast<T>(x >> 1) | static_cast<T>(x << (8 * sizeof(T) - 1)));
 }
 
-// The three commonest bytes of a sample, the smaller first among equals; returns how many samples they cover.
+// Picks the three commonest bytes of a histogram, preferring smaller bytes in a tie. Returns how many samples they
+// cover.
 DANCE_HD uint32_t choose_common(const uint16_t* counts, uint8_t* common) {
-  uint32_t covered = 0, before = ~0u;
+  uint32_t covered = 0;
+  uint32_t previous_key = ~0u;
   for (uint32_t i = 0; i < 3; ++i) {
-    uint32_t best = 0;
+    uint32_t best_key = 0;
     for (uint32_t byte = 0; byte < 256; ++byte) {
-      const uint32_t key = uint32_t{counts[byte]} << 8 | (255 - byte), open = key & (0 - uint32_t{key < before});
-      best = open > best ? open : best;
+      const uint32_t key = uint32_t{counts[byte]} << 8 | (255 - byte);
+      const uint32_t eligible_key = key & (0 - uint32_t{key < previous_key});
+      best_key = eligible_key > best_key ? eligible_key : best_key;
     }
-    common[i] = static_cast<uint8_t>(255 - best);
-    covered += best >> 8;
-    before = best;
+    common[i] = static_cast<uint8_t>(255 - best_key);
+    covered += best_key >> 8;
+    previous_key = best_key;
   }
   return covered;
 }
@@ -186,17 +211,18 @@ struct Frame {
   Mode mode;
 };
 
-// Moves `at` behind an untrusted chunk; false if that does not end before `end`.
-DANCE_HD bool read_frame(const uint8_t*& at, const uint8_t* end, Frame& frame) {
-  uint32_t value = 0, shift = 0;
+// Reads the frame of an untrusted chunk, and moves `cursor` past the chunk. Returns false if it runs beyond `end`.
+DANCE_HD bool read_frame(const uint8_t*& cursor, const uint8_t* end, Frame& frame) {
+  uint32_t value = 0;
+  uint32_t shift = 0;
   do {
-    if (at == end || shift == 21) return false;
-    value |= (*at & 127u) << shift;
+    if (cursor == end || shift == 21) return false;
+    value |= (*cursor & 127u) << shift;
     shift += 7;
-  } while (*at++ >= 128);
-  frame = {at, value / 4, static_cast<Mode>(value % 4)};
-  if (frame.nbytes > end - at) return false;
-  at += frame.nbytes;
+  } while (*cursor++ >= 128);
+  frame = {cursor, value / 4, static_cast<Mode>(value % 4)};
+  if (frame.nbytes > end - cursor) return false;
+  cursor += frame.nbytes;
   return true;
 }
 

@@ -9,19 +9,20 @@ namespace dance::patches {
 
 constexpr uint32_t kChunkWords = kChunk / 64;
 
-// Asks for the memory of the next chunk while this one is coded.
-struct Ahead {
+// Tracks the prefetching of the next chunk while this one is coded.
+struct Prefetcher {
   const char *first = nullptr, *second = nullptr;  // the two arrays; may be the same
-  int64_t at = 0, end = 0;                         // in bytes from the chunk's start
+  int64_t offset = 0, end = 0;                     // the next byte to prefetch and the limit, from the chunk's start
 };
 
-// Sizes are odd multiples of a cache line where arrays are walked together. Most pages are never touched.
+// The working memory of one thread. Arrays that are traversed together have sizes that are odd multiples of a cache
+// line, to avoid cache conflicts. Most pages are never touched.
 struct alignas(64) Scratch {
   struct Sparse {
-    uint64_t members[kChunkWords + 8];  // of one class
-    uint16_t before[kChunkWords + 32];  // members in earlier words
+    uint64_t members[kChunkWords + 8];  // a bit for each element of the current class
+    uint16_t before[kChunkWords + 32];  // the number of members in earlier words
     uint32_t ranks[2 * kChunk + 80], sizes[2 * kChunk + 80], values[kChunk + 80];
-    uint32_t places[kClasses][kMostSparse + 80], steps[kClasses][kMostSparse + 80];
+    uint32_t positions[kClasses][kMaxSparseChanges + 80], steps[kClasses][kMaxSparseChanges + 80];
   };
   struct Dense {
     uint32_t counts[4][kClasses * kSymbols + 16];
@@ -34,17 +35,16 @@ struct alignas(64) Scratch {
 
   uint64_t planes[4][kChunkWords + 8];  // bit b of the class of each element
   uint64_t sums[kChunk / kBlock];       // of each block, for the digest
-  uint16_t places[kChunk + 96];         // of changed elements
+  uint16_t positions[kChunk + 96];      // of changed elements
   Sparse sparse;
   Dense dense;
   Plain plain;
   uint32_t old[kChunk], now[kChunk];  // padded copies
-  uint32_t moved[kChunk];
+  uint32_t old_values[kChunk];        // of the elements in `positions`, for the undo log
   uint8_t bytes[kEncodeRoom];
 };
 
-// A chunk of n elements, which begins with block `block` of its array. Memory has room for padded(n) elements, and
-// zeros behind the n-th.
+// A chunk of n elements, which begins with block `block` of its array. Its memory is padded with zeros to padded(n).
 struct Chunk {
   Layout layout;
   uint32_t n;
@@ -58,22 +58,23 @@ struct Chunk {
 };
 
 struct Kernels {
-  uint64_t (*digest)(const Chunk&, const void* data, Scratch&, Ahead&);
+  uint64_t (*digest)(const Chunk&, const void* data, Scratch&, Prefetcher&);
 
   // Sets all results in the chunk. `old` may be null; `out` has kEncodeRoom bytes.
-  void (*encode)(Chunk&, const void* old, const void* now, uint8_t* out, Scratch&, Ahead&);
+  void (*encode)(Chunk&, const void* old, const void* now, uint8_t* out, Scratch&, Prefetcher&);
 
-  // Changes `data` by a chunk of known mode and size, and sets its digests. kReadSlack bytes are readable behind it,
-  // and before a dense one. Without `has_base` nothing is read from `data`. Of an undoable chunk, which is not plain,
-  // scratch.places and scratch.moved (elements) have the old values of the chunk.changed elements whose exponent has
-  // changed, even if the bytes are invalid and false is returned.
-  bool (*decode)(Chunk&, const uint8_t* bytes, bool has_base, void* data, Scratch&, Ahead&);
+  // Applies a chunk of known mode and size to `data`, and sets its digests. kReadSlack bytes must be readable after the
+  // chunk, and before a dense one. Without `has_base`, `data` is only written.
+  //
+  // For an undoable chunk, which is never plain, chunk.changed counts the elements whose exponent changed, and
+  // scratch.positions and scratch.old_values list them. This holds even if the chunk is invalid and false is returned.
+  bool (*decode)(Chunk&, const uint8_t* bytes, bool has_base, void* data, Scratch&, Prefetcher&);
 
   // Whether a plain chunk is valid.
-  bool (*check)(const Chunk&, const uint8_t* bytes, Scratch&, Ahead&);
+  bool (*check)(const Chunk&, const uint8_t* bytes, Scratch&, Prefetcher&);
 };
 
-// For elements of 1, 2 and 4 bytes.
+// Each returns three tables, for elements of 1, 2 and 4 bytes.
 const Kernels* patch_kernels_baseline();
 const Kernels* patch_kernels_avx2();
 const Kernels* patch_kernels_avx512();

@@ -1,4 +1,5 @@
-// Sparse chunks: each class lists the steps of its elements, which are mostly zero.
+// Sparse chunks. Elements are grouped into classes by their old exponent, and each class is written as a list (bits.h)
+// of its steps, most of which are zero. An element is identified by its rank among the members of its class.
 #pragma once
 
 #include "patches/bits.h"
@@ -7,139 +8,152 @@
 namespace dance::patches {
 namespace {
 
-// Fills sparse.members and sparse.before for a class; returns the number of its elements.
-uint32_t find_members(uint32_t index, Mode mode, uint32_t n, Scratch& scratch, Ahead& shared) {
-  Ahead ahead = shared;
+// Builds the bitmap of a class's members and its prefix counts, from the bit planes of the scan. Returns their number.
+uint32_t find_members(uint32_t class_index, Mode mode, uint32_t n, Scratch& scratch, Prefetcher& caller_prefetcher) {
+  Prefetcher prefetcher = caller_prefetcher;
   const bool fine = mode == Mode::fine;
   uint64_t flips[4];
-  for (uint32_t bit = 0; bit < 4; ++bit) flips[bit] = uint64_t{(fine ? index : 2 * index) >> bit & 1} - 1;
+  for (uint32_t bit = 0; bit < 4; ++bit) flips[bit] = uint64_t{(fine ? class_index : 2 * class_index) >> bit & 1} - 1;
   uint64_t* members = scratch.sparse.members;
   uint32_t count = 0;
   for (uint32_t start = 0; start < padded(n) / 64; start += 16) {
-    fetch(ahead, 1);
-    Longs some[16 * 8 / kVector];
-    for (uint32_t i = 0, word = start; i < 16 * 8 / kVector; ++i, word += kVector / 8) {
+    prefetch_lines(prefetcher, 1);
+    Longs bitmap[16 * 8 / kVectorNbytes];
+    for (uint32_t i = 0, word = start; i < 16 * 8 / kVectorNbytes; ++i, word += kVectorNbytes / 8) {
       const auto plane = [&](uint32_t bit) { return load<Longs>(scratch.planes[bit] + word) ^ flips[bit]; };
       const Longs coarse = plane(1) & plane(2) & plane(3);
-      store(members + word, some[i] = fine ? coarse & plane(0) : coarse);
+      store(members + word, bitmap[i] = fine ? coarse & plane(0) : coarse);
     }
-    count = count_before(some, members + start, count, scratch.sparse.before + start);
+    count = count_before(bitmap, members + start, count, scratch.sparse.before + start);
   }
-  shared = ahead;
+  caller_prefetcher = prefetcher;
   return count;
 }
 
-// Both directions also turn scratch.sums from those of the old elements into those of the new.
+// Writes the changes that the scan has listed, and returns the size of the chunk. It also updates scratch.sums from the
+// old elements to the new ones, which saves a second pass for the digest.
 template <class T>
-uint32_t encode_sparse(const Chunk& chunk, const T* old, const T* now, uint32_t top, uint8_t* out, Scratch& scratch,
-                       Ahead& ahead) {
+uint32_t encode_sparse(const Chunk& chunk, const T* old, const T* now, uint32_t top_exponent, uint8_t* out,
+                       Scratch& scratch, Prefetcher& prefetcher) {
   Scratch::Sparse& sparse = scratch.sparse;
-  const uint32_t merged = chunk.mode == Mode::coarse, changed = chunk.changed;
+  const uint32_t merged = chunk.mode == Mode::coarse;
+  const uint32_t changed = chunk.changed;
   const Layout layout = chunk.layout;
   constexpr uint32_t kUnused = 32 - 8 * sizeof(T);
-  Ahead own = ahead;
-  // Three loops, because stores to addresses that come from a cache miss would hold up later loads.
+  Prefetcher local_prefetcher = prefetcher;
+  // Loads the changed elements, computes their steps and classes, and sorts them by class. These are three loops,
+  // because stores to addresses that depend on a cache miss would delay later loads.
   for (uint32_t i = 0, last_word = ~0u; i < changed; ++i) {
-    if (i % 2 == 0) fetch(own, 1);
-    const uint32_t place = scratch.places[i], word = word_of<T>(place);
-    const uint64_t before = load<uint64_t>(old + word), after = load<uint64_t>(now + word);
-    scratch.sums[place / kBlock] +=
-        (product_of<T>(after, word) - product_of<T>(before, word)) & (0 - uint64_t{word != last_word});
+    if (i % 2 == 0) prefetch_lines(local_prefetcher, 1);
+    const uint32_t position = scratch.positions[i];
+    const uint32_t word = word_start<T>(position);
+    const uint64_t old_word = load<uint64_t>(old + word);
+    const uint64_t new_word = load<uint64_t>(now + word);
+    scratch.sums[position / kBlock] +=
+        (hash_word<T>(new_word, word) - hash_word<T>(old_word, word)) & (0 - uint64_t{word != last_word});
     last_word = word;
-    sparse.values[i] = old[place];
-    sparse.sizes[i] = now[place];
+    sparse.values[i] = old[position];
+    sparse.sizes[i] = now[position];
   }
   for (uint32_t i = 0; i < changed; ++i) {
-    sparse.sizes[i] = (sparse.sizes[i] - sparse.values[i]) << kUnused;  // its sign is that of an int32
-    sparse.values[i] = class_of(layout.exponent(sparse.values[i]), top) >> merged;
+    // The step is shifted up, so that its sign becomes that of an int32.
+    sparse.sizes[i] = (sparse.sizes[i] - sparse.values[i]) << kUnused;
+    sparse.values[i] = class_of(layout.exponent(sparse.values[i]), top_exponent) >> merged;
   }
   uint32_t counts[kClasses] = {};
   for (uint32_t i = 0; i < changed; ++i) {
-    const uint32_t c = sparse.values[i], at = counts[c]++;
-    sparse.places[c][at] = scratch.places[i];
-    sparse.steps[c][at] = sparse.sizes[i];
+    const uint32_t c = sparse.values[i];
+    const uint32_t slot = counts[c]++;
+    sparse.positions[c][slot] = scratch.positions[i];
+    sparse.steps[c][slot] = sparse.sizes[i];
   }
-  ahead = own;
+  prefetcher = local_prefetcher;
   BitWriter writer(out);
+  // For each class: turns positions into ranks, writes the list of magnitudes, and then the signs.
   for (uint32_t c = 0; c < kClasses >> merged; ++c) {
-    const uint32_t *places = sparse.places[c], *steps = sparse.steps[c], count = counts[c];
-    const uint32_t length = count == 0 ? 0 : find_members(c, chunk.mode, chunk.n, scratch, ahead);
-    own = ahead;
+    const uint32_t *positions = sparse.positions[c], *steps = sparse.steps[c], count = counts[c];
+    const uint32_t length = count == 0 ? 0 : find_members(c, chunk.mode, chunk.n, scratch, prefetcher);
+    local_prefetcher = prefetcher;
     for (uint32_t i = 0; i < count; ++i) {
-      const uint32_t word = places[i] / 64;
-      sparse.ranks[i] = sparse.before[word] + count_ones(sparse.members[word] << 1 << (~places[i] % 64));
+      const uint32_t word = positions[i] / 64;
+      sparse.ranks[i] = sparse.before[word] + count_ones(sparse.members[word] << 1 << (~positions[i] % 64));
     }
     for (uint32_t i = 0; i < count; i += kWords) {
-      const Ints some = load<Ints>(steps + i);
-      store(sparse.sizes + i, (some < 0 ? -(Words)some : (Words)some) >> kUnused);
+      const Ints signed_steps = load<Ints>(steps + i);
+      store(sparse.sizes + i, (signed_steps < 0 ? -(Words)signed_steps : (Words)signed_steps) >> kUnused);
     }
-    fetch(own, 8);
+    prefetch_lines(local_prefetcher, 8);
     write_list(writer, head_order(c == 0 ? 0 : counts[c - 1]), length, count, sparse.ranks, sparse.sizes,
                sparse.values);
-    fetch(own, 8);
-    ahead = own;
-    for (uint32_t start = 0; start < count; start += kVector) {
+    prefetch_lines(local_prefetcher, 8);
+    prefetcher = local_prefetcher;
+    for (uint32_t start = 0; start < count; start += kVectorNbytes) {
       Words signs[4];
       for (uint32_t i = 0; i < 4; ++i) signs[i] = load<Words>(steps + start + i * kWords) >> 31;
-      uint64_t bits = bit_of(low_bytes<uint32_t>(signs), 0);
-      for (uint32_t i = start; i < least(count, start + kVector); i += 32, bits >>= 32) {
-        const uint32_t some = least(least(32, kVector), count - i);
-        writer.put(bits & ((uint64_t{1} << some) - 1), some);
+      uint64_t bits = extract_bit(low_bytes<uint32_t>(signs), 0);
+      for (uint32_t i = start; i < min_of(count, start + kVectorNbytes); i += 32, bits >>= 32) {
+        const uint32_t num_signs = min_of(min_of(32, kVectorNbytes), count - i);
+        writer.put(bits & ((uint64_t{1} << num_signs) - 1), num_signs);
       }
     }
   }
   return static_cast<uint32_t>(writer.end() - out);
 }
 
+// Adds the steps of a sparse chunk to `data`, updates scratch.sums, and records the elements whose exponent changes.
+// Returns whether the chunk was valid.
 template <class T>
-bool decode_sparse(Chunk& chunk, const uint8_t* bytes, T* data, Scratch& scratch, Ahead& ahead) {
+bool decode_sparse(Chunk& chunk, const uint8_t* bytes, T* data, Scratch& scratch, Prefetcher& prefetcher) {
   Scratch::Sparse& sparse = scratch.sparse;
   BitReader reader(bytes, chunk.nbytes);
-  const uint32_t words = padded(chunk.n) / 64, field = chunk.layout.mask() << chunk.layout.shift();
-  uint32_t moved = 0;
+  const uint32_t num_words = padded(chunk.n) / 64;
+  const uint32_t exponent_mask = chunk.layout.mask() << chunk.layout.shift();
+  uint32_t num_recorded = 0;
   for (uint32_t c = 0, count = 0; c < (chunk.mode == Mode::fine ? kClasses : kClasses / 2); ++c) {
-    const uint32_t head = reader.number(head_order(count));
+    const uint32_t head = reader.exp_golomb(head_order(count));
     count = 0;
     if (head == 0) continue;
-    const uint32_t length = find_members(c, chunk.mode, chunk.n, scratch, ahead);
-    Ahead own = ahead;
-    fetch(own, 8);
+    const uint32_t length = find_members(c, chunk.mode, chunk.n, scratch, prefetcher);
+    Prefetcher local_prefetcher = prefetcher;
+    prefetch_lines(local_prefetcher, 8);
     count = read_list(reader, head, length, sparse.ranks, sparse.sizes);
-    fetch(own, 8);
-    // The word of a rank is the last with no more members before it; it is found among 32 groups of 32 words. Words
-    // behind a short chunk count as above all its ranks.
+    prefetch_lines(local_prefetcher, 8);
+    // Turns ranks into positions. A rank lies in the last word that has at most that many members before it, which is
+    // found in two steps among 32 groups of 32 words. Words past the end of a short chunk count as above every rank.
     uint16_t groups[32];
-    for (uint32_t word = words; word % 32 != 0; ++word) sparse.before[word] = 0xffff;
-    for (uint32_t g = 0; g < 32; ++g) groups[g] = 32 * g < words ? sparse.before[32 * g] : 0xffff;
-    uint32_t* places = sparse.values;
-    for (uint32_t i = 0; i < count; ++i) places[i] = 32 * (count_at_most(groups, sparse.ranks[i]) - 1);
+    for (uint32_t word = num_words; word % 32 != 0; ++word) sparse.before[word] = 0xffff;
+    for (uint32_t g = 0; g < 32; ++g) groups[g] = 32 * g < num_words ? sparse.before[32 * g] : 0xffff;
+    uint32_t* positions = sparse.values;
+    for (uint32_t i = 0; i < count; ++i) positions[i] = 32 * (count_at_most(groups, sparse.ranks[i]) - 1);
     for (uint32_t i = 0; i < count; ++i) {
-      if (i % 2 == 0) fetch(own, 1);
-      const uint32_t rank = sparse.ranks[i], group = places[i];
+      if (i % 2 == 0) prefetch_lines(local_prefetcher, 1);
+      const uint32_t rank = sparse.ranks[i];
+      const uint32_t group = positions[i];
       const uint32_t word = group + count_at_most(sparse.before + group, rank) - 1;
-      places[i] = 64 * word + nth_one(sparse.members[word], rank - sparse.before[word]);
-      __builtin_prefetch(data + places[i], 1);  // the scan has left it in the second level cache
+      positions[i] = 64 * word + nth_one(sparse.members[word], rank - sparse.before[word]);
+      __builtin_prefetch(data + positions[i], 1);  // the scan has left it in the L2 cache
     }
     for (uint32_t start = 0; start < count; start += 32) {
-      const uint32_t signs = static_cast<uint32_t>(reader.get(least(32, count - start)));
+      const uint32_t signs = static_cast<uint32_t>(reader.get(min_of(32, count - start)));
       uint32_t* sizes = sparse.sizes + start;
       for (uint32_t i = 0; i < 32; ++i) sizes[i] = signs >> i & 1 ? 0 - sizes[i] : sizes[i];
     }
     for (uint32_t i = 0; i < count; ++i) {
-      if (i % 4 == 0) fetch(own, 1);
-      const uint32_t place = places[i], word = word_of<T>(place);
-      const T before = data[place], after = static_cast<T>(before + sparse.sizes[i]);
-      const uint64_t all = load<uint64_t>(data + word),
-                     flipped = uint64_t{static_cast<T>(before ^ after)} << 8 * sizeof(T) * (place - word);
-      scratch.sums[place / kBlock] += product_of<T>(all ^ flipped, word) - product_of<T>(all, word);
-      data[place] = after;
-      scratch.places[moved] = static_cast<uint16_t>(place);
-      reinterpret_cast<T*>(scratch.moved)[moved] = before;
-      moved += ((before ^ after) & field) != 0;
+      if (i % 4 == 0) prefetch_lines(local_prefetcher, 1);
+      const uint32_t position = positions[i];
+      const uint32_t word = word_start<T>(position);
+      const T old_value = data[position], new_value = static_cast<T>(old_value + sparse.sizes[i]);
+      const uint64_t old_word = load<uint64_t>(data + word);
+      const uint64_t flipped = uint64_t{static_cast<T>(old_value ^ new_value)} << 8 * sizeof(T) * (position - word);
+      scratch.sums[position / kBlock] += hash_word<T>(old_word ^ flipped, word) - hash_word<T>(old_word, word);
+      data[position] = new_value;
+      scratch.positions[num_recorded] = static_cast<uint16_t>(position);
+      reinterpret_cast<T*>(scratch.old_values)[num_recorded] = old_value;
+      num_recorded += ((old_value ^ new_value) & exponent_mask) != 0;
     }
-    ahead = own;
+    prefetcher = local_prefetcher;
   }
-  chunk.changed = moved;
+  chunk.changed = num_recorded;
   return reader.ok() && reader.nbytes_read() == chunk.nbytes;
 }
 

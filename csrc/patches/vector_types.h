@@ -19,11 +19,12 @@ using Mask = uint32_t;
 using Mask = uint16_t;
 #endif
 
-constexpr uint32_t kVector = 8 * sizeof(Mask), kWords = kVector / 4;
+constexpr uint32_t kVectorNbytes = 8 * sizeof(Mask);
+constexpr uint32_t kWords = kVectorNbytes / 4;
 
 template <class T>
 struct VectorOf {
-  typedef T Type __attribute__((vector_size(kVector)));
+  typedef T Type __attribute__((vector_size(kVectorNbytes)));
 };
 template <class T>
 using Vector = typename VectorOf<T>::Type;
@@ -33,15 +34,15 @@ using Ints = Vector<int32_t>;
 using Longs = Vector<uint64_t>;
 
 template <class V>
-DANCE_HD V load(const void* from) {
+DANCE_HD V load(const void* source) {
   V value;
-  std::memcpy(&value, from, sizeof value);
+  std::memcpy(&value, source, sizeof value);
   return value;
 }
 
 template <class V>
-DANCE_HD void store(void* to, V value) {
-  std::memcpy(to, &value, sizeof value);
+DANCE_HD void store(void* target, V value) {
+  std::memcpy(target, &value, sizeof value);
 }
 
 using cpu::kShuffles;

@@ -13,7 +13,7 @@ DANCE_HD uint32_t nth_one(uint64_t bits, uint32_t n) { return _tzcnt_u64(_pdep_u
 
 DANCE_HD Words for_refill(Words words) { return words; }
 
-// Counts the ones of each half of a byte by a table, and sums sixteen counts in one vector.
+// Counts the ones of each nibble with a table, and takes the prefix sums of sixteen counts in one vector.
 DANCE_HD uint32_t count_before(const Longs* vectors, const uint64_t*, uint32_t count, uint16_t* out) {
   const auto table = (__m256i)Longs{0x0302020102010100, 0x0403030203020201, 0x0302020102010100, 0x0403030203020201};
   const auto ones_of = [&](Longs words) {
@@ -33,12 +33,12 @@ DANCE_HD uint32_t count_before(const Longs* vectors, const uint64_t*, uint32_t c
   return count + _mm256_extract_epi16(sums, 15);
 }
 
-DANCE_HD __m128i load_eight(const void* from) { return _mm_cvtsi64_si128(load<long long>(from)); }
+DANCE_HD __m128i load_eight(const void* source) { return _mm_cvtsi64_si128(load<long long>(source)); }
 
-DANCE_HD Mask bit_of(Bytes bytes, uint32_t b) { return _mm256_movemask_epi8((__m256i)((Words)bytes << (7 - b))); }
+DANCE_HD Mask extract_bit(Bytes bytes, uint32_t b) { return _mm256_movemask_epi8((__m256i)((Words)bytes << (7 - b))); }
 DANCE_HD Mask equal(Bytes bytes, uint8_t byte) { return _mm256_movemask_epi8((__m256i)(bytes == byte)); }
 
-// Elements within [-128, 127] or, if not `kSigned`, within [0, 255].
+// The elements must lie in [-128, 127] if kSigned is set, and otherwise in [0, 255].
 template <class T, bool kSigned = false>
 DANCE_HD Bytes low_bytes(const Vector<T>* v) {
   const auto pack = [](auto a, auto b) {
@@ -54,24 +54,26 @@ DANCE_HD Bytes low_bytes(const Vector<T>* v) {
 }
 
 template <class T>
-DANCE_HD Mask differing(const Vector<T>* a, const Vector<T>* b) {
+DANCE_HD Mask compare_unequal(const Vector<T>* a, const Vector<T>* b) {
   Vector<T> same[sizeof(T)];
   for (uint32_t i = 0; i < sizeof(T); ++i) same[i] = (Vector<T>)(a[i] == b[i]);
-  return ~bit_of(low_bytes<T, true>(same), 7);
+  return ~extract_bit(low_bytes<T, true>(same), 7);
 }
 
-DANCE_HD Bytes distances(Bytes bytes, Bytes tops, Bytes most) {
-  return (Bytes)_mm256_min_epu8(_mm256_subs_epu8((__m256i)tops, (__m256i)bytes), (__m256i)most);
+DANCE_HD Bytes clamped_differences(Bytes bytes, Bytes tops, Bytes limit) {
+  return (Bytes)_mm256_min_epu8(_mm256_subs_epu8((__m256i)tops, (__m256i)bytes), (__m256i)limit);
 }
 
 DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
-  const Longs bytes = Longs{0, 1, 2, 3} * 0x0101010101010101, bits = Longs{} + 0x8040201008040201;
+  const Longs bytes = Longs{0, 1, 2, 3} * 0x0101010101010101;
+  const Longs bits = Longs{} + 0x8040201008040201;
   const Bytes spread = (Bytes)_mm256_shuffle_epi8(_mm256_set1_epi32(static_cast<int>(mask)), (__m256i)bytes);
   return (spread & (Bytes)bits) == 0 ? b : a;
 }
 
 DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
-  const __m128i low = _mm256_castsi256_si128((__m256i)bytes), high = _mm256_extracti128_si256((__m256i)bytes, 1);
+  const __m128i low = _mm256_castsi256_si128((__m256i)bytes);
+  const __m128i high = _mm256_extracti128_si256((__m256i)bytes, 1);
   const __m128i parts[4] = {low, _mm_srli_si128(low, 8), high, _mm_srli_si128(high, 8)};
   for (const __m128i& part : parts) {
     _mm_storel_epi64(reinterpret_cast<__m128i*>(out),
@@ -81,46 +83,54 @@ DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
   }
 }
 
-DANCE_HD Bytes expand(Mask mask, const uint8_t* from) {
-  const auto places = [&](uint32_t part) {
+DANCE_HD Bytes expand(Mask mask, const uint8_t* source) {
+  const auto permutation = [&](uint32_t part) {
     const uint64_t before = part % 2 == 0 ? 0 : count_ones(mask >> 8 * (part - 1) & 255);
     return kShuffles.expand[mask >> 8 * part & 255] + before * 0x0101010101010101;
   };
-  const __m256i bytes = _mm256_setr_m128i(load<__m128i>(from), load<__m128i>(from + count_ones(mask & 0xffff)));
-  return (Bytes)_mm256_shuffle_epi8(bytes, (__m256i)Longs{places(0), places(1), places(2), places(3)});
+  const __m256i bytes = _mm256_setr_m128i(load<__m128i>(source), load<__m128i>(source + count_ones(mask & 0xffff)));
+  return (Bytes)_mm256_shuffle_epi8(bytes,
+                                    (__m256i)Longs{permutation(0), permutation(1), permutation(2), permutation(3)});
 }
 
-DANCE_HD Longs products(Words words) { return (Longs)_mm256_mul_epu32((__m256i)words, (__m256i)((Longs)words >> 32)); }
+DANCE_HD Longs multiply_pairs(Words words) {
+  return (Longs)_mm256_mul_epu32((__m256i)words, (__m256i)((Longs)words >> 32));
+}
 
-DANCE_HD Words widen(const uint8_t* from) { return (Words)_mm256_cvtepu8_epi32(load_eight(from)); }
-DANCE_HD Words widen(const uint16_t* from) { return (Words)_mm256_cvtepu16_epi32(load<__m128i>(from)); }
+DANCE_HD Words widen(const uint8_t* source) { return (Words)_mm256_cvtepu8_epi32(load_eight(source)); }
+DANCE_HD Words widen(const uint16_t* source) { return (Words)_mm256_cvtepu16_epi32(load<__m128i>(source)); }
 
 DANCE_HD Words gather(const uint32_t* table, Words indices) {
-  __m256i all = _mm256_set1_epi32(-1);
-  asm("" : "+x"(all));  // as above
-  return (Words)_mm256_mask_i32gather_epi32(__m256i{}, reinterpret_cast<const int*>(table), (__m256i)indices, all, 4);
+  __m256i all_lanes = _mm256_set1_epi32(-1);
+  // Hides the constant mask. GCC would otherwise omit the zeros, and the gather would wait for its register's last
+  // value.
+  asm("" : "+x"(all_lanes));
+  return (Words)_mm256_mask_i32gather_epi32(__m256i{}, reinterpret_cast<const int*>(table), (__m256i)indices, all_lanes,
+                                            4);
 }
 
-DANCE_HD Words shuffled(Words words, const uint64_t& places) {
-  return (Words)_mm256_permutevar8x32_epi32((__m256i)words, (__m256i)widen(reinterpret_cast<const uint8_t*>(&places)));
+DANCE_HD Words permute(Words words, const uint64_t& permutation) {
+  return (Words)_mm256_permutevar8x32_epi32((__m256i)words,
+                                            (__m256i)widen(reinterpret_cast<const uint8_t*>(&permutation)));
 }
 
 DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
-  const Ints full = (Ints)states > (Ints)(limits - 1);
-  const uint32_t mask = _mm256_movemask_ps((__m256)full);
-  const __m256i low = (__m256i)shuffled(states & 0xffff, kShuffles.compress[mask]);
+  const Ints must_emit = (Ints)states > (Ints)(limits - 1);
+  const uint32_t mask = _mm256_movemask_ps((__m256)must_emit);
+  const __m256i low = (__m256i)permute(states & 0xffff, kShuffles.compress[mask]);
   store(out, _mm_packus_epi32(_mm256_castsi256_si128(low), _mm256_extracti128_si256(low, 1)));
   out += 2 * count_ones(mask);
-  states >>= (Words)full & 16;
+  states >>= (Words)must_emit & 16;
 }
 
-DANCE_HD void refill(Words& states, const uint8_t*& at, const uint8_t* begin) {
-  const Ints small = (Ints)states < 1 << kStateBits;
-  const uint32_t mask = _mm256_movemask_ps((__m256)small);
+DANCE_HD void refill(Words& states, const uint8_t*& cursor, const uint8_t* begin) {
+  const Ints must_refill = (Ints)states < 1 << kStateBits;
+  const uint32_t mask = _mm256_movemask_ps((__m256)must_refill);
   const long nbytes = 2 * count_ones(mask);
-  at = at - begin < nbytes ? begin : at - nbytes;
-  states =
-      small ? states << 16 | shuffled(widen(reinterpret_cast<const uint16_t*>(at)), kShuffles.expand[mask]) : states;
+  cursor = cursor - begin < nbytes ? begin : cursor - nbytes;
+  states = must_refill
+               ? states << 16 | permute(widen(reinterpret_cast<const uint16_t*>(cursor)), kShuffles.expand[mask])
+               : states;
 }
 
 DANCE_HD uint32_t count_at_most(const uint16_t* values, uint32_t limit) {
@@ -130,11 +140,11 @@ DANCE_HD uint32_t count_at_most(const uint16_t* values, uint32_t limit) {
   return count_ones(equal((Bytes)above, 0));
 }
 
-// Four at a time, whether there are so many or not: a branch for each would be mispredicted.
+// Writes four positions at a time even if there are fewer, because a branch for each would be mispredicted.
 DANCE_HD void append_ones(uint64_t bits, uint32_t base, uint16_t* out) {
   do {
     for (int i = 0; i < 4; ++i, bits = _blsr_u64(bits)) {
-      // Volatile, or gcc joins the four into one store, with three times as many instructions.
+      // Without volatile, GCC merges the four stores into one, with three times as many instructions.
       *static_cast<volatile uint16_t*>(out++) = static_cast<uint16_t>(base + _tzcnt_u64(bits));
     }
   } while (bits != 0);

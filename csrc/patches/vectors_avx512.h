@@ -24,7 +24,7 @@ DANCE_HD uint32_t count_before(const Longs* vectors, const uint64_t*, uint32_t c
   return count + _mm256_extract_epi16(sums, 15);
 }
 
-DANCE_HD Mask bit_of(Bytes bytes, uint32_t b) {
+DANCE_HD Mask extract_bit(Bytes bytes, uint32_t b) {
   return _mm512_test_epi8_mask((__m512i)bytes, _mm512_set1_epi8(static_cast<char>(1 << b)));
 }
 DANCE_HD Mask equal(Bytes bytes, uint8_t byte) {
@@ -32,7 +32,7 @@ DANCE_HD Mask equal(Bytes bytes, uint8_t byte) {
 }
 
 template <class T>
-DANCE_HD Mask differing(const Vector<T>* a, const Vector<T>* b) {
+DANCE_HD Mask compare_unequal(const Vector<T>* a, const Vector<T>* b) {
   if constexpr (sizeof(T) == 1) return _mm512_cmpneq_epi8_mask((__m512i)a[0], (__m512i)b[0]);
   const auto half = [&](int i) -> __mmask32 {
     if constexpr (sizeof(T) == 2) return _mm512_cmpneq_epi16_mask((__m512i)a[i], (__m512i)b[i]);
@@ -42,49 +42,53 @@ DANCE_HD Mask differing(const Vector<T>* a, const Vector<T>* b) {
   return _mm512_kunpackd(half(1), half(0));
 }
 
-DANCE_HD Bytes byte_places() {
+DANCE_HD Bytes make_byte_indices() {
   return (Bytes)(Longs{0, 1, 2, 3, 4, 5, 6, 7} * 0x0808080808080808 + 0x0706050403020100);
 }
 
 template <class T>
 DANCE_HD Bytes low_bytes(const Vector<T>* vectors) {
   const auto even = [](auto a, auto b) {
-    return _mm512_permutex2var_epi8((__m512i)a, (__m512i)(byte_places() + byte_places()), (__m512i)b);
+    return _mm512_permutex2var_epi8((__m512i)a, (__m512i)(make_byte_indices() + make_byte_indices()), (__m512i)b);
   };
   if constexpr (sizeof(T) == 1) return vectors[0];
   if constexpr (sizeof(T) == 2) return (Bytes)even(vectors[0], vectors[1]);
   if constexpr (sizeof(T) == 4) return (Bytes)even(even(vectors[0], vectors[1]), even(vectors[2], vectors[3]));
 }
 
-DANCE_HD Bytes distances(Bytes bytes, Bytes tops, Bytes most) {
-  return (Bytes)_mm512_min_epu8(_mm512_subs_epu8((__m512i)tops, (__m512i)bytes), (__m512i)most);
+DANCE_HD Bytes clamped_differences(Bytes bytes, Bytes tops, Bytes limit) {
+  return (Bytes)_mm512_min_epu8(_mm512_subs_epu8((__m512i)tops, (__m512i)bytes), (__m512i)limit);
 }
 
 DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
   return (Bytes)_mm512_mask_blend_epi8(mask, (__m512i)b, (__m512i)a);
 }
 
-// In registers: Zen 4 takes over a hundred cycles to compress into memory.
+// Compresses in a register, because Zen 4 takes over a hundred cycles to compress into memory.
 DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
   store(out, _mm512_mask_compress_epi8((__m512i)bytes, mask, (__m512i)bytes));
 }
-DANCE_HD Bytes expand(Mask mask, const uint8_t* from) {
-  __m512i bytes = load<__m512i>(from);
+DANCE_HD Bytes expand(Mask mask, const uint8_t* source) {
+  __m512i bytes = load<__m512i>(source);
   asm("" : "+v"(bytes));
   return (Bytes)_mm512_mask_expand_epi8(bytes, mask, bytes);
 }
 
-DANCE_HD Longs products(Words words) {
+DANCE_HD Longs multiply_pairs(Words words) {
   return (Longs)_mm512_maskz_mul_epu32(0xff, (__m512i)words, (__m512i)((Longs)words >> 32));
 }
 
-DANCE_HD Words widen(const uint8_t* from) { return (Words)_mm512_maskz_cvtepu8_epi32(0xffff, load<__m128i>(from)); }
-DANCE_HD Words widen(const uint16_t* from) { return (Words)_mm512_maskz_cvtepu16_epi32(0xffff, load<__m256i>(from)); }
+DANCE_HD Words widen(const uint8_t* source) { return (Words)_mm512_maskz_cvtepu8_epi32(0xffff, load<__m128i>(source)); }
+DANCE_HD Words widen(const uint16_t* source) {
+  return (Words)_mm512_maskz_cvtepu16_epi32(0xffff, load<__m256i>(source));
+}
 
 DANCE_HD Words gather(const uint32_t* table, Words indices) {
-  __mmask16 all = 0xffff;
-  asm("" : "+k"(all));  // or gcc omits the zeros, and the gather waits for the last value of its register
-  return (Words)_mm512_mask_i32gather_epi32(_mm512_setzero_si512(), all, (__m512i)indices, table, 4);
+  __mmask16 all_lanes = 0xffff;
+  // Hides the constant mask. GCC would otherwise omit the zeros, and the gather would wait for its register's last
+  // value.
+  asm("" : "+k"(all_lanes));
+  return (Words)_mm512_mask_i32gather_epi32(_mm512_setzero_si512(), all_lanes, (__m512i)indices, table, 4);
 }
 
 DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
@@ -101,11 +105,11 @@ DANCE_HD Words for_refill(Words words) {
   return (Words)_mm512_maskz_permutexvar_epi32(0xffff, (__m512i)reversed, (__m512i)words);
 }
 
-DANCE_HD void refill(Words& states, const uint8_t*& at, const uint8_t* begin) {
-  const __m512i words = (__m512i)for_refill(widen(reinterpret_cast<const uint16_t*>(at) - kWords));
+DANCE_HD void refill(Words& states, const uint8_t*& cursor, const uint8_t* begin) {
+  const __m512i words = (__m512i)for_refill(widen(reinterpret_cast<const uint16_t*>(cursor) - kWords));
   const __mmask16 mask = _mm512_cmplt_epu32_mask((__m512i)states, _mm512_set1_epi32(1 << kStateBits));
   const long nbytes = 2 * count_ones(mask);
-  at = at - begin < nbytes ? begin : at - nbytes;
+  cursor = cursor - begin < nbytes ? begin : cursor - nbytes;
   states = (Words)_mm512_mask_or_epi32((__m512i)states, mask, (__m512i)(states << 16),
                                        _mm512_mask_expand_epi32(words, mask, words));
 }
@@ -115,13 +119,14 @@ DANCE_HD uint32_t count_at_most(const uint16_t* values, uint32_t limit) {
 }
 
 DANCE_HD void append_ones(uint64_t bits, uint32_t base, uint16_t* out) {
-  const __m512i all = (__m512i)byte_places(), places = _mm512_mask_compress_epi8(all, bits, all);
+  const __m512i byte_indices = (__m512i)make_byte_indices();
+  const __m512i positions = _mm512_mask_compress_epi8(byte_indices, bits, byte_indices);
   const short first = static_cast<short>(base);
-  store(out, _mm256_add_epi16(_mm256_cvtepu8_epi16(load<__m128i>(&places)), _mm256_set1_epi16(first)));
+  store(out, _mm256_add_epi16(_mm256_cvtepu8_epi16(load<__m128i>(&positions)), _mm256_set1_epi16(first)));
   if (count_ones(bits) <= 16) return;
   for (int half = 0; half < 2; ++half) {
-    const __m256i some = load<__m256i>(reinterpret_cast<const char*>(&places) + 32 * half);
-    store(out + 32 * half, _mm512_add_epi16(_mm512_cvtepu8_epi16(some), _mm512_set1_epi16(first)));
+    const __m256i half_positions = load<__m256i>(reinterpret_cast<const char*>(&positions) + 32 * half);
+    store(out + 32 * half, _mm512_add_epi16(_mm512_cvtepu8_epi16(half_positions), _mm512_set1_epi16(first)));
   }
 }
 

@@ -11,12 +11,12 @@ namespace {
 DANCE_HD Words for_refill(Words words) { return words; }
 
 DANCE_HD uint32_t count_before(const Longs* vectors, const uint64_t*, uint32_t count, uint16_t* out) {
-  const auto two = [&](uint32_t i) {
+  const auto count_two = [&](uint32_t i) {
     return vpaddq_u8(vcntq_u8((uint8x16_t)vectors[i]), vcntq_u8((uint8x16_t)vectors[i + 1]));
   };
   const uint16x8_t zeros = {};
   for (uint32_t half = 0; half < 2; ++half) {
-    const uint16x8_t ones = vpaddlq_u8(vpaddq_u8(two(4 * half), two(4 * half + 2)));
+    const uint16x8_t ones = vpaddlq_u8(vpaddq_u8(count_two(4 * half), count_two(4 * half + 2)));
     uint16x8_t sums = ones + vextq_u16(zeros, ones, 7);
     sums += vextq_u16(zeros, sums, 6);
     sums += vextq_u16(zeros, sums, 4);
@@ -26,14 +26,14 @@ DANCE_HD uint32_t count_before(const Longs* vectors, const uint64_t*, uint32_t c
   return count;
 }
 
-constexpr Longs kPlaces = {0x8040201008040201, 0x8040201008040201};
+constexpr Longs kBitWeights = {0x8040201008040201, 0x8040201008040201};
 
-// Of bytes that are 0 or 255.
+// Packs bytes that are 0 or 255 into a mask.
 DANCE_HD Mask mask_of(Bytes set) {
-  const uint8x16_t bits = (uint8x16_t)(set & (Bytes)kPlaces);
+  const uint8x16_t bits = (uint8x16_t)(set & (Bytes)kBitWeights);
   return vaddvq_u16((uint16x8_t)vzip1q_u8(bits, vextq_u8(bits, bits, 8)));
 }
-DANCE_HD Mask bit_of(Bytes bytes, uint32_t b) { return mask_of((Bytes)vtstq_u8(bytes, vdupq_n_u8(1 << b))); }
+DANCE_HD Mask extract_bit(Bytes bytes, uint32_t b) { return mask_of((Bytes)vtstq_u8(bytes, vdupq_n_u8(1 << b))); }
 DANCE_HD Mask equal(Bytes bytes, uint8_t byte) { return mask_of((Bytes)(bytes == byte)); }
 
 template <class T>
@@ -45,17 +45,19 @@ DANCE_HD Bytes low_bytes(const Vector<T>* v) {
 }
 
 template <class T>
-DANCE_HD Mask differing(const Vector<T>* a, const Vector<T>* b) {
+DANCE_HD Mask compare_unequal(const Vector<T>* a, const Vector<T>* b) {
   Vector<T> same[sizeof(T)];
   for (uint32_t i = 0; i < sizeof(T); ++i) same[i] = (Vector<T>)(a[i] == b[i]);
   return mask_of(~low_bytes<T>(same));
 }
 
-DANCE_HD Bytes distances(Bytes bytes, Bytes tops, Bytes most) { return vminq_u8(vqsubq_u8(tops, bytes), most); }
+DANCE_HD Bytes clamped_differences(Bytes bytes, Bytes tops, Bytes limit) {
+  return vminq_u8(vqsubq_u8(tops, bytes), limit);
+}
 
 DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
   const uint8x16_t spread = vqtbl1q_u8((uint8x16_t)vdupq_n_u16(mask), (uint8x16_t)Longs{0, 0x0101010101010101});
-  return vbslq_u8(vtstq_u8(spread, (uint8x16_t)kPlaces), a, b);
+  return vbslq_u8(vtstq_u8(spread, (uint8x16_t)kBitWeights), a, b);
 }
 
 DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
@@ -63,21 +65,21 @@ DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
   vst1_u8(out + count_ones(mask & 255), vqtbl1_u8(bytes, load<uint8x8_t>(kShuffles.compress + (mask >> 8)) + 8));
 }
 
-DANCE_HD Bytes expand(Mask mask, const uint8_t* from) {
+DANCE_HD Bytes expand(Mask mask, const uint8_t* source) {
   const uint8x8_t before = vcnt_u8(vdup_n_u8(static_cast<uint8_t>(mask)));
-  return vqtbl1q_u8(vld1q_u8(from), vcombine_u8(load<uint8x8_t>(kShuffles.expand + (mask & 255)),
-                                                load<uint8x8_t>(kShuffles.expand + (mask >> 8)) + before));
+  return vqtbl1q_u8(vld1q_u8(source), vcombine_u8(load<uint8x8_t>(kShuffles.expand + (mask & 255)),
+                                                  load<uint8x8_t>(kShuffles.expand + (mask >> 8)) + before));
 }
 
-DANCE_HD Longs products(Words words) { return vmull_u32(vmovn_u64((Longs)words), vshrn_n_u64((Longs)words, 32)); }
+DANCE_HD Longs multiply_pairs(Words words) { return vmull_u32(vmovn_u64((Longs)words), vshrn_n_u64((Longs)words, 32)); }
 
-DANCE_HD Words widen(const uint16_t* from) { return vmovl_u16(load<uint16x4_t>(from)); }
-DANCE_HD Words widen(const uint8_t* from) {
-  return vmovl_u16(vget_low_u16(vmovl_u8(vcreate_u8(load<uint32_t>(from)))));
+DANCE_HD Words widen(const uint16_t* source) { return vmovl_u16(load<uint16x4_t>(source)); }
+DANCE_HD Words widen(const uint8_t* source) {
+  return vmovl_u16(vget_low_u16(vmovl_u8(vcreate_u8(load<uint32_t>(source)))));
 }
 
-DANCE_HD Words gather(const uint32_t* table, Words at) {
-  return Words{table[at[0]], table[at[1]], table[at[2]], table[at[3]]};
+DANCE_HD Words gather(const uint32_t* table, Words indices) {
+  return Words{table[indices[0]], table[indices[1]], table[indices[2]], table[indices[3]]};
 }
 
 // For each mask of four words: the bytes that emit writes, and those that refill reads.
@@ -87,9 +89,9 @@ struct WordShuffles {
   constexpr WordShuffles() : out(), in(), nbytes() {
     for (uint32_t mask = 0; mask < 16; ++mask) {
       for (uint8_t byte = 0; byte < 16; ++byte) {
-        const bool moves = byte % 4 < 2 && (mask >> byte / 4 & 1);
-        in[mask][byte] = moves ? nbytes[mask] : 255;
-        if (moves) out[mask][nbytes[mask]++] = byte;
+        const bool is_transferred = byte % 4 < 2 && (mask >> byte / 4 & 1);
+        in[mask][byte] = is_transferred ? nbytes[mask] : 255;
+        if (is_transferred) out[mask][nbytes[mask]++] = byte;
       }
     }
   }
@@ -97,26 +99,26 @@ struct WordShuffles {
 constexpr WordShuffles kWordShuffles;
 
 DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
-  const Ints full = states >= limits;
-  const uint32_t mask = vaddvq_u32((Words)full & Words{1, 2, 4, 8});
+  const Ints must_emit = states >= limits;
+  const uint32_t mask = vaddvq_u32((Words)must_emit & Words{1, 2, 4, 8});
   vst1_u8(out, vqtbl1_u8((Bytes)states, vld1_u8(kWordShuffles.out[mask])));
   out += kWordShuffles.nbytes[mask];
-  states = full ? states >> 16 : states;
+  states = must_emit ? states >> 16 : states;
 }
 
-DANCE_HD void refill(Words& states, const uint8_t*& at, const uint8_t* begin) {
-  const Ints small = (Ints)states < 1 << kStateBits;
-  const uint32_t mask = vaddvq_u32((Words)small & Words{1, 2, 4, 8});
+DANCE_HD void refill(Words& states, const uint8_t*& cursor, const uint8_t* begin) {
+  const Ints must_refill = (Ints)states < 1 << kStateBits;
+  const uint32_t mask = vaddvq_u32((Words)must_refill & Words{1, 2, 4, 8});
   const long nbytes = kWordShuffles.nbytes[mask];
-  at = at - begin < nbytes ? begin : at - nbytes;
-  states = small ? states << 16 | (Words)vqtbl1q_u8(vld1q_u8(at), vld1q_u8(kWordShuffles.in[mask])) : states;
+  cursor = cursor - begin < nbytes ? begin : cursor - nbytes;
+  states = must_refill ? states << 16 | (Words)vqtbl1q_u8(vld1q_u8(cursor), vld1q_u8(kWordShuffles.in[mask])) : states;
 }
 
 DANCE_HD uint32_t count_at_most(const uint16_t* values, uint32_t limit) {
-  const auto eight = [&](uint32_t i) {
+  const auto compare_eight = [&](uint32_t i) {
     return vcleq_u16(vld1q_u16(values + i), vdupq_n_u16(static_cast<uint16_t>(limit)));
   };
-  return -vaddvq_s16((int16x8_t)(eight(0) + eight(8) + eight(16) + eight(24)));
+  return -vaddvq_s16((int16x8_t)(compare_eight(0) + compare_eight(8) + compare_eight(16) + compare_eight(24)));
 }
 
 DANCE_HD uint32_t nth_one(uint64_t bits, uint32_t n) {

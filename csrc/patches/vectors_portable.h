@@ -21,32 +21,32 @@ DANCE_HD uint32_t count_before(const Longs*, const uint64_t* words, uint32_t cou
 }
 // NOLINTEND(portability-no-assembler)
 
-DANCE_HD Mask bit_of(Bytes bytes, uint32_t b) {
+DANCE_HD Mask extract_bit(Bytes bytes, uint32_t b) {
   const Longs bits = (Longs)bytes >> b & 0x0101010101010101;
   return static_cast<Mask>(bits[0] * 0x0102040810204080 >> 56 | bits[1] * 0x0102040810204080 >> 56 << 8);
 }
-DANCE_HD Mask equal(Bytes bytes, uint8_t byte) { return bit_of((Bytes)(bytes == byte), 0); }
+DANCE_HD Mask equal(Bytes bytes, uint8_t byte) { return extract_bit((Bytes)(bytes == byte), 0); }
 
 template <class T>
 DANCE_HD Bytes low_bytes(const Vector<T>* vectors) {
-  T wide[kVector];
-  uint8_t bytes[kVector];
+  T wide[kVectorNbytes];
+  uint8_t bytes[kVectorNbytes];
   std::memcpy(wide, vectors, sizeof wide);
 #pragma GCC unroll 1
-  for (uint32_t i = 0; i < kVector; ++i) bytes[i] = static_cast<uint8_t>(wide[i]);
+  for (uint32_t i = 0; i < kVectorNbytes; ++i) bytes[i] = static_cast<uint8_t>(wide[i]);
   return load<Bytes>(bytes);
 }
 
 template <class T>
-DANCE_HD Mask differing(const Vector<T>* a, const Vector<T>* b) {
+DANCE_HD Mask compare_unequal(const Vector<T>* a, const Vector<T>* b) {
   Vector<T> differs[sizeof(T)];
   for (uint32_t i = 0; i < sizeof(T); ++i) differs[i] = (Vector<T>)(a[i] != b[i]);
-  return bit_of(low_bytes<T>(differs), 0);
+  return extract_bit(low_bytes<T>(differs), 0);
 }
 
-DANCE_HD Bytes distances(Bytes bytes, Bytes tops, Bytes most) {
+DANCE_HD Bytes clamped_differences(Bytes bytes, Bytes tops, Bytes limit) {
   const Bytes below = tops - (bytes < tops ? bytes : tops);
-  return below < most ? below : most;
+  return below < limit ? below : limit;
 }
 
 DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
@@ -55,44 +55,47 @@ DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
 }
 
 DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
-  for (uint32_t i = 0; i < kVector; out += mask >> i++ & 1) *out = bytes[i];
+  for (uint32_t i = 0; i < kVectorNbytes; out += mask >> i++ & 1) *out = bytes[i];
 }
 
-DANCE_HD Bytes expand(Mask mask, const uint8_t* from) {
-  uint8_t bytes[kVector];
-  for (uint32_t i = 0; i < kVector; from += mask >> i++ & 1) bytes[i] = *from;
+DANCE_HD Bytes expand(Mask mask, const uint8_t* source) {
+  uint8_t bytes[kVectorNbytes];
+  for (uint32_t i = 0; i < kVectorNbytes; source += mask >> i++ & 1) bytes[i] = *source;
   return load<Bytes>(bytes);
 }
 
-DANCE_HD Longs products(Words words) { return Longs{uint64_t{words[0]} * words[1], uint64_t{words[2]} * words[3]}; }
-
-template <class T>
-DANCE_HD Words widen(const T* from) {
-  return Words{from[0], from[1], from[2], from[3]};
+DANCE_HD Longs multiply_pairs(Words words) {
+  return Longs{uint64_t{words[0]} * words[1], uint64_t{words[2]} * words[3]};
 }
 
-DANCE_HD Words gather(const uint32_t* table, Words at) {
-  return Words{table[at[0]], table[at[1]], table[at[2]], table[at[3]]};
+template <class T>
+DANCE_HD Words widen(const T* source) {
+  return Words{source[0], source[1], source[2], source[3]};
+}
+
+DANCE_HD Words gather(const uint32_t* table, Words indices) {
+  return Words{table[indices[0]], table[indices[1]], table[indices[2]], table[indices[3]]};
 }
 
 DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
-  const Ints full = states >= limits;
-  for (uint32_t i = 0; i < kWords; out += full[i++] & 2) store(out, static_cast<uint16_t>(states[i]));
-  states = full ? states >> 16 : states;
+  const Ints must_emit = states >= limits;
+  for (uint32_t i = 0; i < kWords; out += must_emit[i++] & 2) store(out, static_cast<uint16_t>(states[i]));
+  states = must_emit ? states >> 16 : states;
 }
 
-DANCE_HD void refill(Words& states, const uint8_t*& at, const uint8_t* begin) {
-  const Ints small = (Ints)states < 1 << kStateBits;
+DANCE_HD void refill(Words& states, const uint8_t*& cursor, const uint8_t* begin) {
+  const Ints must_refill = (Ints)states < 1 << kStateBits;
   Words words = {};
   for (uint32_t i = kWords; i-- > 0;) {
-    at = at - begin < 2 ? begin : at - (small[i] & 2);
-    words[i] = load<uint16_t>(at);
+    cursor = cursor - begin < 2 ? begin : cursor - (must_refill[i] & 2);
+    words[i] = load<uint16_t>(cursor);
   }
-  states = small ? states << 16 | words : states;
+  states = must_refill ? states << 16 | words : states;
 }
 
 DANCE_HD uint32_t count_at_most(const uint16_t* values, uint32_t limit) {
-  uint32_t count = 0;  // the first is never above the limit, and they do not decrease
+  // A binary search. The values do not decrease, and the first is never above the limit.
+  uint32_t count = 0;
   for (uint32_t step = 16; step != 0; step /= 2) count += values[count + step] <= limit ? step : 0;
   return count + 1;
 }

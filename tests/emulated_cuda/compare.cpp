@@ -504,7 +504,7 @@ void check_maxima(double rounds, Random& random) {
     emulated::run_grid(1, 64, 0, [&] {
       const dance::cuda::Warp warp;
       fast[threadIdx.x] = warp.max(given[threadIdx.x]);
-      slow[threadIdx.x] = warp.max_of(given[threadIdx.x], 32);
+      slow[threadIdx.x] = warp.max_within(given[threadIdx.x], 32);
     });
     for (uint32_t t = 0; t < 64; ++t) {
       expect(fast[t] == expected[t / 32] && slow[t] == expected[t / 32], "maximum of a warp", text(t));

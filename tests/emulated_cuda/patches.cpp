@@ -77,7 +77,7 @@ void compare(Layout layout, uint32_t n, double rate) {
   ++num_modes[payload[0] % 4];
   for (int damaged = 0; damaged < (n > 10000 ? 1 : 4); ++damaged, ++num_compared) {
     Memory ours(old), theirs(old);
-    if (damaged) payload[random_bits() % least(cpu[0].nbytes, 8 << 4 * damaged)] ^= 1 << random_bits() % 8;
+    if (damaged) payload[random_bits() % min_of(cpu[0].nbytes, 8 << 4 * damaged)] ^= 1 << random_bits() % 8;
     cpu[0].payload = payload.data();
     cpu[0].now = theirs.data();
     gpu = cpu[0];
@@ -135,7 +135,7 @@ void compare_packets(Layout layout, uint32_t n, uint32_t spread, uint32_t shift)
   ++num_kinds[frame.bytes[0]];
   for (int damaged = 0; damaged < 4; ++damaged, ++num_compared) {
     payload = expected;
-    if (damaged) payload[shift + random_bits() % least(nbytes[0], 4 << 6 * (damaged - 1))] ^= 1 << random_bits() % 8;
+    if (damaged) payload[shift + random_bits() % min_of(nbytes[0], 4 << 6 * (damaged - 1))] ^= 1 << random_bits() % 8;
     Memory gpu_result(elements.size()), cpu_result(elements.size());
     cpu[0].now = shifted(gpu_result, offset);
     cuda::decode_packet(cpu[0], scratch.data(), {0, 0}, kBatch);

@@ -37,7 +37,7 @@ extern "C" int LLVMFuzzerTestOneInput(const uint8_t* data, std::size_t size) {
     uint32_t element = (static_cast<uint32_t>(a) >> data[3] % 32 & ~field) | (~below << layout.shift() & field);
     std::memcpy(&old[size_t{i} * width], &element, width);
     const auto step =
-        static_cast<uint32_t>(static_cast<int32_t>(b) >> (31 - least(31, data[4] % 32 + below * (data[4] >> 7)))) | 1;
+        static_cast<uint32_t>(static_cast<int32_t>(b) >> (31 - min_of(31, data[4] % 32 + below * (data[4] >> 7)))) | 1;
     if (b >> 48 < uint64_t{data[5]} * data[5] << below * (data[3] >> 7)) element += step;
     std::memcpy(&now[size_t{i} * width], &element, width);
   }
