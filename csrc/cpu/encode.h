@@ -369,12 +369,14 @@ inline uint64_t encode_finite_prefix([[maybe_unused]] const EncodeJob& job, [[ma
   return num_done;
 }
 
+// The size of a group of blocks that is read in place, without passing through Scratch.
+constexpr uint32_t kMaxDirectBlocks = 4096;
+
 // Encodes blocks [first, last), and returns the index of the first non-finite element, or -1. Each round of the loop
 // loads a group of blocks as float32, encodes it by the path that suits the codec, and stores its state.
 template <class Codec, Operation op>
 int64_t encode_blocks(const EncodeJob& job, uint64_t first, uint64_t last) {
   constexpr uint32_t kBlock = fixed_block<Codec>;
-  constexpr uint32_t kMaxDirectBlocks = 4096;
   Scratch scratch;
   int64_t nonfinite_index = -1;
   const Blocks blocks{job.numel, job.block};
