@@ -1,85 +1,82 @@
-"""The rates in the text that iperf3 prints, at its client or its server."""
+"""The rates that arrived in a test of iperf3, from the logs of its client and its server.
+
+Only the receiver's intervals are measurements of the link. Those of a sender count what its socket has
+accepted: UDP may lose most of that, and TCP's buffer takes it in bursts.
+"""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable
-from dataclasses import dataclass
-from itertools import pairwise
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 
-_HEADER = re.compile(r"\[ ID\](?:\[Role\])? Interval")
-_CONNECTION = re.compile(r"\[ *\d+\] local \S+ port \d+ connected")
-_NUMBER = r"\d+(?:\.\d+)?"
-# [  5]   1.00-2.00   sec  2.38 MBytes  19.9 Mbits/sec
-_INTERVAL = re.compile(
-    rf"\[ *(?P<stream>\d+|SUM)\](?P<role>\[[\w-]+\])? +(?P<start>{_NUMBER})- *(?P<end>{_NUMBER}) +sec"
-    rf" +\S+ +\w+ +(?P<rate>{_NUMBER}) +(?P<prefix>[KMGT]?)(?P<unit>bits|Bytes)/sec"
-)
-_TOTAL_OR_WARM_UP = re.compile(r"(?:sender|receiver|\(omitted\))\s*$")
-_EXPONENTS = {"": 0, "K": 1, "M": 2, "G": 3, "T": 4}
+# A sender's log passes for the receiver's if all that did not arrive is less than this part of any interval.
+_MAX_ERROR = 0.2
+_ASK_FOR_RECEIVER = "take the receiver's output, or measure again with --get-server-output"
+TWO_DIRECTIONS = "a trace has one direction, but iperf3 measured two; measure again without --bidir"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Interval:
-    """One line of measurements, of one stream or of the sum of all."""
+    """The mean rate of all streams over some time."""
 
-    line_number: int
-    is_sum: bool
     start_s: float
     duration_s: float
     mbps: float
 
+    @property
+    def mbit(self) -> float:
+        return self.mbps * self.duration_s
 
-def is_iperf(line: str) -> bool:
-    """Returns whether only iperf prints such a line."""
-    return any(pattern.search(line) for pattern in (_HEADER, _CONNECTION, _INTERVAL))
+
+@dataclass(kw_only=True)
+class Log:
+    """What one end has reported of a test; ``received`` is the receiver's total, if it is known."""
+
+    intervals: list[Interval] = field(default_factory=list)
+    is_sender: bool = False
+    is_udp: bool = False
+    received: Interval | None = None
+    error: str = ""
 
 
-def read_intervals(lines: Iterable[tuple[int, str]]) -> list[Interval]:
-    """Returns the intervals in numbered lines; of parallel streams, their sums.
+def find_arrivals(logs: Sequence[Log]) -> tuple[list[Interval], str]:
+    """Returns the rates that arrived according to the logs of a test's ends, and a warning or "".
 
-    Raises ValueError unless the lines are those of one test in one direction.
+    Raises ValueError if the logs do not tell them.
     """
-    intervals = []
-    for number, line in lines:
-        interval = _parse_interval(number, line)
-        if interval is not None and interval.duration_s > 0.0:
-            intervals.append(interval)
-    if not intervals:
+    measured_logs = [log for log in logs if log.intervals]
+    if not measured_logs:
+        if logs and logs[0].error:
+            raise ValueError(f"iperf3 has measured nothing: {logs[0].error}")
         raise ValueError("iperf3's output has no intervals; measure again with -i 1")
-
-    _check_single_test(intervals)
-    if any(interval.is_sum for interval in intervals):
-        intervals = [interval for interval in intervals if interval.is_sum]
-    # A server ends with a stub of some milliseconds, which a trace would stretch to a whole interval.
-    if len(intervals) > 1 and intervals[-1].duration_s < 0.5 * intervals[-2].duration_s:
-        intervals.pop()
-    return intervals
+    for log in measured_logs:
+        if not log.is_sender:
+            return _drop_stub(log.intervals), ""
+    return _estimate_arrivals(measured_logs[0])
 
 
-def _parse_interval(number: int, line: str) -> Interval | None:
-    """Returns the measurement in a line; None for other lines, totals and the omitted warm-up."""
-    match = _INTERVAL.search(line)
-    if match is None or _TOTAL_OR_WARM_UP.search(line):
-        return None
-    if match["role"]:
-        raise ValueError("a trace has one direction, but iperf3 measured two; measure again without --bidir")
-    exponent = _EXPONENTS[match["prefix"]]
-    # iperf's prefixes are decimal for bits, and binary for bytes.
-    unit_bits = 1000**exponent if match["unit"] == "bits" else 8 * 1024**exponent
-    start_s = float(match["start"])
-    return Interval(
-        line_number=number,
-        is_sum=match["stream"] == "SUM",
-        start_s=start_s,
-        duration_s=float(match["end"]) - start_s,
-        mbps=float(match["rate"]) * unit_bits / 1e6,
+def _estimate_arrivals(log: Log) -> tuple[list[Interval], str]:
+    """Implements `find_arrivals` for a sender's log."""
+    intervals = _drop_stub(log.intervals)
+    if log.received is None or not log.received.mbps:  # a server, or an interrupted client, prints 0
+        problem = "this is the output of iperf3's sender, which does not say what arrived"
+        if log.is_udp:
+            raise ValueError(f"{problem}; {_ASK_FOR_RECEIVER}")
+        return intervals, f"{problem}, and its rates jump as its buffer fills; {_ASK_FOR_RECEIVER}"
+    missing_mbit = sum(interval.mbit for interval in log.intervals) - log.received.mbit
+    if abs(missing_mbit) < _MAX_ERROR * min(interval.mbit for interval in intervals):
+        return intervals, ""
+    sent_mbps = sum(interval.mbps for interval in intervals) / len(intervals)
+    scale = log.received.mbps / sent_mbps if sent_mbps else 0.0
+    warning = (
+        f"this is the output of iperf3's sender, so its rates were scaled to the {log.received.mbps:.3g} "
+        f"Mbit/s that arrived on average, and their changes may not be the link's; {_ASK_FOR_RECEIVER}"
     )
+    return [replace(interval, mbps=interval.mbps * scale) for interval in intervals], warning
 
 
-def _check_single_test(intervals: list[Interval]) -> None:
-    for previous, interval in pairwise(intervals):
-        if interval.start_s < previous.start_s:
-            raise ValueError(
-                f"iperf3's times start again in line {interval.line_number}; delete the lines from there on"
-            )
+def _drop_stub(intervals: list[Interval]) -> list[Interval]:
+    """A server ends with a stub of some milliseconds, which a trace would stretch to a whole interval."""
+    if len(intervals) > 1 and intervals[-1].duration_s < 0.5 * intervals[-2].duration_s:
+        return intervals[:-1]
+    return intervals

@@ -18,12 +18,15 @@ from pathlib import Path
 import numpy as np
 
 from dance.bandwidth.columns import Columns, find_rate_without_unit, parse_header, split_header
-from dance.bandwidth.iperf import is_iperf, read_intervals
+from dance.bandwidth.iperf import find_arrivals
+from dance.bandwidth.iperf_json import is_json, parse_json
+from dance.bandwidth.iperf_text import is_iperf, parse_text
 from dance.bandwidth.mahimahi import read_mahimahi
 from dance.bandwidth.rows import EXPECTED_FORMATS, EXPECTED_HEADER, FileError, Rows, make_trace, read_blocks
 from dance.bandwidth.tables import read_table
 from dance.bandwidth.trace import Trace
 from dance.bandwidth.units import rate_unit
+from dance.base.read_text import read_line_blocks
 
 # Beyond these means, a file without a header is probably not in seconds and Mbit/s.
 _MAX_PLAUSIBLE_STEP_S = 90.0
@@ -31,6 +34,7 @@ _MAX_PLAUSIBLE_MBPS = 100_000.0
 _BIN_S = 0.1
 _HEADER_LINES = 60  # lines that are searched for a header
 _UNITLESS_HEADER_LINES = 5  # lines that are searched for one whose rates lack a unit
+_JSON_LINES = 5  # lines that are searched for the start of JSON, which may follow warnings
 _MAX_HEADER_LENGTH = 5000  # characters
 
 
@@ -43,7 +47,9 @@ def read_trace(path: str | Path, *, bin_s: float = _BIN_S) -> Trace:
     """Reads a file of one of four formats; empty lines and # comments are skipped.
 
     - Lines 'seconds mbps'. It warns if the numbers suggest other units, which a header must name.
-    - The text that iperf3 prints for one test; parallel streams count together.
+    - The text or JSON that iperf3 prints for one test; parallel streams count together. Only the receiver
+      knows the rates that arrived, so take its output, or the client's with ``--get-server-output``. Where a
+      sender's rates differ from the receiver's total, they are scaled to it, with a warning.
     - Mahimahi (Netravali et al., USENIX ATC 2015): one number per line, the millisecond of an opportunity to
       deliver 1,500 bytes, in rising order; the trace repeats after the last one.
     - A table with a header: a column of times and one of rates, whose names end with their unit (seconds, ms,
@@ -86,8 +92,11 @@ def _read_any_format(path: str | Path, bin_s: float) -> Trace:
         raise FileError(f": found none; expected {EXPECTED_FORMATS}")
     all_blocks = chain([first_block], blocks)
 
-    if any(is_iperf(text[:_MAX_HEADER_LENGTH]) for text in first_block.texts[:_HEADER_LINES]):
-        return _read_iperf(all_blocks)
+    first_texts = [text[:_MAX_HEADER_LENGTH] for text in first_block.texts[:_HEADER_LINES]]
+    if any(map(is_json, first_texts[:_JSON_LINES])):
+        return _read_iperf(path, all_blocks, as_json=True)
+    if any(map(is_iperf, first_texts)):
+        return _read_iperf(path, all_blocks, as_json=False)
     header = _find_header(first_block)
     if header is not None:
         header_index, columns = header
@@ -115,21 +124,30 @@ def _warn_if_implausible(trace: Trace, path: str | Path) -> None:
     mean_step_s = trace.period_s / len(trace.mbps)
     if mean_step_s <= _MAX_PLAUSIBLE_STEP_S and trace.mbps.mean() <= _MAX_PLAUSIBLE_MBPS:
         return
-    message = (
+    _warn_once(
         f"trace {path} has no header and was read as seconds and Mbit/s: {trace}. Name its units in a "
         "first line, such as 'ms kbps', or 'seconds mbps' if that is right"
     )
+
+
+def _warn_once(message: str) -> None:
     if message not in _shown_warnings:
-        warnings.warn(message, stacklevel=4)  # the caller of `read_trace`
+        warnings.warn(message, stacklevel=5)  # the caller of `read_trace`
         _shown_warnings.add(message)
 
 
-def _read_iperf(blocks: Iterable[Rows]) -> Trace:
-    lines = chain.from_iterable(zip(rows.line_numbers, rows.texts, strict=True) for rows in blocks)
+def _read_iperf(path: str | Path, blocks: Iterable[Rows], *, as_json: bool) -> Trace:
     try:
-        intervals = read_intervals(lines)
+        if as_json:  # read again, because a # in JSON begins no comment
+            logs = parse_json("\n".join(chain.from_iterable(read_line_blocks(path))))
+        else:
+            lines = chain.from_iterable(zip(rows.line_numbers, rows.texts, strict=True) for rows in blocks)
+            logs = parse_text(lines)
+        intervals, warning = find_arrivals(logs)
     except ValueError as error:
         raise FileError(f": {error}") from None
+    if warning:
+        _warn_once(f"trace {path}: {warning}")
     times_s = np.array([interval.start_s for interval in intervals])
     mbps = np.array([interval.mbps for interval in intervals])
     return make_trace(times_s, mbps)

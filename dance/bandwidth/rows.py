@@ -14,7 +14,7 @@ from dance.base.read_text import read_line_blocks
 
 # For error messages.
 EXPECTED_FORMATS = (
-    "lines 'seconds mbps', Mahimahi (a millisecond per line), iperf3's text or CSV with a header such as "
+    "lines 'seconds mbps', Mahimahi (a millisecond per line), iperf3's output or CSV with a header such as "
     "seconds,mbps or ms,kbps"
 )
 EXPECTED_HEADER = "a header with a column of times and one of rates, such as seconds,mbps or ms,kbps"

@@ -55,9 +55,9 @@ IPERF = """[  5] local 127.0.0.1 port 55704 connected to 127.0.0.1 port 5201
 [ ID] Interval           Transfer     Bitrate
 [  5]   0.00-3.04   sec   143 MBytes   395 Mbits/sec                  receiver
 """
-IPERF_PARALLEL = """12:00:01 [  5]   0.00-1.00   sec  2.50 MBytes  2560 KBytes/sec    0   1.12 MBytes
-12:00:01 [  7]   0.00-1.00   sec  2.50 MBytes  2560 KBytes/sec    0   1.12 MBytes
-12:00:01 [SUM]   0.00-1.00   sec  5.00 MBytes  5120 KBytes/sec    0
+IPERF_PARALLEL = """12:00:01 [  5]   0.00-1.00   sec  2.50 MBytes  2560 KBytes/sec
+12:00:01 [  7]   0.00-1.00   sec  2.50 MBytes  2560 KBytes/sec
+12:00:01 [SUM]   0.00-1.00   sec  5.00 MBytes  5120 KBytes/sec
 """
 
 

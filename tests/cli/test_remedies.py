@@ -271,7 +271,8 @@ def test_messages_name_only_commands_and_flags_that_exist() -> None:
     groups = {"by-hand": "summary plan train join private show", "data": "fetch spent", "calibrate": "gan"}
     commands = [*COMMANDS, *(f"{group} {word}" for group, words in groups.items() for word in words.split())]
     known = {flag for command in commands for flag in re.findall(_FLAG, help_of(command))}
-    known |= {"--nproc-per-node", "--max-restarts", "--local-dir", "--bidir"}  # of torchrun, hf and iperf3
+    known |= {"--nproc-per-node", "--max-restarts", "--local-dir"}  # of torchrun and hf
+    known |= {"--bidir", "--get-server-output"}  # of iperf3
     wrong, count = [], 0
     for place, text in messages():
         for command, rest in re.findall(r"`dance ((?:by-hand |data )?[a-z][a-z-]*(?: gan)?)([^`]*)`", text):
