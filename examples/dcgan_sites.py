@@ -21,10 +21,11 @@ SITE_DIGITS = [[0, 1, 2], [3, 4, 5, 6], [7, 8, 9]]
 NOISE_SIZE = 8
 DIGIT_CODES = 2 * torch.eye(10)
 
+rank = int(os.environ.get("RANK", os.environ.get("SLURM_PROCID", 0)))
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="model-parallel")
 parser.add_argument("--epochs", type=int, default=80)
-parser.add_argument("--site", type=int, default=int(os.environ.get("RANK", 0)), help="whose digits to use")
+parser.add_argument("--site", type=int, default=rank, help="whose digits to use")
 parser.add_argument("--out", default="generator.pt")
 parser.add_argument("--checkpoints", help="a folder to save to and resume from")
 options = parser.parse_args()

@@ -55,7 +55,7 @@ class Model(lightning.LightningModule):
         self.gan.close()  # averages the last steps
 
 
-rank = int(os.environ.get("RANK", "0"))
+rank = int(os.environ.get("RANK", os.environ.get("SLURM_PROCID", 0)))
 torch.manual_seed(rank)
 model = Model(CENTRES[rank] + torch.randn(6400, 2))
 trainer = lightning.Trainer(devices=1, max_epochs=8, reload_dataloaders_every_n_epochs=1, barebones=True)

@@ -16,9 +16,10 @@ from torch import nn
 
 import dance
 
+rank = int(os.environ.get("RANK", os.environ.get("SLURM_PROCID", 0)))
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="model-parallel")
-parser.add_argument("--site", type=int, default=int(os.environ.get("RANK", 0)), help="whose rows to use")
+parser.add_argument("--site", type=int, default=rank, help="whose rows to use")
 parser.add_argument("--seed", type=int, default=0)
 options = parser.parse_args()
 

@@ -19,9 +19,10 @@ import dance
 
 SITE_DIGITS = [[0, 6, 8], [1, 4, 7, 9], [2, 3, 5]]
 
+rank = int(os.environ.get("RANK", os.environ.get("SLURM_PROCID", 0)))
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="data-parallel")
-parser.add_argument("--site", type=int, default=int(os.environ.get("RANK", 0)), help="whose digits to use")
+parser.add_argument("--site", type=int, default=rank, help="whose digits to use")
 parser.add_argument("--seed", type=int, default=0)
 options = parser.parse_args()
 

@@ -161,6 +161,18 @@ def make_torchrun_env(port: int, world: int, local_world: int, threads: int = 1)
     }
 
 
+def check_launcher_variables() -> None:
+    """Raises ValueError unless the environment tells this process its rank, and where to meet the others."""
+    missing = [
+        name for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT") if name not in os.environ
+    ]
+    if missing:
+        raise ValueError(
+            f"the environment lacks {', '.join(missing)}; start several processes with torchrun or srun, or "
+            "set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT in each"
+        )
+
+
 def loopback_interface() -> str:
     """Returns the name of the loopback interface: "lo" on Linux, "lo0" on macOS."""
     return "lo0" if sys.platform == "darwin" else "lo"

@@ -18,7 +18,7 @@ from collections.abc import Mapping, MutableMapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from dance.base.startup import sitecustomize
+from dance.base.startup import dance_hooks
 
 _POLL_S = 1.0
 
@@ -72,10 +72,10 @@ def add_hook(
     environment: MutableMapping[str, str], variable: str, module: str, arguments: Mapping[str, object]
 ) -> None:
     """Makes processes with ``environment`` call ``module.install(**arguments)`` with torch's import."""
-    home = str(Path(sitecustomize.FOLDER).parents[2])
+    home = str(Path(dance_hooks.FOLDER).parents[2])
     hook = {"module": module, "arguments": arguments, "prefix": sys.prefix, "home": home}
     environment[variable] = json.dumps(hook)
-    folders = [sitecustomize.FOLDER]
+    folders = [dance_hooks.FOLDER]
     if environment.get("PYTHONPATH"):
         folders += environment["PYTHONPATH"].split(os.pathsep)
     environment["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(folders))
@@ -86,15 +86,15 @@ def leave_notice(environment: MutableMapping[str, str], text: str) -> str | None
 
     A command within another keeps the outer notice. Returns None if no file can be written.
     """
-    if sitecustomize.NOTICE in environment:
-        _pid, _, path = environment[sitecustomize.NOTICE].partition(" ")
+    if dance_hooks.NOTICE in environment:
+        _pid, _, path = environment[dance_hooks.NOTICE].partition(" ")
         return path
     try:
         with tempfile.NamedTemporaryFile("w", prefix="dance-notice-", delete=False) as file:
             file.write(text + "\n")
     except OSError:
         return None
-    environment[sitecustomize.NOTICE] = f"{os.getpid()} {file.name}"
+    environment[dance_hooks.NOTICE] = f"{os.getpid()} {file.name}"
     _start_notice_watcher(file.name)
     return file.name
 
@@ -120,7 +120,7 @@ def _start_notice_watcher(path: str) -> None:
             while os.path.exists(path):
                 has_ended, _, _ = select.select([command_pidfd], [], [], _POLL_S)
                 if has_ended:
-                    sitecustomize.print_notice(path)
+                    dance_hooks.print_notice(path)
                     break
     finally:
         os._exit(0)

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from pathlib import Path
 
+from dance.base import slurm
 from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.write_text import escape_invisible
 from dance.cli.evaluate import evaluate_finished_run
@@ -39,9 +40,9 @@ class TrainConfig:
 
 def train(arguments: list[str]) -> int:
     description = """Train a generator on nodes that keep their images and send compressed messages. Each
-node is a process: on this machine, at a site (--invitation) or under torchrun; --simulate runs all in one
-process, with the same results. The --out folder receives samples (latest.png at every evaluation), metrics,
-checkpoints and the generator. Ctrl-C saves the run.
+node is a process: on this machine, at a site (--invitation) or under torchrun or srun; --simulate runs all in
+one process, with the same results. The --out folder receives samples (latest.png at every evaluation),
+metrics, checkpoints and the generator. Ctrl-C saves the run.
 
 examples:
   dance train --rounds 2000 --d-nodes 4 --out runs/first
@@ -80,6 +81,8 @@ def _run_training(config: RunConfig, explicit_settings: Collection[str], *, judg
     from dance.gan.output.progress import mute
     from dance.gan.runner.engine import run
 
+    if not config.simulate:
+        slurm.export_torchrun_variables()
     if judge and os.environ.get("RANK", "0") == "0":
         from dance.gan.metrics.judge import check_judge
 

@@ -8,14 +8,16 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import NoReturn
 
+from dance.base import slurm
 from dance.base.program import add_hook, execute, leave_notice, resolve_command
-from dance.base.startup.sitecustomize import RULES
+from dance.base.startup.dance_hooks import RULES
 from dance.cli.parsing import exit_with_help, parse
 
 _WITH_VALUE = ("--sums", "--pairs", "--copies")
 _NO_RANKS = (
-    "dance: compressed nothing, because no process with the rules called init_process_group on this machine. "
-    "Ranks must have dance installed, inherit PYTHONPATH and DANCE_RULES, and run without python -I, -E or -S"
+    "dance: no rank has reported to this command. Those on other machines or in containers cannot, and print "
+    "their own summary. If there is none, no process with the rules has called init_process_group: ranks "
+    "must have dance installed, inherit PYTHONPATH and DANCE_RULES, and run without python -I, -E or -S"
 )
 
 
@@ -80,6 +82,7 @@ examples:
   dance run torchrun --nproc-per-node 2 train.py --epochs 3
   dance run --sums int8 accelerate launch train.py
   dance run deepspeed train.py
+  dance run srun python train.py
   dance run python train.py"""
     flags, program = split_leading_flags(arguments)
     rules = parse_rules(RunConfig, "dance run", description, flags)
@@ -89,7 +92,8 @@ examples:
     command[position:position] = launcher_flags
     environment = dict(os.environ)
     notice = None
-    if environment.get("LOCAL_RANK", "0") == "0":
+    task = slurm.read_task()
+    if environment.get("LOCAL_RANK", "0") == "0" and (task is None or task.local_rank == 0):
         notice = leave_notice(environment, _NO_RANKS)
     add_rules(environment, rules, notice)
     try:

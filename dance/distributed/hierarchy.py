@@ -19,16 +19,18 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
+from dance.base import slurm
 from dance.distributed.group import get_group_and_state, get_state
 from dance.distributed.lifetime import is_interruptible
 from dance.distributed.settings_check import GroupGather
+from dance.distributed.streams import refuse_capture
 from dance.distributed.torch_internals import get_store, get_timeout, new_group
 
 Sites: TypeAlias = tuple[tuple[int, ...], ...]
 """The global ranks of each site."""
 GroupLike: TypeAlias = "dist.ProcessGroup | DeviceMesh | Sequence[Sequence[int]] | SitesOver | None"
 
-# By process group: its hierarchy for given sites, and under None for those of torchrun.
+# By process group: its hierarchy for given sites, and under None for its machines.
 _HIERARCHIES: WeakKeyDictionary[dist.ProcessGroup, dict[Sites | None, Hierarchy | None]] = WeakKeyDictionary()
 # The groups of meshes, by their ranks and backends; dropped together with the default group.
 _GROUPS: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[tuple[int, ...], str], dist.ProcessGroup]] = (
@@ -164,7 +166,7 @@ def process_group(group: GroupLike) -> dist.ProcessGroup | None:
 
 
 def get_hierarchy(group: GroupLike, device: torch.device) -> Hierarchy | None:
-    """Returns the hierarchy of a mesh, or of the machines that torchrun started a group on.
+    """Returns the hierarchy of a mesh, or of the machines that torchrun or srun started a group on.
 
     None for a single machine, and for one rank on each. The first call for a group is a collective on
     ``device``.
@@ -175,6 +177,7 @@ def get_hierarchy(group: GroupLike, device: torch.device) -> Hierarchy | None:
     flat_group, _ = get_group_and_state(process_group(group))
     cache = _HIERARCHIES.setdefault(flat_group, {})
     if requested_sites not in cache:
+        refuse_capture(device)
         sites = requested_sites or _gather_machines(flat_group, device)
         if sites is not None and sites not in cache:
             cache[sites] = Hierarchy(flat_group, sites)
@@ -199,25 +202,27 @@ def hierarchies(group: dist.ProcessGroup) -> set[Hierarchy]:
 
 
 def _may_have_sites() -> bool:
-    """Returns False if torchrun's variables rule out sites; the same at all ranks, without a message."""
-    ranks_per_machine = os.environ.get("LOCAL_WORLD_SIZE")
-    if ranks_per_machine is None or not dist.is_initialized():
+    """Returns False if the launcher's variables rule out sites; the same at all ranks, without a message."""
+    if not dist.is_initialized():
         return False
+    ranks_per_machine = os.environ.get("LOCAL_WORLD_SIZE")
+    if ranks_per_machine is None:
+        task = slurm.find_task(dist.get_world_size())
+        if task is None:
+            slurm.warn_of_unknown_machines()
+            return False
+        return 1 < task.num_machines < task.world_size
     num_machines = os.environ.get("GROUP_WORLD_SIZE")
     # Two levels need several machines, and more ranks than machines.
     return str(dist.get_world_size()) not in (ranks_per_machine, num_machines)
 
 
 def _gather_machines(group: dist.ProcessGroup, device: torch.device) -> Sites | None:
-    """Returns the ranks of each of torchrun's machines; None if two levels do not apply. A collective."""
+    """Returns the ranks of each of the launcher's machines; None if two levels do not apply. A collective."""
     if group.size() < 3 or is_interruptible(group):  # the groups of fault-tolerant runs have one level
         return None
-    rank = dist.get_rank()
-    local_rank = int(os.environ.get("LOCAL_RANK", rank % int(os.environ["LOCAL_WORLD_SIZE"])))
-    # GROUP_RANK is torchrun's number of the machine. Without it, the machine's first rank identifies it.
-    machine = int(os.environ.get("GROUP_RANK", rank - local_rank))
     gather = GroupGather(group, device)
-    rows = gather(torch.tensor([machine], dtype=torch.int64, device="cpu")).tolist()
+    rows = gather(torch.tensor([_identify_machine()], dtype=torch.int64, device="cpu")).tolist()
 
     ranks_by_machine: dict[int, list[int]] = {}
     for peer, (peer_machine,) in zip(dist.get_process_group_ranks(group), rows, strict=True):
@@ -225,6 +230,17 @@ def _gather_machines(group: dist.ProcessGroup, device: torch.device) -> Sites | 
     if len(ranks_by_machine) in (1, group.size()):
         return None
     return tuple(tuple(ranks) for ranks in ranks_by_machine.values())
+
+
+def _identify_machine() -> int:
+    """Returns a number that only the ranks of this machine have: torchrun's, or else their first rank."""
+    if "GROUP_RANK" in os.environ and "LOCAL_WORLD_SIZE" in os.environ:
+        return int(os.environ["GROUP_RANK"])
+    task = slurm.find_task(dist.get_world_size())
+    if task is not None:
+        return task.machine_ranks[0]
+    rank = dist.get_rank()
+    return rank - int(os.environ.get("LOCAL_RANK", rank % int(os.environ["LOCAL_WORLD_SIZE"])))
 
 
 def _new_subgroup(parent: dist.ProcessGroup, ranks: Sequence[int], purpose: str) -> dist.ProcessGroup:

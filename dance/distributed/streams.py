@@ -10,14 +10,31 @@ from itertools import pairwise
 
 import torch
 
+from dance.errors import UnavailableError
+
 _PACE: dict[torch.device, torch.cuda.Event] = {}  # the event of the latest call of `keep_pace`
 
 
 def record_event(device: torch.device, *, timed: bool = False) -> torch.cuda.Event:
     """Returns an event recorded after all work enqueued in the current stream of ``device``."""
-    event = torch.cuda.Event(enable_timing=timed)  # type: ignore[no-untyped-call]
+    # Without `blocking`, a thread that waits for it would spin on a core.
+    event = torch.cuda.Event(enable_timing=timed, blocking=True)  # type: ignore[no-untyped-call]
     event.record(torch.cuda.current_stream(device))
     return event
+
+
+def is_capturing(device: torch.device) -> bool:
+    """Returns whether ``device`` is a GPU, and the current stream is being captured into a CUDA graph."""
+    return device.type == "cuda" and torch.cuda.is_current_stream_capturing()
+
+
+def refuse_capture(device: torch.device) -> None:
+    """Raises UnavailableError during a capture, before a wait or a query of an event would invalidate it."""
+    if is_capturing(device):
+        raise UnavailableError(
+            "dance's communication cannot be captured in a CUDA graph, because the host takes part in every "
+            "call; make this call outside of torch.cuda.graph, or capture torch.distributed's own"
+        )
 
 
 def wait_for_event(event: torch.cuda.Event | None) -> None:
@@ -29,6 +46,7 @@ def wait_for_event(event: torch.cuda.Event | None) -> None:
 def keep_pace(device: torch.device) -> None:
     """Waits until ``device``, if it is a GPU, has finished the work enqueued before the previous call."""
     if device.type == "cuda":
+        refuse_capture(device)
         wait_for_event(_PACE.get(device))
         _PACE[device] = record_event(device)
 
@@ -135,6 +153,7 @@ class SideStream:
     @contextmanager
     def run_after_current(self, device: torch.device) -> Iterator[None]:
         """Enqueues its block in the stream of ``device``, after all work in the current stream."""
+        refuse_capture(device)
         self.collect()
         stream = self.get_stream(device)
         stream.wait_stream(torch.cuda.current_stream(device))

@@ -10,6 +10,8 @@ from functools import wraps
 from operator import attrgetter
 from types import FrameType, MethodType
 
+from dance.base import slurm
+
 TESTED = {
     "accelerate": "1.16",
     "lightning": "2.6",
@@ -73,9 +75,16 @@ def warn(text: str) -> None:
     warnings.warn(f"attach: {text}", stacklevel=stacklevel)
 
 
-def warn_if_launched(remedy: str) -> None:
+def warn_if_launched(remedy: str, *, remedy_under_srun: str = "") -> None:
     """Warns if a launcher has started several processes; call it for a trainer that knows only its own."""
     world = os.environ.get("WORLD_SIZE", "")
+    task = slurm.read_task()
+    if task is not None and world != "1" and "RANK" not in os.environ:
+        world = str(task.world_size)
+        remedy = remedy_under_srun or remedy
+    if slurm.count_idle_tasks():
+        warn(slurm.TRAINS_ALONE)
+        return
     if world.isdecimal() and int(world) > 1:
         warn(
             f"{world} processes were launched, but the trainer is not distributed, so each trains alone and "

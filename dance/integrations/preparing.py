@@ -16,6 +16,7 @@ import torch
 from accelerate import Accelerator, DistributedDataParallelKwargs, ParallelismConfig
 from torch.nn.parallel import DistributedDataParallel
 
+from dance.base import slurm
 from dance.integrations import sharded
 from dance.integrations.members import leave_default_group
 from dance.integrations.patching import ANY_PROGRAM, after, around, check_library, warn_if_launched
@@ -37,7 +38,11 @@ def set_up_accelerator(accelerator: Accelerator, run: Run) -> bool:
     Raises ValueError for a setup that is not supported.
     """
     if accelerator.num_processes == 1 and run.members is None:
-        warn_if_launched("without a GPU, pass use_cpu=True to TrainingArguments, or cpu=True to Accelerator")
+        warn_if_launched(
+            "without a GPU, pass use_cpu=True to TrainingArguments, or cpu=True to Accelerator",
+            remedy_under_srun="Accelerate does not read Slurm's variables, so let srun start one torchrun or "
+            "`accelerate launch` on each machine",
+        )
         return False
     check_library("accelerate", accelerator, (*_REQUIRED_ATTRIBUTES, "dataloader_config.dispatch_batches"))
     run.device = accelerator.device  # for the run's own collectives
@@ -64,6 +69,9 @@ def _shard_within_machines(accelerator: Accelerator) -> None:
     """Makes each machine of torchrun a replica of HSDP, and thus a site."""
     world = accelerator.num_processes
     local_world = int(os.environ.get("LOCAL_WORLD_SIZE", world))
+    task = slurm.find_task(world)
+    if task is not None and task.is_in_equal_blocks:
+        local_world = len(task.machine_ranks)
     has_equal_machines = 1 < local_world < world and world % local_world == 0
     if not has_equal_machines or accelerator._models:
         raise ValueError(

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-import os
 import sys
 from collections.abc import Mapping
 from typing import Any
 
 import torch
 
+from dance.base import slurm
 from dance.base.snapshot import rank_and_world
 from dance.ddp import CompressionState
 from dance.distributed.connections import link_stats
@@ -61,8 +61,8 @@ class Notices:
 
     def say(self, text: str) -> None:
         """Shows a line, if this rank is one that shows them."""
-        rank, _ = rank_and_world()
-        if self._at_every_rank or os.environ.get("LOCAL_RANK", str(rank)) == "0":
+        rank, world = rank_and_world()
+        if self._at_every_rank or slurm.get_local_rank(rank, world) == 0:
             say(text)
 
     def has_reported(self, topic: str) -> bool:

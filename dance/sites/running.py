@@ -22,7 +22,7 @@ from pathlib import Path
 
 from dance.base import launch, site_names
 from dance.base.program import add_hook
-from dance.base.startup.sitecustomize import TUNNEL
+from dance.base.startup.dance_hooks import TUNNEL
 from dance.base.write_text import quote_for_shell
 from dance.errors import DanceError, UnavailableError
 from dance.sites import invitation as invitations

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -15,7 +17,9 @@ from pathlib import Path
 import pytest
 from processes import HANGS_S
 
+from dance.base.startup import dance_hooks
 from dance.cli import main
+from dance.cli.run import RulesConfig, add_rules
 from dance.integrations.any_program.operators import can_read_reduce_op
 
 PROGRAM = """
@@ -128,15 +132,15 @@ def test_a_script_sees_what_it_sees_under_python(script: str, program: list[str]
     assert plain.stderr.endswith("ValueError\n")
     assert launched.returncode == 1
     assert launched.stdout == "customized\n" + plain.stdout  # once for the command `dance` itself
-    assert launched.stderr.startswith(plain.stderr + "dance: compressed nothing, because no process")
+    assert launched.stderr.startswith(plain.stderr + "dance: no rank has reported")
 
 
 @pytest.mark.processes
 @pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="only Linux can wait for another's child")
-def test_a_shell_keeps_its_signals_and_is_told_that_nothing_was_compressed() -> None:
+def test_a_shell_keeps_its_signals_and_is_told_that_no_rank_has_reported() -> None:
     done = dance_run("sh", "-c", "kill -PIPE $$")
     assert done.returncode == -signal.SIGPIPE
-    assert done.stderr.count("compressed nothing") == 1
+    assert done.stderr.count("no rank has reported") == 1
 
 
 @pytest.mark.processes
@@ -191,3 +195,25 @@ def test_the_help_explains_the_rules_and_puts_them_before_the_program(command, c
     text = " ".join(capsys.readouterr().out.split())
     assert "[OPTIONS] PROGRAM [ARGUMENTS]" in text
     assert "--sums CODEC Codec of all-reduce" in text
+
+
+def test_the_startup_file_is_valid_in_old_pythons() -> None:
+    path = Path(dance_hooks.FOLDER, "sitecustomize.py")
+    tree = ast.parse(path.read_text(encoding="ascii"), feature_version=(3, 6))
+    # Python 2 lacks annotations and f-strings, and 3.6 the import that postpones annotations.
+    newer_nodes = (ast.ImportFrom, ast.FunctionDef, ast.AnnAssign, ast.JoinedStr)
+    assert not [node for node in ast.walk(tree) if isinstance(node, newer_nodes)]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("version", ["2.7", "3.6"])
+def test_an_old_python_runs_undisturbed(version: str, tmp_path: Path) -> None:
+    python = shutil.which(f"python{version}")
+    if python is None or subprocess.run([python, "-V"], capture_output=True, check=False).returncode:
+        pytest.skip(f"no python{version} on PATH")
+    (tmp_path / "sitecustomize.py").write_text("print('customized')")
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    command = [python, "-B", "-c", "import sys; print(sys.path)"]
+    plain = subprocess.check_output(command, env=environment, stderr=subprocess.STDOUT)
+    add_rules(environment, RulesConfig())
+    assert subprocess.check_output(command, env=environment, stderr=subprocess.STDOUT) == plain

@@ -21,6 +21,8 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
+from dance.base import slurm
+from dance.base.launch import check_launcher_variables
 from dance.base.site_names import get_withdrawn_ranks
 from dance.distributed.members import generation, mesh
 from dance.distributed.members.connection import Meeting, Notes
@@ -146,10 +148,16 @@ class Members:
 
         It replaces ``init_process_group``, which a restarted process cannot call again: the first `regroup`
         creates the default group. The store is torchrun's, or else a separate process on the machine of rank
-        0, which survives when rank 0 is killed (see `dance.distributed.members.host`).
+        0, which survives when rank 0 is killed (see `dance.distributed.members.host`). Under srun, Slurm's
+        variables stand in for those that are not set.
+
+        Raises:
+            ValueError: A variable is missing.
         """
         from dance.distributed.members import host  # imported late, since it also runs as a program
 
+        slurm.export_torchrun_variables()
+        check_launcher_variables()
         rank = int(os.environ["RANK"])
         world_size = max(int(os.environ["WORLD_SIZE"]), rank + 1)
         nodes = set(range(world_size)) - get_withdrawn_ranks()  # those are no longer invited to the run

@@ -8,6 +8,7 @@ of a `Replica`. Here that replica is the G-Node (rank 0 with the generator), a s
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -16,6 +17,7 @@ from typing import TypedDict, TypeVar
 import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
 
+from dance.base import slurm
 from dance.base.site_names import is_invited
 from dance.distributed.members import Group, Members, agree_on_interface
 from dance.distributed.recovery import AbortError, Replica, Roster
@@ -146,7 +148,12 @@ def connect_from_environment() -> Members | None:
     Returns:
         The members of a fault-tolerant run, or None if this process uses the default group or runs alone.
     """
-    if dist.is_initialized() or int(os.environ.get("WORLD_SIZE", "1")) <= 1:
+    if dist.is_initialized():
+        return None
+    slurm.export_torchrun_variables()
+    if int(os.environ.get("WORLD_SIZE", "1")) <= 1:
+        if slurm.count_idle_tasks():
+            warnings.warn(f"attach: {slurm.TRAINS_ALONE}", stacklevel=3)
         return None
     if dist.is_torchelastic_launched():  # torchrun ends all ranks when one fails
         init_default_group()

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
 
+from dance.base import slurm
 from dance.base.files import lock_folder
 from dance.base.write_text import escape_invisible, print_rows, to_rich_text
 from dance.errors import DanceError
@@ -194,8 +195,12 @@ def _check_common_settings(base: RunConfig) -> None:
         raise ValueError(f"compare: --seed {base.seed} does not apply; use --seeds")
     if base.resume is not None:
         raise ValueError("compare: --resume continues a single run; use dance train --resume FOLDER")
+    if not base.simulate:
+        slurm.export_torchrun_variables()
     if under_torchrun() and not base.simulate:
-        raise ValueError("compare: its runs need different numbers of processes; call it without torchrun")
+        raise ValueError(
+            "compare: its runs need different numbers of processes; call it without torchrun or srun"
+        )
 
 
 def _with_comparison_defaults(base: RunConfig, named: Collection[str]) -> RunConfig:

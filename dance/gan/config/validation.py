@@ -14,6 +14,7 @@ from operator import attrgetter
 
 import dance
 from dance.bandwidth import parse_links
+from dance.base import slurm
 from dance.gan.config import MODELS, RunConfig, codec_text, under_torchrun
 from dance.gan.config.acgan_validation import check_acgan, check_recipes
 from dance.gan.config.model_specs import MODEL_SPECS, model_of, network_argument_settings
@@ -279,8 +280,11 @@ def _check_world_size(config: RunConfig) -> None:
             "simulate", f"{problem}; run `dance train --simulate` without torchrun, or drop --simulate"
         )
     if not config.simulate and world_size != config.num_nodes:
+        launcher, flag = (
+            ("srun", "--ntasks") if slurm.find_task(world_size) else ("torchrun", "--nproc-per-node")
+        )
         raise ValueError(
-            f"world size: torchrun started {world_size} processes, but {config.algorithm} with "
+            f"world size: {launcher} started {world_size} processes, but {config.algorithm} with "
             f"--g-nodes {config.g_nodes} and --d-nodes {config.d_nodes} needs {config.num_nodes}; "
-            f"use --nproc-per-node {config.num_nodes} or change --d-nodes"
+            f"use {flag} {config.num_nodes} or change --d-nodes"
         )

@@ -19,6 +19,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dance.base import slurm
 from dance.base.write_text import escape_invisible
 from dance.data import Fit, ImageData, load, node_folder
 from dance.data.folder_layout import find_test_folder
@@ -426,6 +427,9 @@ def _is_only_d_node_on_machine(config: RunConfig) -> bool:
     """Returns whether this process is the only D-Node that torchrun started on its machine."""
     if not under_torchrun() or config.simulate:
         return config.d_nodes == 1
+    task = slurm.find_task(int(os.environ["WORLD_SIZE"]))
+    if task is not None and str(task.rank) == os.environ["RANK"]:
+        return sum(rank >= first_d_node(config) for rank in task.machine_ranks) == 1
     first_rank = int(os.environ["RANK"]) - int(os.environ.get("LOCAL_RANK", "0"))
     end_rank = first_rank + int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
     return end_rank - max(first_rank, first_d_node(config)) == 1

@@ -17,6 +17,7 @@ from typing import Any
 
 from dance.bandwidth import parse_links
 from dance.bandwidth.link import describe_traces
+from dance.base import slurm
 from dance.base.files import lock_folder
 from dance.data import ImageData
 from dance.distributed.exchange import SimulatedExchange
@@ -49,6 +50,10 @@ from dance.gan.runner.stopping import Stop
 from dance.gan.runner.training import Result as Result
 from dance.gan.runner.training import Training
 
+_ONE_MACHINE = (
+    "the Slurm job has several machines, but srun has not started this process, so all nodes train on this "
+    "one; put srun before the command, with a task for each node"
+)
 _LOG = logging.getLogger("dance.gan")
 
 _Run = Training  # the name that programs written for 0.1.0 know
@@ -131,6 +136,10 @@ def _train(
 ) -> Result:
     """Implements `run` without the export. `announce` prints the choices and warnings about settings."""
     check_names(settings)
+    if not settings.simulate:
+        slurm.export_torchrun_variables()
+        if slurm.count_idle_machines():
+            _LOG.warning("warning: %s", _ONE_MACHINE)
     resolution = resolve(settings, named, choose=choose)  # This suffices to read the images.
     auto_resume = resolution.auto_resume
     config, user_data = _adopt_user_data(resolution.config, data)

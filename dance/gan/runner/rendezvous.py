@@ -27,6 +27,7 @@ from datetime import timedelta
 import torch
 from torch import Tensor
 
+from dance.base.launch import check_launcher_variables
 from dance.base.site_names import get_withdrawn_ranks
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.members import Members, listens, without_store_logging
@@ -62,6 +63,7 @@ class Rendezvous:
     """
 
     def __init__(self, config: RunConfig, *, has_trained: bool = False) -> None:
+        check_launcher_variables()
         self.timeout_s = config.timeout
         self.node = int(os.environ["RANK"])
         self.num_nodes = int(os.environ["WORLD_SIZE"])

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 import torch.distributed as dist
 
+from dance.base import slurm
 from dance.distributed.torch_internals import after_new_group
 from dance.integrations.any_program.compression import Compression, compress_all
 
@@ -34,7 +35,7 @@ def install(*, sums: str, pairs: str, copies: str, always: bool, notice: str | N
             with suppress(OSError):
                 os.unlink(notice)
         rank = group.rank()
-        if os.environ.get("LOCAL_RANK", str(rank)) == "0" or rank == 0:  # one summary per machine
+        if slurm.get_local_rank(rank, group.size()) == 0 or rank == 0:  # one summary per machine
             # Unlike atexit, this also runs in the children that multiprocessing has forked.
             multiprocessing.util.Finalize(None, _print_summary, (compression, rank), exitpriority=0)
 
