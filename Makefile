@@ -8,8 +8,8 @@ PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c const
 CUDA = $(if $(shell nvcc --version 2>/dev/null | grep -E 'release (1[2-9]|[2-9][0-9])'),ON,OFF)
 # Instead of a newer nvcc, whose kernels need driver 580, that of the wheels if it can be had: the tests then run the code that is released.
 NVCC = $(if $(CUDACXX),,$(if $(shell nvcc --version 2>/dev/null | grep -E 'release (1[3-9]|[2-9][0-9])'),CUDACXX=$$(cmake/nvcc.sh || command -v nvcc)))
-# Without a GPU the tests interpret the PTX of compute capability 9.0.
-GPUS = $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),native,90)
+# Without a GPU the tests interpret the PTX of compute capability 9.0, and that of a T4, which lacks some of its instructions.
+GPUS = $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),native,75-virtual;90)
 NATIVE := $(shell find csrc cuda cmake -type f 2>/dev/null) CMakeLists.txt pyproject.toml constraints.txt
 define BUILD_TOOLS
 @test -x $(BIN)/python || $(PYTHON) -m venv .venv
@@ -33,7 +33,7 @@ help:  ## list the commands
 	$(BUILD_TOOLS)
 	@echo "building dance: a few minutes"
 	$(NVCC) $(PIP) --no-build-isolation -e '.[gan,dev]' --config-settings cmake.define.DANCE_CUDA=$(CUDA) \
-	  --config-settings cmake.define.DANCE_CUDA_ARCHITECTURES=$(GPUS)
+	  --config-settings cmake.define.DANCE_CUDA_ARCHITECTURES='$(GPUS)'
 	@touch $@
 
 # What the demo needs, and no more: no CUDA kernels and no tools.

@@ -70,11 +70,11 @@ function(dance_native_architectures result)
   set(${result} ${chosen} PARENT_SCOPE)
 endfunction()
 
-# The architectures to compile for, by number. CUDA 13 starts at sm_75. Code for 80 also runs on 86 and 89, for 100 on 103 and for 120 on
-# 121; the PTX of 90 and 120 serves newer ones. Jetson Orin, 87, runs no code for 80.
+# The architectures to compile for, by number. CUDA 13 starts at sm_75. Code for 80 also runs on 86, for 100 on 103 and for 120 on
+# 121; the PTX of 90 and 120 serves newer ones. Jetson Orin, 87, runs no code for 80. 89 would, but without its instructions for fp8.
 function(dance_choose_architectures result)
   if(DANCE_CUDA_ARCHITECTURES STREQUAL "all")
-    set(chosen 75-real 80-real 90-real 90-virtual 100-real 120-real 120-virtual)
+    set(chosen 75-real 80-real 89-real 90-real 90-virtual 100-real 120-real 120-virtual)
     if(CMAKE_SYSTEM_PROCESSOR MATCHES "aarch64|arm64")
       list(INSERT chosen 2 87-real)
     endif()

@@ -21,6 +21,7 @@ from benchmarks.gpu_counts import kernels
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.native]
 
 WHOLE = "DANCE_PTX_WHOLE" in os.environ
+T4_BEYOND_CI = pytest.param(build.T4, marks=pytest.mark.exhaustive)
 
 
 def compare_backends(
@@ -36,15 +37,24 @@ def compare_backends(
     )
 
 
-@pytest.mark.parametrize("most_groups", [2, 1 << 20])
-def test_kernels_equal_the_cpu(most_groups: int) -> None:
+@pytest.mark.parametrize(
+    ("architecture", "most_groups"),
+    [
+        (build.HOPPER, 2),
+        (build.HOPPER, 1 << 20),
+        (build.T4, 2),
+        pytest.param(build.T4, 1 << 20, marks=pytest.mark.exhaustive),
+    ],
+)
+def test_kernels_equal_the_cpu(architecture: str, most_groups: int) -> None:
     """With few groups every warp does one piece of work after another in the same shared memory."""
-    program, ptx = build.comparison()
+    program, ptx = build.comparison(architecture)
     ran = compare_backends(program, ptx, 3 if WHOLE else 0.25, most_groups)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     counted = re.fullmatch(r"(\d+) comparisons, no difference\n", ran.stdout)
     assert counted, ran.stdout
     assert int(counted[1]) > 5000
+    assert ("cvt.rn.satfinite.e4m3x2" in ptx.read_text()) == (architecture == build.HOPPER)
 
 
 @pytest.mark.parametrize(
@@ -66,29 +76,38 @@ def test_missing_order_between_threads_is_found(sound: str, spoilt: str, fault: 
     assert re.search(fault, ran.stderr), ran.stdout + ran.stderr
 
 
-def run_on_gpu(module: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+def run_on_gpu(
+    module: str, *arguments: str, architecture: str = build.HOPPER
+) -> subprocess.CompletedProcess[str]:
     """Runs a program of tests/ptx, which loads dance with the interpreter in it."""
-    build.core()  # or skips
+    build.core(architecture)  # or skips
     tests = build.ROOT / "tests"
-    environment = {**os.environ, "PYTHONPATH": f"{tests}:{tests / 'support'}"}
+    environment = {
+        **os.environ,
+        "PYTHONPATH": f"{tests}:{tests / 'support'}",
+        "DANCE_PTX_ARCHITECTURE": architecture,
+    }
     command = [sys.executable, "-m", f"ptx.{module}", *arguments]
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.parametrize("architecture", [build.HOPPER, T4_BEYOND_CI])
 @pytest.mark.parametrize("part", range(8 if WHOLE else 1))
-def test_the_public_api_gives_the_bits_of_the_cpu(part: int) -> None:
+def test_the_public_api_gives_the_bits_of_the_cpu(part: int, architecture: str) -> None:
     """What test_cuda.py compares on a GPU."""
-    ran = run_on_gpu("compare_api", str(part), "8" if WHOLE else "40")
+    ran = run_on_gpu("compare_api", str(part), "8" if WHOLE else "40", architecture=architecture)
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
-def test_ties_and_overflows_give_the_bits_of_the_reference() -> None:
-    ran = run_on_gpu("edges")
+@pytest.mark.parametrize("architecture", [build.HOPPER, build.T4])
+def test_ties_and_overflows_give_the_bits_of_the_reference(architecture: str) -> None:
+    ran = run_on_gpu("edges", architecture=architecture)
     assert ran.returncode == 0, ran.stderr
 
 
-def test_the_passes_of_lowrank_give_the_bits_of_the_cpu() -> None:
-    ran = run_on_gpu("lowrank")
+@pytest.mark.parametrize("architecture", [build.HOPPER, T4_BEYOND_CI])
+def test_the_passes_of_lowrank_give_the_bits_of_the_cpu(architecture: str) -> None:
+    ran = run_on_gpu("lowrank", architecture=architecture)
     assert ran.returncode == 0, ran.stderr
 
 

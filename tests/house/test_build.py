@@ -111,6 +111,10 @@ def test_wheels_for_arm_have_code_for_jetson_orin(tmp_path):
     assert {*arm.split(";")} - {*x86.split(";")} == {"87-real"}
 
 
+def test_wheels_have_code_for_the_oldest_gpus_that_convert_fp8(tmp_path):
+    assert "89-real" in cmake(tmp_path, tmp_path / "none", tmp_path, "all", "x86_64").split(";")
+
+
 @pytest.mark.parametrize(("cores", "machine"), [(1, "aarch64"), (2, "x86_64"), (64, "x86_64")])
 def test_gpu_check_fits_the_machine(tmp_path, cores, machine):
     """Its commands are made up, and only note their arguments."""

@@ -59,8 +59,9 @@ def test_the_ptx_of_the_kernels_equals_the_cpu(tmp_path: Path) -> None:
         "-o",
         tmp_path / "compare",
     )
-    (tmp_path / "kernels.ptx").write_text(build.run(build.cuobjdump(), "-ptx", tmp_path / "compare"))
-    compare(tmp_path / "compare", DANCE_PTX=str(tmp_path / "kernels.ptx"))
+    build.extract_ptx(tmp_path / "compare")
+    for architecture in (build.HOPPER, build.T4):
+        compare(tmp_path / "compare", DANCE_PTX=str(build.find_ptx(tmp_path, architecture)))
 
 
 @pytest.mark.processes

@@ -9,6 +9,7 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
+import re
 import shutil
 import subprocess
 import sysconfig
@@ -21,6 +22,8 @@ import pytest
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "build" / "ptx"
 SOURCES = ROOT / "tests" / "ptx"
+HOPPER = "sm_90"
+T4 = "sm_75"  # it has no instructions for fp8, bfloat16 and the reductions of a warp
 # Signed overflow wraps around in PTX, and a * b + c is rounded twice.
 FLAGS = ("-std=c++17", "-O2", "-fwrapv", "-ffp-contract=off", "-fPIC", "-fvisibility=hidden")
 
@@ -105,25 +108,42 @@ def cuobjdump() -> Path:
     return found
 
 
-def core() -> tuple[Path, Path]:
+def extract_ptx(program: Path) -> None:
+    """Writes the PTX in ``program`` beside it, into a file for each architecture."""
+    modules: dict[str, list[str]] = {}
+    for module in re.split(r"(?=\n\.version)", run(cuobjdump(), "-ptx", program)):
+        if target := re.search(r"^\.target (sm_\d+)", module, re.MULTILINE):
+            modules.setdefault(target[1], []).append(module)
+    for architecture, texts in modules.items():
+        (program.parent / f"{architecture}.ptx").write_text("".join(texts))
+
+
+def find_ptx(folder: Path, architecture: str | None = None) -> Path:
+    """Returns a file of `extract_ptx`: by default that of DANCE_PTX_ARCHITECTURE, or else of `HOPPER`."""
+    path = folder / f"{architecture or os.environ.get('DANCE_PTX_ARCHITECTURE', HOPPER)}.ptx"
+    if not path.exists():
+        pytest.skip(
+            f"the last build has no PTX for {path.stem}: set DANCE_CUDA_ARCHITECTURES='75-virtual;90' in "
+            "cmake.define and build again"
+        )
+    return path
+
+
+def core(architecture: str | None = None) -> tuple[Path, Path]:
     """Returns dance's extension module with the interpreter as its GPU, and the file with the PTX."""
-    parts, tool, device = objects(), cuobjdump(), interpreter()
+    parts, device = objects(), interpreter()
 
     def make(folder: Path) -> None:
         run(compiler(), "-shared", "-pthread", *parts, *device.glob("*.o"), "-o", folder / "_core.so")
-        (folder / "kernels.ptx").write_text(run(tool, "-ptx", folder / "_core.so"))
+        extract_ptx(folder / "_core.so")
 
-    folder = _once("core", [*parts, device / "ptx.so"], make)
-    if ".entry" not in (folder / "kernels.ptx").read_text():
-        pytest.skip(
-            "the last build has no PTX: set DANCE_CUDA_ARCHITECTURES=90 in cmake.define and build again"
-        )
-    return folder / "_core.so", folder / "kernels.ptx"
+    folder = _once("core", [*parts, device / "ptx.so", Path(__file__)], make)
+    return folder / "_core.so", find_ptx(folder, architecture)
 
 
-def comparison() -> tuple[Path, Path]:
+def comparison(architecture: str | None = None) -> tuple[Path, Path]:
     """Returns the program of tests/emulated_cuda that compares the backends, and the file with the PTX."""
-    parts, device, ptx = objects(), interpreter(), core()[1]
+    parts, device, ptx = objects(), interpreter(), core(architecture)[1]
     emulated = ROOT / "tests" / "emulated_cuda"
     linked = [path for path in parts if "bindings" not in path.parts]
 

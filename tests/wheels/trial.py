@@ -65,7 +65,7 @@ def main(cuda: str, architectures: str = "") -> None:
     assert info["cuda_least_driver"] == (525 if cuda == "ON" else None), info
     if cuda == "ON" and architectures == "all":
         orin = [87] if platform.machine() == "aarch64" else []
-        assert info["cuda_architectures"] == [75, 80, *orin, 90, 100, 120], info
+        assert info["cuda_architectures"] == [75, 80, *orin, 89, 90, 100, 120], info
     count = try_packets()
     try_threads()
     free = getattr(sys, "_is_gil_enabled", lambda: True)() is False
