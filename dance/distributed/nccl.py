@@ -38,7 +38,7 @@ from dance.distributed.buffers import EXACT, EncodeBuffer
 from dance.distributed.call_stats import CallStats
 from dance.distributed.direct import torch_all_gather
 from dance.distributed.request import CallId, Request
-from dance.distributed.streams import Stopwatch, upload
+from dance.distributed.streams import Download, Stopwatch, upload
 from dance.distributed.transport import PlainCall, Transport
 from dance.errors import PeerError
 from dance.plan import Span, adds_again, for_two_hops, shards, two_shot
@@ -389,7 +389,7 @@ class Nccl(Transport):
         incoming = torch.empty_like(outgoing)
         self._communicate(partial(dist.all_to_all_single, group=self.group), incoming, outgoing)
         self._count_per_peer(outgoing[0].nbytes)
-        table = torch.cat([outgoing[:, :1], incoming], dim=1).cpu()  # the only wait
+        table = Download(torch.cat([outgoing[:, :1], incoming], dim=1)).wait()  # the only wait
         send_nbytes, recv_nbytes, recv_numels, digests = table.T.tolist()
         for peer, peer_digest in enumerate(digests):
             if peer_digest != digest:

@@ -13,7 +13,7 @@ import torch
 
 from dance.codecs.packet import Packet, is_on_gpu
 from dance.distributed.device_packets import PacketDownload, upload_packet
-from dance.distributed.streams import Download, SideStream, upload, use_stream
+from dance.distributed.streams import Download, SideStream, refuse_capture, upload, use_stream
 from dance.errors import NonFiniteError
 
 _SIDE_STREAM = SideStream()
@@ -91,6 +91,7 @@ def upload_tensor(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
 @contextmanager
 def _uploading(device: torch.device) -> Iterator[None]:
     """Runs its block beside the work in the current stream, whose later work waits for it."""
+    refuse_capture(device)
     side_stream = _SIDE_STREAM.get_stream(device)
     with use_stream(side_stream):
         yield

@@ -8,6 +8,7 @@ from itertools import accumulate
 
 import torch
 
+from dance.distributed.streams import record_event
 from dance.plan import CHUNK_NUMEL, Span
 
 GPU_SPAN_NUMEL = 1 << 24
@@ -43,8 +44,7 @@ class FlatBuffer:
             for part, tensor in zip(self._parts(), self._tensors, strict=True):
                 part.copy_(tensor, non_blocking=tensor.is_cuda)
         if self._staged:  # results are written after the work that the caller has enqueued
-            self._event = torch.cuda.Event()  # type: ignore[no-untyped-call]
-            self._event.record(torch.cuda.current_stream(first.device))
+            self._event = record_event(first.device)
 
     def wait_for_copy(self) -> None:
         """Waits until ``values`` holds the elements of the tensors."""
@@ -73,8 +73,7 @@ class FlatBuffer:
             stream.wait_event(self._event)
             with torch.cuda.stream(stream):
                 self._write()
-                event = torch.cuda.Event()  # type: ignore[no-untyped-call]
-                event.record(stream)
+                event = record_event(device)
             event.synchronize()  # before the pinned memory is freed
         return event
 

@@ -15,6 +15,8 @@ import torch
 import torch.distributed as dist
 from processes import HANGS_S, run_ranks
 
+import dance.distributed as dd
+from dance.errors import UnavailableError
 from dance.integrations import compress_all
 from dance.integrations.any_program.operators import can_read_reduce_op
 
@@ -131,6 +133,27 @@ def on_gpus(rank: int) -> None:
     assert compression.stats()["sums"].compressed == 1
     assert "1 call under 4 MiB" in compression.summary()
     assert simulated_gpu.faults() == []
+    assert simulated_gpu.WAITS_FOR_EVENTS["asleep"] > simulated_gpu.WAITS_FOR_EVENTS["spinning"] == 0
+
+
+def capturing(rank: int) -> None:
+    """The simulated device executes what it captures, and refuses queries of events meanwhile."""
+    simulated_gpu.start(simulated_gpu.build())
+    torch.cuda.set_device(GPU)
+    Nccl()
+    total = values(rank).to(GPU)
+    with compress_all(sums="int8", pairs="int8") as compression:
+        dist.all_reduce(total.clone())  # a warm-up, as before any capture
+        with torch.cuda.graph(torch.cuda.CUDAGraph()):
+            dist.all_reduce(total)
+            with pytest.raises(UnavailableError, match=r"int8.* cannot be captured in a CUDA graph"):
+                dist.send(total, 1 - rank)
+            with pytest.raises(UnavailableError, match="cannot be captured in a CUDA graph"):
+                dd.all_reduce(total, codec="int8")
+        assert torch.equal(total.cpu(), values(0) + values(1))
+        dist.all_reduce(total)
+    assert compression.stats()["sums"].compressed == 2
+    assert "1 call captured in a CUDA graph" in compression.summary()
 
 
 def over_gloo(rank: int) -> list[torch.Tensor]:
@@ -148,6 +171,7 @@ def over_gloo(rank: int) -> list[torch.Tensor]:
             assert overflowing.cpu().isinf().all()
         assert compression.stats()["sums"].compressed == 2
     assert rank or simulated_gpu.faults() == []
+    assert rank or simulated_gpu.WAITS_FOR_EVENTS["asleep"] > simulated_gpu.WAITS_FOR_EVENTS["spinning"] == 0
     return totals
 
 
@@ -169,3 +193,11 @@ def test_ranks_with_and_without_a_gpu_get_equal_bits_over_gloo() -> None:
 def test_all_rules_use_the_kernels_over_nccl() -> None:
     simulated_gpu.require()
     run_ranks(on_gpus, 2)
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.skipif(not can_read_reduce_op(), reason="this torch hides the operation of a reduction")
+def test_a_call_in_a_cuda_graph_is_left_to_torch_or_refused() -> None:
+    simulated_gpu.require()
+    run_ranks(capturing, 2)

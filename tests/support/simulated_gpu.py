@@ -33,6 +33,7 @@ _SCRATCH = 64
 _POLLS = 64
 L2_NBYTES = 1 << 16
 MEMORY_NBYTES = 1 << 34
+WAITS_FOR_EVENTS = {"asleep": 0, "spinning": 0}
 _CLOCK = SimpleNamespace(spent_s=0.0, is_read=False)
 
 
@@ -136,6 +137,7 @@ class Event(torch.Event):
     """
 
     polls = 0
+    is_blocking = False
 
     def record(self, stream: Any = None) -> None:
         _CLOCK.is_read = True
@@ -145,6 +147,8 @@ class Event(torch.Event):
         super().record(stream)
 
     def query(self) -> bool:
+        if CAPTURES.is_underway:
+            raise RuntimeError("operation not permitted when stream is capturing")
         self.polls += 1
         if self.polls > _POLLS and not super().query():
             self.synchronize()
@@ -158,7 +162,13 @@ class Event(torch.Event):
     def __new__(
         cls, enable_timing: bool = False, blocking: bool = False, interprocess: bool = False
     ) -> Event:
-        return super().__new__(cls, "cuda", enable_timing=enable_timing)  # type: ignore[no-any-return, call-overload]
+        event = super().__new__(cls, "cuda", enable_timing=enable_timing)  # type: ignore[call-overload]
+        event.is_blocking = blocking
+        return event  # type: ignore[no-any-return]
+
+    def synchronize(self) -> None:
+        WAITS_FOR_EVENTS["asleep" if self.is_blocking else "spinning"] += 1
+        super().synchronize()
 
 
 def _device(device: Any) -> torch.device:
@@ -213,7 +223,7 @@ class _Graph:
         time.sleep(self.seconds)
 
 
-CAPTURES = SimpleNamespace(failed=0, waits=0)
+CAPTURES = SimpleNamespace(failed=0, waits=0, is_underway=False)
 
 
 def _set_sync_debug_mode(mode: Any) -> None:
@@ -227,8 +237,12 @@ def _set_sync_debug_mode(mode: Any) -> None:
 def _capture(graph: _Graph, pool: Any = None, stream: Any = None) -> Iterator[None]:
     _synchronize()  # as torch does
     waits, start_s = host_waits(), time.perf_counter()
-    with _using_stream(stream or Stream()):
-        yield
+    CAPTURES.is_underway = True
+    try:
+        with _using_stream(stream or Stream()):
+            yield
+    finally:
+        CAPTURES.is_underway = False
     if host_waits() > waits:
         CAPTURES.failed += 1
         raise RuntimeError("operation not permitted when stream is capturing")
@@ -306,7 +320,7 @@ def _replace_torch_cuda() -> None:
     cuda.memory_allocated = _count_allocated_nbytes
     cuda.mem_get_info = lambda device=None: (MEMORY_NBYTES - _count_allocated_nbytes(), MEMORY_NBYTES)
     cuda.get_device_name = lambda device=None: "simulated"
-    cuda.is_current_stream_capturing = lambda: False
+    cuda.is_current_stream_capturing = lambda: CAPTURES.is_underway
 
 
 # --------------------------------------------------------------------------------------------------- kernels

@@ -26,6 +26,8 @@ from dance.distributed import torch_internals
 from dance.distributed.bypass import bypass, is_bypassed
 from dance.distributed.connections import watch_connections
 from dance.distributed.request import FLOATS, MIN_BYTES
+from dance.distributed.streams import is_capturing
+from dance.errors import UnavailableError
 from dance.integrations.any_program import messages, nccl_messages, tags
 from dance.integrations.any_program.agreement import note_new_group
 from dance.integrations.any_program.background import list_running_collectives, wait_for_all
@@ -177,6 +179,8 @@ class _CollectiveKernel(_ScopedKernel):
             return Reason.SMALL
         if self._hides_operation:
             return Reason.OLD_TORCH
+        if is_capturing(inputs[0].device):
+            return Reason.CUDA_GRAPH
         route = find_route(group, inputs[0].device)
         if isinstance(route, Reason):
             return route
@@ -273,6 +277,11 @@ class _MessageKernel(_ScopedKernel):
         codec = route.choose_for_message(message.group, rules, message.peer, message.tensor.device)
         if isinstance(codec, Reason):
             return codec
+        if is_capturing(message.tensor.device):  # the peer, which may not capture, expects a packet
+            raise UnavailableError(
+                f"compress_all: a send or receive with the codec {codec} cannot be captured in a CUDA graph; "
+                "call it outside of torch.cuda.graph, or leave the rule for pairs at lossless"
+            )
         if message.tensor.is_cuda:
             if self._name == "send":
                 return nccl_messages.send(message, codec)

@@ -54,6 +54,7 @@ class Reason(Enum):
     SMALL_FOR_NCCL = "under 4 MiB over NCCL (--always or always=True forces lossless compression)"
     NCCL_MESSAGE = "of send or receive over NCCL, which only a lossy rule for pairs compresses"
     NCCL_BATCH = "in a batch of NCCL"
+    CUDA_GRAPH = "captured in a CUDA graph"
 
 
 class Counter:
