@@ -133,7 +133,7 @@ def test_the_changes_of_the_readme_train_a_gan_over_sites(tmp_path):
     lines = "".join(line[2:] for line in diff.splitlines(keepends=True) if not line.startswith("-"))
     lines, found = re.subn(r"^ +\.\.\..*\n", step, lines, flags=re.MULTILINE)
     assert found == 1
-    before = before.replace('int(os.environ.get("RANK", 0))', "torch.distributed.get_rank()")
+    before = re.sub(r"rank = int\(.*", "rank = torch.distributed.get_rank()", before)
     run(tmp_path, f"{before}epochs = 2  # --nproc-per-node 3", lines, "gan.close()")
     assert torch.load(tmp_path / "generator.pt")["1.num_batches_tracked"] == 20  # ten batches an epoch
 
