@@ -274,7 +274,8 @@ def _shape_of(rate_mbps: float, queue_s: float) -> str:
     """Returns the arguments of tc for a link of that rate."""
     bits_per_second = rate_mbps * 1e6
     bucket = max(_LEAST_BUCKET_BYTES, int(bits_per_second / 8 * _BUCKET_S))
-    queue = max(_LEAST_QUEUE_BYTES, int(bits_per_second / 8 * queue_s))
+    least_queue = _LEAST_QUEUE_BYTES * min(1.0, queue_s / Profile.queue_s)  # a short one is asked for
+    queue = int(max(bucket, least_queue, bits_per_second / 8 * queue_s))
     return f"root tbf rate {bits_per_second:.0f}bit burst {bucket} limit {queue}"
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import dance
 from dance.base.files import write_atomic
 from dance.base.launch import EXIT_INTERRUPTED
+from dance.base.tcp.system import describe_tcp
 from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.cli.parsing import merge_repeats, parse
 
@@ -26,7 +27,9 @@ class InfoConfig:
 
 
 def show_info(arguments: list[str]) -> int:
-    description = "Show the version, the CPU targets, threads, and whether a CUDA kernel runs."
+    description = (
+        "Show the version, the CPU targets, threads, whether a CUDA kernel runs, and what TCP allows."
+    )
     config = parse(InfoConfig, "dance info", description, arguments)
     info = dance.info(launch=True)
     if config.json:
@@ -42,6 +45,7 @@ def show_info(arguments: list[str]) -> int:
         "CUDA driver needed": f"{min_driver} or newer" if min_driver else "-",
         "CUDA available": "yes" if info["cuda_available"] else f"no: {info['cuda_problem']}",
         "CUDA architectures": ", ".join(map(str, info["cuda_architectures"])) or "none",
+        **describe_tcp(),
     }
     for name, text in rows.items():
         print(f"{name:<21}{text}")

@@ -39,13 +39,14 @@ _WATCHED: weakref.WeakKeyDictionary[dist.ProcessGroup, _Watched] = weakref.WeakK
 
 
 def watch_connections(group: dist.ProcessGroup | None) -> None:
-    """Gives the group's distant connections BBR, and measures them from now on. It waits for no rank."""
+    """Measures and tunes the group's connections from now on. It waits for no rank."""
     group = group or dist.group.WORLD
     if not isinstance(group, dist.ProcessGroup) or group in _SEEN:
         return
     has_peers = group.size() > 1 and not NETWORK.is_star and is_registered(group)
-    if has_peers and (connections := remote_connections()):
-        with_nccl = "nccl" in dist.get_backend_config(group)
+    with_nccl = has_peers and "nccl" in dist.get_backend_config(group)
+    connections = remote_connections() if has_peers else []
+    if connections or with_nccl:  # NCCL connects only in its first call
         search = partial(_add_connections, listeners=gloo_listeners(group), with_nccl=with_nccl)
         monitor = Monitor(search)  # it repeats the search every few seconds
         search(monitor, connections)

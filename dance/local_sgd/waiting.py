@@ -21,7 +21,8 @@ import torch.distributed as dist
 
 from dance.base.site_names import get_site_names
 from dance.base.tcp.meter import PathEstimate
-from dance.base.tcp.monitor import describe_loss, remedy_for_loss
+from dance.base.tcp.monitor import describe_loss
+from dance.base.tcp.system import remedy_for_loss
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.distributed.connections import estimate_path

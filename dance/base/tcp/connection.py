@@ -18,6 +18,7 @@ _SO_COOKIE = 57  # a number that no other socket ever has
 _COOKIE_NBYTES = 8
 _ALGORITHM_NAME_NBYTES = 16
 _INFO_NBYTES = 224  # of struct tcp_info in Linux 4.19
+_OLDEST_INFO_NBYTES = 104  # in Linux 2.6
 _ESTABLISHED = 1
 _QUEUE_FACTOR = 1.25  # a round trip of this multiple of the least one shows a queue
 _CA_OPEN = 0
@@ -30,7 +31,7 @@ class Counters:
     """The sending side of a connection, from TCP_INFO in tcp(7). Totals count from its start.
 
     Attributes:
-        min_round_trip_s: The least round trip of the last minutes.
+        min_round_trip_s: The least round trip of the last minutes, or else the smoothed one.
         round_trip_s: The smoothed round trip, which includes queues.
         delivered_bytes: Total that the peer has acknowledged, also out of order.
         unsent_bytes: What waits to be sent now.
@@ -40,6 +41,8 @@ class Counters:
         uses_bbr: Whether the congestion control is BBR.
         is_starting: Whether it has not found the link full yet, and repairs no loss.
         pacing_s: The time over which the kernel would spread a full congestion window.
+        unacked_bytes: What is on its way now.
+        buffer_limited_s: Total time in which the send buffer or the peer's receive buffer held data back.
     """
 
     min_round_trip_s: float
@@ -52,6 +55,8 @@ class Counters:
     uses_bbr: bool
     is_starting: bool
     pacing_s: float
+    unacked_bytes: int = 0
+    buffer_limited_s: float = 0.0
 
     @property
     def has_queue(self) -> bool:
@@ -70,7 +75,7 @@ class Connection:
     @classmethod
     def from_socket(cls, fd: int, sock: socket.socket) -> Connection:
         """Returns the connection of ``sock``, which its owner has as ``fd``. OSError if it has none."""
-        cookie = sock.getsockopt(socket.SOL_SOCKET, _SO_COOKIE, _COOKIE_NBYTES)
+        cookie = _identify_socket(sock.fileno())
         local_host, local_port, *_ = sock.getsockname()
         peer_host, peer_port, *_ = sock.getpeername()
         return cls(
@@ -85,33 +90,13 @@ class Connection:
 
     def read(self) -> Counters | None:
         """Returns the counters; None if the connection has ended, or the kernel does not have them."""
-        info = self._get_option(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_NBYTES)
-        algorithm = self._get_option(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _ALGORITHM_NAME_NBYTES)
-        if not self._is_open() or len(info) < _INFO_NBYTES:
-            return None
-        # The names and the offsets are those of struct tcp_info in linux/tcp.h.
-        state, ca_state = struct.unpack_from("2B", info, 0)
-        if state != _ESTABLISHED:
-            return None
-        mss, _, _, sacked = struct.unpack_from("4I", info, 16)
-        rtt_us, _, ssthresh, cwnd = struct.unpack_from("4I", info, 68)
-        (total_retrans,) = struct.unpack_from("I", info, 100)
-        pacing_rate, _, bytes_acked = struct.unpack_from("3Q", info, 104)
-        notsent_bytes, min_rtt_us = struct.unpack_from("2I", info, 144)
-        (busy_us,) = struct.unpack_from("Q", info, 168)
-        bytes_sent, bytes_retrans, dsack_dups = struct.unpack_from("2QI", info, 200)
-        return Counters(
-            min_round_trip_s=0.0 if min_rtt_us == _UNMEASURED else 1e-6 * min_rtt_us,
-            round_trip_s=1e-6 * rtt_us,
-            delivered_bytes=bytes_acked + sacked * mss,
-            unsent_bytes=notsent_bytes,
-            sent_bytes=bytes_sent,
-            lost_bytes=bytes_retrans * max(0.0, 1.0 - dsack_dups / max(1, total_retrans)),
-            busy_s=1e-6 * busy_us,
-            uses_bbr=algorithm.startswith(b"bbr"),
-            is_starting=ssthresh == _NO_THRESHOLD and ca_state == _CA_OPEN,
-            pacing_s=cwnd * mss / max(1, pacing_rate),
-        )
+        info = _get_option(self.fd, socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_NBYTES)
+        algorithm = self.get_congestion_control()
+        return parse_counters(info, algorithm) if self._is_open() else None
+
+    def get_congestion_control(self) -> bytes:
+        name = _get_option(self.fd, socket.IPPROTO_TCP, socket.TCP_CONGESTION, _ALGORITHM_NAME_NBYTES)
+        return name.partition(b"\0")[0]
 
     def set_congestion_control(self, algorithm: bytes) -> bool:
         """Sets the congestion control; returns whether the kernel allows that."""
@@ -122,15 +107,66 @@ class Connection:
         )
 
     def _is_open(self) -> bool:
-        return self._get_option(socket.SOL_SOCKET, _SO_COOKIE, _COOKIE_NBYTES) == self.cookie
+        return _identify_socket(self.fd) == self.cookie
 
-    def _get_option(self, level: int, name: int, nbytes: int) -> bytes:
-        """Returns at most ``nbytes`` of a socket option; no bytes if the call fails."""
-        value = ctypes.create_string_buffer(nbytes)
-        length = ctypes.c_uint32(nbytes)
-        if _LIBC.getsockopt(self.fd, level, name, value, ctypes.byref(length)):
-            return b""
-        return value.raw[: length.value]
+
+def parse_counters(info: bytes, algorithm: bytes) -> Counters | None:
+    """Returns the counters in a struct tcp_info; None unless it is that of an established connection.
+
+    Linux before 4.19 has a shorter struct, and gVisor leaves most fields zero.
+    """
+    if len(info) < _OLDEST_INFO_NBYTES:
+        return None
+    info = info.ljust(_INFO_NBYTES, b"\0")
+    # The names and the offsets are those of linux/tcp.h.
+    state, ca_state = struct.unpack_from("2B", info, 0)
+    if state != _ESTABLISHED:
+        return None
+    mss, _, unacked, sacked = struct.unpack_from("4I", info, 16)
+    rtt_us, _, ssthresh, cwnd = struct.unpack_from("4I", info, 68)
+    (total_retrans,) = struct.unpack_from("I", info, 100)
+    pacing_rate, _, bytes_acked = struct.unpack_from("3Q", info, 104)
+    notsent_bytes, min_rtt_us = struct.unpack_from("2I", info, 144)
+    busy_us, rwnd_limited_us, sndbuf_limited_us = struct.unpack_from("3Q", info, 168)
+    bytes_sent, bytes_retrans, dsack_dups = struct.unpack_from("2QI", info, 200)
+    if not bytes_sent:
+        bytes_retrans = total_retrans * mss
+        bytes_sent = bytes_acked + bytes_retrans
+    return Counters(
+        min_round_trip_s=0.0 if min_rtt_us == _UNMEASURED else 1e-6 * (min_rtt_us or rtt_us),
+        round_trip_s=1e-6 * rtt_us,
+        delivered_bytes=bytes_acked + sacked * mss,
+        unsent_bytes=notsent_bytes,
+        sent_bytes=bytes_sent,
+        lost_bytes=bytes_retrans * max(0.0, 1.0 - dsack_dups / max(1, total_retrans)),
+        busy_s=1e-6 * busy_us,
+        uses_bbr=algorithm.startswith(b"bbr"),
+        is_starting=ssthresh == _NO_THRESHOLD and ca_state == _CA_OPEN,
+        pacing_s=cwnd * mss / max(1, pacing_rate),
+        unacked_bytes=unacked * mss,
+        buffer_limited_s=1e-6 * (rwnd_limited_us + sndbuf_limited_us),
+    )
+
+
+def _identify_socket(fd: int) -> bytes:
+    """Returns the cookie of a socket, or its inode where the kernel has none; no bytes if it is closed."""
+    cookie = _get_option(fd, socket.SOL_SOCKET, _SO_COOKIE, _COOKIE_NBYTES)
+    if cookie:
+        return cookie
+    try:
+        status = os.fstat(fd)
+    except OSError:
+        return b""
+    return f"{status.st_dev}:{status.st_ino}".encode()
+
+
+def _get_option(fd: int, level: int, name: int, nbytes: int) -> bytes:
+    """Returns at most ``nbytes`` of a socket option; no bytes if the call fails."""
+    value = ctypes.create_string_buffer(nbytes)
+    length = ctypes.c_uint32(nbytes)
+    if _LIBC.getsockopt(fd, level, name, value, ctypes.byref(length)):
+        return b""
+    return value.raw[: length.value]
 
 
 def remote_connections() -> list[Connection]:

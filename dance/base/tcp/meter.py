@@ -21,8 +21,6 @@ DISTANT_ROUND_TRIP_S = 0.005
 _MIN_WINDOW_S = 0.04  # the kernel counts busy time in ticks of up to 10 ms
 _WINDOWS = 64  # that the rate is taken from
 _FULL_WINDOWS = 4
-_MIN_STALLED_WINDOWS = 4 * _FULL_WINDOWS
-_MIN_STALLED_SHARE = 0.75
 _STEADY_FACTOR = 1.25  # rates within this factor count as equal
 _PACKET_NBYTES = 1448
 _LOSS_PACKETS = 20_000  # the weight of a packet falls to 1/e after so many others
@@ -42,6 +40,7 @@ class PathEstimate:
         is_loss_limited: Whether that loss keeps the rate down.
         uses_bbr: Whether all distant connections use BBR.
         num_packets: The number of recent packets that these figures rest on.
+        num_connections: Over how many connections large messages to a peer should be spread.
     """
 
     round_trip_s: float
@@ -51,6 +50,7 @@ class PathEstimate:
     is_loss_limited: bool = False
     uses_bbr: bool = False
     num_packets: int = 0
+    num_connections: int = 1
 
     @property
     def is_distant(self) -> bool:
@@ -63,7 +63,6 @@ class _Window:
 
     seconds: float = 0.0
     delivered_bytes: int = 0
-    has_backlog: bool = True
     has_queue: bool = True
 
     @property
@@ -110,7 +109,7 @@ class PathMeter:
             rate_mbps=rate_mbps,
             is_lower_bound=is_lower_bound,
             packet_loss=loss,
-            is_loss_limited=is_lower_bound and self._is_loss_limited(loss),
+            is_loss_limited=is_lower_bound and self._overwhelms_bbr(loss),
             uses_bbr=self._uses_bbr,
             num_packets=round(self._sent_packets),
         )
@@ -134,7 +133,6 @@ class PathMeter:
         window.seconds += min(elapsed_s, busy_s)
         if busy_s:
             window.delivered_bytes += sum(new.delivered_bytes - old.delivered_bytes for old, new in changes)
-        window.has_backlog &= bool(backlog_samples)
         window.has_queue &= any(new.has_queue for new in backlog_samples)
         if window.seconds >= max(_MIN_WINDOW_S, self._round_trip_s):
             if window.delivered_bytes > 0:
@@ -161,15 +159,11 @@ class PathMeter:
         was_faster = _compute_reached_mbps(windows) > _STEADY_FACTOR * full_mbps
         return full_mbps, was_faster
 
-    def _is_loss_limited(self, loss: float) -> bool:
+    def _overwhelms_bbr(self, loss: float) -> bool:
+        """Whether loss limits other algorithms is for a `LimitDetector` to say."""
         if self._lost_packets < _MIN_LOSSES or self._round_trip_s < DISTANT_ROUND_TRIP_S:
             return False
-        if self._uses_bbr:
-            return loss > _BBR_MAX_LOSS
-        # Other algorithms take every loss for congestion: data then waits although no queue has formed.
-        backlog_windows = [window for window in self._windows if window.has_backlog]
-        stalled_windows = [window for window in backlog_windows if not window.has_queue]
-        return len(stalled_windows) >= max(_MIN_STALLED_WINDOWS, _MIN_STALLED_SHARE * len(backlog_windows))
+        return self._uses_bbr and loss > _BBR_MAX_LOSS
 
 
 def _find_last_full_stretch(windows: list[_Window]) -> int | None:
