@@ -46,6 +46,8 @@ class Config:
     """The share of packets that is lost in each direction: 0.01."""
     burst: str | None = None
     """Loses them in outages of this mean length, and not independently: 5ms."""
+    bbr: bool = True
+    """Let programs select the congestion control BBR."""
     steps: str | None = None
     """Rates and how long each lasts, over and over: 100mbit@10s,10mbit@10s."""
     trace: str | None = None
@@ -83,7 +85,7 @@ def _split(words: list[str]) -> tuple[list[str], list[str]]:
 def _profile(config: Config) -> Profile:
     if config.profile not in PROFILES:
         raise ValueError(f"expected one of the profiles {', '.join(PROFILES)}, got {config.profile!r}")
-    profile = PROFILES[config.profile]
+    profile = replace(PROFILES[config.profile], allows_bbr=config.bbr)
     if config.rate is not None:
         link = parse_link(f"{config.rate},0ms")
         if link.trace is not None:

@@ -180,7 +180,7 @@ class Testbed:
             ["address", "add", address, "dev", DEVICE, "noprefixroute"],
             # The hardware address is how a switch knows a node. No IPv6, and none of its chatter.
             ["link", "set", DEVICE, "address", f"02:00:00:00:00:{node:02x}", "addrgenmode", "none", "up"],
-            ["route", "add", *route, *_congestion_control()],
+            ["route", "add", *route, *_congestion_control(self.profile)],
         ):
             _run(self._inside(holder, ["ip", *command]))
 
@@ -251,7 +251,7 @@ class NatTestbed(Testbed):
                 _run(self.at_router(node, ["sh", "-ec", outside]), _NAT_RULES % self.port)
                 inside = f"""ip link set lo up; ip address add 192.168.0.2/24 dev {DEVICE}
                     ip link set {DEVICE} {_SEGMENTS} up
-                    ip route add 10.77.0.0/24 via 192.168.0.1 {" ".join(_congestion_control())}"""
+                    ip route add 10.77.0.0/24 via 192.168.0.1 {" ".join(_congestion_control(self.profile))}"""
                 _run(self.command(node, ["sh", "-ec", inside]))
         except BaseException:
             self._remove()
@@ -310,9 +310,11 @@ def _started(command: Sequence[str], folder: Path | None = None) -> subprocess.P
     return process
 
 
-def _congestion_control() -> list[str]:
+def _congestion_control(profile: Profile) -> list[str]:
     """Cubic where there is a choice, as on most machines: BBR's model of a link lags behind its changes."""
     available = Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text().split()
+    if not profile.allows_bbr:
+        return ["congctl", "lock", "cubic" if "cubic" in available else "reno"]
     return ["congctl", "cubic"] if "cubic" in available else []
 
 

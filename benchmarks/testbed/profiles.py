@@ -17,6 +17,7 @@ class Profile:
         loss: The share of packets that is lost, in each direction.
         burst_s: If positive, packets are lost in outages of this mean length, and not independently.
         queue_s: How much traffic waits for a busy link before packets are dropped.
+        allows_bbr: If not, the kernel refuses programs that select it, as one without its module does.
     """
 
     up_mbps: float = 100.0
@@ -26,6 +27,7 @@ class Profile:
     loss: float = 0.0
     burst_s: float = 0.0
     queue_s: float = 0.2
+    allows_bbr: bool = True
 
     def __post_init__(self) -> None:
         if not 0.0 <= self.loss < 1.0:

@@ -13,12 +13,14 @@ import contextlib
 import errno
 import json
 import math
+import os
 import random
 import socket
 import sys
 import time
 from collections import deque
 from collections.abc import Iterator
+from pathlib import Path
 from select import select
 
 from benchmarks.testbed.profiles import Profile
@@ -72,6 +74,8 @@ class Line:
 
 
 def main(profile: Profile, ports: list[str]) -> None:
+    with contextlib.suppress(OSError):  # where Linux schedules sessions as groups, `nice` alone has no effect
+        Path("/proc/self/autogroup").write_text(str(os.nice(0)))
     sockets = [_open(port) for port in ports]
     lines = {source: Line(profile, random.Random()) for source in sockets}
     print("switching", flush=True)

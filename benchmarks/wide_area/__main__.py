@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import os
 from pathlib import Path
 
 from benchmarks.findings import RESULTS, findings, heading, say
@@ -18,7 +19,17 @@ from benchmarks.testbed.namespaces import why_unavailable
 from benchmarks.testbed.ranks import end_on_sigterm
 
 MODULE = "benchmarks.wide_area"
-PARTS = ("training", "trainer", "loss", "fairness", "estimates", "precision", "slow_rank", "round_trips")
+PARTS = (
+    "training",
+    "trainer",
+    "stock_kernel",
+    "loss",
+    "fairness",
+    "estimates",
+    "precision",
+    "slow_rank",
+    "round_trips",
+)
 
 
 def main() -> int:
@@ -41,12 +52,15 @@ def main() -> int:
             for run in range(options.runs):
                 say(f"{name}, run {run + 1} of {options.runs}")
                 results.records += part.measure(run)
+            load = results.machine["load"] = round(os.getloadavg()[1], 1)
         if not results.complete:
             return 1
         title, _, description = str(part.__doc__).partition("\n")
         table = part.table(results.records)
         print(table)
-        write_page(path, title.rstrip("."), heading(results), description.strip(), table)
+        is_busy = load > 2 * results.machine["cpus"]
+        note = f"The machine was busy with other work: its load average was {load:.0f}." if is_busy else ""
+        write_page(path, title.rstrip("."), heading(results), note, description.strip(), table)
     return 0
 
 

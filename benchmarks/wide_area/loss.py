@@ -1,7 +1,8 @@
 """Seconds of an all-reduce in which each of two ranks sends 4 MB.
 
 dance sends int8, and plain gloo a quarter as many elements in float32. The columns are the testbed's
-profiles. The first call is left out. The last rows show what BBR's pacing costs short messages.
+profiles. The calls that begin in the first ten seconds are left out. Of plain gloo, the second call
+is timed.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,6 +30,7 @@ from benchmarks.wide_area import launch
 
 LINKS = ("distant", "continental", "intercontinental", "bursty", "home")
 _NBYTES = 4_000_000
+_SKIPPED_S = 10.0
 _NOBODY = 65534
 
 
@@ -35,16 +38,20 @@ def _time_calls(*, plain: bool = False, nbytes: int = _NBYTES) -> float:
     dist.init_process_group("gloo")
     values = torch.randn(nbytes // 4 if plain else nbytes)
     reduce = partial(dist.all_reduce if plain else dd.all_reduce, values)
-    calls = 3 if nbytes == _NBYTES else 40
-    reduce()
+    calls = 1 if plain else 5 if nbytes == _NBYTES else 40
+    end_s = time.monotonic() + _SKIPPED_S
+    is_early = torch.ones(1)
+    while is_early:
+        reduce()
+        is_early.fill_(not plain and time.monotonic() < end_s)
+        dist.broadcast(is_early, 0)
     start_s = time.monotonic()
     for _ in range(calls):
         reduce()
     return (time.monotonic() - start_s) / calls
 
 
-def _direct(rank: int, bed: Testbed, *, bbr: bool = True, connections: int = 1, **options: Any) -> float:
-    os.environ.update(DANCE_BBR=str(int(bbr)), GLOO_SOCKET_IFNAME=",".join([bed.device] * connections))
+def _direct(rank: int, bed: Testbed, **options: Any) -> float:
     return _time_calls(**options)
 
 
@@ -75,22 +82,22 @@ def _rows(
 ) -> list[dict[str, Any]]:
     rows = []
     for link in links:
-        seconds = launch.run_nodes(function, 2, PROFILES[link])
+        seconds = launch.run_nodes(function, 2, replace(PROFILES[link], allows_bbr="refused" not in method))
         rows.append({"method": method, "link": link, "seconds": statistics.mean(seconds)})
     return rows
 
 
 def measure(run: int) -> list[dict[str, Any]]:
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory() as other_folder:
         methods = [
             ("dance", _direct, LINKS),
             ("dance, not as root", _unprivileged, ["continental"]),
             ("dance, through `dance join`", partial(_joined, folder), ["continental"]),
-            ("dance without BBR", partial(_direct, bbr=False), LINKS),
-            ("dance without BBR, 15 connections", partial(_direct, bbr=False, connections=15), LINKS),
+            ("dance, BBR refused", _direct, LINKS),
+            ("dance, BBR refused, through `dance join`", partial(_joined, other_folder), ["continental"]),
             ("plain gloo", partial(_direct, plain=True), LINKS),
             ("100 kB, dance", partial(_direct, nbytes=100_000), LINKS[:2]),
-            ("100 kB, dance without BBR", partial(_direct, nbytes=100_000, bbr=False), LINKS[:2]),
+            ("100 kB, dance, BBR refused", partial(_direct, nbytes=100_000), LINKS[:2]),
         ]
         results = launch.side_by_side([partial(_rows, *method) for method in methods])
     return [row for rows in results for row in rows]

@@ -44,9 +44,9 @@ def _clocks_s() -> torch.Tensor:
     return torch.tensor([time.monotonic_ns(), running_ns + queued_ns, running_ns], dtype=torch.float64) / 1e9
 
 
-def _train(rank: int, bed: Testbed, *, bbr: bool, folder: str) -> list[float]:
-    os.environ.update(DANCE_BBR=str(int(bbr)), HF_HUB_OFFLINE="1", TQDM_DISABLE="1")
-    skipped, timed = (5, 10) if bbr else (2, 5)
+def _train(rank: int, bed: Testbed, *, folder: str) -> list[float]:
+    os.environ.update(HF_HUB_OFFLINE="1", TQDM_DISABLE="1")
+    skipped, timed = 5, 10
     entered, left = [], []
     plain_step = LocalSGD.step
 
@@ -72,12 +72,11 @@ def measure(run: int) -> list[dict[str, Any]]:
     if run == 0:  # the namespaces have no way out
         subprocess.run([sys.executable, "-c", _DOWNLOAD], check=True)
     rows = []
-    for method, bbr in (("dance", True), ("dance without BBR", False)):
-        with tempfile.TemporaryDirectory() as folder:
-            ranks = launch.run_nodes(partial(_train, bbr=bbr, folder=folder), 2, PROFILES["intercontinental"])
-        for index, figure in enumerate(("step, s", "share training", "share training on a CPU")):
-            value = statistics.mean(figures[index] for figures in ranks)
-            rows.append({"method": method, "figure": figure, "value": value})
+    with tempfile.TemporaryDirectory() as folder:
+        ranks = launch.run_nodes(partial(_train, folder=folder), 2, PROFILES["intercontinental"])
+    for index, figure in enumerate(("step, s", "share training", "share training on a CPU")):
+        value = statistics.mean(figures[index] for figures in ranks)
+        rows.append({"method": "dance", "figure": figure, "value": value})
     return rows
 
 

@@ -9,7 +9,6 @@ Cells have the median, the least and the greatest of the runs.
 
 from __future__ import annotations
 
-import os
 import statistics
 import time
 from collections.abc import Callable
@@ -52,8 +51,7 @@ def _mean_step_s(step: Callable[[], None], *, skipped: int, timed: int) -> float
     return (time.monotonic() - start_s) / timed
 
 
-def _local_sgd(rank: int, world: int, *, bbr: bool) -> float:
-    os.environ["DANCE_BBR"] = str(int(bbr))
+def _local_sgd(rank: int, world: int) -> float:
     model = Weights()
     optimizer = torch.optim.AdamW(model.parameters())
     local = LocalSGD(model, every=5, delay=1, codec="eden:bits=1", scale_lr=optimizer)
@@ -64,7 +62,7 @@ def _local_sgd(rank: int, world: int, *, bbr: bool) -> float:
             weight.detach().view(-1)[::4099] += 1e-3 * (1 + rank)
         local.step()
 
-    return STEP_S / _mean_step_s(step, skipped=5 if bbr else 2, timed=10 if bbr else 5)
+    return STEP_S / _mean_step_s(step, skipped=5, timed=10)
 
 
 def _hooked(hook: Callable[..., Any], state: object, scale: int) -> float:
@@ -99,9 +97,8 @@ def _powersgd(rank: int, world: int, *, bbr: bool) -> float:
     return _hooked(powerSGD_hook.powerSGD_hook, state, 1)
 
 
-METHODS = {
-    "dance": partial(_local_sgd, bbr=True),
-    "dance without BBR": partial(_local_sgd, bbr=False),
+METHODS: dict[str, Callable[[int, int], float]] = {
+    "dance": _local_sgd,
     "PowerSGD with BBR": partial(_powersgd, bbr=True),
     "PowerSGD": partial(_powersgd, bbr=False),
     "DDP": _ddp,
@@ -119,7 +116,7 @@ def _rows(*methods: str) -> list[dict[str, Any]]:
 
 def measure(run: int) -> list[dict[str, Any]]:
     # Methods whose time depends on the CPU take turns; the others mostly wait for their links.
-    lanes = [("dance", "PowerSGD with BBR", "PowerSGD"), ("dance without BBR",), ("DDP",)]
+    lanes = [("dance", "PowerSGD with BBR", "PowerSGD"), ("DDP",)]
     results = launch.side_by_side([partial(_rows, *methods) for methods in lanes])
     return [row for rows in results for row in rows]
 

@@ -11,8 +11,9 @@ A group `is_registered` until it is destroyed.
 
 from __future__ import annotations
 
+import socket
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,8 +22,9 @@ import torch.distributed as dist
 
 from dance.base.tcp.connection import Address, Connection, remote_connections
 from dance.base.tcp.meter import DISTANT_ROUND_TRIP_S, PathEstimate
-from dance.base.tcp.monitor import Monitor
-from dance.distributed.sockets import NETWORK
+from dance.base.tcp.monitor import Monitor, count_connections
+from dance.base.tcp.stripes import CONNECT_S
+from dance.distributed.sockets import NETWORK, Dialer
 from dance.distributed.torch_internals import gloo_listeners, is_registered
 
 _PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -32,10 +34,40 @@ _PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 class _Watched:
     monitor: Monitor
     ranks: frozenset[int]
+    local_host: str | None  # of gloo's connections to other machines
+
+
+@dataclass(frozen=True)
+class _DirectDialer:
+    """The `Dialer` of ranks that reach each other as gloo does, at ``local_host``."""
+
+    local_host: str
+    monitor: Monitor
+
+    def listen(self) -> tuple[socket.socket, Address]:
+        family = socket.AF_INET6 if ":" in self.local_host else socket.AF_INET
+        listener = socket.create_server((self.local_host, 0), family=family, backlog=socket.SOMAXCONN)
+        return listener, (self.local_host, listener.getsockname()[1])
+
+    def count_connections(self, host: str) -> int:
+        return count_connections(host)
+
+    def dial(self, address: Address) -> socket.socket:
+        sock = socket.create_connection(address, CONNECT_S)
+        try:
+            self.monitor.add([Connection.from_socket(sock.fileno(), sock)])
+        except OSError:
+            sock.close()
+            raise
+        return sock
+
+    def close(self) -> None:
+        pass
 
 
 _SEEN: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
 _WATCHED: weakref.WeakKeyDictionary[dist.ProcessGroup, _Watched] = weakref.WeakKeyDictionary()
+_CALLBACKS: weakref.WeakKeyDictionary[dist.ProcessGroup, Callable[[], None]] = weakref.WeakKeyDictionary()
 
 
 def watch_connections(group: dist.ProcessGroup | None) -> None:
@@ -47,12 +79,15 @@ def watch_connections(group: dist.ProcessGroup | None) -> None:
     with_nccl = has_peers and "nccl" in dist.get_backend_config(group)
     connections = remote_connections() if has_peers else []
     if connections or with_nccl:  # NCCL connects only in its first call
-        search = partial(_add_connections, listeners=gloo_listeners(group), with_nccl=with_nccl)
+        listeners = gloo_listeners(group)
+        search = partial(_add_connections, listeners=listeners, with_nccl=with_nccl)
         monitor = Monitor(search)  # it repeats the search every few seconds
         search(monitor, connections)
         monitor.start()
         weakref.finalize(group, monitor.close)
-        _WATCHED[group] = _Watched(monitor, frozenset(dist.get_process_group_ranks(group)))
+        local_hosts = [conn.local[0] for conn in connections if _is_gloos(conn, listeners)]
+        ranks = frozenset(dist.get_process_group_ranks(group))
+        _WATCHED[group] = _Watched(monitor, ranks, min(local_hosts, default=None))
     _SEEN.add(group)
 
 
@@ -60,6 +95,25 @@ def unwatch_connections(group: dist.ProcessGroup) -> None:
     """Ends the measurements of a group that has ended; it may be long until that is collected."""
     if group in _WATCHED:
         _WATCHED[group].monitor.close()
+    if group in _CALLBACKS:
+        _CALLBACKS.pop(group)()
+
+
+def call_when_unwatched(group: dist.ProcessGroup, callback: Callable[[], None]) -> None:
+    """Makes `unwatch_connections` call ``callback``, which must not refer to the group."""
+    _CALLBACKS[group] = callback
+
+
+def find_dialer(group: dist.ProcessGroup) -> Dialer | None:
+    """Returns what opens further connections in a gloo group; None unless one of its ranks is distant."""
+    if group.size() < 2 or not is_registered(group) or round_trip(group) < DISTANT_ROUND_TRIP_S:
+        return None
+    if NETWORK.make_tunnel_dialer is not None:
+        return NETWORK.make_tunnel_dialer()
+    watched = _WATCHED.get(group)
+    if watched is None or watched.local_host is None:
+        return None
+    return _DirectDialer(watched.local_host, watched.monitor)
 
 
 def estimate_path(group: dist.ProcessGroup | None) -> PathEstimate | None:
@@ -115,9 +169,13 @@ def _add_connections(
 ) -> None:
     """Gives ``monitor`` the connections at gloo's ``listeners``, and those that may be NCCL's."""
     connections = connections or remote_connections()
-    monitor.add(conn for conn in connections if conn.local in listeners or conn.peer in listeners)
+    monitor.add(conn for conn in connections if _is_gloos(conn, listeners))
     if with_nccl:
         monitor.add(filter(_may_be_distant_rank, connections), read_only=True)
+
+
+def _is_gloos(connection: Connection, listeners: set[Address]) -> bool:
+    return connection.local in listeners or connection.peer in listeners
 
 
 def _may_be_distant_rank(connection: Connection) -> bool:

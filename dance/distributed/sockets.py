@@ -6,12 +6,26 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Protocol
 
-from dance.base.tcp.connection import is_loopback, tcp_sockets
+from dance.base.tcp.connection import Address, is_loopback, tcp_sockets, turn_on_keepalive
 from dance.base.tcp.meter import PathEstimate
 
-_PROBE_S = 3
-_PROBES = 127  # the most that Linux allows: heartbeats decide whether a node is lost
+
+class Dialer(Protocol):
+    """Opens further connections between the ranks of one group."""
+
+    def listen(self) -> tuple[socket.socket, Address]:
+        """Returns a listening socket, and the address at which peers `dial` it. May raise OSError."""
+
+    def count_connections(self, host: str) -> int:
+        """Returns over how many connections large messages to the host of such an address should go."""
+
+    def dial(self, address: Address) -> socket.socket:
+        """Returns a new connection. May raise OSError."""
+
+    def close(self) -> None:
+        """Frees what `listen` has needed besides its socket."""
 
 
 @dataclass
@@ -19,11 +33,13 @@ class Network:
     """What is known about the network of this process; a launcher sets it before any group is made.
 
     ``is_star``: all traffic between machines is relayed by the machine of rank 0, so that others cannot reach
-    each other directly. ``tunnel_path`` then returns what the tunnel has measured, for a group of ranks.
+    each other directly. ``tunnel_path`` then returns what the tunnel has measured, for a group of ranks,
+    and ``make_tunnel_dialer`` opens connections through it.
     """
 
     is_star: bool = False
     tunnel_path: Callable[[Sequence[int] | None], PathEstimate | None] | None = None
+    make_tunnel_dialer: Callable[[], Dialer] | None = None
 
 
 NETWORK = Network()
@@ -38,7 +54,4 @@ def keep_alive() -> None:
         with suppress(OSError):  # a listener, or closed meanwhile
             is_on = sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
             if not is_on and not is_loopback(sock.getpeername()[0]):
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _PROBE_S)
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _PROBE_S)
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _PROBES)
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                turn_on_keepalive(sock)

@@ -1,7 +1,8 @@
 """The hub: an SSH server that admits invited sites, sends them the plan, and relays between them.
 
 The *plan* describes the run: its ranks and settings. Each site has two SSH connections, or *lanes*: one for
-control and one for data. A `Door` is the hub's side of one of them.
+control and one for data. It opens further ones for data, the *stripes*, when a rank needs them. A `Door` is
+the hub's side of one of them.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import asyncssh
 
 from dance.errors import DanceError
 from dance.sites import invitation as invitations
+from dance.sites.dialing import CONNECT_S
 from dance.sites.invitation import HUB, Invitation, split_address
 from dance.sites.plan import Job, Plan
 from dance.sites.tunnel import (
@@ -31,10 +33,12 @@ from dance.sites.tunnel import (
     CONTROL,
     DATA,
     FAILURES,
+    OPEN_LANE,
     PLANS,
     RUN_ENDED,
     SSH,
     STORE,
+    STRIPES,
     Connection,
     End,
     Pipe,
@@ -93,13 +97,27 @@ class Hub(End):
         await super().close()
 
     async def connect_to_rank(
-        self, rank: str, port: int, factory: Callable[[], Pipe], caller: str = HUB
+        self, rank: str, port: int, factory: Callable[[], Pipe], caller: str = HUB, *, lane: str = DATA
     ) -> object:
-        door = self.doors.get((self.site_of(rank), DATA))
+        site = self.site_of(rank)
+        if lane != DATA:
+            await self._ask_for_stripe(site, lane)
+        door = self.doors.get((site, lane))
         if door is None:
             raise ConnectionRefusedError
         call = json.dumps([caller, rank])
         return await door.connection.create_connection(factory, CALLBACK, 1, call, port, **CHANNEL)
+
+    async def _ask_for_stripe(self, site: str, lane: str) -> None:
+        """Asks a site to open ``lane`` unless it has, and waits a while for that. Only sites can connect."""
+        door = self.doors.get((site, DATA))
+        if door is None or (site, lane) in self.doors:
+            return
+        with suppress(asyncssh.ChannelOpenError):  # the channel is only the request
+            await door.connection.open_connection(CALLBACK, 1, json.dumps([OPEN_LANE, lane]), 1)
+        deadline_s = time.monotonic() + CONNECT_S
+        while (site, lane) not in self.doors and time.monotonic() < deadline_s:
+            await asyncio.sleep(_POLL_S)
 
     def site_of(self, rank: str) -> str:
         return {str(number): name for number, name in enumerate(self.plan.ranks)}.get(rank, "")
@@ -163,9 +181,9 @@ class Hub(End):
             self.doors[door.name, door.lane] = door
 
     def leave(self, door: Door) -> None:
-        """Closes both connections of a site if ``door`` is one of them."""
+        """Closes all connections of a site if ``door`` is one of them."""
         if self.doors.get((door.name, door.lane)) is door:
-            for lane in (CONTROL, DATA):
+            for lane in (CONTROL, DATA, *STRIPES):
                 lane_door = self.doors.pop((door.name, lane), None)
                 if lane_door is not None:
                     self._listeners.pop(lane_door, None)
@@ -295,8 +313,9 @@ class Door(asyncssh.SSHServer, asyncssh.SSHListener):
     def server_requested(self, listen_host: str, listen_port: int) -> Any:
         """Accepts a site's connection for data. Nothing listens for it: the hub opens the channels."""
         hub = self._hub
-        is_due = (self.name, CONTROL) in hub.doors and (self.name, DATA) not in hub.doors
-        if not (is_due and self._is_valid() and (self.lane, listen_host, listen_port) == (DATA, CALLBACK, 1)):
+        is_due = (self.name, CONTROL) in hub.doors and (self.name, self.lane) not in hub.doors
+        is_for_data = self.lane == DATA or (self.lane in STRIPES and (self.name, DATA) in hub.doors)
+        if not (is_due and is_for_data and self._is_valid() and (listen_host, listen_port) == (CALLBACK, 1)):
             return False
         hub.enter(self)
         return self
@@ -312,7 +331,8 @@ class Door(asyncssh.SSHServer, asyncssh.SSHListener):
         elif hub.site_of(dest_host) in (HUB, ""):
             pipe = hub.accept_call(self.name, dest_host, dest_port)
         else:
-            pipe = Pipe(hub, partial(hub.connect_to_rank, dest_host, dest_port, caller=self.name))
+            lane = self.lane if self.lane in STRIPES else DATA
+            pipe = Pipe(hub, partial(hub.connect_to_rank, dest_host, dest_port, caller=self.name, lane=lane))
         return self.connection.create_tcp_channel(**CHANNEL), pipe
 
     async def answers(self) -> bool:
@@ -337,7 +357,7 @@ class Door(asyncssh.SSHServer, asyncssh.SSHListener):
     def _parse_user_name(self, username: str) -> tuple[str, str]:
         """Returns the site and lane of a user name (`dance.sites.site.user_name`); "" for no site."""
         lane, _, text = username.partition("-")
-        if lane not in (CONTROL, DATA):
+        if lane not in (CONTROL, DATA, *STRIPES):
             return "", lane
         sites = {name.encode().hex(): name for name in self._hub.invitation.keys if name != HUB}
         return sites.get(text, ""), lane

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -36,6 +36,7 @@ from dance.base.site_names import (
 )
 from dance.base.tcp.connection import Address, tcp_sockets
 from dance.base.tcp.meter import PathEstimate
+from dance.base.tcp.stripes import CONNECT_S
 from dance.base.write_text import hash_text
 from dance.distributed.members import Members
 from dance.distributed.sockets import NETWORK
@@ -257,6 +258,41 @@ def _tunnel_path(ranks: Sequence[int] | None) -> PathEstimate | None:
         return None
 
 
+class _TunnelDialer:
+    """The `Dialer` of a rank behind the tunnel. The host of an address is the number of an invited rank."""
+
+    def __init__(self, network: int, invited_rank: int) -> None:
+        self._network = network
+        self._invited_rank = invited_rank
+        self._offer: socket.socket | None = None  # other sites may reach the port while this is open
+
+    def listen(self) -> tuple[socket.socket, Address]:
+        host = get_rank_address(self._network, self._invited_rank)
+        with _LOCK:
+            listener = socket.create_server((host, 0), backlog=socket.SOMAXCONN)
+        port = listener.getsockname()[1]
+        self._offer = _connect_to_tunnel()
+        _ask_tunnel(self._offer, [self._invited_rank, port])
+        return listener, (str(self._invited_rank), port)
+
+    def count_connections(self, host: str) -> int:
+        path = _tunnel_path([self._invited_rank, int(host)]) if host.isdecimal() else None
+        return 1 if path is None else path.num_connections
+
+    def dial(self, address: Address) -> socket.socket:
+        host, port = address
+        try:
+            with _connect_to_tunnel() as tunnel:
+                mirror_port = int(_ask_tunnel(tunnel, {"stripe_to": [int(host), port]}))
+        except RuntimeError as error:
+            raise ConnectionError(str(error)) from error
+        return socket.create_connection(("127.0.0.1", mirror_port), CONNECT_S)
+
+    def close(self) -> None:
+        if self._offer is not None:
+            self._offer.close()
+
+
 def _name_sites(record: logging.LogRecord) -> bool:
     record.msg = add_site_names(record.getMessage())
     record.args = None
@@ -282,6 +318,7 @@ def install(*, network: int, rank: int, store_port: int, launcher_pid: int | Non
             exit_with_parent(launcher_pid)
     NETWORK.is_star = True
     NETWORK.tunnel_path = _tunnel_path
+    NETWORK.make_tunnel_dialer = partial(_TunnelDialer, network, rank)
     tunnel_gloo(network, rank)
     note_members()
     report_members()

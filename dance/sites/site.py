@@ -2,6 +2,7 @@
 
 The *hub* has the only open port, and the other *sites* connect to it. The *plan* is the hub's description of
 the run: its ranks and settings. A site has two SSH connections, or *lanes*: one for control and one for data.
+It opens further lanes for data, the *stripes*, when a rank needs them.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import getpass
 import json
 import os
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -27,10 +29,12 @@ from dance.sites.tunnel import (
     CONTROL,
     DATA,
     FAILURES,
+    OPEN_LANE,
     PLANS,
     RUN_ENDED,
     SSH,
     STORE,
+    STRIPES,
     Connection,
     End,
     Pipe,
@@ -74,6 +78,7 @@ class Site(End):
         super().__init__(invitation, job, folder)
         self._wait_s = wait_s
         self._lanes: dict[str, asyncssh.SSHClientConnection] = {}
+        self._openings: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by lane
         self._connected = asyncio.Event()
         self._heard_s = time.monotonic()
         self._reported_failures: set[str] = set()
@@ -94,10 +99,13 @@ class Site(End):
                 self._writer.write(b"done\n")
         await super().close()
 
-    async def connect_to_rank(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
+    async def connect_to_rank(
+        self, rank: str, port: int, factory: Callable[[], Pipe], *, lane: str = DATA
+    ) -> object:
         if not self._connected.is_set():
             raise ConnectionRefusedError
-        return await self._lanes[DATA].create_connection(factory, rank, port, **CHANNEL)
+        connection = self._lanes[DATA] if lane == DATA else await self._open_stripe(lane)
+        return await connection.create_connection(factory, rank, port, **CHANNEL)
 
     def is_needed(self) -> bool:
         return self._connected.is_set() and super().is_needed()
@@ -107,7 +115,30 @@ class Site(End):
 
     def _accept_call(self, call: str, port: int) -> Pipe:
         caller, rank = json.loads(call)  # as the hub has authenticated it
+        if caller is OPEN_LANE and rank in STRIPES:
+            self.spawn(self._offer_stripe(rank))
+            raise asyncssh.ChannelOpenError(asyncssh.OPEN_CONNECT_FAILED, "the lane is being opened")
         return self.accept_call(caller, rank, port)
+
+    async def _offer_stripe(self, lane: str) -> None:
+        with suppress(*FAILURES):  # the hub gives up waiting for it
+            await self._open_stripe(lane)
+
+    async def _open_stripe(self, lane: str) -> asyncssh.SSHClientConnection:
+        """Returns the connection of ``lane``. A new one ends with the others, and they with it."""
+        async with self._openings[lane]:
+            if lane not in self._lanes or self._lanes[lane].is_closed():
+                control = self._lanes[CONTROL]
+                stripe = await connect(self.invitation, lane, self._turn)
+                self.spawn(_end_together(control, stripe))
+                try:
+                    await stripe.create_server(self._accept_call, CALLBACK, 1, **CHANNEL)
+                except BaseException:
+                    stripe.abort()
+                    raise
+                self._lanes[lane] = stripe
+                self.spawn(_end_together(stripe, control))
+            return self._lanes[lane]
 
     async def _connect_to_store(self, factory: Callable[[], Pipe]) -> object:
         await asyncio.wait_for(self._connected.wait(), CONNECT_S)

@@ -15,10 +15,12 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +28,7 @@ import asyncssh
 
 from dance.base.site_names import PATH_ESTIMATE_FILE, PLAN_FILE, SOCKET_FILE, get_rank_address
 from dance.base.tcp.connection import Connection as TcpConnection
-from dance.base.tcp.monitor import Monitor
+from dance.base.tcp.monitor import MAX_CONNECTIONS, Monitor
 from dance.base.write_text import escape_invisible
 from dance.errors import DanceError
 from dance.sites.invitation import Invitation
@@ -35,6 +37,8 @@ from dance.sites.plan import Job, Plan
 # Each site has two SSH connections, so that heartbeats never queue behind models.
 CONTROL = "control"
 DATA = "data"
+# It opens more of them when ranks spread their messages over several connections (`dance.base.tcp.stripes`).
+STRIPES = tuple(f"stripe{index}" for index in range(MAX_CONNECTIONS))
 # Channel destinations, used in place of a host name. On DATA it is the number of a rank.
 STORE = "store"
 PLANS = "plans"
@@ -53,6 +57,7 @@ SSH: dict[str, Any] = {
 }
 RUN_ENDED = b"ended\n"  # what the hub sends a late site in place of a plan
 FAILURES = (OSError, asyncssh.Error, asyncssh.ChannelListenError, asyncio.TimeoutError)
+OPEN_LANE = None  # in place of a caller: the hub asks a site to open a lane
 _MIRRORED_S = 30.0  # after a group is formed: gloo counts a connection as made before it is accepted
 _PROBE_S = 3
 _DEAD_S = 20
@@ -204,6 +209,7 @@ class End:
         self._offered: dict[tuple[str, int], list[str]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._monitor = Monitor()
+        self._stripe_lanes: dict[int, Iterator[str]] = defaultdict(lambda: cycle(STRIPES))  # by rank
 
     async def open(self) -> None:
         await asyncio.start_unix_server(
@@ -221,8 +227,10 @@ class End:
         """How long a link may be silent. Ending it ends the connections in it, which only `Members` mends."""
         return self.program.timeout_s if self.pipes and not self.program.regroups else _DEAD_S
 
-    async def connect_to_rank(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
-        """Connects to the port of a rank at another site."""
+    async def connect_to_rank(
+        self, rank: str, port: int, factory: Callable[[], Pipe], *, lane: str = DATA
+    ) -> object:
+        """Connects to the port of a rank at another site, over ``lane``, which it opens if need be."""
         raise NotImplementedError
 
     def is_needed(self) -> bool:
@@ -301,7 +309,7 @@ class End:
         """Serves a rank that forms a group.
 
         Its first line has its own port, the second the peers' ports; the third asks for its callers' sites.
-        A first line that is an object tells an event of the `Program` instead.
+        A first line that is an object tells an event of the `Program` instead, or asks for a stripe.
         """
         listener = ("", 0)
         callers: list[str] = []
@@ -309,6 +317,10 @@ class End:
         try:
             with suppress(OSError, OverflowError, ValueError):  # the rank was killed, or has given up
                 request = json.loads(await reader.readline())
+                if isinstance(request, dict) and "stripe_to" in request:
+                    rank, port = request["stripe_to"]
+                    await self._mirror_stripe(rank, port, writer)
+                    return
                 if isinstance(request, dict):
                     self.program.record_event(**request)
                     writer.write(b"\n")
@@ -329,6 +341,15 @@ class End:
         finally:
             for mirror in mirrors:
                 mirror.close()
+
+    async def _mirror_stripe(self, rank: int, port: int, writer: asyncio.StreamWriter) -> None:
+        """Answers with a local port that leads to that of ``rank`` over the next lane, for a while."""
+        connect = partial(self.connect_to_rank, str(rank), port, lane=next(self._stripe_lanes[rank]))
+        mirror = await asyncio.get_running_loop().create_server(partial(Pipe, self, connect), "127.0.0.1", 0)
+        with closing(mirror):
+            writer.write(f"{mirror.sockets[0].getsockname()[1]}\n".encode())
+            writer.close()
+            await asyncio.sleep(_MIRRORED_S)
 
     async def _mirror(self, rank: int, port: int) -> list[asyncio.Server]:
         pipe = partial(Pipe, self, partial(self.connect_to_rank, str(rank), port))

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import os
 import socket
+import struct
 
 import pytest
 
 from dance.bandwidth import LinkMeter
-from dance.base.tcp.connection import Connection, Counters
+from dance.base.tcp import connection as connection_module
+from dance.base.tcp.connection import Connection, Counters, parse_counters
 from dance.base.tcp.meter import PathEstimate, PathMeter
 from dance.base.tcp.monitor import Monitor
 
 TICK_S = 0.125
 
 
-def _estimate(
-    rates_mbps: list[float], *, queue_s: float, loss: float = 0.0, bbr: bool = True, peers: int = 1
-) -> PathEstimate:
+def _estimate(rates_mbps: list[float], *, queue_s: float, loss: float = 0.0, peers: int = 1) -> PathEstimate:
     """Each of ``peers`` is 100 ms away, always has data waiting, and takes one rate per tick."""
     meter = PathMeter()
     total_bytes = 0
@@ -31,7 +31,7 @@ def _estimate(
             sent_bytes=total_bytes,
             lost_bytes=loss * total_bytes,
             busy_s=tick * TICK_S,
-            uses_bbr=bbr,
+            uses_bbr=True,
             is_starting=False,
             pacing_s=0.1,
         )
@@ -60,19 +60,9 @@ def test_the_rate_is_exact_only_on_a_full_link(
         assert (path.is_lower_bound, path.round_trip_s) == (is_lower_bound, 0.1)
 
 
-@pytest.mark.parametrize(
-    ("queue_s", "loss", "bbr", "expected"),
-    [
-        (0.0, 0.01, False, True),
-        (0.05, 0.01, False, False),
-        (0.0, 0.0, False, False),
-        (0.0, 0.01, True, False),
-    ],
-)
-def test_loss_is_blamed_only_if_it_keeps_the_link_empty(
-    queue_s: float, loss: float, bbr: bool, expected: bool
-) -> None:
-    path = _estimate([5] * 40, queue_s=queue_s, loss=loss, bbr=bbr)
+@pytest.mark.parametrize(("loss", "expected"), [(0.0, False), (0.01, False), (0.2, True)])
+def test_only_heavy_loss_limits_bbr(loss: float, expected: bool) -> None:
+    path = _estimate([5] * 40, queue_s=0.0, loss=loss)
     assert path.packet_loss == pytest.approx(loss)
     assert path.is_loss_limited == expected
 
@@ -86,7 +76,12 @@ def test_deliveries_of_one_size_get_the_kernels_round_trip(kernel_mbps: float, i
     assert meter.estimate().is_lower_bound == is_lower_bound
 
 
-def test_a_connection_is_not_mistaken_for_the_next_owner_of_its_descriptor() -> None:
+@pytest.mark.parametrize("has_cookies", [True, False])
+def test_a_connection_is_not_mistaken_for_the_next_owner_of_its_descriptor(
+    has_cookies: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_cookies:  # as under gVisor
+        monkeypatch.setattr(connection_module, "_SO_COOKIE", 12345)
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as first,
@@ -99,6 +94,16 @@ def test_a_connection_is_not_mistaken_for_the_next_owner_of_its_descriptor() -> 
         os.dup2(second.fileno(), first.fileno())
         assert connection.read() is None
         assert not connection.set_congestion_control(b"reno")
+
+
+@pytest.mark.parametrize("nbytes", [104, 192, 224])
+def test_a_kernel_with_fewer_counters_still_tells_round_trip_and_loss(nbytes: int) -> None:
+    info = bytearray(nbytes)
+    info[0] = 1  # established
+    for offset, value in {16: 1000, 68: 80_000, 100: 3}.items():  # tcpi_snd_mss, _rtt and _total_retrans
+        struct.pack_into("I", info, offset, value)
+    counters = parse_counters(bytes(info), b"cubic")
+    assert (counters.min_round_trip_s, counters.lost_bytes) == (pytest.approx(0.08), 3000)
 
 
 def test_a_wrong_opt_out_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""BBR, estimates and warnings over emulated wide-area links. `ss` tells what the connections use."""
+"""BBR, further connections, estimates and warnings over emulated wide-area links."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import time
 import warnings
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
 from functools import partial
 from logging.handlers import BufferingHandler
 from pathlib import Path
@@ -27,6 +28,9 @@ import dance.distributed as dd
 from benchmarks.testbed.namespaces import Testbed, why_unavailable
 from benchmarks.testbed.profiles import Profile
 from benchmarks.wide_area import launch
+from dance.base.tcp import monitor as monitor_module
+from dance.base.tcp.limits import Limit
+from dance.base.tcp.meter import PathEstimate
 from dance.base.tcp.monitor import Monitor
 from dance.distributed import connections
 from dance.distributed.members import Members
@@ -37,9 +41,9 @@ from dance.local_sgd import LocalSGD, rounds
 pytestmark = [pytest.mark.shaped, pytest.mark.processes, pytest.mark.slow]
 
 FAR = Profile(round_trip_s=0.02)
-# At a shorter round trip, delayed acknowledgements often look like a queue.
 STALLING = Profile(round_trip_s=0.12, loss=0.03)
 LOSSY = Profile(round_trip_s=0.04, loss=0.02)
+_PATIENCE_S = HANGS_S / 2
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -61,6 +65,19 @@ def _algorithms(*selection: str) -> list[str]:
     lines = subprocess.check_output(command, text=True).splitlines()
     lines.sort(key=lambda line: -sum(map(int, re.findall(r"bytes_(?:sent|received):(\d+)", line))))
     return [re.findall(r" (bbr|cubic|reno) ", line)[0] for line in lines]
+
+
+def _send_until(is_done: Callable[[], bool]) -> None:
+    """Losses are random, so the ranks go on sending, as in training, until all have seen enough of them."""
+    deadline_s = time.monotonic() + _PATIENCE_S
+    flags = torch.zeros(100_000)
+    while not flags.all():
+        dist.all_reduce(flags.fill_(is_done() or time.monotonic() > deadline_s), dist.ReduceOp.MIN)
+
+
+def _assume_limit(limit: Limit) -> None:
+    """Makes this process find ``limit`` in each sample, so that a test need not wait for chance."""
+    monitor_module.LimitDetector.observe = lambda *_: limit
 
 
 def _collective(model: nn.Module) -> None:
@@ -118,13 +135,14 @@ ENTRY_POINTS: dict[str, Callable[[nn.Module], object]] = {
 
 
 def _use(name: str, rank: int, bed: Testbed) -> tuple[str, float]:
+    _assume_limit(Limit.LOSS)
     dist.init_process_group("gloo")
     bed.kept = ENTRY_POINTS[name](nn.Linear(300, 300))  # its groups stay open
     return _algorithms("not", "dst", bed.address(rank))[0], connections.link_stats(None)["round_trip_s"]
 
 
 @pytest.mark.parametrize("name", ENTRY_POINTS)
-def test_every_entry_point_sends_with_bbr(name: str) -> None:
+def test_every_entry_point_sends_with_bbr_where_loss_is_random(name: str) -> None:
     results = _run(_use, FAR, name, world=3)
     for algorithm, round_trip_s in results[:1] if name == "sites" else results:  # rank 0 is a site alone
         assert algorithm == "bbr"
@@ -140,6 +158,7 @@ def _open_unrelated(rank: int, bed: Testbed) -> socket.socket:
 
 def _beside_others(variables: dict[str, str], rank: int, bed: Testbed) -> list[str]:
     os.environ.update(variables)
+    _assume_limit(Limit.LOSS)
     dist.init_process_group("gloo")
     bed.kept = _open_unrelated(rank, bed), dist.new_group()
     os.setuid(65534)
@@ -164,6 +183,32 @@ def test_an_ordinary_user_changes_only_the_distant_connections_of_the_group(
         assert algorithms.count("cubic") >= 3  # the store, the other group and the unrelated socket
 
 
+def _after_random_loss(rank: int, bed: Testbed) -> list[str]:
+    dist.init_process_group("gloo")
+    dd.stats()
+    peer = ("dst", bed.address(1 - rank))
+    before = _algorithms(*peer)
+    _send_until(lambda: connections.estimate_path(None).uses_bbr)
+    return [*set(before), _algorithms(*peer)[0]]
+
+
+def test_random_loss_gets_bbr() -> None:
+    assert _run(_after_random_loss, STALLING) == [["cubic", "bbr"]] * 2
+
+
+def _fill_link(rank: int, bed: Testbed) -> tuple[PathEstimate, list[str]]:
+    dist.init_process_group("gloo")
+    for _ in range(5):
+        dd.broadcast(torch.randn(3_000_000), 0, codec="int8")
+    return connections.estimate_path(None), _algorithms("dst", bed.address(1 - rank))
+
+
+def test_a_full_link_gets_neither_bbr_nor_more_connections() -> None:
+    path, algorithms = _run(_fill_link, Profile(down_mbps=20, round_trip_s=0.04, queue_s=0.1))[0]
+    assert path.packet_loss > 0
+    assert (path.is_loss_limited, path.num_connections, set(algorithms)) == (False, 1, {"cubic"})
+
+
 def _logged(rank: int, bed: Testbed) -> list[dict[str, Any]]:
     dist.init_process_group("gloo")
     model = nn.parallel.DistributedDataParallel(nn.Linear(1000, 1000), init_sync=False)
@@ -184,10 +229,6 @@ def test_logs_tell_rate_round_trip_and_loss_apart() -> None:
 
 def _without_bbr(is_nccl: bool, rank: int, bed: Testbed) -> tuple[list[str], list[str]]:
     """Either the route forbids BBR, or gloo's connection is found in the way that NCCL's are."""
-    if not is_nccl:
-        subprocess.run(
-            f"ip route change 10.77.0.0/24 dev {bed.device} congctl lock cubic".split(), check=True
-        )
     handler = BufferingHandler(10)
     logging.getLogger("dance").addHandler(handler)
     dist.init_process_group("gloo")
@@ -197,25 +238,23 @@ def _without_bbr(is_nccl: bool, rank: int, bed: Testbed) -> tuple[list[str], lis
         monitor.start()
     else:
         dd.stats()
-    # Losses are random, so the ranks go on sending, as in training, until both have seen enough of them.
-    for _ in range(20):
-        has_warned = torch.full((100_000,), float(bool(handler.buffer)))
-        dist.all_reduce(has_warned, dist.ReduceOp.MIN)
-        if has_warned.all():
-            break
+    _send_until(lambda: bool(handler.buffer))
     return [record.getMessage() for record in handler.buffer], _algorithms("dst", bed.address(1 - rank))
 
 
 @pytest.mark.parametrize("is_nccl", [False, True])
 def test_loss_without_bbr_gets_one_warning(is_nccl: bool) -> None:
-    for (text,), algorithms in _run(_without_bbr, STALLING, is_nccl):
-        assert re.search(r"packet loss of \d\.\d\d% at a round trip of 1\d\d ms.*modprobe tcp_bbr", text)
+    for (text,), algorithms in _run(_without_bbr, replace(STALLING, allows_bbr=is_nccl), is_nccl):
+        assert re.search(r"packet loss of \d\.\d\d% at a round trip of 1\d\d ms.*congctl lock.*NCCL", text)
         assert set(algorithms) == {"cubic"}
 
 
 def _wait(numel: int, slow_s: float, options: dict[str, Any], rank: int, bed: Testbed) -> list[str]:
     os.environ["DANCE_BBR"] = "0" if bed.profile.loss else "1"
     dist.init_process_group("gloo")
+    if bed.profile.loss:
+        dd.stats()
+        _send_until(lambda: connections.estimate_path(None).is_loss_limited)
     rounds._PATIENCE_S = 0.0
     weight = nn.Parameter(torch.zeros(numel))
     local = LocalSGD(nn.ParameterList([weight]), every=1, **options)

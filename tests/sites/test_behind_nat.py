@@ -60,9 +60,7 @@ dist.barrier()
 """
 
 
-def test_a_distant_tunnel_uses_bbr_and_tells_its_round_trip(tmp_path: Path) -> None:
-    if "bbr" not in Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control").read_text():
-        pytest.skip("the kernel has no BBR")
+def test_a_distant_tunnel_without_loss_stays_as_it_is_and_tells_its_round_trip(tmp_path: Path) -> None:
     program = tmp_path / "distant.py"
     program.write_text(DISTANT_PROGRAM)
     with behind_nat.running(NatTestbed(2, rate_mbps=100.0, delay_s=0.01), [str(program)]) as run:
@@ -70,4 +68,4 @@ def test_a_distant_tunnel_uses_bbr_and_tells_its_round_trip(tmp_path: Path) -> N
         for node in (0, 1):
             output = run.log(node).partition("round trip")[2]
             assert float(output.split()[0]) >= 0.02
-            assert (output.count(" bbr "), output.count(" cubic ")) == (2, 0)
+            assert (output.count(" bbr "), output.count(" cubic ")) == (0, 2)

@@ -24,6 +24,8 @@ _QUEUE_FACTOR = 1.25  # a round trip of this multiple of the least one shows a q
 _CA_OPEN = 0
 _NO_THRESHOLD = 0x7FFFFFFF
 _UNMEASURED = 0xFFFFFFFF
+_PROBE_S = 3
+_PROBES = 127  # the most that Linux allows: heartbeats decide whether a node is lost
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,7 +44,7 @@ class Counters:
         is_starting: Whether it has not found the link full yet, and repairs no loss.
         pacing_s: The time over which the kernel would spread a full congestion window.
         unacked_bytes: What is on its way now.
-        buffer_limited_s: Total time in which the send buffer or the peer's receive buffer held data back.
+        peer_limited_s: Total time in which the peer's receive buffer held data back.
     """
 
     min_round_trip_s: float
@@ -56,7 +58,7 @@ class Counters:
     is_starting: bool
     pacing_s: float
     unacked_bytes: int = 0
-    buffer_limited_s: float = 0.0
+    peer_limited_s: float = 0.0
 
     @property
     def has_queue(self) -> bool:
@@ -127,7 +129,7 @@ def parse_counters(info: bytes, algorithm: bytes) -> Counters | None:
     (total_retrans,) = struct.unpack_from("I", info, 100)
     pacing_rate, _, bytes_acked = struct.unpack_from("3Q", info, 104)
     notsent_bytes, min_rtt_us = struct.unpack_from("2I", info, 144)
-    busy_us, rwnd_limited_us, sndbuf_limited_us = struct.unpack_from("3Q", info, 168)
+    busy_us, rwnd_limited_us = struct.unpack_from("2Q", info, 168)
     bytes_sent, bytes_retrans, dsack_dups = struct.unpack_from("2QI", info, 200)
     if not bytes_sent:
         bytes_retrans = total_retrans * mss
@@ -144,7 +146,7 @@ def parse_counters(info: bytes, algorithm: bytes) -> Counters | None:
         is_starting=ssthresh == _NO_THRESHOLD and ca_state == _CA_OPEN,
         pacing_s=cwnd * mss / max(1, pacing_rate),
         unacked_bytes=unacked * mss,
-        buffer_limited_s=1e-6 * (rwnd_limited_us + sndbuf_limited_us),
+        peer_limited_s=1e-6 * rwnd_limited_us,
     )
 
 
@@ -214,6 +216,14 @@ def _duplicate_tcp_sockets() -> Iterator[tuple[int, socket.socket]]:
         with sock:
             if sock.getsockopt(socket.SOL_SOCKET, socket.SO_PROTOCOL) == socket.IPPROTO_TCP:
                 yield int(name), sock
+
+
+def turn_on_keepalive(sock: socket.socket) -> None:
+    """Keeps an idle connection alive, which firewalls would drop."""
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _PROBE_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _PROBE_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _PROBES)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
 def normalize_address(host: str, port: int) -> Address:

@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from dance.base.tcp.connection import Connection, Counters
 from dance.base.tcp.limits import Limit, LimitDetector
 from dance.base.tcp.meter import DISTANT_ROUND_TRIP_S, PathEstimate, PathMeter
-from dance.base.tcp.system import remedy_for_buffers, remedy_for_loss, wants_bbr
+from dance.base.tcp.system import read_send_buffer_nbytes, remedy_for_buffers, remedy_for_loss, wants_bbr
 
 MAX_CONNECTIONS = 16
 """The most connections over which messages to one peer are spread."""
@@ -49,7 +49,7 @@ class _Machine:
         self.num_connections = 1
         self.remaining_limit: Limit | None = None
         self._lossy_until_s = -math.inf
-        self._detector = LimitDetector()
+        self._detector = LimitDetector(read_send_buffer_nbytes())
         self._lock = threading.Lock()
 
     @property
@@ -113,7 +113,7 @@ class Monitor:
         self._closed = threading.Event()
 
     def add(self, connections: Iterable[Connection], *, read_only: bool = False) -> None:
-        """Measures ``connections`` from now on. They get BBR where it helps, unless they are ``read_only``."""
+        """Measures ``connections`` from now on. Unless ``read_only``, they get BBR where it helps."""
         with self._lock:
             new_connections = [conn for conn in connections if conn.cookie not in self._watched]
             for connection in new_connections:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 _SETTINGS = Path("/proc/sys/net/ipv4")
 _OPT_OUT = "DANCE_BBR"
+_DEFAULT_BUFFER_NBYTES = 4 << 20
 _ADVISED_BUFFER_NBYTES = 64 << 20
 _EXAMPLE_ROUND_TRIP_S = 0.1
 
@@ -40,6 +41,12 @@ def remedy_for_buffers() -> str:
     return f"as root on every machine run `sysctl -w net.ipv4.tcp_wmem='{sizes}' net.ipv4.tcp_rmem='{sizes}'`"
 
 
+def read_send_buffer_nbytes() -> int:
+    """Returns the size to which the send buffer of a connection can grow."""
+    sizes = _read_setting("tcp_wmem")
+    return int(sizes[-1]) if sizes else _DEFAULT_BUFFER_NBYTES
+
+
 def describe_tcp() -> dict[str, str]:
     """Returns the rows of `dance info` about TCP."""
     algorithm = _read_setting("tcp_congestion_control")
@@ -52,14 +59,15 @@ def describe_tcp() -> dict[str, str]:
         bbr = "yes"
     else:
         bbr = f"no: root allows it with `{command}`"
-    rows = {"TCP default": algorithm[0], "TCP may use BBR": bbr}
-    if sizes := _read_setting("tcp_wmem"):
-        nbytes = int(sizes[-1])
-        rows["TCP send buffer"] = (
+    nbytes = read_send_buffer_nbytes()
+    return {
+        "TCP default": algorithm[0],
+        "TCP may use BBR": bbr,
+        "TCP send buffer": (
             f"{nbytes / 2**20:.3g} MiB: at most {8e-6 * nbytes / _EXAMPLE_ROUND_TRIP_S:,.0f} Mbit/s per "
             f"connection at a round trip of {1e3 * _EXAMPLE_ROUND_TRIP_S:.0f} ms"
-        )
-    return rows
+        ),
+    }
 
 
 def _find_command_for_bbr() -> str | None:

@@ -9,6 +9,7 @@ call         the protocol of one call, which has a `sender`, a `receiver` and a 
 identity     the tags and header bits by which ranks recognise a call
 messages     the memory layout of messages
 wire         one rank's end of a group: sends, receives and reused memory
+spreader     sends large messages over several connections, where loss or buffers limit one
 watchdog     fails the waits for a lost peer, with the help of `waking`
 broadcasts   long uncompressed broadcasts within a site
 distance     whether a group is distant, so that its calls save round trips

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from dance.distributed.gloo.distance import agree_on_distance
 from dance.distributed.gloo.identity import CHANNELS
 from dance.distributed.gloo.messages import Arena, Inbox, Message, OpeningBuffer, Outgoing
+from dance.distributed.gloo.spreader import get_spreader
 from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.threads import Waiters, Worker
 from dance.distributed.timeouts import LostPeerError, describe_failure, describe_lost_peers, guess_causes
@@ -50,6 +51,7 @@ class Wire:
         self.openings: defaultdict[int, OpeningBuffer] = defaultdict(OpeningBuffer)  # by peer
         self.waiters = Waiters(group)  # a thread for each peer, which waits in gloo in the caller's place
         self._watchdog = get_watchdog(group)
+        self._spreader = get_spreader(group)  # None unless a peer is distant
         self._kept: dict[int, list[object]] = {}  # by call: buffers that gloo may still read or write
         self._is_distant = is_distant
         self._channels: dict[int, tuple[Wire, Worker]] = {}
@@ -90,15 +92,18 @@ class Wire:
         start = group.send if direction == "send" else group.recv
         try:
             self._watchdog.watch(peer)
+            if self._spreader is not None:
+                return self._spreader.post(group, direction, buffer, peer, tag)
             return start([buffer], peer, tag)
         except RuntimeError as error:
             raise self._disconnect(f"rank {peer}", error) from error
 
     def wait(self, work: dist.Work, deadline_s: float, collective: str, operation: str, peer: int) -> None:
         """Waits for ``work``; PeerError after a timeout or a lost peer, which make the group unusable."""
+        waiter = self._spreader or self._watchdog
         try:
             # At least 1 ms, because gloo reads a timeout of 0 as no timeout.
-            self._watchdog.wait(work, peer, timedelta(0, max(0.001, deadline_s - time.monotonic())))
+            waiter.wait(work, peer, timedelta(0, max(0.001, deadline_s - time.monotonic())))
         except RuntimeError as error:
             raise self._disconnect(f"{collective}: {operation} rank {peer}", error) from error
 
@@ -125,6 +130,8 @@ class Wire:
         """Like `fail`, and also fails the other ranks, which may wait for this one and not the lost one."""
         failure = self.fail(operation, error)
         self._watchdog.disconnect()
+        if self._spreader is not None:
+            self._spreader.close()
         return failure
 
     def keep_forever(self, number: int, resources: Sequence[object]) -> None:

@@ -1,0 +1,193 @@
+"""Collectives whose messages are spread over several connections, on emulated links. `ss` counts their bytes."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import threading
+import time
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+from processes import HANGS_S, forkserver
+
+import dance.distributed as dd
+from benchmarks.testbed.namespaces import why_unavailable
+from benchmarks.testbed.profiles import Profile
+from benchmarks.wide_area import launch
+from dance.base.tcp import monitor
+from dance.base.tcp.limits import Limit
+from dance.distributed import lifetime
+from dance.distributed.members import Members
+from dance.distributed.torch_internals import get_store
+from dance.errors import PeerError
+
+pytestmark = [pytest.mark.shaped, pytest.mark.processes, pytest.mark.slow]
+
+FAR = Profile(round_trip_s=0.02, allows_bbr=False)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _available():
+    if reason := why_unavailable():
+        pytest.skip(reason)
+
+
+def _run(function, profile, *args, world=2):
+    with ProcessPoolExecutor(1, forkserver()) as pool:
+        return pool.submit(launch.run_nodes, partial(function, *args), world, profile).result(HANGS_S)
+
+
+def _sent_bytes():
+    """Returns what each connection of this node has sent to another one."""
+    command = "ss --tcp --info --numeric --oneline --no-header state established dst 10.77.0.0/24"
+    return [int(n) for n in re.findall(r"bytes_sent:(\d+)", subprocess.getoutput(command))]
+
+
+def _count_busy_connections():
+    return sum(nbytes > 50_000 for nbytes in _sent_bytes())
+
+
+def _send_until_spread(group=None):
+    """Sends until every rank has used more connections than it has peers."""
+    deadline_s = time.monotonic() + HANGS_S / 2
+    is_spread = torch.zeros(1)
+    while not is_spread:
+        dd.all_reduce(torch.randn(500_000), group=group, codec="int8")
+        is_spread.fill_(
+            _count_busy_connections() > 2 * dist.get_world_size() or time.monotonic() > deadline_s
+        )
+        dist.all_reduce(is_spread, dist.ReduceOp.MIN, group=group)
+
+
+def _assume_random_loss():
+    monitor.LimitDetector.observe = lambda *_: Limit.LOSS
+
+
+def _call_all(rank):
+    """Returns the results of calls with fixed and varying sizes, one and two phases, and no codec."""
+    values = torch.randn(600_000, generator=torch.Generator().manual_seed(rank))
+    sums = [values.clone() for _ in range(4)]
+    works = [
+        dd.all_reduce(tensor, codec=codec, async_op=True)
+        for tensor, codec in zip(sums, ("bf16", "lossless", "none"), strict=False)
+    ]
+    for work in works:
+        work.wait()
+    dd.broadcast(sums[3], 1, codec="lossless")
+    return torch.cat(sums)
+
+
+def _compare_bits(rank, bed):
+    dist.init_process_group("gloo")
+    expected = _call_all(rank)
+    num_before = _count_busy_connections()
+    _assume_random_loss()
+    _send_until_spread()
+    before = sorted(_sent_bytes())
+    is_same = torch.equal(_call_all(rank).view(torch.int32), expected.view(torch.int32))
+    after = sorted(_sent_bytes())
+    return is_same, num_before, (after[-1] - before[-1]) / (sum(after) - sum(before))
+
+
+def test_three_ranks_keep_their_bits():
+    for is_same, num_before, share_of_busiest in _run(_compare_bits, FAR, world=3):
+        assert is_same
+        assert num_before == 2
+        assert share_of_busiest < 0.25  # with one connection per peer it is a half
+
+
+def _spread_by_itself(rank, bed):
+    dist.init_process_group("gloo")
+    _send_until_spread()
+    return _count_busy_connections()
+
+
+def test_random_loss_without_bbr_gets_more_connections():
+    assert min(_run(_spread_by_itself, Profile(round_trip_s=0.1, loss=0.02, allows_bbr=False))) > 4
+
+
+def _stay_near(rank, bed):
+    _assume_random_loss()
+    dist.init_process_group("gloo")
+    list_sockets = partial(subprocess.getoutput, "ss --tcp --all --no-header")
+    dist.barrier()
+    before = list_sockets().count("LISTEN")
+    for _ in range(5):
+        dd.all_reduce(torch.randn(500_000), codec="int8")
+    return list_sockets().count("LISTEN") - before, _count_busy_connections()
+
+
+def test_near_ranks_open_nothing():
+    assert _run(_stay_near, Profile(allows_bbr=False)) == [(0, 1)] * 2
+
+
+def _lose_a_rank(how, rank, bed):
+    """The ranks are children, so that one can die."""
+    pid = os.fork()
+    if pid:
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    code = 1
+    try:
+        _assume_random_loss()
+        dist.init_process_group("gloo")  # whose timeout is longer than the test's
+        _send_until_spread()
+        if rank == 2:
+            end = partial(os._exit, 0) if how == "exit" else partial(lifetime.interrupt, dist.group.WORLD)
+            threading.Timer(0.5, end).start()
+        while True:
+            dd.all_reduce(torch.randn(8_000_000), codec="int8")
+    except PeerError:
+        code = 0
+    finally:
+        os._exit(code)
+
+
+@pytest.mark.parametrize("how", ["exit", "interrupt"])
+def test_a_lost_rank_fails_the_calls_of_all(how):
+    assert _run(_lose_a_rank, FAR, how, world=3) == [0, 0, 0]
+
+
+def _leave_first(rank, bed):
+    pid = os.fork()
+    if pid:
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    code = 1
+    try:
+        _assume_random_loss()
+        dist.init_process_group("gloo")
+        _send_until_spread()
+        expected = torch.arange(1_000_000).bfloat16().float()
+        values = expected * rank
+        dd.broadcast(values, 1, codec="bf16")
+        code = int(not torch.equal(values, expected))
+    finally:
+        os._exit(code)
+
+
+def test_a_sender_may_exit_while_its_bytes_are_on_their_way():
+    assert _run(_leave_first, Profile(up_mbps=20, round_trip_s=0.1, allows_bbr=False)) == [0, 0]
+
+
+def _end_a_generation(rank, bed):
+    _assume_random_loss()
+    dist.init_process_group("gloo")
+    members = Members(get_store(), rank, range(3))
+    group = members.process_group
+    _send_until_spread(group)
+    num_spread = _count_busy_connections()
+    dist.barrier()
+    members.close()
+    deadline_s = time.monotonic() + HANGS_S / 4
+    names = {"dance-stripe", "dance-spreader"}
+    while names & {thread.name for thread in threading.enumerate()} and time.monotonic() < deadline_s:
+        time.sleep(0.05)
+    return num_spread > 6, names & {thread.name for thread in threading.enumerate()}
+
+
+def test_the_connections_of_members_end_with_their_group():
+    assert _run(_end_a_generation, FAR, world=3) == [(True, set())] * 3
