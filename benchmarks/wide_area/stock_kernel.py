@@ -11,7 +11,6 @@ import statistics
 import time
 from dataclasses import replace
 from functools import partial
-from itertools import product
 from typing import Any
 
 import torch
@@ -28,10 +27,8 @@ _NBYTES = 160_000_000
 
 
 def _broadcast_mbps(rank: int, world: int, *, plain: bool) -> float:
-    values = torch.ones(_NBYTES // 2, dtype=torch.bfloat16)
+    values = torch.ones(_NBYTES // 2, dtype=torch.bfloat16 if plain else torch.float32)
     broadcast = dist.broadcast if plain else partial(dd.broadcast, codec="bf16")
-    if not plain:
-        values = values.float()
     for _ in range(3):
         start_s = time.monotonic()
         broadcast(values, 0)
@@ -46,7 +43,7 @@ def _training_row(method: str, link: str) -> dict[str, Any]:
 
 def measure(run: int) -> list[dict[str, Any]]:
     links = ("continental", "intercontinental")
-    rows = launch.side_by_side([partial(_training_row, *case) for case in product(_METHODS, links)])
+    rows = [_training_row(method, link) for method in _METHODS for link in links]
     for method in ("dance, BBR refused", "plain gloo"):
         function = partial(_broadcast_mbps, plain=method == "plain gloo")
         mbps, _ = launch.run(function, 2, replace(_LONG_LINK, allows_bbr=False))

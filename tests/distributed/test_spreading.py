@@ -1,4 +1,4 @@
-"""Collectives whose messages are spread over several connections, on emulated links. `ss` counts their bytes."""
+"""Collectives whose messages are spread over several connections. `ss` counts their bytes."""
 
 from __future__ import annotations
 
@@ -173,21 +173,22 @@ def test_a_sender_may_exit_while_its_bytes_are_on_their_way():
     assert _run(_leave_first, Profile(up_mbps=20, round_trip_s=0.1, allows_bbr=False)) == [0, 0]
 
 
-def _end_a_generation(rank, bed):
+def _regroup(rank, bed):
     _assume_random_loss()
     dist.init_process_group("gloo")
-    members = Members(get_store(), rank, range(3))
-    group = members.process_group
-    _send_until_spread(group)
-    num_spread = _count_busy_connections()
-    dist.barrier()
+    members = Members(get_store(), rank, range(3), timeout_s=HANGS_S)
+    counts = []
+    for _ in range(2):
+        _send_until_spread(members.regroup().process_group)
+        counts.append(_count_busy_connections())
+        dist.barrier()
     members.close()
     deadline_s = time.monotonic() + HANGS_S / 4
     names = {"dance-stripe", "dance-spreader"}
     while names & {thread.name for thread in threading.enumerate()} and time.monotonic() < deadline_s:
         time.sleep(0.05)
-    return num_spread > 6, names & {thread.name for thread in threading.enumerate()}
+    return min(counts) > 6, names & {thread.name for thread in threading.enumerate()}
 
 
-def test_the_connections_of_members_end_with_their_group():
-    assert _run(_end_a_generation, FAR, world=3) == [(True, set())] * 3
+def test_each_generation_of_members_is_spread_and_its_connections_end_with_it():
+    assert _run(_regroup, FAR, world=3) == [(True, set())] * 3

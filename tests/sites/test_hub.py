@@ -28,7 +28,7 @@ from dance.sites import hub as hubs  # noqa: E402
 from dance.sites.hub import Hub  # noqa: E402
 from dance.sites.plan import Job, Plan  # noqa: E402
 from dance.sites.site import Site, connect  # noqa: E402
-from dance.sites.tunnel import CONTROL, DATA, STORE, End, Pipe  # noqa: E402
+from dance.sites.tunnel import CONTROL, DATA, STORE, STRIPES, End, Pipe  # noqa: E402
 
 
 class Run:
@@ -98,6 +98,28 @@ async def through(end: End, rank: int, port: int) -> tuple[asyncio.StreamReader,
     pipe = partial(Pipe, end, partial(end.connect_to_rank, str(rank), port))
     await asyncio.get_running_loop().create_connection(pipe, sock=far)
     return await asyncio.open_connection(sock=near)
+
+
+@in_loop
+async def test_stripes_get_their_own_connections_in_each_direction_and_end_with_their_site() -> None:
+    async def echo(reader: Any, writer: Any) -> None:
+        writer.write(await reader.readline())
+        writer.close()
+
+    async with started() as (run, hub, a, b):
+        for sender, receiver, rank in ((hub, a, 1), (b, hub, 0), (a, b, 3)):
+            port, _kept = await offer(receiver, rank, echo)
+            for _ in range(2):
+                answers, asker = await asyncio.open_unix_connection(sender.folder / SOCKET_FILE)
+                asker.write(json.dumps({"stripe_to": [rank, port]}).encode() + b"\n")
+                reader, writer = await asyncio.open_connection("127.0.0.1", int(await answers.readline()))
+                writer.write(b"piece\n")
+                assert await reader.read() == b"piece\n"
+                writer.close()
+                asker.close()
+        assert set(hub.doors) == {(name, lane) for name in "ab" for lane in (CONTROL, DATA, *STRIPES[:2])}
+        await run.stop(a)
+        await until(lambda: {name for name, _ in hub.doors} == {"b"})
 
 
 @in_loop
