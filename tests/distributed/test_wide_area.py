@@ -229,6 +229,7 @@ def test_logs_tell_rate_round_trip_and_loss_apart() -> None:
 
 def _without_bbr(is_nccl: bool, rank: int, bed: Testbed) -> tuple[list[str], list[str]]:
     """Either the route forbids BBR, or gloo's connection is found in the way that NCCL's are."""
+    monitor_module._GRACE_S = 0.0
     handler = BufferingHandler(10)
     logging.getLogger("dance").addHandler(handler)
     dist.init_process_group("gloo")
@@ -247,6 +248,26 @@ def test_loss_without_bbr_gets_one_warning(is_nccl: bool) -> None:
     for (text,), algorithms in _run(_without_bbr, replace(STALLING, allows_bbr=is_nccl), is_nccl):
         assert re.search(r"packet loss of \d\.\d\d% at a round trip of 1\d\d ms.*congctl lock.*NCCL", text)
         assert set(algorithms) == {"cubic"}
+
+
+def _with_small_buffers(rank: int, bed: Testbed) -> list[str]:
+    """PyTorch's own calls stay on their one connection."""
+    Path("/proc/sys/net/ipv4/tcp_wmem").write_text("4096 16384 131072")  # of this namespace
+    monitor_module._GRACE_S = 0.0
+    handler = BufferingHandler(10)
+    logging.getLogger("dance").addHandler(handler)
+    dist.init_process_group("gloo")
+    dd.stats()
+    deadline_s = time.monotonic() + _PATIENCE_S
+    is_done = torch.zeros(500_000)
+    while not is_done.all():
+        dist.broadcast(is_done.fill_(bool(handler.buffer) or time.monotonic() > deadline_s), 0)
+    return [record.getMessage() for record in handler.buffer]
+
+
+def test_a_send_buffer_that_remains_the_limit_is_named() -> None:
+    (text,) = _run(_with_small_buffers, Profile(round_trip_s=0.15))[0]
+    assert re.search(r"buffers are too small.*tcp_wmem", text)
 
 
 def _wait(numel: int, slow_s: float, options: dict[str, Any], rank: int, bed: Testbed) -> list[str]:

@@ -33,6 +33,7 @@ _CHECK_S = 2.0
 _SEARCH_S = 10.0
 _RETRIAL_S = 600.0  # after this time random loss must be shown again, which BBR itself cannot do
 _GROWTH_FACTOR = 4  # of the number of connections
+_GRACE_S = 10.0  # in which messages that have begun still use fewer connections
 _RESTARTS = 8  # of BBR, per connection
 _MAX_PACING_SHARE = 0.6  # of a round trip
 _FALLBACK = b"reno"  # which every kernel allows
@@ -49,6 +50,7 @@ class _Machine:
         self.num_connections = 1
         self.remaining_limit: Limit | None = None
         self._lossy_until_s = -math.inf
+        self._grown_at_s = -math.inf
         self._detector = LimitDetector(read_send_buffer_nbytes())
         self._lock = threading.Lock()
 
@@ -70,9 +72,11 @@ class _Machine:
 
     def add_connections(self, limit: Limit) -> None:
         with self._lock:
-            if self.num_connections == MAX_CONNECTIONS:
+            if self.num_connections < MAX_CONNECTIONS:
+                self.num_connections = min(MAX_CONNECTIONS, _GROWTH_FACTOR * self.num_connections)
+                self._grown_at_s = time.monotonic()
+            elif time.monotonic() > self._grown_at_s + _GRACE_S:
                 self.remaining_limit = limit
-            self.num_connections = min(MAX_CONNECTIONS, _GROWTH_FACTOR * self.num_connections)
 
     def forget(self, cookie: bytes) -> None:
         with self._lock:
