@@ -12,6 +12,7 @@ from contextlib import contextmanager
 import pytest
 from processes import HANGS_S
 
+from dance.base.tcp import stripes
 from dance.base.tcp.stripes import TOKEN_NBYTES, StripeReceiver, StripeSender, read_exactly
 
 
@@ -81,7 +82,9 @@ def test_a_faulty_stripe_fails_the_receive(pieces, problem):
             receiver.take(0, memoryview(bytearray(100)), HANGS_S)
 
 
-def test_stripes_that_cannot_open_are_not_used_and_warn_once(caplog):
+def test_stripes_that_cannot_open_are_not_used_and_warn_once(caplog, monkeypatch):
+    monkeypatch.setattr(stripes, "_RETRY_S", 0.0)
+
     def dial():
         raise ConnectionRefusedError("a firewall")
 
@@ -89,6 +92,7 @@ def test_stripes_that_cannot_open_are_not_used_and_warn_once(caplog):
     sender = StripeSender(dial, bytes(TOKEN_NBYTES))
     sender.resize(4)
     for thread in set(threading.enumerate()) - earlier_threads:
-        thread.join(HANGS_S)
+        if thread.name == "dance-stripe":
+            thread.join(HANGS_S)
     assert sender.num_stripes == 0
     assert caplog.text.count("a firewall") == 1

@@ -252,14 +252,14 @@ def test_loss_without_bbr_gets_one_warning(is_nccl: bool) -> None:
 
 def _with_small_buffers(rank: int, bed: Testbed) -> list[str]:
     """PyTorch's own calls stay on their one connection."""
-    Path("/proc/sys/net/ipv4/tcp_wmem").write_text("4096 16384 131072")  # of this namespace
+    Path("/proc/sys/net/ipv4/tcp_wmem").write_text("4096 16384 524288")  # of this namespace
     monitor_module._GRACE_S = 0.0
     handler = BufferingHandler(10)
     logging.getLogger("dance").addHandler(handler)
     dist.init_process_group("gloo")
     dd.stats()
     deadline_s = time.monotonic() + _PATIENCE_S
-    is_done = torch.zeros(500_000)
+    is_done = torch.zeros(2_000_000)
     while not is_done.all():
         dist.broadcast(is_done.fill_(bool(handler.buffer) or time.monotonic() > deadline_s), 0)
     return [record.getMessage() for record in handler.buffer]

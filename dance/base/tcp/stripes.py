@@ -21,7 +21,7 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from queue import SimpleQueue
 
@@ -35,6 +35,8 @@ _PIECE_HEADER = struct.Struct("!QQI")
 _MIN_PIECE_NBYTES = 8 << 10
 _MAX_PIECE_NBYTES = 256 << 10
 _MAX_UNSENT_NBYTES = 8 << 10  # in the kernel; a stripe with more counts as busy
+_TRIES = 3  # to open a stripe
+_RETRY_S = 2.0
 _WELCOME = b"\1"
 
 
@@ -69,7 +71,7 @@ class StripeSender:
         return min(self._num_wanted, len(self._sockets))
 
     def resize(self, num_stripes: int) -> None:
-        """Uses up to ``num_stripes`` from now on. Missing ones open in the background, each in one try."""
+        """Uses up to ``num_stripes`` from now on. Missing ones open in the background."""
         with self._changed:
             self._num_wanted = num_stripes
             while self._num_dialed < num_stripes and self._error is None:
@@ -118,21 +120,28 @@ class StripeSender:
                 tasks.put(heapq.heappop(self._pieces))
 
     def _run_stripe(self) -> None:
+        sock = self._open_stripe()
+        if sock is not None:
+            with sock:
+                try:
+                    self._send_pieces(sock)
+                except OSError as error:
+                    self.close(f"a connection to the peer has failed: {error}")
+
+    def _open_stripe(self, tries_left: int = _TRIES) -> socket.socket | None:
+        """Returns a connection that the receiver has welcomed, or None if there is none to be had."""
         try:
-            sock = self._dial()
-        except OSError as error:
-            self._warn(error)
-            return
-        with sock:
-            try:
+            with ExitStack() as cleanup:
+                sock = cleanup.enter_context(self._dial())
                 self._greet(sock)
-            except OSError as error:
+                cleanup.pop_all()
+                return sock
+        except OSError as error:
+            if tries_left == 1:
                 self._warn(error)
-                return
-            try:
-                self._send_pieces(sock)
-            except OSError as error:
-                self.close(f"a connection to the peer has failed: {error}")
+                return None
+        time.sleep(_RETRY_S)
+        return self._open_stripe(tries_left - 1) if self._error is None else None
 
     def _greet(self, sock: socket.socket) -> None:
         sock.settimeout(CONNECT_S)
