@@ -14,7 +14,7 @@ The commands are `dance invite`, `dance join` and `dance train --invitation` (do
 Terms:
 
 - A *tunnel* joins the hub and another party. It has two SSH connections, one for control and one for data,
-  which the code tells apart by ``lane``.
+  which the code tells apart by ``lane``. It opens further ones for data when a rank needs stripes.
 - The *run plan* is the hub's description of the run: its ranks and settings.
 
 Each party runs one site, so the code names a party after its site.
