@@ -175,9 +175,11 @@ class StripeSender:
             if piece is None:
                 return
             sock.sendall(_PIECE_HEADER.pack(piece.number, piece.offset, len(piece.data)) + piece.data)
+            number = piece.number
+            del piece  # its memory must not be freed by this thread, which may outlive the interpreter
             with self._changed:
-                self._num_unsent[piece.number] -= 1
-                if not self._num_unsent[piece.number]:
+                self._num_unsent[number] -= 1
+                if not self._num_unsent[number]:
                     self._changed.notify_all()
 
 
