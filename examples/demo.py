@@ -34,16 +34,21 @@ EXAMPLE = Path(__file__).with_name("dcgan_sites.py")
 SITES = (0, 1, 2)
 FAST_MBPS = 300.0
 SLOW_MBPS = 4.0
+MIN_SLEEP_S = 1e-4  # waking a thread takes longer than this
 STEPS_PER_EPOCH = 11
 
 
 class DelayedSend:
-    """Stands in for gloo's handle of a send that has not begun yet."""
+    """Stands in for gloo's handle of a send that begins at ``due_s``."""
 
-    def __init__(self, start: Callable[[], dist.Work], num_bytes: int) -> None:
-        self.num_bytes = num_bytes
+    def __init__(self, start: Callable[[], dist.Work], due_s: float) -> None:
+        self.due_s = due_s
         self._start = start
         self._work: Future[dist.Work] = Future()
+
+    @property
+    def has_started(self) -> bool:
+        return self._work.done()
 
     def start(self) -> None:
         try:
@@ -61,20 +66,34 @@ class SlowLink:
     def __init__(self) -> None:
         self.mbps = FAST_MBPS
         self._queue: queue.SimpleQueue[DelayedSend] = queue.SimpleQueue()
+        self._last_send: DelayedSend | None = None
+        self._lock = threading.Lock()
         original_send = dist.ProcessGroup.send
 
         def send_later(group: dist.ProcessGroup, tensors: list[torch.Tensor], *args: int) -> DelayedSend:
-            send = DelayedSend(partial(original_send, group, tensors, *args), tensors[0].nbytes)
-            self._queue.put(send)
-            return send
+            with self._lock:
+                return self._schedule(partial(original_send, group, tensors, *args), tensors[0].nbytes)
 
         dist.ProcessGroup.send = send_later
         threading.Thread(target=self._transmit, daemon=True).start()
 
+    def _schedule(self, start: Callable[[], dist.Work], num_bytes: int) -> DelayedSend:
+        now_s = time.monotonic()
+        last_send = self._last_send
+        free_s = now_s if last_send is None else max(now_s, last_send.due_s)
+        send = DelayedSend(start, due_s=free_s + 8 * num_bytes / (1e6 * self.mbps))
+        self._last_send = send
+        if send.due_s < now_s + MIN_SLEEP_S and (last_send is None or last_send.has_started):
+            send.start()
+        else:
+            self._queue.put(send)
+        return send
+
     def _transmit(self) -> None:
         while True:
             send = self._queue.get()
-            time.sleep(8 * send.num_bytes / (1e6 * self.mbps))
+            if (delay_s := send.due_s - time.monotonic()) > 0:
+                time.sleep(delay_s)
             send.start()
 
 

@@ -9,9 +9,8 @@ import torch.distributed as dist
 from processes import run_ranks
 
 from dance.distributed.exchange.endpoint import Endpoint
-from dance.distributed.exchange.probes import Prober, Stopwatch
+from dance.distributed.exchange.probes import DelayFilter, Prober, Stopwatch, Timing
 
-pytestmark = pytest.mark.processes
 MESSAGE_S = 0.4
 NUM_PROMPT = 8
 
@@ -47,6 +46,25 @@ def time_messages(rank):
     return None
 
 
+@pytest.mark.processes
 def test_a_late_receiver_times_no_message_too_short():
     seconds, _ = run_ranks(time_messages, 2)
     assert seconds > MESSAGE_S  # a busy machine only lengthens it
+
+
+@pytest.mark.parametrize(
+    ("timings", "expected_ms"),
+    [
+        ([(4000, 1), (4000, 9)], 1),  # a delay
+        ([(4000, 1), (2000, 9)], 0.5),
+        ([(1000, 0.01), (4000, 9)], 9),  # the first may have passed in a burst
+        ([(4000, 1), (4000, 40)], 40),  # too long for a delay
+        ([(4000, 1), (4000, 40), (4000, 9)], 9),
+        ([(4000, 1), *[(4000, 9)] * 13], 9),  # too often for a delay
+    ],
+)
+def test_only_delays_of_the_scheduler_are_taken_off(timings, expected_ms):
+    delay_filter = DelayFilter()
+    for num_bytes, milliseconds in timings:
+        corrected = delay_filter.correct(Timing(num_bytes, milliseconds / 1e3))
+    assert corrected.seconds == pytest.approx(expected_ms / 1e3)

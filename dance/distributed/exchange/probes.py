@@ -5,6 +5,7 @@ share one TCP stream, so the time between the probes is that of the message on t
 
 A busy receiver may see the first probe late, and would time the message too short. So the probes carry the
 sender's clock, and the message counts as begun when the first probe would have arrived without any delay.
+Timings can then only be too long, and the fastest recent one is the best measure of the link.
 """
 
 from __future__ import annotations
@@ -21,6 +22,9 @@ _INVITATION_TAG = 16
 _PROBE_TAG = 19
 _PROBE = struct.Struct("<IQ")  # the length of the timed message (0 if there was none), and the clock in ns
 _OFFSET_PROBES = 16  # one of so many is likely to be on time, and the clocks hardly drift apart meanwhile
+_RECENT_TIMINGS = 12
+_MAX_DELAY_S = 0.015  # of the scheduler; a message that takes this much longer shows a slower link
+_SIMILAR_SHARE = 0.8  # a message of less than this share of the bytes may have fitted into a token bucket
 _MIN_TIMED_NBYTES = 1 << 10  # the time of shorter messages says nothing about a link's rate
 _MAX_SKIPPED = 4  # messages unfit for timing, after which the sender frees the receiver's thread
 # After its first timings, a link is timed again after so many long messages. If they take twice as long as
@@ -41,6 +45,24 @@ class Timing:
 
     num_bytes: int
     seconds: float
+
+
+class DelayFilter:
+    """Takes the scheduler's delays off timings, as far as a recent message was faster."""
+
+    def __init__(self) -> None:
+        self._timings: deque[Timing] = deque(maxlen=_RECENT_TIMINGS)
+
+    def correct(self, timing: Timing) -> Timing:
+        least_s = timing.seconds
+        for earlier in self._timings:
+            if earlier.num_bytes >= _SIMILAR_SHARE * timing.num_bytes:
+                least_s = min(least_s, earlier.seconds * timing.num_bytes / earlier.num_bytes)
+        if timing.seconds > least_s + _MAX_DELAY_S:
+            self._timings.clear()
+            least_s = timing.seconds
+        self._timings.append(timing)
+        return Timing(timing.num_bytes, least_s)
 
 
 class Prober:
@@ -84,6 +106,7 @@ class Stopwatch:
         self._period = 1 if num_nodes <= _SMALL_GROUP else _PERIOD_MESSAGES
         self._seconds_per_byte = 0.0
         self._offsets_s: deque[float] = deque(maxlen=_OFFSET_PROBES)  # arrival minus the sender's clock
+        self._filter = DelayFilter()
         self._endpoint = endpoint
         self._is_busy = False
         self._num_timings = 0
@@ -121,9 +144,9 @@ class Stopwatch:
             self._is_busy = False
 
     def _record(self, timing: Timing) -> None:
-        self.timings.append(timing)
         self._num_timings += 1
         if timing.num_bytes:
+            self.timings.append(self._filter.correct(timing))
             expected_s = self._seconds_per_byte * timing.num_bytes
             if timing.seconds > max(_MIN_COLLAPSE_S, _COLLAPSE_FACTOR * expected_s):
                 self._num_timings = 1
