@@ -264,7 +264,7 @@ def test_wrong_arguments_are_told(example: str, arguments: list[str], says: str)
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_demo_follows_the_link_and_draws_its_picture(tmp_path: Path) -> None:
-    command = [sys.executable, str(ROOT / "examples" / "demo.py"), "--epochs=2", f"--out={tmp_path}"]
+    command = [sys.executable, str(ROOT / "examples" / "demo.py"), "--epochs=6", f"--out={tmp_path}"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert len(re.findall(r" of 10 ", done.stdout)) == 5
