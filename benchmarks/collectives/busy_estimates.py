@@ -27,7 +27,7 @@ from torch import nn
 import dance
 import dance.distributed as dd
 from benchmarks import markdown
-from benchmarks.findings import RESULTS, findings, say
+from benchmarks.findings import RESULTS, findings, heading, say
 from benchmarks.testbed.namespaces import Testbed
 from benchmarks.testbed.profiles import Profile
 from benchmarks.testbed.replay import Replay, parse_steps
@@ -186,7 +186,8 @@ def main() -> None:
     columns = ["link", "method", "estimates", "close, %", "bound, %", "either, %", "highest estimate / rate"]
     table = markdown.table(columns, rows, left=2)
     print(table)
-    markdown.write_page(config.out, "Estimates on a busy machine", __doc__.split("\n\n")[-1], table)
+    legend = __doc__.split("\n\n")[-1].strip()
+    markdown.write_page(config.out, "Estimates on a busy machine", heading(results), legend, table)
 
 
 if __name__ == "__main__":
