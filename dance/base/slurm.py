@@ -16,6 +16,10 @@ TRAINS_ALONE = (
     "the Slurm job has room for several tasks, but srun has not started this process, so it trains alone; "
     "put srun before the command, or set WORLD_SIZE=1"
 )
+TASKS_TRAIN_APART = (
+    "srun has started several tasks, and each trains alone; set WORLD_SIZE to their number to train "
+    "together, or WORLD_SIZE=1 if each should train a model of its own"
+)
 # Below the ports that Linux gives to outgoing connections.
 _FIRST_PORT = 15_000
 _NUM_PORTS = 14_000
@@ -90,6 +94,17 @@ def get_local_rank(rank: int, world_size: int) -> int:
         return int(os.environ["LOCAL_RANK"])
     task = find_task(world_size)
     return rank if task is None else task.local_rank
+
+
+def may_be_sweep() -> bool:
+    """Returns whether this is one of several tasks, and no variable says whether they form one run."""
+    return read_task() is not None and "WORLD_SIZE" not in os.environ and "MASTER_ADDR" not in os.environ
+
+
+def export_unless_sweep() -> None:
+    """Calls `export_torchrun_variables` for a program that can also run alone."""
+    if not may_be_sweep():
+        export_torchrun_variables()
 
 
 def export_torchrun_variables() -> None:

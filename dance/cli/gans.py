@@ -81,7 +81,7 @@ def _run_training(config: RunConfig, explicit_settings: Collection[str], *, judg
     from dance.gan.runner.engine import run
 
     if not config.simulate:
-        slurm.export_torchrun_variables()
+        slurm.export_unless_sweep()
     if judge and os.environ.get("RANK", "0") == "0":
         from dance.gan.metrics.judge import check_judge
 

@@ -125,6 +125,25 @@ def test_a_process_that_srun_has_not_started_says_that_it_trains_alone(environme
     assert slurm.count_idle_machines() == 1
 
 
+def test_the_tasks_of_a_sweep_stay_apart_and_say_so(environment):
+    environment.update(make_step(1, BLOCK))
+    before = dict(environment)
+    with pytest.warns(UserWarning, match="each trains alone; set WORLD_SIZE to their number"):
+        assert connect_from_environment() is None
+    assert environment == before
+    environment["WORLD_SIZE"] = "1"
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert connect_from_environment() is None
+
+
+@pytest.mark.parametrize("variables", [{"WORLD_SIZE": "4"}, {"MASTER_ADDR": "head"}])
+def test_one_variable_joins_the_tasks(environment, variables):
+    environment.update(make_step(1, BLOCK) | variables)
+    slurm.export_unless_sweep()
+    assert (environment["RANK"], environment["WORLD_SIZE"]) == ("1", "4")
+
+
 def test_a_trainer_that_ignores_srun_is_warned(environment):
     environment.update(make_step(1, BLOCK))
     with pytest.warns(UserWarning, match="4 processes were launched.* use torchrun"):

@@ -149,10 +149,12 @@ def connect_from_environment() -> Members | None:
     """
     if dist.is_initialized():
         return None
-    slurm.export_torchrun_variables()
+    slurm.export_unless_sweep()
     if int(os.environ.get("WORLD_SIZE", "1")) <= 1:
         if slurm.count_idle_tasks():
             warnings.warn(f"attach: {slurm.TRAINS_ALONE}", stacklevel=3)
+        elif slurm.may_be_sweep():
+            warnings.warn(f"attach: {slurm.TASKS_TRAIN_APART}", stacklevel=3)
         return None
     if dist.is_torchelastic_launched():  # torchrun ends all ranks when one fails
         init_default_group()

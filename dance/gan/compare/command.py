@@ -195,7 +195,7 @@ def _check_common_settings(base: RunConfig) -> None:
     if base.resume is not None:
         raise ValueError("compare: --resume continues a single run; use dance train --resume FOLDER")
     if not base.simulate:
-        slurm.export_torchrun_variables()
+        slurm.export_unless_sweep()
     if under_torchrun() and not base.simulate:
         raise ValueError(
             "compare: its runs need different numbers of processes; call it without torchrun or srun"

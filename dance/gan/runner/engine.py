@@ -52,7 +52,7 @@ from dance.gan.runner.training import Training
 
 _ONE_MACHINE = (
     "the Slurm job has several machines, but srun has not started this process, so all nodes train on this "
-    "one; put srun before the command, with a task for each node"
+    "one; put srun before the command, with a task for each node, and set WORLD_SIZE to their number"
 )
 _LOG = logging.getLogger("dance.gan")
 
@@ -137,9 +137,11 @@ def _train(
     """Implements `run` without the export. `announce` prints the choices and warnings about settings."""
     check_names(settings)
     if not settings.simulate:
-        slurm.export_torchrun_variables()
+        slurm.export_unless_sweep()
         if slurm.count_idle_machines():
             _LOG.warning("warning: %s", _ONE_MACHINE)
+        elif slurm.may_be_sweep():
+            _LOG.warning("warning: %s", slurm.TASKS_TRAIN_APART)
     resolution = resolve(settings, named, choose=choose)  # This suffices to read the images.
     auto_resume = resolution.auto_resume
     config, user_data = _adopt_user_data(resolution.config, data)
