@@ -57,10 +57,20 @@ void move_weights(uint8_t move, const std::vector<std::tuple<uintptr_t, uintptr_
   }
 }
 
+// Each array is the address of weights, of their buffer and of their residual, and their number.
+void measure_and_steer(const std::vector<std::tuple<uintptr_t, uintptr_t, uintptr_t, uint64_t>>& arrays, float length,
+                       float steering) {
+  for (const auto& [weights, buffer, residual, numel] : arrays) {
+    lowrank::measure_and_steer(reinterpret_cast<const float*>(weights), reinterpret_cast<float*>(buffer),
+                               reinterpret_cast<const float*>(residual), numel, length, steering);
+  }
+}
+
 }  // namespace
 
 void bind_lowrank(py::module_& module) {
   module.def("move_weights", move_weights, py::call_guard<py::gil_scoped_release>());
+  module.def("measure_and_steer", measure_and_steer, py::call_guard<py::gil_scoped_release>());
   module.def("lowrank_pass", run_pass, py::call_guard<py::gil_scoped_release>());
 }
 

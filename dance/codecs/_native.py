@@ -59,6 +59,7 @@ lossless_cuda_decode_packet = _core.lossless_cuda_decode_packet
 lossless_cuda_packet_scratch_nbytes = _core.lossless_cuda_packet_scratch_nbytes
 lossless_cuda_scratch_nbytes = _core.lossless_cuda_scratch_nbytes
 lowrank_pass = _core.lowrank_pass
+measure_and_steer = _core.measure_and_steer
 move_weights = _core.move_weights
 version = _core.version
 

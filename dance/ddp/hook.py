@@ -22,7 +22,7 @@ from dance.codecs import DTYPES
 from dance.ddp.algorithm import Algorithm, warn_if_harmful
 from dance.ddp.buckets import Batch, Bucket, strides_in_bucket
 from dance.ddp.futures import run_after
-from dance.ddp.low_rank import announce_bucket, uses_low_rank
+from dance.ddp.low_rank import announce_bucket, finish_low_rank_step, uses_low_rank
 from dance.ddp.parameters import find_ddp_module
 from dance.ddp.reduction import reduce_batch
 from dance.ddp.state import CompressionState
@@ -194,7 +194,7 @@ def _finish_step(state: CompressionState) -> None:
     if state.has_factors():
         state.factors.finish()
     if uses_low_rank(state):
-        state.low_rank.finish_step()
+        finish_low_rank_step(state)
     state.end_step()
 
 

@@ -95,7 +95,7 @@ def _make_model_error(name: str, problem: str) -> ValueError:
 def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
     """Converts `CompressionState` snapshots to another world size, preserving the sum of the residuals.
 
-    `dance.codecs.feedback.reshard` divides the residuals. All other entries are equal at all ranks.
+    `dance.codecs.feedback.reshard` divides the residuals. All other entries come from rank 0.
 
     Args:
         states: The ``state_dict()`` of each former rank, in order.

@@ -175,7 +175,7 @@ class Compression(HasRankState):
         self, message: GradientMessage, shard: torch.Tensor, group: dist.ProcessGroup
     ) -> None:
         """Sums a shard at the present rate. A step ends with its last message, or when one comes again."""
-        assert self.feedback is not None
+        assert self.feedback is not None and self.look_ahead is not None
         peers = make_peers(group, self.seed, partial(self._count_bytes, "gradients"))
         if len(self._reduced_keys) == 1:
             if self._is_in_step:
@@ -190,7 +190,7 @@ class Compression(HasRankState):
             )
             self.low_rank.wait()
         if not self._is_in_step:
-            self.low_rank.finish_step()
+            self.look_ahead.steer_by(self.low_rank.finish_step())
 
     def count(self, kind: str, work: dd.Work) -> None:
         """Adds the statistics of a completed collective; ``kind`` is "gradients" or "parameters"."""

@@ -3,6 +3,14 @@
 Error feedback delivers a gradient late, on top of the lag of the optimizer's momentum. A gradient from where
 the weights are heading makes up for that. The model is ahead only from a training forward pass to the end of
 the backward pass, so evaluations, checkpoints and the optimizer see the weights that they would expect.
+
+Where the weights are heading also depends on the residual, which the optimizer has yet to get. Without that
+knowledge a rank would find the same gradient again and again until it is delivered, and overshoot. So each
+rank steers its offset by the signs of its own residual::
+
+    offset = length * (update - steering * |update| * sign(residual))
+
+The last update gives the magnitude, so this needs neither the optimizer's state nor the loss scale.
 """
 
 from __future__ import annotations
@@ -11,7 +19,8 @@ import logging
 import math
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal, TypeAlias, TypedDict
 
@@ -20,7 +29,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 from torch.utils.hooks import RemovableHandle
 
-from dance.lowrank.moves import Move, move_weights
+from dance.lowrank.moves import Move, measure_and_steer, move_weights
 
 Optimizers: TypeAlias = Optimizer | Sequence[Optimizer]
 Length: TypeAlias = float | Literal["auto"]
@@ -28,6 +37,7 @@ _Arguments: TypeAlias = tuple[tuple[object, ...], dict[str, object]]
 
 _MAX_AUTOMATIC_LENGTH = 3.0
 _SHARE_OF_LAG = 1 / 3
+_STEERING_PER_ROOT_OF_AGE = 0.25  # a residual grows like a random walk
 _WATCHED_PASSES = 32
 _MAX_DISCARDED_PASSES = 4  # of those; a GradScaler that has found its scale skips fewer
 
@@ -35,6 +45,18 @@ _MAX_DISCARDED_PASSES = 4  # of those; a GradScaler that has found its scale ski
 class LookAheadSnapshot(TypedDict):
     offsets: dict[str, torch.Tensor]  # by parameter name
     trains_in_eval_mode: bool
+
+
+@dataclass(frozen=True)
+class Backlog:
+    """What a rank has not sent yet: residuals by parameter name, and their typical age in steps."""
+
+    residuals: dict[str, torch.Tensor] = field(default_factory=dict)
+    age: float = 0.0
+
+    @property
+    def steering(self) -> float:
+        return min(_STEERING_PER_ROOT_OF_AGE * math.sqrt(self.age), 1.0)
 
 
 def make_look_ahead(optimizers: Optimizers | None, length: Length | None) -> LookAhead | None:
@@ -68,6 +90,11 @@ def choose_length(group: Mapping[str, Any]) -> float:
     return min(_SHARE_OF_LAG * lag, _MAX_AUTOMATIC_LENGTH)
 
 
+def is_elementwise(group: Mapping[str, Any]) -> bool:
+    """Returns whether a weight moves against its own gradient. Muon mixes those of a whole matrix."""
+    return not ("ns_steps" in group or group.get("use_muon"))
+
+
 class LookAhead:
     """Moves a model's weights ahead and back, with one buffer per parameter.
 
@@ -87,6 +114,7 @@ class LookAhead:
         self._names: dict[int, str] = {}  # by id of the parameter
         self._offsets: dict[str, torch.Tensor] = {}
         self._old_weights: dict[str, torch.Tensor] = {}  # the buffers of an optimizer that is in its step
+        self._backlog = Backlog()
         self._module_hooks: list[RemovableHandle] = []
         self._is_ahead = False
         self._is_in_eval_mode = False  # in the latest forward pass with gradients
@@ -145,6 +173,11 @@ class LookAhead:
             hook.remove()
         self._params = {}
         self._names = {}
+        self._backlog = Backlog()
+
+    def steer_by(self, backlog: Backlog) -> None:
+        """Lets the next step of the optimizers take the ``backlog`` of the last backward pass into account."""
+        self._backlog = backlog
 
     def go_back(self, *_: object) -> None:
         """Gives the model the optimizer's weights again."""
@@ -222,9 +255,10 @@ class LookAhead:
         self.go_back()
         self._fit_offsets()
         self._trains_in_eval_mode = self._is_in_eval_mode
-        for length, names in self._list_groups(optimizer):
+        for group in optimizer.param_groups:
+            length = self._get_length(group)
             buffers = {}
-            for name in names:
+            for name in self._list_names(group):
                 buffer = self._offsets.pop(name, None)
                 if length > 0 and self._params[name].requires_grad:
                     buffers[name] = torch.empty_like(self._get_weights(name)) if buffer is None else buffer
@@ -234,16 +268,27 @@ class LookAhead:
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         self._num_updates += 1
-        for length, names in self._list_groups(optimizer):
-            group_buffers = {name: self._old_weights.pop(name) for name in names if name in self._old_weights}
-            move_weights(Move.MEASURE, self._pair(group_buffers), length)
-            self._offsets |= group_buffers
-
-    def _list_groups(self, optimizer: Optimizer) -> Iterator[tuple[float, list[str]]]:
-        """Yields the length of each parameter group, and the names of its parameters in this model."""
         for group in optimizer.param_groups:
-            names = [self._names[id(param)] for param in group["params"] if id(param) in self._names]
-            yield choose_length(group) if self.length == "auto" else self.length, names
+            names = self._list_names(group)
+            buffers = {name: self._old_weights.pop(name) for name in names if name in self._old_weights}
+            backlog = self._backlog if is_elementwise(group) else Backlog()
+            self._measure_offsets(buffers, self._get_length(group), backlog)
+            self._offsets |= buffers
+
+    def _measure_offsets(self, buffers: Mapping[str, torch.Tensor], length: float, backlog: Backlog) -> None:
+        """Replaces the old weights in ``buffers`` by the offsets for the next forward pass."""
+        steered = {name: buffer for name, buffer in buffers.items() if name in backlog.residuals}
+        straight = {name: buffer for name, buffer in buffers.items() if name not in steered}
+        residuals = [backlog.residuals.pop(name) for name in steered]
+        measure_and_steer(self._pair(steered), residuals, length, backlog.steering)
+        move_weights(Move.MEASURE, self._pair(straight), length)
+
+    def _get_length(self, group: Mapping[str, Any]) -> float:
+        return choose_length(group) if self.length == "auto" else self.length
+
+    def _list_names(self, group: Mapping[str, Any]) -> list[str]:
+        """Returns the names of those parameters of an optimizer's ``group`` that are in this model."""
+        return [self._names[id(param)] for param in group["params"] if id(param) in self._names]
 
     def _get_weights(self, name: str) -> torch.Tensor:
         """Returns this rank's elements of a parameter, as a tensor whose changes autograd does not see."""
@@ -273,6 +318,7 @@ class LookAhead:
         """Continues from ``snapshot``; without one, the next gradient is taken at the weights themselves."""
         self.go_back()
         self._offsets = {}
+        self._backlog = Backlog()
         if snapshot is not None and self.length != 0:
             self._offsets = {name: offset.clone() for name, offset in snapshot["offsets"].items()}
             self._trains_in_eval_mode = snapshot["trains_in_eval_mode"]

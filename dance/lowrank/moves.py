@@ -41,6 +41,33 @@ def move_weights(move: Move, pairs: Iterable[_Pair], length: float = 0.0) -> Non
         _move_in_torch(move, [weights for weights, _ in batch], [buffer for _, buffer in batch], length)
 
 
+def measure_and_steer(
+    pairs: Iterable[_Pair], residuals: Iterable[torch.Tensor], length: float, steering: float
+) -> None:
+    """`Move.MEASURE`, and then ``offset -= steering * |offset| * sign(residual)``.
+
+    A residual is flat, and may end with padding.
+    """
+    arrays = []
+    other_pairs = []
+    offsets_and_residuals = []
+    for (weights, buffer), padded_residual in zip(pairs, residuals, strict=True):
+        residual = padded_residual.view(-1)[: weights.numel()].view(weights.shape).to(weights.device)
+        if _suits_core(weights) and _suits_core(buffer) and _suits_core(residual):
+            arrays.append((weights.data_ptr(), buffer.data_ptr(), residual.data_ptr(), weights.numel()))
+        else:
+            other_pairs.append((weights, buffer))
+            offsets_and_residuals.append((buffer, residual))
+    if arrays:
+        _native.sync_threads_with_torch()
+        _native.measure_and_steer(arrays, length, steering)
+    move_weights(Move.MEASURE, other_pairs, length)
+    for batch in _divide_into_batches(offsets_and_residuals):
+        offsets = [offset for offset, _ in batch]
+        signs = torch._foreach_sign([residual for _, residual in batch])
+        torch._foreach_addcmul_(offsets, torch._foreach_abs(offsets), signs, value=-steering)
+
+
 def _suits_core(tensor: torch.Tensor) -> bool:
     is_plain = type(tensor) is torch.Tensor and tensor.is_contiguous()
     return is_plain and tensor.is_cpu and tensor.dtype == torch.float32

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import torch
 
-from dance.lowrank.look_ahead import choose_length, make_look_ahead
+from dance.lowrank.look_ahead import Backlog, choose_length, make_look_ahead
 
 
 class Probe(torch.nn.Module):
@@ -49,6 +49,36 @@ def test_gradients_are_taken_three_updates_ahead(dtype, habit):
             model().backward()
             optimizer.step()
         assert torch.equal(model.weight, weight)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize(("age", "steering"), [(0, 0.0), (4, 0.5), (100, 1.0)])
+def test_the_residual_steers_the_offset(dtype, age, steering):
+    model, optimizer, look_ahead = follow(dtype)
+    residual = torch.randint(-1, 2, (300_007,), generator=torch.Generator().manual_seed(0)) * 1e-9  # padded
+    old_weight = model.weight.detach().clone()
+    model().backward()
+    look_ahead.steer_by(Backlog({"weight": residual}, age))
+    optimizer.step()
+    weight = model.weight.detach().clone()
+    update = weight - old_weight
+    agreement = (-residual[:300_000].view(300, 1000) * update).sign()  # 1: descending it goes the same way
+    model().backward()
+    torch.testing.assert_close(model.seen, weight + 3 * update * (1 + steering * agreement))
+    assert torch.equal(model.weight, weight)
+
+
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
+def test_muon_is_not_steered():
+    model = torch.nn.Linear(8, 8, bias=False)
+    optimizer = torch.optim.Muon(model.parameters())
+    look_ahead = make_look_ahead(optimizer, None)
+    look_ahead.bind(model, model, dict(model.named_parameters()))
+    old_weight = model.weight.detach().clone()
+    model(torch.eye(8)).square().sum().backward()
+    look_ahead.steer_by(Backlog({"weight": torch.ones(64)}, 16))
+    optimizer.step()
+    torch.testing.assert_close(look_ahead.state_dict()["offsets"]["weight"], 3 * (model.weight - old_weight))
 
 
 def test_evaluations_files_and_copies_have_the_optimizers_weights():
