@@ -59,7 +59,7 @@ STUDIES = {
     "mlp-bn": Study(
         "MLPs with BatchNorm in both networks.",
         replace(_MLP, g_batch_norm=True, d_batch_norm=True),
-        {1: (CENTRAL,), 4: _COMPARED},
+        _ROWS,
         seeds=(0, 1, 2),
     ),
     "cost": Study(

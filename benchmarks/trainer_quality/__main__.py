@@ -30,6 +30,7 @@ from benchmarks.trainer_quality.ways import (
     LONG_TASKS,
     LOOK_AHEAD,
     LOW_RANK_WAYS,
+    MUON_WAYS,
     ONCE,
     OPTIONS,
     RATES,
@@ -71,6 +72,8 @@ def list_default_ways(task: str, ranks: int, *, is_first_seed: bool) -> list[str
         ways.extend(LOW_RANK_WAYS)
         if is_first_seed:
             ways.append(LOOK_AHEAD)
+        if is_first_seed and task == "Muon":
+            ways.extend(MUON_WAYS)
     return ways
 
 

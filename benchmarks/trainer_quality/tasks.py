@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 from torch.nn.functional import cross_entropy
+from torch.overrides import TorchFunctionMode
 from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 MOST_RANKS = 4
@@ -246,7 +247,19 @@ class _JointOptimizer(torch.optim.Optimizer):
     def step(self, closure: None = None) -> None:
         for optimizer, group in zip(self._optimizers, self.param_groups, strict=True):
             optimizer.param_groups[0]["lr"] = group["lr"]
-            optimizer.step()
+            with _Float32Products():
+                optimizer.step()
+
+
+class _Float32Products(TorchFunctionMode):
+    """Computes Muon's bfloat16 products in float32 and rounds them. Some CPUs are then 30 times faster."""
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: object, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        if func.__name__ in ("addmm", "matmul", "__matmul__"):
+            return func(*(matrix.float() for matrix in args), **(kwargs or {})).to(args[0].dtype)
+        return func(*args, **(kwargs or {}))
 
 
 class Cnn(Task):

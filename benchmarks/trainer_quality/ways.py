@@ -9,6 +9,7 @@ ALONE = "alone"
 ONCE = "averaged once"
 LINE = "line"
 LOW_RANK_WAYS = ("0.25 bits", "1 bit")
+MUON_WAYS = ("1.2 bits", "2 bits")  # 1/25 of the bytes, and whole gradients
 LOOK_AHEAD = "look-ahead"  # without compression
 
 LOCAL_SGD_TASKS = ("classification", "two texts", "LoRA", "from scratch")
@@ -27,6 +28,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "sparse": _RECOMMENDED | {"every": 2, "codec": "topk:ratio=0.08,values=sign"},
     "0.25 bits": {"codec": "lowrank:bits=0.25"},
     "1 bit": {"codec": "lowrank:bits=1"},
+    "1.2 bits": {"codec": "lowrank:bits=1.2"},
+    "2 bits": {"codec": "lowrank:bits=2"},
     "0.25 bits, no look-ahead": {"codec": "lowrank:bits=0.25", "look_ahead": 0},
     "sign": {"codec": "sign", "look_ahead": 0},
     "sign, look-ahead": {"codec": "sign", "look_ahead": "auto"},

@@ -29,7 +29,9 @@ def uses_low_rank(state: CompressionState) -> bool:
 def announce_bucket(state: CompressionState, buffer: torch.Tensor, *, is_first: bool) -> None:
     """Tells the reducer that the backward pass has filled a bucket; the first one begins its step."""
     if is_first:
-        state.low_rank.begin_step(state.codec, state.module.budget, _make_peers(state), buffer.device)
+        assert state.look_ahead is not None
+        floor_bits = state.module.budget.choose_floor_bits(under_muon=state.look_ahead.follows_muon)
+        state.low_rank.begin_step(state.codec, floor_bits, _make_peers(state), buffer.device)
     state.low_rank.rate.add_bucket(buffer.numel())
 
 

@@ -175,12 +175,14 @@ class Compression(HasRankState):
         self, message: GradientMessage, shard: torch.Tensor, group: dist.ProcessGroup
     ) -> None:
         """Sums a shard at the present rate. A step ends with its last message, or when one comes again."""
-        assert self.feedback is not None and self.look_ahead is not None
+        assert self.feedback is not None
+        assert self.look_ahead is not None
         peers = make_peers(group, self.seed, partial(self._count_bytes, "gradients"))
         if len(self._reduced_keys) == 1:
             if self._is_in_step:
                 self.low_rank.finish_step()
-            self.low_rank.begin_step(self.codec, self._budget, peers, shard.device)
+            floor_bits = self._budget.choose_floor_bits(under_muon=self.look_ahead.follows_muon)
+            self.low_rank.begin_step(self.codec, floor_bits, peers, shard.device)
         self._is_in_step = len(self._reduced_keys) < len(self.messages)
         if self.low_rank.encoding.is_plain or shard.nbytes < self.min_bytes:
             self.reduce(message, partial(dd.all_reduce, shard, group=group), shard).wait()

@@ -39,9 +39,13 @@ class Budget:
             self._levels[mean_density] = self._find_level(mean_density)
         return self._levels[mean_density] * _weigh(shape)
 
+    def choose_floor_bits(self, *, under_muon: bool) -> float:
+        """Returns the lowest automatic rate. Muon amplifies the weak directions, which are sent last."""
+        return _MAX_FLOOR_BITS if under_muon else self._floor_bits
+
     @cached_property
-    def floor_bits(self) -> float:
-        """The lowest automatic rate. Narrow matrices need a higher one to get enough directions."""
+    def _floor_bits(self) -> float:
+        """The rate that gives the matrices enough directions; narrow ones need a higher one."""
         numel = 0
         numel_per_direction = 0.0
         for shape, count in self._shapes.items():

@@ -38,6 +38,7 @@ _Arguments: TypeAlias = tuple[tuple[object, ...], dict[str, object]]
 _MAX_AUTOMATIC_LENGTH = 3.0
 _SHARE_OF_LAG = 1 / 3
 _STEERING_PER_ROOT_OF_AGE = 0.25  # a residual grows like a random walk
+_FULLY_STEERED_RANKS = 4  # among more, a rank's residual says less about the sum of all
 _WATCHED_PASSES = 32
 _MAX_DISCARDED_PASSES = 4  # of those; a GradScaler that has found its scale skips fewer
 
@@ -49,14 +50,16 @@ class LookAheadSnapshot(TypedDict):
 
 @dataclass(frozen=True)
 class Backlog:
-    """What a rank has not sent yet: residuals by parameter name, and their typical age in steps."""
+    """What one of ``world`` ranks has not sent: residuals by parameter name, and their mean age in steps."""
 
     residuals: dict[str, torch.Tensor] = field(default_factory=dict)
     age: float = 0.0
+    world: int = 1
 
     @property
     def steering(self) -> float:
-        return min(_STEERING_PER_ROOT_OF_AGE * math.sqrt(self.age), 1.0)
+        steering = min(_STEERING_PER_ROOT_OF_AGE * math.sqrt(self.age), 1.0)
+        return steering * min(_FULLY_STEERED_RANKS / self.world, 1.0)
 
 
 def make_look_ahead(optimizers: Optimizers | None, length: Length | None) -> LookAhead | None:
@@ -90,9 +93,9 @@ def choose_length(group: Mapping[str, Any]) -> float:
     return min(_SHARE_OF_LAG * lag, _MAX_AUTOMATIC_LENGTH)
 
 
-def is_elementwise(group: Mapping[str, Any]) -> bool:
-    """Returns whether a weight moves against its own gradient. Muon mixes those of a whole matrix."""
-    return not ("ns_steps" in group or group.get("use_muon"))
+def is_muon(group: Mapping[str, Any]) -> bool:
+    """Returns whether a parameter group's updates are orthogonalized, which mixes a matrix's elements."""
+    return bool(group.get("use_muon", "ns_steps" in group))
 
 
 class LookAhead:
@@ -125,6 +128,11 @@ class LookAhead:
     @property
     def lacks_optimizer(self) -> bool:
         return self.length != 0 and not self._optimizers
+
+    @property
+    def follows_muon(self) -> bool:
+        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
+        return any(map(is_muon, groups))
 
     def add_optimizers(self, optimizers: Optimizers) -> None:
         for optimizer in optimizers if isinstance(optimizers, (list, tuple)) else [optimizers]:
@@ -176,7 +184,7 @@ class LookAhead:
         self._backlog = Backlog()
 
     def steer_by(self, backlog: Backlog) -> None:
-        """Lets the next step of the optimizers take the ``backlog`` of the last backward pass into account."""
+        """Keeps the ``backlog`` of a backward pass for the next step of the optimizers."""
         self._backlog = backlog
 
     def go_back(self, *_: object) -> None:
@@ -271,7 +279,7 @@ class LookAhead:
         for group in optimizer.param_groups:
             names = self._list_names(group)
             buffers = {name: self._old_weights.pop(name) for name in names if name in self._old_weights}
-            backlog = self._backlog if is_elementwise(group) else Backlog()
+            backlog = Backlog() if is_muon(group) else self._backlog
             self._measure_offsets(buffers, self._get_length(group), backlog)
             self._offsets |= buffers
 

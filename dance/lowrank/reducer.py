@@ -21,7 +21,6 @@ from dance.distributed.streams import Download
 from dance.distributed.work import Work
 from dance.errors import PeerError
 from dance.lowrank.algorithm import expand, project
-from dance.lowrank.budget import Budget
 from dance.lowrank.look_ahead import Backlog
 from dance.lowrank.peers import Peers
 from dance.lowrank.plan import Message, Plan
@@ -86,10 +85,12 @@ class Reducer:
         """The encoding of this step. If it is plain, the caller sends the gradients itself."""
         return choose_encoding(self.rate.bits)
 
-    def begin_step(self, settings: LowRankCodec, budget: Budget, peers: Peers, device: torch.device) -> None:
+    def begin_step(
+        self, settings: LowRankCodec, floor_bits: float, peers: Peers, device: torch.device
+    ) -> None:
         self._read_last_step()
-        self.rate.begin_step(settings.bits, budget.floor_bits, peers, working_device(device))
-        self._backlog = Backlog(age=1.0 / self.encoding.density - 1.0)
+        self.rate.begin_step(settings.bits, floor_bits, peers, working_device(device))
+        self._backlog = Backlog(age=1.0 / self.encoding.density - 1.0, world=peers.world)
         if self.encoding.is_plain:
             self._planner.drop_all_plans()
 

@@ -48,10 +48,13 @@ def measure_error(weights, rank):
 def check_means(rank):
     assert measure_error(train(rank, codec="none")[0], rank) < 1e-4
     # One bit leaves out 0.6 of a change, so a site lags by 10 * 0.6 / (1 - 0.6) steps at most.
+    assert measure_error(train(rank, codec="eden:bits=1")[0], rank) < 15
+    # Three bits leave out 0.19: a lag of 2.3 steps, and each of five means is off by 0.19 * 10 * 0.62.
     weights, _ = train(rank)
-    assert measure_error(weights, rank) < 15
+    assert measure_error(weights, rank) < 2.3 + 5**0.5 * 1.2
+    assert measure_error(train(rank, norm=nn.BatchNorm1d, codec="none")[0], rank) < 1e-4
     assert measure_error(train(rank, dtype=torch.bfloat16)[0], rank) < 15
-    torch.testing.assert_close(train(rank, norm=nn.BatchNorm1d)[0], 51 * MOVES[rank])
+    torch.testing.assert_close(train(rank, norm=nn.BatchNorm2d)[0], 51 * MOVES[rank])
 
     # Weights that are loaded after `attach` do not pass through the codec.
     assert measure_error(train(rank, offset=1e4)[0] - 1e4, rank) < 15

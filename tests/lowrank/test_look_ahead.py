@@ -52,13 +52,15 @@ def test_gradients_are_taken_three_updates_ahead(dtype, habit):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize(("age", "steering"), [(0, 0.0), (4, 0.5), (100, 1.0)])
-def test_the_residual_steers_the_offset(dtype, age, steering):
+@pytest.mark.parametrize(
+    ("age", "world", "steering"), [(0, 2, 0.0), (4, 2, 0.5), (100, 4, 1.0), (4, 16, 0.125)]
+)
+def test_the_residual_steers_the_offset(dtype, age, world, steering):
     model, optimizer, look_ahead = follow(dtype)
     residual = torch.randint(-1, 2, (300_007,), generator=torch.Generator().manual_seed(0)) * 1e-9  # padded
     old_weight = model.weight.detach().clone()
     model().backward()
-    look_ahead.steer_by(Backlog({"weight": residual}, age))
+    look_ahead.steer_by(Backlog({"weight": residual}, age, world))
     optimizer.step()
     weight = model.weight.detach().clone()
     update = weight - old_weight
@@ -74,6 +76,7 @@ def test_muon_is_not_steered():
     optimizer = torch.optim.Muon(model.parameters())
     look_ahead = make_look_ahead(optimizer, None)
     look_ahead.bind(model, model, dict(model.named_parameters()))
+    assert look_ahead.follows_muon
     old_weight = model.weight.detach().clone()
     model(torch.eye(8)).square().sum().backward()
     look_ahead.steer_by(Backlog({"weight": torch.ones(64)}, 16))

@@ -97,5 +97,6 @@ def test_a_few_slow_steps_do_not_rule_out_a_rate():
     ],
 )
 def test_narrow_matrices_have_a_higher_floor(shapes, bits):
-    assert Budget(map(torch.Size, shapes)).floor_bits == bits
+    assert Budget(map(torch.Size, shapes)).choose_floor_bits(under_muon=False) == bits
+    assert Budget(map(torch.Size, shapes)).choose_floor_bits(under_muon=True) == 1
     assert follow([10_000] * 20 + [0.1] * 10, floor_bits=bits)[-1] == bits

@@ -12,7 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan.attached import tensors, trees
+from dance.gan.attached.blended_norms import can_share
 from dance.gan.attached.codecs import MODEL, Codecs
+from dance.gan.attached.discriminator_mean import MEAN_CODEC
 from dance.gan.attached.label_counts import has_labels, holds_vectors, to_rows
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import AVERAGE_EVERY, LOG, EpochAndStep
@@ -101,9 +103,9 @@ class ModelParallelTrafficMeter:
         self._codecs = codecs
         numel = sum(parameter.numel() for parameter in discriminators.trained_parameters())
         self._gossip_nbytes = self._compute_packet_nbytes("discriminator", numel)
-        self._mean_nbytes = 0  # discriminators with BatchNorm are not averaged
-        if not discriminators.has_batch_norm():
-            self._mean_nbytes = self._gossip_nbytes + codecs.get_coarsest(MODEL).packet_nbytes(numel)
+        self._mean_nbytes = 0
+        if can_share(discriminators):
+            self._mean_nbytes = 2 * codecs.fixed_codecs.get("discriminator", MEAN_CODEC).packet_nbytes(numel)
         self._last_inputs: list[Tensor] = []
         # A hook on the generator itself would be copied and pickled with it.
         self._hook = nn.modules.module.register_module_forward_hook(self._count_call)

@@ -29,7 +29,8 @@ from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import MAIN_RANK
 from dance.gan.attached.weight_packets import PaddedLayout, pack_packet, unpack_packet
 
-_COARSEST_MEAN = Eden(bits=3)  # no residual makes up for its error
+# The default for changes, since one bit delivers them too late. No mean is coarser: it has no residual.
+MEAN_CODEC = Eden(bits=3)
 _MAX_ROUNDS_APART = 10  # weights that have drifted for longer are too far apart for a coarse codec
 _MAX_HELD_CHANGES = 8  # per site
 
@@ -210,7 +211,7 @@ class MeanHub:
 
     def _choose_codec(self, changes: Sequence[_HeldChange]) -> Codec:
         """Returns the finest codec of the changes, unless that is too coarse."""
-        codecs = [_COARSEST_MEAN, *(change.packet.codec for change in changes)]
+        codecs = [MEAN_CODEC, *(change.packet.codec for change in changes)]
         return max(codecs, key=lambda codec: codec.packet_nbytes(self._numel))
 
     def take_means(self, site: int) -> list[Tensor]:

@@ -1,4 +1,4 @@
-"""A replacement for the ``forward`` of a generator that its copies do not inherit."""
+"""A replacement for the ``forward`` of a module that its copies do not inherit."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from torch import nn
 
 
 class ForwardStub:
-    """The stub of the method ``name``. A copy or a pickle of the generator gets the plain method."""
+    """The stub of the method ``name``. A copy or a pickle of the module gets the plain method."""
 
-    def __init__(self, generator: nn.Module, function: Callable[..., object], name: str = "forward") -> None:
+    def __init__(self, module: nn.Module, function: Callable[..., object], name: str = "forward") -> None:
         self._name = name
-        self._generator = generator
+        self._module = module
         self._function = function
 
     def __call__(self, *args: object, **kwargs: object) -> object:
         return self._function(*args, **kwargs)
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Makes a copy look up the method on the new generator, which has no instance attributes yet."""
-        return getattr, (self._generator, self._name)
+        """Makes a copy look up the method on the new module, which has no instance attributes yet."""
+        return getattr, (self._module, self._name)

@@ -1,11 +1,12 @@
 """Decides how a model parallel site shares its discriminator, and gives it to sites that join.
 
-    the script uses                  the discriminators
-    plain noise, or ``every``        gossip on a ring; with ``extra_steps`` they are averaged instead
-    `AttachedGan.randn`              are averaged through the G-Node
-    the same, and BatchNorm in them  stay apart
+    the script uses                   the discriminators
+    plain noise, or ``every``         gossip on a ring; with ``extra_steps`` they are averaged instead
+    `AttachedGan.randn`               are averaged through the G-Node
+    the same, in CNNs with BatchNorm  stay apart
 
-BatchNorm normalizes by the batch of one site, so weights that suit it there mislead it at the others.
+BatchNorm normalizes by the batch of one site, so weights that suit it there mislead it at the others. In
+MLPs, `BlendedNorms` prevents that.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from torch import Tensor
 
 from dance.distributed.recovery import Roster, lacking, take_finite, transfer
 from dance.gan.attached.arguments import Options
-from dance.gan.attached.discriminator_mean import MeanSite, MeanState, WeightChange
+from dance.gan.attached.blended_norms import can_share
+from dance.gan.attached.discriminator_mean import MEAN_CODEC, MeanSite, MeanState, WeightChange
 from dance.gan.attached.discriminators import KIND, DiscriminatorGossip, GossipState
 from dance.gan.attached.links import Links
 from dance.gan.attached.model_set import ModelSet
@@ -33,7 +35,7 @@ class Sharing:
         self._models = models
         self._options = options
         self._sectors = sectors
-        self._has_batch_norm = models.has_batch_norm()
+        self._can_share = can_share(models)
         self._has_peers = False
         self._has_donor = False
         self.gossip = DiscriminatorGossip(
@@ -42,14 +44,14 @@ class Sharing:
         self.mean: MeanSite | None = None
         if options.extra_steps:  # a ring would wait for its slowest site
             self.gossip.disable()
-        if options.extra_steps or (options.every is None and not self._has_batch_norm):
-            codec = links.codecs.get_coarsest(KIND)
+        if options.extra_steps or (options.every is None and self._can_share):
+            codec = links.codecs.fixed_codecs.get(KIND, MEAN_CODEC)
             self.mean = MeanSite(models, links.node, codec, options.every or _MEAN_EVERY)
 
     @property
     def is_averaged(self) -> bool:
         if self._sectors.is_used and self._options.every is None:
-            return not self._has_batch_norm and not self._sectors.is_halved
+            return self._can_share and not self._sectors.is_halved
         return self._options.extra_steps > 0
 
     @property

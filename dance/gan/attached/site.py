@@ -25,6 +25,7 @@ from dance.errors import PeerError
 from dance.gan.attached import trees
 from dance.gan.attached.advice import hash_random_state
 from dance.gan.attached.arguments import Options
+from dance.gan.attached.blended_norms import BlendedNorms
 from dance.gan.attached.discriminator_mean import MeanState
 from dance.gan.attached.discriminators import GossipState
 from dance.gan.attached.failures import Failure
@@ -99,6 +100,7 @@ class Site(Role):
             generator.modules[0], self._g_optimizer, self, self.sectors, options.noise_only
         )
         self.sharing = Sharing(discriminator, links, options, self.sectors)
+        self._norms = BlendedNorms(discriminator, self.sectors)
         self._queue: list[Envelope] = []
         self._nodes: tuple[int, ...] = ()
         self._has_begun_training = False
@@ -314,6 +316,7 @@ class Site(Role):
             self._end_loop()
         else:
             self.sharing.step(self.progress.step)
+            self._norms.install()
             self._generator.start_batch()  # drops the unused samples that it has fetched in advance
         self._has_answer_in_batch = False
         return self not in _SITES_IN_LOOP  # `_end_loop` removes it
@@ -322,6 +325,7 @@ class Site(Role):
         """Marks further requests as made outside of the loop over batches."""
         _SITES_IN_LOOP.discard(self)
         self._is_in_batch = False
+        self._norms.remove()
         self._generator.end_loop()
 
     def _ask_if_over(self, is_done: bool) -> bool:
@@ -417,6 +421,7 @@ class Site(Role):
         After a clean end it first sends its queue, and waits until rank 0 has ended too.
         """
         _SITES_IN_LOOP.discard(self)
+        self._norms.remove()
         failed = failed and not self._has_followed_to_end
         # The neighbours of a site that has joined wait for its gossip, until it trains or hangs up.
         is_awaited = self.has_joined and not self._has_begun_training

@@ -92,8 +92,8 @@ def warn_about_skew(
         )
     if any(isinstance(layer, nn.BatchNorm1d) for layer in discriminators.layers()):
         remedies.append(
-            "The discriminator's BatchNorm1d hides what sets a site's data apart. Leave it out; if it must "
-            'stay, layout="model-parallel" with gan.randn comes closest'
+            "The discriminator's BatchNorm1d hides what sets a site's data apart. Leave it out, or use "
+            'layout="model-parallel" with gan.randn'
         )
     if num_sectors >= _MANY_SECTORS and not remedies:
         remedies.append(
