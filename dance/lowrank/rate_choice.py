@@ -22,6 +22,7 @@ _MIN_STEPS_TO_RISE = 3
 _MAX_STEPS_TO_RISE = 24
 _RECENT_STEPS = 8
 _MIN_TIMED_S = 2e-3  # a shorter transfer measures the scheduler, not the link
+_MIN_TIMED_SHARE = 0.02  # of a step; so may such a transfer, and a probe then costs little
 _STEPS_TO_PROBE_AGAIN = 100  # after a fall
 
 
@@ -118,7 +119,8 @@ class RateChoice:
 
     def _find_best_rate(self, cost: StepCost) -> float:
         transfer_s = self._meter.predict_s(cost.num_bytes) or 0.0
-        is_too_short = min(transfer_s, cost.transfer_s) < _MIN_TIMED_S
+        min_timed_s = max(_MIN_TIMED_S, _MIN_TIMED_SHARE * min(self._durations_s))
+        is_too_short = min(transfer_s, cost.transfer_s) < min_timed_s
         should_probe = is_too_short and self._steps_since_fall >= _STEPS_TO_PROBE_AGAIN
         seconds_per_bit = 0.0 if should_probe else transfer_s / cost.bits
 

@@ -60,10 +60,21 @@ def check_that_nothing_is_lost(rank):
         )
 
 
+def check_that_replicas_steer(rank):
+    script = Script()
+    script.train(range(3), rank)
+    offsets = script.state.look_ahead.state_dict()["offsets"]
+    for name, is_steered in (("0.weight", True), ("2.weight", True), ("0.bias", False)):
+        sums = [None] * 4
+        torch.distributed.all_gather_object(sums, offsets[name].sum().item())
+        assert (sums[rank] != sums[rank ^ 2]) == is_steered  # the same shard at the other replica
+
+
 def train_and_resume(rank):
     with pytest.raises(ValueError, match="2-D mesh"):
         Script((1, 4))
     check_that_nothing_is_lost(rank)
+    check_that_replicas_steer(rank)
     script = Script()
     assert not torch.equal(script.train(range(3), rank), Script(look_ahead=0).train(range(3), rank))
     assert script.state.bytes_sent["gradients"] < script.state.raw_bytes["gradients"] / 10

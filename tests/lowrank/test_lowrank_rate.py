@@ -11,12 +11,12 @@ OVERLAPPED = [(NUMEL // 20, 0.03 * remaining) for remaining in reversed(range(20
 ONE_BUCKET = [(NUMEL, 0.0)]
 
 
-def follow(link_mbps, buckets=OVERLAPPED, arithmetic_s=lambda bits: 0.0, floor_bits=0.25):
+def follow(link_mbps, buckets=OVERLAPPED, arithmetic_s=lambda bits: 0.0, floor_bits=0.25, pause_s=0.0):
     choice = RateChoice(floor_bits)
     rates = [floor_bits]
     for mbps in link_mbps:
         bits = rates[-1]
-        transfer = {"num_bytes": int(bits * NUMEL / 8), "transfer_s": bits * NUMEL / (1e6 * mbps)}
+        transfer = {"num_bytes": int(bits * NUMEL / 8), "transfer_s": pause_s + bits * NUMEL / (1e6 * mbps)}
         choice.observe(
             StepCost(bits=bits, seconds=1.0, arithmetic_s=arithmetic_s(bits), buckets=buckets, **transfer)
         )
@@ -71,6 +71,14 @@ def follow_small_model(mbps):
 
 def test_messages_that_are_too_short_to_time_do_not_hide_a_fast_link():
     assert set(follow_small_model(10_000)[12:]) == {32}
+
+
+def test_pauses_of_a_busy_machine_do_not_hide_a_fast_link():
+    def arithmetic_s(bits):
+        return 0.3 * (bits < 8)
+
+    assert follow([5000] * 40, ONE_BUCKET, arithmetic_s, pause_s=0.012)[-1] == 32
+    assert follow([200] * 300, ONE_BUCKET, arithmetic_s).count(0.25) >= 280
 
 
 def test_a_slow_link_is_probed_rarely():
