@@ -106,7 +106,7 @@ def test_the_command_adds_to_its_results_file_and_writes_tables_and_a_picture(tm
     monkeypatch.setattr(command, "end_on_sigterm", lambda: None)
     monkeypatch.setattr(multiprocessing, "set_forkserver_preload", lambda _: forkserver())  # tests share it
     out = tmp_path / "results.json"
-    arguments = ["own_gan", "--only", "mlp-bn", "--seeds", "0", "--steps", "10"]
+    arguments = ["own_gan", "--only", "mlp-bn", "--sites", "1", "4", "--seeds", "0", "--steps", "10"]
     arguments += ["--out", str(out), "--runs", str(tmp_path / "runs"), "--methods", "data-parallel"]
     monkeypatch.setattr(sys, "argv", arguments)
     assert command.main() == 0
