@@ -4,6 +4,7 @@ import copy
 import pickle
 
 import pytest
+import simulated_gpu
 import torch
 from processes import run_ranks
 from torch import nn
@@ -107,3 +108,23 @@ def check_habits(rank):
 @pytest.mark.filterwarnings("ignore:attach")
 def test_sites_with_sectors_see_a_shift_and_resume_exactly():
     run_ranks(check_habits, 3)
+
+
+def check_gpu(rank, library):
+    simulated_gpu.start(library)
+    batch = 2 + torch.randn(8, 5, generator=torch.Generator().manual_seed(0))
+    results = []
+    for device in ("cpu", "cuda:1"):
+        layer = nn.BatchNorm1d(5).to(device)
+        outputs = normalize_blended(layer, batch.to(device), share=0.25)
+        outputs.square().sum().backward()
+        results.append([tensor.cpu() for tensor in (outputs, layer.weight.grad, layer.running_var)])
+    torch.testing.assert_close(*results)
+    assert simulated_gpu.faults() == []
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_gpu_blends_as_the_cpu_does():
+    simulated_gpu.require()
+    run_ranks(check_gpu, 1, simulated_gpu.build())

@@ -129,7 +129,7 @@ def nested(depth):
 
 def tensor(shape, **more):
     about = {"dtype": "float32", "shape": shape, "order": [*range(len(shape))], "form": "raw", "nbytes": 0}
-    return [[["tensor"]], [{**about, "on_cpu": True, **more}], None]
+    return [["tensor"], [{**about, "on_cpu": True, **more}]]
 
 
 FAULTY = {
@@ -141,12 +141,13 @@ FAULTY = {
     "a missing packet": (tensor([4, 4], form="ranged"), "invalid"),
     "an unknown form": (tensor([4], form="packed"), "packed"),
     "an unknown dtype": (tensor([4], dtype="Tensor"), "Tensor"),
-    "a missing tensor": ([[["tensor"]], [], None], "invalid"),
-    "deep nesting": ([[nested(40)], [], None], "32 levels"),
+    "a missing tensor": ([["tensor"], []], "invalid"),
+    "no report": ([0, []], "invalid"),
+    "deep nesting": ([nested(40), []], "32 levels"),
     "deeper nesting": ("[" * 100_000, "invalid"),
     "a long description": (" " * (2 << 20), "1 MiB"),
-    "any class": ([[["record", [], "subprocess", "Popen"]], [], None], "class"),
-    "an unknown module": ([[["record", [], "absent", "Record"]], [], None], "invalid"),
+    "any class": ([["record", [], "subprocess", "Popen"], []], "class"),
+    "an unknown module": ([["record", [], "absent", "Record"], []], "invalid"),
 }
 
 

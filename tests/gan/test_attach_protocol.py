@@ -25,12 +25,16 @@ CALL = Call(7, MODES, None, ([torch.ones(1)], {"label": 3}))
 GRADIENTS = Gradients([[(7, 0)]], True, 1.0, [0], [[torch.ones(1)]])
 
 
-def transmit(envelopes):
+def encode(envelopes):
     message = []
     for part in protocol.encode_requests(HEADER, envelopes):
         structure, tensors = trees.split(part.value)
         message.append(trees.join(json.loads(json.dumps(structure)), tensors))
-    return protocol.decode_requests(1, message, SIZE)
+    return message
+
+
+def transmit(envelopes):
+    return protocol.RequestDecoder(SIZE).decode(1, encode(envelopes))
 
 
 def test_all_requests_arrive_as_they_were_sent():
@@ -55,7 +59,7 @@ def test_all_requests_arrive_as_they_were_sent():
         (Begin(-1, 1.0, 0, 0), "length -1"),
         (Done("yes"), "got str"),
         (Norms(None), "got NoneType"),
-        (replace(CALL, inputs=None), "4 fields"),
+        (replace(CALL, inputs=None), "payload of type NoneType"),
         (replace(CALL, modes=replace(MODES, training=[])), "1 modules"),
         (replace(CALL, modes=replace(MODES, autocast_dtype="float3")), "float3"),
         (replace(CALL, modes=replace(MODES, attributes=[(1, "temperature", 0.5)])), "index 1"),
@@ -83,7 +87,22 @@ def test_an_invalid_request_names_its_site(invalid_request, reason):
 )
 def test_a_malformed_message_is_refused(message):
     with pytest.raises(PeerError, match="node 1 sent an invalid message"):
-        protocol.decode_requests(1, message, SIZE)
+        protocol.RequestDecoder(SIZE).decode(1, message)
+
+
+def test_sites_with_equal_descriptions_keep_their_own_payloads():
+    decoder = protocol.RequestDecoder(SIZE)
+    header, gradients, feedback, call, inputs = encode([Envelope(0, 0, GRADIENTS), Envelope(0, 1, CALL)])
+    decoder.decode(1, [header, gradients, feedback, call, inputs])
+    zero = torch.zeros(1)
+    _, envelopes = decoder.decode(2, [header, gradients, [[zero]], call, ([zero], {})])
+    assert envelopes == [
+        Envelope(0, 0, replace(GRADIENTS, feedback=[[zero]])),
+        Envelope(0, 1, replace(CALL, inputs=([zero], {}))),
+    ]
+    for description, payload in [(gradients, [[]]), (gradients, [[1.0]]), (call, (1, 2)), (call, None)]:
+        with pytest.raises(PeerError, match="node 3 sent an invalid message"):
+            decoder.decode(3, [header, description, payload])
 
 
 def test_an_answer_of_another_type_is_refused():

@@ -36,6 +36,8 @@ def train(
             g_sgd.step()
             weight.data.add_(MOVES[rank].to(device))
     state = gan.state_dict()
+    if not options and norm is nn.Identity and gan.step == 3 * STEPS:
+        assert gan.stats()["codecs"]["discriminator"] == "eden:bits=3"
     gan.close()
     assert frozen_bias.item() == 0
     return weight.detach().float().cpu()[0], state

@@ -50,8 +50,8 @@ from dance.gan.attached.protocol import (
     Norms,
     Receipt,
     Request,
+    RequestDecoder,
     Step,
-    decode_requests,
     encode_answer,
     encode_receipt,
 )
@@ -407,8 +407,9 @@ class GNode(Role):
         """Queues the requests of the next message of each of ``sites``."""
         peers = self._queues.keys() - {MAIN_RANK}
         logged_site = min(peers, default=None)  # one site stands for all
+        decoder = RequestDecoder(self._generator.size)
         for site in sites:
-            header, envelopes = decode_requests(site, self._links.receive(site), self._generator.size)
+            header, envelopes = decoder.decode(site, self._links.receive(site))
             self._enqueue(site, header, envelopes)
             step = envelopes[-1].step
             if site == logged_site and step != OUTSIDE_LOOP:

@@ -2,6 +2,9 @@
 
 Requests and replies pass between the sites and the G-Node, and the gossip of discriminators between sites.
 Both share one link if rank 0 is also a site.
+
+The last part of each message says whether it is gossip, and has a *report*: a new estimate of the opposite
+direction's speed, which only its receiver can measure, or None.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from itertools import islice
 from statistics import median
+from typing import cast
 
 import torch
 from torch.distributed import ProcessGroup
@@ -31,6 +35,7 @@ from dance.gan.attached.tensor_batches import Leaf, decode_in_core, encode_all
 _MAX_UNREAD = 8
 _TIMED_STEPS = 9  # the duration of a step is the median of so many
 _CHOICE_STEPS = 64  # a codec is chosen anew after so many steps, or when a receiver reports on its link
+_LastPart = tuple[bool, list[float] | None]
 
 
 @dataclass(frozen=True)
@@ -45,7 +50,7 @@ class Part:
 class _Draft:
     """A message whose tensors are not yet encoded."""
 
-    structures: list[object]
+    outlines: list[wire.Outline]
     leaves: list[Leaf]
 
 
@@ -70,6 +75,7 @@ class Links:
         self._estimates: dict[int, LinkEstimate] = {}  # of outgoing links, by their receivers
         self._is_lower_bound: dict[int, bool] = {}  # of those estimates
         self._last_codecs: dict[int, dict[str, Codec]] = defaultdict(dict)
+        self._codec_by_kind: dict[str, Codec] = {}  # the last one, to any peer
         self._choices: dict[int, dict[tuple[str, int], Codec]] = defaultdict(dict)  # by peer, kind and size
         self._reported_counts: dict[int, int] = {}  # of each meter's observations, at its last report
         self._channels: Channels | None = None
@@ -105,9 +111,14 @@ class Links:
         step_s = median(self._step_times_s) if self._step_times_s else None
         estimates = {peer: self._estimates.get(peer) for peer in peers}
         codec = self.codecs.choose(kind, numel, estimates, self._step, step_s)
+        self.record_codec(kind, codec, peers)
+        return codec
+
+    def record_codec(self, kind: str, codec: Codec, peers: Iterable[int]) -> None:
+        """Notes for the statistics that ``kind`` travels to ``peers`` in ``codec``."""
         for peer in peers:
             self._last_codecs[peer][kind] = codec
-        return codec
+        self._codec_by_kind[kind] = codec
 
     def _time_step(self) -> None:
         """Records the duration of a step, if a new one has begun."""
@@ -134,7 +145,10 @@ class Links:
         if not messages:
             return
         self._time_step()
-        drafts = {peer: self._draft(peer, parts) for peer, parts in messages.items()}
+        drafts = {}
+        for peer, parts in messages.items():
+            last_part = Part([is_gossip, self._make_report(peer)])
+            drafts[peer] = self._draft(peer, [*parts, last_part])
         encodings = encode_all([leaf for draft in drafts.values() for leaf in draft.leaves])
         if self._device.type == "cpu" and not is_gossip:
             # "on_cpu" keeps a tensor off the receiver's accelerator. This rank has all its tensors on the
@@ -145,7 +159,7 @@ class Links:
         contents = {}
         for peer, draft in drafts.items():
             peer_encodings = list(islice(remaining_encodings, len(draft.leaves)))
-            description = wire.describe(draft.structures, peer_encodings, self._make_report(peer), is_gossip)
+            description = wire.describe(draft.outlines, peer_encodings)
             contents[peer] = (description, [data for _, data in peer_encodings])
         packed_messages = {}
         for peer, (description, payloads) in contents.items():  # no message can be refused from here on
@@ -164,7 +178,10 @@ class Links:
         return inbox.popleft()
 
     def wait_for_all(self, peers: Iterable[int]) -> None:
-        """Waits for a message other than gossip from each of ``peers``, and decodes them together."""
+        """Waits for a message other than gossip from each of ``peers``, and decodes them together.
+
+        Equal parts without tensors become one object, which the caller must not change.
+        """
         while peers := [peer for peer in peers if not self._inbox[peer]]:
             self._read_messages(peers)
 
@@ -208,11 +225,12 @@ class Links:
         """Delivers the valid messages, and then raises PeerError if there is another."""
         errors: dict[int, Exception] = {}
         parsed_messages = {}
+        known_parts = wire.ParsedParts()
         arrivals = []
         for peer, data in messages.items():
             self.traffic.received(self.node, "", len(data), len(data))
             try:
-                parsed_messages[peer] = self._wires[peer].parse(data, self._device)
+                parsed_messages[peer] = self._wires[peer].parse(data, self._device, known_parts)
                 arrivals.extend(parsed_messages[peer].arrivals)
             except wire.DECODING_ERRORS as error:
                 errors[peer] = error
@@ -228,12 +246,14 @@ class Links:
             raise PeerError(f"node {peer} sent an invalid message: {errors[peer]!r:.200}") from errors[peer]
 
     def _deliver(self, peer: int, message: wire.ParsedMessage, are_filled: Sequence[bool]) -> None:
-        inbox = self._gossip_inbox[peer] if message.is_gossip else self._inbox[peer]
+        values = message.build_values(are_filled)
+        is_gossip, report = cast(_LastPart, values.pop())  # anything else raises a decoding error
+        inbox = self._gossip_inbox[peer] if is_gossip else self._inbox[peer]
         if len(inbox) >= _MAX_UNREAD:
             raise ValueError(f"it follows {_MAX_UNREAD} messages that were not expected")
-        if message.report is not None:
-            self._read_report(peer, message.report)
-        inbox.append(message.build_values(are_filled))
+        if report is not None:
+            self._read_report(peer, report)
+        inbox.append(values)
 
     def stats(self, nodes: tuple[int, ...]) -> RankStats:
         """Returns this rank's traffic and codecs, together with ``nodes``, the ranks that take part."""
@@ -247,28 +267,25 @@ class Links:
                 is_lower_bound=self._is_lower_bound.get(peer, True),
                 codecs={kind: str(codec) for kind, codec in codecs.items()},
             )
-        codec_by_kind = {}
-        for codecs in self._last_codecs.values():
-            codec_by_kind.update({kind: str(codec) for kind, codec in codecs.items()})
         return {
             "bytes_sent": traffic.sent_bytes,
             "bytes_received": traffic.received_bytes,
             "raw_bytes": traffic.raw_sent_bytes,
             "messages_sent": traffic.sent_messages,
             "wait_s": self.wait_s,
-            "codecs": codec_by_kind,
+            "codecs": {kind: str(codec) for kind, codec in self._codec_by_kind.items()},
             "links": links,
             "nodes": nodes,
         }
 
     def _draft(self, peer: int, parts: Sequence[Part]) -> _Draft:
         """Splits a message into its structure and its tensors, and chooses one codec per kind."""
-        structures = []
+        outlines = []
         tensors_with_kinds = []
         numels: dict[str, int] = defaultdict(int)
         for part in parts:
             structure, part_tensors = trees.split(part.value)
-            structures.append(structure)
+            outlines.append(wire.Outline(structure, len(part_tensors)))
             for tensor in part_tensors:
                 kind = tensors.refine_kind(tensor, part.kind)
                 tensors_with_kinds.append((tensor, kind))
@@ -280,7 +297,7 @@ class Links:
             codec = self._recall_codec(peer, kind, numels[kind]) if kind else None
             seed = derive_seed(0, step=self._step, sender=self.node, key=f"{peer} {index}", phase=kind)
             leaves.append(Leaf(tensor, kind, codec, seed))
-        return _Draft(structures, leaves)
+        return _Draft(outlines, leaves)
 
     def _recall_codec(self, peer: int, kind: str, numel: int) -> Codec:
         """Returns a recent result of `choose_codec`, which takes longer than encoding a small tensor."""

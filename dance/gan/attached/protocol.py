@@ -12,10 +12,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import cached_property
-from typing import NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
 from torch import Tensor
 
@@ -249,22 +249,37 @@ def encode_requests(header: Header, envelopes: Iterable[Envelope]) -> list[Part]
     return parts
 
 
-def decode_requests(
-    site: int, message: Sequence[object], size: GeneratorSize
-) -> tuple[Header, list[Envelope]]:
-    """Inverts `encode_requests`. Raises PeerError if the message of ``site`` is invalid."""
-    with _blame_sender(site):
-        if len(message) < 3 or len(message) % 2 == 0:
-            raise ValueError("expected a header, and two parts per request")
-        header = decode(Header, message[0])
-        envelopes = []
-        descriptions = message[1::2]
-        payloads = message[2::2]
-        for description, payload in zip(descriptions, payloads, strict=True):
-            envelope = _decode_envelope(description, payload)
-            _check_request(envelope.request, size)
-            envelopes.append(envelope)
-        return header, envelopes
+class RequestDecoder:
+    """Inverts `encode_requests` for the messages of sites that arrive together.
+
+    `Links` returns their equal descriptions as one object, which is decoded and checked once.
+    """
+
+    def __init__(self, size: GeneratorSize) -> None:
+        self._size = size
+        # By the id of a description, and the type of its payload. A kept description keeps its id.
+        self._envelopes: dict[tuple[int, type], Envelope] = {}
+        self._descriptions: list[object] = []
+
+    def decode(self, site: int, message: Sequence[object]) -> tuple[Header, list[Envelope]]:
+        """Raises PeerError if the message of ``site`` is invalid."""
+        with _blame_sender(site):
+            if len(message) < 3 or len(message) % 2 == 0:
+                raise ValueError("expected a header, and two parts per request")
+            header = decode(Header, message[0])
+            descriptions = message[1::2]
+            payloads = message[2::2]
+            return header, list(map(self._decode_request, descriptions, payloads))
+
+    def _decode_request(self, description: object, payload: object) -> Envelope:
+        key = (id(description), type(payload))
+        if key in self._envelopes:
+            return _replace_payload(self._envelopes[key], payload)
+        envelope = _decode_envelope(description, payload)
+        _check_request(envelope.request, self._size)
+        self._envelopes[key] = envelope
+        self._descriptions.append(description)
+        return envelope
 
 
 def encode_answer(envelope: Envelope, answer: Answer) -> Part:
@@ -303,12 +318,28 @@ def _decode_envelope(description: object, payload: object) -> Envelope:
         case [int(epoch), int(step), str(name), *values] if name in _REQUEST_TYPES:
             if epoch < 0 or step < OUTSIDE_LOOP:
                 raise ValueError(f"a request at epoch {epoch} and step {step}")
+            if (payload is not None) != (_REQUEST_TYPES[name] in (Call, Gradients)):
+                raise ValueError(f"a {name} with a payload of type {type(payload).__name__}")
             if payload is not None:
                 values.append(payload)
             request = decode(_REQUEST_TYPES[name], values)
             return Envelope(epoch, step, request)
         case _:
             raise ValueError("an unknown request")
+
+
+def _replace_payload(envelope: Envelope, payload: object) -> Envelope:
+    """Returns a valid ``envelope`` with the payload of another site. Raises ValueError."""
+    request = envelope.request
+    match request:
+        case Call():
+            request = replace(request, inputs=decode(cast("type[Inputs]", Inputs), payload))
+        case Gradients():
+            request = replace(request, feedback=decode(list[list[Tensor]], payload))
+            _check_feedback(request)
+        case _:
+            return envelope
+    return Envelope(envelope.epoch, envelope.step, request)
 
 
 def _check_request(request: Request, size: GeneratorSize) -> None:
@@ -321,8 +352,7 @@ def _check_request(request: Request, size: GeneratorSize) -> None:
             _check_modes(request.modes, size)
         case Gradients():
             _check_indices(request.parameters_with_grad, size.parameters)
-            if list(map(len, request.outputs)) != list(map(len, request.feedback)):
-                raise ValueError("expected one gradient per output")
+            _check_feedback(request)
         case Change():
             for index, method, _ in request.operations:
                 _check_indices([index], size.parameters)
@@ -330,6 +360,11 @@ def _check_request(request: Request, size: GeneratorSize) -> None:
                     raise ValueError(f"an unknown change of a gradient, {method!r}")
         case Step():
             _check_indices(request.parameters_with_grad, size.parameters)
+
+
+def _check_feedback(request: Gradients) -> None:
+    if list(map(len, request.outputs)) != list(map(len, request.feedback)):
+        raise ValueError("expected one gradient per output")
 
 
 def _check_modes(modes: CallModes, size: GeneratorSize) -> None:

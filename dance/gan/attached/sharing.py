@@ -22,6 +22,7 @@ from dance.gan.attached.discriminator_mean import MEAN_CODEC, MeanSite, MeanStat
 from dance.gan.attached.discriminators import KIND, DiscriminatorGossip, GossipState
 from dance.gan.attached.links import Links
 from dance.gan.attached.model_set import ModelSet
+from dance.gan.attached.role import MAIN_RANK
 from dance.gan.noise.sectors import Sectors
 
 _MEAN_EVERY = 10  # steps
@@ -33,6 +34,8 @@ class Sharing:
 
     def __init__(self, models: ModelSet, links: Links, options: Options, sectors: Sectors) -> None:
         self._models = models
+        self._links = links
+        self._mean_codec = links.codecs.fixed_codecs.get(KIND, MEAN_CODEC)
         self._options = options
         self._sectors = sectors
         self._can_share = can_share(models)
@@ -45,8 +48,7 @@ class Sharing:
         if options.extra_steps:  # a ring would wait for its slowest site
             self.gossip.disable()
         if options.extra_steps or (options.every is None and self._can_share):
-            codec = links.codecs.fixed_codecs.get(KIND, MEAN_CODEC)
-            self.mean = MeanSite(models, links.node, codec, options.every or _MEAN_EVERY)
+            self.mean = MeanSite(models, links.node, self._mean_codec, options.every or _MEAN_EVERY)
 
     @property
     def is_averaged(self) -> bool:
@@ -99,6 +101,7 @@ class Sharing:
     def confirm_change(self) -> None:
         if self.mean is not None:
             self.mean.confirm_change()
+            self._links.record_codec(KIND, self._mean_codec, {MAIN_RANK} - {self._links.node})
 
     def receive_means(self, means: Sequence[Tensor]) -> None:
         if self.mean is not None:
