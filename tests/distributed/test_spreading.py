@@ -1,4 +1,7 @@
-"""Collectives whose messages are spread over several connections. `ss` counts their bytes."""
+"""Collectives, exchanges and channels whose messages are spread over several connections.
+
+`ss` counts their bytes.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ import torch
 import torch.distributed as dist
 from processes import HANGS_S, forkserver
 
+import dance
 import dance.distributed as dd
 from benchmarks.testbed.namespaces import why_unavailable
 from benchmarks.testbed.profiles import Profile
@@ -22,6 +26,7 @@ from benchmarks.wide_area import launch
 from dance.base.tcp import monitor
 from dance.base.tcp.limits import Limit
 from dance.distributed import lifetime
+from dance.distributed.exchange import Channels, Expected, Message, Meters, ProcessGroupExchange
 from dance.distributed.members import Members
 from dance.distributed.torch_internals import get_store
 from dance.errors import PeerError
@@ -99,6 +104,79 @@ def test_three_ranks_keep_their_bits():
         assert is_same
         assert num_before == 2
         assert share_of_busiest < 0.25  # with one connection per peer it is a half
+
+
+def _make_bytes(rank, num_bytes):
+    generator = torch.Generator().manual_seed(rank + num_bytes)
+    return torch.randint(256, (num_bytes,), dtype=torch.uint8, generator=generator)
+
+
+def _repeat_until_spread(send):
+    _assume_random_loss()
+    deadline_s = time.monotonic() + HANGS_S / 2
+    is_over = torch.zeros(1)
+    while not is_over:
+        send()
+        is_over.fill_(_count_busy_connections() > 4 or time.monotonic() > deadline_s)
+        dist.all_reduce(is_over, dist.ReduceOp.MIN)
+    assert _count_busy_connections() > 4
+
+
+def _swap_packets(exchange, rank, numels, expected_round=0):
+    packets = [dance.encode(_make_bytes(rank, numel).float(), "none") for numel in numels]
+    outbox = [Message(source=rank, target=1 - rank, kind="data", packet=packet) for packet in packets]
+    expected = [
+        Expected(source=1 - rank, target=rank, kind="data", shape=(numel,), round=expected_round)
+        for numel in numels
+    ]
+    for message, numel in zip(exchange.deliver(outbox, expected), numels, strict=True):
+        assert torch.equal(dance.decode(message.packet), _make_bytes(1 - rank, numel).float())
+
+
+def _use_exchange(rank, bed):
+    """The sizes lie on both sides of the receive that is posted in advance."""
+    dist.init_process_group("gloo")
+    for is_spread in (False, True):
+        exchange = ProcessGroupExchange()
+        if is_spread:
+            _repeat_until_spread(partial(_swap_packets, exchange, rank, [100_000]))
+        _swap_packets(exchange, rank, [1 << 20, 0, 3, (1 << 20) + 1])
+        with pytest.raises(PeerError, match="round 0"):
+            _swap_packets(exchange, rank, [1_100_000], expected_round=1)
+        exchange.meanwhile = (lambda: None) if rank else None
+        _swap_packets(exchange, rank, [5, 1_100_000])
+
+
+def test_a_distant_exchange_delivers_any_size_before_and_after_it_is_spread():
+    _run(_use_exchange, FAR)
+
+
+def _swap_messages(channels, rank, sizes):
+    for size in sizes:
+        channels.send({1 - rank: bytearray(_make_bytes(rank, size).numpy())})
+    for size in sizes:
+        while rank and not channels.has_arrived(0):  # rank 0 blocks instead
+            time.sleep(0.001)
+        assert channels.receive(1 - rank) == _make_bytes(1 - rank, size).numpy().tobytes()
+
+
+def _use_channels(rank, bed):
+    dist.init_process_group("gloo")
+    meters = Meters()
+    channels = Channels(dist.new_group(), (0, 1), [1 - rank], meters)
+    _repeat_until_spread(partial(_swap_messages, channels, rank, [200_000]))
+    _swap_messages(channels, rank, [9, 1 << 18, (1 << 18) + 1, 700_000, 20_000, 1])
+    meters.clear()
+    for _ in range(8):
+        _swap_messages(channels, rank, [200_000])
+    dist.barrier()
+    channels.close()
+    return meters[1 - rank, rank].rate_mbps
+
+
+def test_channels_keep_their_order_over_stripes_and_time_the_message_instead_of_its_stub():
+    profile = Profile(up_mbps=40, down_mbps=40, round_trip_s=0.02, allows_bbr=False)
+    assert max(_run(_use_channels, profile)) < 2 * 40  # a busy machine only lowers it
 
 
 def _spread_by_itself(rank, bed):

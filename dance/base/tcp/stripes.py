@@ -196,6 +196,7 @@ class StripeReceiver:
         self._sockets: set[socket.socket] = set()
         self._pieces: defaultdict[int, dict[int, bytes]] = defaultdict(dict)  # by message and offset
         self._arrived_nbytes: defaultdict[int, int] = defaultdict(int)  # by message
+        self._total_nbytes = 0  # of all pieces so far
         self._free_nbytes = 0
         self._error: str | None = None
 
@@ -229,17 +230,20 @@ class StripeReceiver:
                 self._sockets.remove(sock)
                 self._changed.notify_all()
 
+    def can_take(self, number: int, nbytes: int) -> bool:
+        """Returns whether `take` would return a message of ``nbytes``, or raise, without waiting."""
+        with self._changed:
+            return self._arrived_nbytes[number] >= nbytes or self._has_ended()
+
+    def wait_for_total(self, nbytes: int, timeout_s: float) -> bool:
+        """Returns whether ``nbytes`` in all have arrived in time. RuntimeError if they never will."""
+        with self._changed:
+            return self._wait_until(lambda: self._total_nbytes >= nbytes, timeout_s)
+
     def take(self, number: int, out: memoryview, timeout_s: float) -> bool:
         """Copies a message into ``out`` if it is complete in time. RuntimeError if it never will be."""
-
-        def is_complete() -> bool:
-            return self._arrived_nbytes[number] >= len(out)
-
         with self._changed:
-            self._changed.wait_for(lambda: is_complete() or self._error or not self._sockets, timeout_s)
-            if not is_complete():
-                if self._error is not None or not self._sockets:
-                    raise RuntimeError(self._error or "Connection closed by peer")
+            if not self._wait_until(lambda: self._arrived_nbytes[number] >= len(out), timeout_s):
                 return False
             pieces = self._pieces.pop(number, {})
             self._free_nbytes += self._arrived_nbytes.pop(number)
@@ -263,6 +267,16 @@ class StripeReceiver:
                     sock.shutdown(socket.SHUT_RDWR)
             self._changed.notify_all()
 
+    def _has_ended(self) -> bool:
+        return self._error is not None or not self._sockets
+
+    def _wait_until(self, has_arrived: Callable[[], bool], timeout_s: float) -> bool:
+        """Returns ``has_arrived()``, or raises RuntimeError if it stays False. The lock must be held."""
+        self._changed.wait_for(lambda: has_arrived() or self._has_ended(), timeout_s)
+        if not has_arrived() and self._has_ended():
+            raise RuntimeError(self._error or "Connection closed by peer")
+        return has_arrived()
+
     def _receive_piece(self, sock: socket.socket) -> None:
         number, offset, nbytes = _PIECE_HEADER.unpack(read_exactly(sock, _PIECE_HEADER.size))
         with self._changed:
@@ -274,6 +288,7 @@ class StripeReceiver:
         with self._changed:
             self._pieces[number][offset] = data
             self._arrived_nbytes[number] += nbytes
+            self._total_nbytes += nbytes
             self.arrived_at_s = time.monotonic()
             self._changed.notify_all()
 

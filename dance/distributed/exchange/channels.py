@@ -22,6 +22,7 @@ from dance.distributed.exchange.endpoint import Endpoint, Transfer
 from dance.distributed.exchange.frames import MAX_NBYTES, Inbox, Outbox
 from dance.distributed.exchange.probes import Prober, Stopwatch
 from dance.distributed.exchange.traffic import Meters
+from dance.distributed.gloo.spreader import get_spreader
 from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.timeouts import describe_failure
 from dance.distributed.torch_internals import get_timeout
@@ -49,6 +50,7 @@ class Channels:
         watch_connections(group)  # tunes and measures the group's TCP sockets
         self._group = group
         self._watchdog = get_watchdog(group)
+        self._spreader = get_spreader(group)
         self._links = links
         self._node = nodes[group.rank()]
         timeout = get_timeout(group)
@@ -139,6 +141,8 @@ class Channels:
             return
         self._closed.set()
         self._watchdog.disconnect()
+        if self._spreader is not None:
+            self._spreader.close()
         self._sends.put(None)
         for _ in range(_NUM_TIMING_THREADS):
             self._due_stopwatches.put(None)

@@ -121,14 +121,17 @@ class Inbox:
                 self.error = RuntimeError(closure)
 
     def _take_complete_frames(self) -> None:
-        while self._frames and len(self.messages) < _MAX_UNREAD and self._frames[0].seems_complete():
+        while self._frames and len(self.messages) < _MAX_UNREAD and self._has_arrived(self._frames[0]):
             self._await_frame()
+
+    def _has_arrived(self, frame: _PostedFrame) -> bool:
+        return frame.seems_complete() or self._endpoint.has_spread_message(frame.slot)
 
     def _await_frame(self) -> None:
         frame = self._frames[0]
         try:
             self._awaited_transfer = frame.transfer
-            if frame.transfer.wait(self._timeout):
+            if self._endpoint.try_finish(frame.transfer, self._timeout):
                 self._take(self._frames.popleft())
         except (RuntimeError, PeerError) as error:
             self.error = error

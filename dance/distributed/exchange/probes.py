@@ -1,7 +1,8 @@
 """Times a sample of the messages on each link, so that a few threads serve any number of links.
 
 The receiver invites the sender, which then puts a probe before and after its next long message. All three
-share one TCP stream, so the time between the probes is that of the message on the link.
+share one TCP stream, so the time between the probes is that of the message on the link. If the message
+goes over stripes instead, the second probe counts their bytes, and the receiver waits for those too.
 
 A busy receiver may see the first probe late, and would time the message too short. So the probes carry the
 sender's clock, and the message counts as begun when the first probe would have arrived without any delay.
@@ -21,6 +22,7 @@ from dance.distributed.exchange.endpoint import Endpoint, Slot, Transfer
 _INVITATION_TAG = 16
 _PROBE_TAG = 19
 _PROBE = struct.Struct("<IQ")  # the length of the timed message (0 if there was none), and the clock in ns
+_SPREAD_NBYTES = struct.Struct("<Q")  # follows the probe
 _OFFSET_PROBES = 16  # one of so many is likely to be on time, and the clocks hardly drift apart meanwhile
 _RECENT_TIMINGS = 12
 _MAX_DELAY_S = 0.015  # of the scheduler; a message that takes this much longer shows a slower link
@@ -95,7 +97,8 @@ class Prober:
         return bytearray(_PROBE.pack(num_bytes, time.monotonic_ns()))
 
     def send(self, probe: bytearray) -> Transfer:
-        return self._endpoint.send(probe, _PROBE_TAG)
+        spread_nbytes = _SPREAD_NBYTES.pack(self._endpoint.count_spread_nbytes())
+        return self._endpoint.send(probe + spread_nbytes, _PROBE_TAG)
 
 
 class Stopwatch:
@@ -125,7 +128,7 @@ class Stopwatch:
 
     def measure(self) -> None:
         """Waits for a pair of probes, and adds their timing."""
-        slot = Slot(_PROBE.size)
+        slot = Slot(_PROBE.size + _SPREAD_NBYTES.size)
         with suppress(RuntimeError):  # the inbox reports a lost peer
             first_probe = self._endpoint.receive(slot, _PROBE_TAG)
             second_probe = self._endpoint.receive(slot, _PROBE_TAG)
@@ -133,8 +136,10 @@ class Stopwatch:
             self._endpoint.finish(first_probe)
             seen_s = time.monotonic()
             self._endpoint.finish(second_probe)
+            num_bytes, sent_ns = _PROBE.unpack_from(slot.memory)
+            [spread_nbytes] = _SPREAD_NBYTES.unpack_from(slot.memory, _PROBE.size)
+            self._endpoint.wait_for_spread_nbytes(spread_nbytes)
             end_s = time.monotonic()
-            num_bytes, sent_ns = _PROBE.unpack(slot.memory)
             self._offsets_s.append(seen_s - 1e-9 * sent_ns)
             lateness_s = self._offsets_s[-1] - min(self._offsets_s)
             self._record(Timing(num_bytes, end_s - seen_s + lateness_s))

@@ -7,6 +7,9 @@ and cannot be used to poll. A send does not complete before its receive is poste
 False until ``wait``. Every message of a group has its own tags, so a message that a faulty peer left
 unreceived is never taken for a later one.
 
+A receive that is posted after the header costs a round trip. So a node with distant peers posts one of a
+fixed size in advance, and every sender divides a longer payload there.
+
 All nodes make each call of `deliver` or `any` together, as one phase. The *twin* of a group with NCCL alone
 is a gloo group of the same ranks.
 """
@@ -33,6 +36,7 @@ from dance.distributed import lifetime
 from dance.distributed.connections import watch_connections
 from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes, make_received
 from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
+from dance.distributed.gloo.spreader import get_spreader
 from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.members import Members
 from dance.distributed.pcie import Downloads
@@ -44,6 +48,7 @@ from dance.errors import FrameError, PeerError
 
 _FIRST_TAG = 1 << 20  # above the small tags that other users of the group may use
 _TAGS = 1 << 30
+_FIRST_PART_NBYTES = 4 << 20  # pages of its buffer that no message reaches take no memory
 
 
 # Messages so far by (source, target), shared by all exchanges of a group, whose tags must differ, too.
@@ -61,6 +66,14 @@ class _Outgoing:
     works: list[dist.Work] = field(default_factory=list)
 
 
+@dataclass(frozen=True)
+class _EarlyPart:
+    """A receive for the first part of a payload, which was posted before the header arrived."""
+
+    buffer: torch.Tensor
+    work: dist.Work
+
+
 @dataclass(kw_only=True)
 class _Incoming:
     """One expected message that is being received."""
@@ -70,6 +83,7 @@ class _Incoming:
     slot: tuple[int, str, int]  # source, kind, index among these in the phase; selects the buffers
     header: torch.Tensor
     work: dist.Work
+    early_part: _EarlyPart | None = None  # until it is awaited
     num_bytes: int = 0  # received, whether accepted or not
     raw_bytes: int = 0
     payload_s: float = 0.0  # from its header to its end
@@ -139,6 +153,8 @@ class ProcessGroupExchange:
         self._ranks = {node: dist.get_global_rank(self.group, rank) for rank, node in enumerate(nodes)}
         self._group_nodes = list(nodes)  # by group rank
         self._watchdog = get_watchdog(self.group)
+        self._spreader = get_spreader(self.group)  # None unless a peer is distant
+        self._abandoned_parts: list[_EarlyPart] = []  # gloo may still write to them
         self._sequence = _SEQUENCES.setdefault(self.group, {})
         # New buffers, because a thread may still wait for the rest of a message in the old ones.
         self._buffers: dict[tuple[int, str, int], tuple[torch.Tensor, torch.Tensor]] = {}
@@ -168,6 +184,7 @@ class ProcessGroupExchange:
         if meanwhile is not None:
             meanwhile()
         self._wait_for_all(receives, sends)
+        self._abandon_early_parts(receives)
         self._count_receives(receives)
         self._check_usable()
         for receive in receives:
@@ -199,9 +216,9 @@ class ProcessGroupExchange:
     def _post_send(self, send: _Outgoing) -> None:
         message = send.message
         tag = self._next_tag(message.source, message.target)
-        send.works.append(self._post(dist.isend, send.header, message.target, tag))
-        if send.payload.numel():
-            send.works.append(self._post(dist.isend, send.payload, message.target, tag + 1))
+        send.works.append(self._post("send", send.header, message.target, tag))
+        for part in _divide_payload(send.payload):
+            send.works.append(self._post("send", part, message.target, tag + 1))
         raw_bytes = raw_nbytes(message.packet.numel, message.packet.dtype)
         num_bytes = send.header.numel() + send.payload.numel()
         self.counts.sent(message.source, message.kind, num_bytes, raw_bytes)
@@ -211,7 +228,7 @@ class ProcessGroupExchange:
         flags = torch.zeros(len(sources), 1, dtype=torch.uint8, device="cpu")
         works = {}
         for source, buffer in zip(sources, flags, strict=True):
-            works[source] = self._post(dist.irecv, buffer, source, self._next_tag(source, target))
+            works[source] = self._post("recv", buffer, source, self._next_tag(source, target))
         for source, work in works.items():
             self._wait(work, source, f"{CONTROL} from node {source} to node {target}")
             self._check_usable()
@@ -220,7 +237,7 @@ class ProcessGroupExchange:
 
     def _send_flag(self, source: int, target: int, flag: bool) -> None:
         buffer = torch.tensor([flag], dtype=torch.uint8, device="cpu")
-        work = self._post(dist.isend, buffer, target, self._next_tag(source, target))
+        work = self._post("send", buffer, target, self._next_tag(source, target))
         self.counts.sent(source, CONTROL, 1, 1)
         self._wait(work, target, f"{CONTROL} from node {source} to node {target}")
         self._check_usable()
@@ -237,8 +254,13 @@ class ProcessGroupExchange:
                 self._buffers[slot] = (header, header.new_empty(0))
             header = self._buffers[slot][0]
             tag = self._next_tag(expect.source, expect.target)
-            work = self._post(dist.irecv, header, expect.source, tag)
+            work = self._post("recv", header, expect.source, tag)
             receives[index] = _Incoming(expect=expect, tag=tag, slot=slot, header=header, work=work)
+            # A payload that arrives during `meanwhile` could not be timed.
+            if self._spreader is not None and self.meanwhile is None and 0 not in expect.shape:
+                buffer = self._payload_buffer(slot, _FIRST_PART_NBYTES)
+                work = self._post("recv", buffer, expect.source, tag + 1)
+                receives[index].early_part = _EarlyPart(buffer, work)
         return [receives[index] for index in range(len(expected))]
 
     def _wait_for_all(self, receives: Sequence[_Incoming], sends: Sequence[_Outgoing]) -> None:
@@ -260,6 +282,13 @@ class ProcessGroupExchange:
             self._mark_broken("a message", RuntimeError("the process group has ended"))
         elif not thread_awaits_sends:
             self._complete((), sends)
+
+    def _abandon_early_parts(self, receives: Sequence[_Incoming]) -> None:
+        """Takes the buffers out of use whose payloads were refused, and may still arrive."""
+        for receive in receives:
+            if receive.early_part is not None:
+                self._abandoned_parts.append(receive.early_part)
+                del self._buffers[receive.slot]
 
     def _count_receives(self, receives: Sequence[_Incoming]) -> None:
         """Runs on the caller's thread, because the waiting threads must not write to shared objects."""
@@ -306,8 +335,7 @@ class ProcessGroupExchange:
         payload = self._payload_buffer(receive.slot, header.payload_nbytes)
         if header.payload_nbytes:
             start_s = time.monotonic()
-            work = self._post(dist.irecv, payload, expect.source, receive.tag + 1)
-            if not self._wait(work, expect.source, f"payload of {expect}"):
+            if not self._receive_payload(receive, payload):
                 return None
             receive.payload_s = time.monotonic() - start_s
             self._links.observe(expect.source, expect.target, header.payload_nbytes, receive.payload_s)
@@ -316,6 +344,20 @@ class ProcessGroupExchange:
         if rejection is not None:
             raise rejection
         return Packet.from_parts(header, payload, expect=(expect.codec, expect.shape, expect.dtype))
+
+    def _receive_payload(self, receive: _Incoming, payload: torch.Tensor) -> bool:
+        """Fills ``payload``. Returns False if the exchange broke."""
+        source = receive.expect.source
+        early_part = receive.early_part
+        parts = _divide_payload(payload)
+        works = [] if early_part is None else [early_part.work]
+        works += [self._post("recv", part, source, receive.tag + 1) for part in parts[len(works) :]]
+        if not all(self._wait(work, source, f"payload of {receive.expect}") for work in works):
+            return False
+        if early_part is not None and early_part.buffer.data_ptr() != payload.data_ptr():  # it has grown
+            parts[0].copy_(early_part.buffer)
+        receive.early_part = None
+        return True
 
     def _payload_buffer(self, slot: tuple[int, str, int], num_bytes: int) -> torch.Tensor:
         header, payload = self._buffers[slot]
@@ -330,11 +372,14 @@ class ProcessGroupExchange:
         self._sequence[source, target] = number + 1
         return _FIRST_TAG + 2 * number % _TAGS
 
-    def _post(
-        self, operation: Callable[..., dist.Work | None], buffer: torch.Tensor, peer: int, tag: int
-    ) -> dist.Work:
+    def _post(self, direction: str, buffer: torch.Tensor, peer: int, tag: int) -> dist.Work:
+        """Starts to "send" ``buffer`` to ``peer``, or to "recv" it from there."""
+        rank = self._group_nodes.index(peer)
+        operation = dist.isend if direction == "send" else dist.irecv
         try:
-            self._watchdog.watch(self._group_nodes.index(peer))
+            self._watchdog.watch(rank)
+            if self._spreader is not None:
+                return self._spreader.post(self.group, direction, buffer, rank, tag)
             work = operation(buffer, self._ranks[peer], group=self._group, tag=tag)
         except RuntimeError as error:
             self._mark_broken(f"node {peer}", error)
@@ -347,8 +392,9 @@ class ProcessGroupExchange:
         group = self._group
         # At least 1 ms, because gloo reads a timeout of 0 as no timeout.
         timeout = timedelta(seconds=max(0.001, self._deadline_s - time.monotonic()))
+        waiter = self._spreader or self._watchdog
         try:
-            self._watchdog.wait(work, self._group_nodes.index(peer), timeout)
+            waiter.wait(work, self._group_nodes.index(peer), timeout)
         except RuntimeError as error:
             if self._group is group:
                 self._mark_broken(subject, error)
@@ -360,11 +406,14 @@ class ProcessGroupExchange:
         if self._broken is None:
             self._broken = describe_failure(f"exchange: {subject}", error)
             watchdog = self._watchdog  # the exchange may move to another group meanwhile
+            spreader = self._spreader
             nodes = self._group_nodes
             lost_nodes = [nodes[rank] for rank in watchdog.list_lost_peers()]
             if watchdog is self._watchdog:
                 self._broken += describe_lost_peers("node", lost_nodes)
             watchdog.disconnect()
+            if spreader is not None:
+                spreader.close()
 
     def _begin_phase(self) -> None:
         self._check_usable()
@@ -392,6 +441,11 @@ def _prepare_sends(outbox: Sequence[Message]) -> list[_Outgoing]:
             payload = payload.copy()
         sends.append(_Outgoing(message=message, header=header, payload=torch.from_numpy(payload)))
     return [sends[index] for index in _canonical_order(outbox)]
+
+
+def _divide_payload(payload: torch.Tensor) -> list[torch.Tensor]:
+    parts = [payload[:_FIRST_PART_NBYTES], payload[_FIRST_PART_NBYTES:]]
+    return [part for part in parts if len(part)]
 
 
 def _canonical_order(messages: Sequence[Message] | Sequence[Expected]) -> list[int]:

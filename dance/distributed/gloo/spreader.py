@@ -14,6 +14,7 @@ message that has arrived already, and times it as it would without stripes.
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import struct
@@ -56,6 +57,7 @@ class _Peer:
     invitation: torch.Tensor
     receiver: StripeReceiver = field(default_factory=StripeReceiver)
     works: list[dist.Work] = field(default_factory=list)  # of both invitations
+    spread_nbytes: int = 0  # of the messages to it that have gone over stripes
     sender: StripeSender | None = None
     token: bytes = b""
     host: str = ""
@@ -106,6 +108,7 @@ class Spreader:
         send = _Send(peer.sender, next(self._numbers))
         work = group.send([_as_tensor(_STUB.pack(peer.token, send.number, buffer.nbytes))], rank, tag)
         self._sends[work] = send
+        peer.spread_nbytes += buffer.nbytes
         arguments = (work, rank, send, buffer.numpy().data)
         threading.Thread(target=self._send_behind, args=arguments, name="dance-stub", daemon=True).start()
         return work
@@ -119,9 +122,47 @@ class Spreader:
             del self._sends[work]
             return
         self._watchdog.wait(work, rank, timeout)
-        buffer = self._receives.pop(work, None)
-        if buffer is not None:
-            self._replace_stub(buffer.numpy().data, rank, deadline_s)
+        start_s = time.monotonic()
+        while not self.replace_stub(work, rank):
+            is_draining = time.monotonic() < max(start_s, self._peers[rank].receiver.arrived_at_s) + _DRAIN_S
+            self._check_peer(rank, deadline_s, may_still_deliver=is_draining)
+
+    def replace_stub(self, work: dist.Work, rank: int) -> bool:
+        """Returns whether a receive that gloo has completed holds its message. It waits briefly for that."""
+        if work not in self._receives:
+            return True
+        buffer = self._receives[work].numpy().data
+        receiver = self._peers[rank].receiver
+        token, number, nbytes = _STUB.unpack_from(buffer)
+        if receiver.has_token(token):
+            if not _STUB.size <= nbytes <= len(buffer):
+                raise RuntimeError(f"the peer has sent {nbytes} bytes to a receive of {len(buffer)}")
+            if not receiver.take(number, buffer[:nbytes], _POLL_S):
+                return False
+        del self._receives[work]
+        receiver.make_room(-len(buffer))
+        return True
+
+    def can_replace_stub(self, buffer: memoryview, rank: int) -> bool:
+        """Returns whether a posted ``buffer`` holds a stub for which `replace_stub` need not wait."""
+        if len(buffer) < _MIN_SPREAD_NBYTES:
+            return False
+        receiver = self._peers[rank].receiver
+        token, number, nbytes = _STUB.unpack_from(buffer)
+        return receiver.has_token(token) and nbytes > 0 and receiver.can_take(number, nbytes)
+
+    def is_spread(self, work: dist.Work) -> bool:
+        """Returns whether a send goes over stripes. Another thread then waits for ``work`` itself."""
+        return work in self._sends
+
+    def count_spread_nbytes(self, rank: int) -> int:
+        """Returns the bytes of all messages to ``rank`` that have been posted to stripes."""
+        return self._peers[rank].spread_nbytes if rank in self._peers else 0
+
+    def wait_for_spread_nbytes(self, rank: int, nbytes: int) -> None:
+        """Waits until the stripes of ``rank`` have brought ``nbytes`` in all. RuntimeError if it is lost."""
+        while not self._peers[rank].receiver.wait_for_total(nbytes, _POLL_S):
+            self._check_peer(rank, math.inf, may_still_deliver=False)
 
     def close(self) -> None:
         """Ends the stripes. What the kernel has taken is still delivered."""
@@ -172,19 +213,6 @@ class Spreader:
         except RuntimeError:
             if not send.sender.wait(send.number, _POLL_S):  # else the peer has left with all of it
                 raise
-
-    def _replace_stub(self, buffer: memoryview, rank: int, deadline_s: float) -> None:
-        """If ``buffer`` has received a stub, waits for its message and puts it there."""
-        receiver = self._peers[rank].receiver
-        token, number, nbytes = _STUB.unpack_from(buffer)
-        if receiver.has_token(token):
-            if not _STUB.size <= nbytes <= len(buffer):
-                raise RuntimeError(f"the peer has sent {nbytes} bytes to a receive of {len(buffer)}")
-            start_s = time.monotonic()
-            while not receiver.take(number, buffer[:nbytes], _POLL_S):
-                is_draining = time.monotonic() < max(start_s, receiver.arrived_at_s) + _DRAIN_S
-                self._check_peer(rank, deadline_s, may_still_deliver=is_draining)
-        receiver.make_room(-len(buffer))
 
     def _check_peer(self, rank: int, deadline_s: float, *, may_still_deliver: bool) -> None:
         """Raises RuntimeError if waiting is in vain. A peer may exit before its bytes have arrived."""
