@@ -56,13 +56,15 @@ class DelayFilter:
         self._timings: deque[Timing] = deque(maxlen=_RECENT_TIMINGS)
 
     def correct(self, timing: Timing) -> Timing:
-        least_s = timing.seconds
-        for earlier in self._timings:
-            if earlier.num_bytes >= _SIMILAR_SHARE * timing.num_bytes:
-                least_s = min(least_s, earlier.seconds * timing.num_bytes / earlier.num_bytes)
-        if timing.seconds > least_s + _MAX_DELAY_S:
+        predictions_s = [
+            earlier.seconds * timing.num_bytes / earlier.num_bytes
+            for earlier in self._timings
+            if earlier.num_bytes >= _SIMILAR_SHARE * timing.num_bytes
+        ]
+        if timing.seconds > min(predictions_s, default=0.0) + _MAX_DELAY_S:  # the link may have slowed down
             self._timings.clear()
-            least_s = timing.seconds
+            predictions_s = []
+        least_s = min([timing.seconds, *predictions_s])
         self._timings.append(timing)
         return Timing(timing.num_bytes, least_s)
 
