@@ -310,14 +310,20 @@ int64_t update_all_states(Operation operation, const SelectJob& job) {
   return -1;
 }
 
+// With error feedback the state is the residual, and v is the input plus that residual. Keys order values by magnitude.
 Chosen select_global(Operation operation, const SelectJob& job, Bounds bounds, uint64_t min_count, uint64_t max_count) {
-  // A 16-bit state would hold v only rounded, which a second attempt could not use. It is therefore written at the end.
+  // The pass over the array also stores v as the new state. But a 16-bit state would hold v only rounded, which a
+  // second attempt could not use, so such a state is written at the end.
   const bool writes_state = operation == Operation::feedback && job.state_dtype == Dtype::float32;
   // Only the states of candidates can be restored, so no others may be zeroed.
   bounds.sent_threshold = writes_state ? std::max(bounds.sent_threshold, bounds.threshold) : kInfinityBits;
+
+  // Collects the candidates: the elements that reach the guessed threshold.
   reserve_parts(job, max_count, writes_state);
   uint64_t total = collect_all({operation, job, bounds, max_count, writes_state});
   const int64_t nonfinite_index = find_first_nonfinite();
+
+  // With too few, the guess was too high. A second attempt starts from a threshold of 0, and needs no guess.
   if (total < min_count) {
     restore_all_states(job);
     total = writes_state ? collect_from_state(job, min_count)
@@ -325,13 +331,16 @@ Chosen select_global(Operation operation, const SelectJob& job, Bounds bounds, u
     max_count = min_count;
     bounds = {0, kInfinityBits};
   }
+
+  // With too many, the largest are kept. The others are not sent, so they get back a state that the pass has zeroed.
   Chosen chosen = concatenate_parts(total);
   if (total > max_count) {
-    uint64_t ties;
+    uint64_t ties;  // how many elements that equal the least key are kept
     const uint32_t key = find_kth_key(chosen.values, total, max_count, 0, bounds.threshold, &ties);
     restore_all_states(job, key + 1);
     chosen.count = select_kernels().keep_largest(chosen.indices, chosen.values, total, key, ties);
   }
+
   chosen.zeroed_from = find_zeroed_from();
   if (operation == Operation::feedback && !writes_state) update_all_states(operation, job);
   chosen.first_nonfinite = nonfinite_index;

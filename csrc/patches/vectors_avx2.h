@@ -114,15 +114,20 @@ DANCE_HD Words permute(Words words, const uint64_t& permutation) {
                                             (__m256i)widen(reinterpret_cast<const uint8_t*>(&permutation)));
 }
 
+// Renormalizes one rANS coder per lane before it takes a symbol. A state at or above its limit would overflow, so its
+// low 16 bits are appended to `out`, in the order of the lanes.
 DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
-  const Ints must_emit = (Ints)states > (Ints)(limits - 1);
+  const Ints must_emit = (Ints)states > (Ints)(limits - 1);  // AVX2 compares signed words, and a limit may be 2^31
   const uint32_t mask = _mm256_movemask_ps((__m256)must_emit);
+  // Moves the emitting lanes to the front, and packs their halves. What is stored behind them is overwritten later.
   const __m256i low = (__m256i)permute(states & 0xffff, kShuffles.compress[mask]);
   store(out, _mm_packus_epi32(_mm256_castsi256_si128(low), _mm256_extracti128_si256(low, 1)));
   out += 2 * count_ones(mask);
   states >>= (Words)must_emit & 16;
 }
 
+// Undoes emit while decoding, which reads the stream backwards: each state below 2^kStateBits gets 16 new low bits.
+// In a damaged stream the cursor stops at `begin`.
 DANCE_HD void refill(Words& states, const uint8_t*& cursor, const uint8_t* begin) {
   const Ints must_refill = (Ints)states < 1 << kStateBits;
   const uint32_t mask = _mm256_movemask_ps((__m256)must_refill);

@@ -91,6 +91,8 @@ DANCE_HD Words gather(const uint32_t* table, Words indices) {
   return (Words)_mm512_mask_i32gather_epi32(_mm512_setzero_si512(), all_lanes, (__m512i)indices, table, 4);
 }
 
+// Renormalizes one rANS coder per lane before it takes a symbol. A state at or above its limit would overflow, so its
+// low 16 bits are appended to `out`, in the order of the lanes.
 DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
   const __m512i x = (__m512i)states;
   const __mmask16 mask = _mm512_cmpge_epu32_mask(x, (__m512i)limits);
@@ -105,6 +107,8 @@ DANCE_HD Words for_refill(Words words) {
   return (Words)_mm512_maskz_permutexvar_epi32(0xffff, (__m512i)reversed, (__m512i)words);
 }
 
+// Undoes emit while decoding, which reads the stream backwards: each state below 2^kStateBits gets 16 new low bits.
+// In a damaged stream the cursor stops at `begin`.
 DANCE_HD void refill(Words& states, const uint8_t*& cursor, const uint8_t* begin) {
   const __m512i words = (__m512i)for_refill(widen(reinterpret_cast<const uint16_t*>(cursor) - kWords));
   const __mmask16 mask = _mm512_cmplt_epu32_mask((__m512i)states, _mm512_set1_epi32(1 << kStateBits));

@@ -98,14 +98,18 @@ struct WordShuffles {
 };
 constexpr WordShuffles kWordShuffles;
 
+// Renormalizes one rANS coder per lane before it takes a symbol. A state at or above its limit would overflow, so its
+// low 16 bits are appended to `out`, in the order of the lanes.
 DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
   const Ints must_emit = states >= limits;
-  const uint32_t mask = vaddvq_u32((Words)must_emit & Words{1, 2, 4, 8});
+  const uint32_t mask = vaddvq_u32((Words)must_emit & Words{1, 2, 4, 8});  // one bit per lane
   vst1_u8(out, vqtbl1_u8((Bytes)states, vld1_u8(kWordShuffles.out[mask])));
   out += kWordShuffles.nbytes[mask];
   states = must_emit ? states >> 16 : states;
 }
 
+// Undoes emit while decoding, which reads the stream backwards: each state below 2^kStateBits gets 16 new low bits.
+// In a damaged stream the cursor stops at `begin`.
 DANCE_HD void refill(Words& states, const uint8_t*& cursor, const uint8_t* begin) {
   const Ints must_refill = (Ints)states < 1 << kStateBits;
   const uint32_t mask = vaddvq_u32((Words)must_refill & Words{1, 2, 4, 8});

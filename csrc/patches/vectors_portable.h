@@ -77,12 +77,17 @@ DANCE_HD Words gather(const uint32_t* table, Words indices) {
   return Words{table[indices[0]], table[indices[1]], table[indices[2]], table[indices[3]]};
 }
 
+// Renormalizes one rANS coder per lane before it takes a symbol. A state at or above its limit would overflow, so its
+// low 16 bits are appended to `out`, in the order of the lanes.
 DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
   const Ints must_emit = states >= limits;
+  // Every lane stores, but only those that emit advance `out`: a true comparison has all bits set, so & 2 gives 2.
   for (uint32_t i = 0; i < kWords; out += must_emit[i++] & 2) store(out, static_cast<uint16_t>(states[i]));
   states = must_emit ? states >> 16 : states;
 }
 
+// Undoes emit while decoding, which reads the stream backwards: each state below 2^kStateBits gets 16 new low bits.
+// In a damaged stream the cursor stops at `begin`.
 DANCE_HD void refill(Words& states, const uint8_t*& cursor, const uint8_t* begin) {
   const Ints must_refill = (Ints)states < 1 << kStateBits;
   Words words = {};
