@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -102,6 +103,10 @@ def _mark_unsampled_cases(items: list[pytest.Item]) -> None:
     for limit, cases in cases_by_limit.items():
         for item in set(cases).difference(_sampled(cases, limit)):
             item.add_marker("exhaustive")
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # each full collection would visit all tests and libraries, for 0.4 s
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

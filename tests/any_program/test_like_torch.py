@@ -35,6 +35,8 @@ from dance.distributed.torch_internals import set_timeout
 from dance.integrations import compress_all
 from dance.integrations.any_program.operators import can_read_reduce_op
 
+pytestmark = pytest.mark.slow
+
 N = 1 << 16
 LONG = (5 << 20) + 3  # elements of a message that is sent in pieces
 BRIEFLY = timedelta(milliseconds=50)
@@ -385,7 +387,6 @@ for mode in ("torch", "compress_all", "dance.distributed"):
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 def test_processes_exit_with_calls_in_flight_as_in_torch(tmp_path: Path) -> None:
     command = [sys.executable, "-c", EXITS, str(int(HANGS_S))]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)

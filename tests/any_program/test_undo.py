@@ -15,6 +15,8 @@ from dance.distributed.torch_internals import get_store
 from dance.integrations import compress_all
 from dance.integrations.any_program import agreement
 
+pytestmark = pytest.mark.slow
+
 NUMEL = 1 << 15  # large enough to be compressed
 NUM_CALLS = 500
 

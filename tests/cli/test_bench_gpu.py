@@ -25,7 +25,7 @@ from dance import cli
 from dance.cli import bench
 from dance.codecs import _native
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 ROOT = simulated_gpu.ROOT
 NUMEL = 4096
 BENCH = f"bench --device cuda --repetitions 1 --numel {NUMEL}"
@@ -222,7 +222,6 @@ runpy.run_module(sys.argv[0], run_name="__main__")
 """
 
 
-@pytest.mark.slow
 def test_the_notebook_writes_a_page(tmp_path, monkeypatch, capsys):
     simulated_gpu.require()
     with tarfile.open(tmp_path / "dance.tar.gz", "w:gz") as archive:

@@ -431,6 +431,7 @@ def test_a_corrupt_checkpoint_is_named(run_folder: Path, capsys: pytest.CaptureF
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_ctrl_c_leaves_a_usable_run(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     out = tmp_path / "run"

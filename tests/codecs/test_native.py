@@ -375,7 +375,7 @@ def test_the_environment_chooses_the_cpu_target() -> None:
 # ---- Python's lock
 
 
-def seen_from_another_thread(work: Callable[[], object]) -> bool:
+def seen_from_another_thread(work: Callable[[], object], attempts: int = 10_000) -> bool:
     """Returns whether another thread of Python runs during ``work``, which has to release the lock.
 
     An attempt may fail if the machine gives the other thread no time.
@@ -384,7 +384,7 @@ def seen_from_another_thread(work: Callable[[], object]) -> bool:
     interval = sys.getswitchinterval()
     sys.setswitchinterval(1e6)
     try:
-        for _ in range(100):
+        for _ in range(attempts):
             events: list[str] = []
 
             def call(events: list[str] = events) -> None:
@@ -445,7 +445,7 @@ def test_other_threads_run_while_the_core_works() -> None:
     dance.set_num_threads(1)
     for name, work in works.items():
         assert seen_from_another_thread(work), name
-    assert not seen_from_another_thread(lambda: sum(range(10_000)))  # what holds the lock is never seen
+    assert not seen_from_another_thread(lambda: sum(range(10_000)), attempts=100)  # it holds the lock
 
 
 @pytest.mark.skipif("asan" in os.environ.get("LD_PRELOAD", ""), reason="AddressSanitizer widens stacks")

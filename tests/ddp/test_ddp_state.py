@@ -18,7 +18,7 @@ from processes import run_ranks
 import dance
 from dance.ddp import CompressionState, reshard
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 ALGORITHMS = ("int8", "sign", "topk:ratio=0.05", "powersgd:rank=2")
 NAMES = sorted(name for name, _ in Terms().named_parameters())
@@ -178,7 +178,6 @@ BREAK, STEPS = 25, 50
 
 
 @pytest.mark.parametrize("algorithm", ["sign", "topk:ratio=0.1"])
-@pytest.mark.slow
 def test_the_loss_goes_on_with_other_ranks(algorithm: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         whole, *resumed = run_ranks(_curves, 4, algorithm, folder)[0]

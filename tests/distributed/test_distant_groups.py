@@ -23,7 +23,7 @@ from dance.distributed.torch_internals import get_store
 from dance.errors import NonFiniteError, PeerError
 from dance.local_sgd import LocalSGD
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 OPS = (dist.ReduceOp.SUM, dist.ReduceOp.MAX, dist.ReduceOp.MIN, dist.ReduceOp.PRODUCT)
 
 

@@ -18,7 +18,7 @@ from dance.distributed.torch_internals import get_store
 from dance.errors import NonFiniteError
 from dance.plan import CHUNK_NUMEL
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 CPU = torch.device("cpu")
 GPU = torch.device("cuda", 1)
 CODECS = ("int8", "eden:bits=1", "int4:rounding=stochastic", "topk:ratio=0.1", "dgc:ratio=0.1", "lossless")

@@ -26,7 +26,7 @@ from dance.distributed.gloo.messages import Arena, Outgoing, PacketSpec, get_lay
 from dance.errors import FrameError, NonFiniteError, PeerError
 from dance.policy import Auto, Fixed
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 NUMEL = 20000
 _SEAL = Outgoing.finalize
@@ -171,7 +171,6 @@ def _absent(rank: int) -> None:
     dist.barrier()  # of the whole group, whose timeout of 60 s ends rank 1's wait and with it the test
 
 
-@pytest.mark.slow
 def test_nobody_waits_longer_than_the_timeout_of_the_group() -> None:
     run_ranks(_absent, 2)
 
@@ -424,7 +423,6 @@ def _garbled_dgc(rank: int) -> None:
     dist.barrier()
 
 
-@pytest.mark.slow
 def test_a_garbled_header_of_varying_size_is_told_at_once_and_nothing_hangs() -> None:
     run_ranks(_garbled_dgc, 2)
 
@@ -497,6 +495,5 @@ def _interrupted(rank: int) -> int:
     return wrong + (rank == 0 and not torch.equal(x, torch.full_like(x, 5.0)))
 
 
-@pytest.mark.slow
 def test_what_an_interrupted_call_still_receives_spoils_nothing() -> None:
     assert run_ranks(_interrupted, 2) == [0, 0]

@@ -7,6 +7,7 @@ import pytest
 import simulated_gpu
 import torch
 from processes import run_ranks
+from tiers import slow_except
 from torch import nn
 from torch.nn import functional
 
@@ -96,8 +97,12 @@ def train(rank, habit, epochs, state=None):
     return nn.utils.parameters_to_vector(discriminator.parameters()), state, bool(sees_shift)
 
 
-def check_habits(rank):
-    for habit in ("plain", "bfloat16", "autocast", "penalty", "compile", "plain noise"):
+MAIN_HABITS = ("plain", "plain noise")
+OTHER_HABITS = ("bfloat16", "autocast", "penalty", "compile")
+
+
+def check_habits(rank, habits):
+    for habit in habits:
         weights, _, sees_shift = train(rank, habit, 2)
         assert sees_shift == (habit != "plain noise"), habit
         _, state, _ = train(rank, habit, 1)
@@ -106,8 +111,9 @@ def check_habits(rank):
 
 @pytest.mark.processes
 @pytest.mark.filterwarnings("ignore:attach")
-def test_sites_with_sectors_see_a_shift_and_resume_exactly():
-    run_ranks(check_habits, 3)
+@pytest.mark.parametrize("habits", slow_except([MAIN_HABITS, OTHER_HABITS], MAIN_HABITS))
+def test_sites_with_sectors_see_a_shift_and_resume_exactly(habits):
+    run_ranks(check_habits, 3, habits)
 
 
 def check_gpu(rank, library):

@@ -29,9 +29,11 @@ def script(layout, uses_sectors, port, node, say, hear, ends_early=None, gpu_nod
         torch.set_default_device("cuda:1")
     members = Members(dist.TCPStore("127.0.0.1", port), node, range(4), timeout_s=30.0)
     torch.manual_seed(node + os.getpid())
-    g, d = mlp(4, 8, 3), mlp(3, 8, 1)
+    is_blended = uses_sectors and layout == "model-parallel"
+    g = mlp(4, 8, 3)
+    d = mlp(3, 8, 1, norm=torch.nn.BatchNorm1d if is_blended else torch.nn.Identity)
     g_adam, d_adam = adams(g, d)
-    every = None if uses_sectors and layout == "model-parallel" else 2
+    every = None if is_blended else 2
     try:
         gan = attach(g, d, g_adam, d_adam, layout=layout, every=every, members=members)
         trained = []

@@ -18,7 +18,7 @@ from torch import nn
 from dance.errors import PeerError
 from dance.gan import attach
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 WORLD, STEPS, BAD_STEP, FRAGILE_LABEL = 3, 4, 1, 9
 FORWARD_ERRORS = {"label": IndexError, "shape": RuntimeError, "dtype": RuntimeError, "argument": TypeError}
 ERRORS = {**FORWARD_ERRORS, "backward": ZeroDivisionError, "validation": IndexError, "rate": ValueError}
@@ -140,7 +140,6 @@ def test_no_rank_waits_in_a_barrier_for_a_script_that_has_ended():
     assert run_ranks(partial(end_by_mistake, sites=[1], has_barrier=True), 2) == [RuntimeError, IndexError]
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_bad_label_on_a_simulated_gpu_with_extra_steps():
     simulated_gpu.require()

@@ -16,7 +16,7 @@ from torch import nn
 from dance.gan import attach
 from dance.gan.attached import report
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 both_layouts = pytest.mark.parametrize("layout", ["model-parallel", "data-parallel"])
 
 

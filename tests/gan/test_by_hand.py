@@ -30,7 +30,7 @@ from dance.gan.config.settings import ExpertsConfig
 from dance.gan.nodes.node_data import run_data
 from dance.gan.runner.engine import train
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CONFIG = RunConfig(
     algorithm="experts",
     d_nodes=3,
@@ -106,7 +106,6 @@ def test_a_late_generator_is_joined_afterwards(house: Path, tmp_path: Path) -> N
     assert all(torch.equal(tensor, whole[name]) for name, tensor in weights(out).items())
 
 
-@pytest.mark.slow
 def test_the_hub_has_the_fid_of_a_run_over_a_network(tmp_path: Path) -> None:
     own = replace(CONFIG, d_nodes=2, augment=(), mirror=False)
     digits, nodes = load("digits"), run_data(replace(own, data="digits", simulate=True), None).parts
@@ -331,7 +330,6 @@ def test_a_plan_takes_only_settings_that_reach_the_nodes(house: Path, tmp_path: 
 # ---- the tutorial ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_the_tutorial_works_as_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

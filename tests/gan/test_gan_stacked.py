@@ -19,7 +19,7 @@ from dance.gan.nodes.stacked import StackedNodes
 from dance.gan.nodes.stacked_optimizer import StackedOptimizer
 from dance.gan.runner.engine import build
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 ROUNDS = 10
 CONFIG = RunConfig(
     layout="model-parallel",

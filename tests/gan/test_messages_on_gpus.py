@@ -24,7 +24,7 @@ from dance.gan.nodes.node_data import NodeData
 from dance.gan.runner.regrouping import copy_state, rebuild_algorithm
 from dance.gossip import GossipNode, GossipOptions
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 CPU = torch.device("cpu")
 GPU = torch.device("cuda", 1)  # not the current one
 WORLD_SIZE = 3
@@ -189,7 +189,6 @@ def check_attach(rank, layout):
         assert torch.equal(train_on(rank, devices, precision, layout=layout), expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["model-parallel", "data-parallel"])
 def test_attach_mixes_devices_and_resumes_on_the_other(layout):
     run_with_gpus(check_attach, layout)
@@ -200,13 +199,11 @@ def train_with_extra_steps(rank):
     return train_on(rank, [device], "float32", layout="data-parallel", extra_steps=2).tolist()
 
 
-@pytest.mark.slow
 def test_rounds_in_a_thread_leave_all_devices_with_equal_bits():
     _, on_cpu, on_gpu = run_with_gpus(train_with_extra_steps)
     assert on_cpu == on_gpu
 
 
-@pytest.mark.slow
 def test_only_packets_cross_pcie():
     simulated_gpu.require()
     limits = {gans.RATIO: 1.2, gans.WAITS: 12}  # rank 0 waits five times for each site, and for its gradients
@@ -233,6 +230,5 @@ def check_rejoining(rank):
         torch.testing.assert_close(rejoin_on(GPU, name), rejoin_on(CPU, name), rtol=0, atol=0)
 
 
-@pytest.mark.slow
 def test_a_restarted_node_of_dance_train_rejoins_as_on_the_cpu():
     run_with_gpus(check_rejoining)

@@ -14,7 +14,7 @@ from trainers import LINE, at_ranks, lit, prepared, rows, trainer_of
 
 from dance.integrations import fingerprints
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 GRADIENTS = {"codec": "int8"}
 Row = dict[str, Any]

@@ -17,7 +17,7 @@ from trainers import Net, at_ranks, lit, prepared, rows, take_step, trainer_of, 
 from benchmarks.outside import tcp_bytes
 from dance.integrations import agreement, attach, averaging
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 LINE = {"every": 5, "delay": 1, "codec": "eden:bits=1", "scale_lr": True}
 LIBRARIES = ["transformers", "accelerate", "lightning"]
@@ -174,7 +174,6 @@ def save_in_emergency(rank: int, library: str, where: str) -> Any:
 
 @pytest.mark.parametrize("where", ["signal handler", "except block"])
 @pytest.mark.parametrize("library", LIBRARIES)
-@pytest.mark.slow
 def test_an_emergency_save_waits_for_no_peer(library: str, where: str) -> None:
     assert at_ranks(save_in_emergency, library, where)[0].found
 

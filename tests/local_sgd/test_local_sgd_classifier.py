@@ -13,7 +13,7 @@ from scipy.special import log_softmax, softmax
 
 from dance.local_sgd import fit_classifier
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 CLASSES, INPUTS, STEPS = 4, 6, 60
 HELD = {0: (0, 1), 1: (2, 3), 2: ()}  # the classes of each rank; the last has no examples

@@ -17,7 +17,7 @@ from torch import nn
 
 from dance.local_sgd import LocalSGD, diloco
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 WORLD = 3
 WAYS: dict[str, dict[str, Any]] = {

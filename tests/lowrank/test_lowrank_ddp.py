@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from processes import HANGS_S, run_once, run_ranks
 from simulated_ranks import on_gpu
+from tiers import slow_except
 from torch import nn
 
 import dance.ddp
@@ -29,6 +30,7 @@ HABITS = [
     "plain", "two optimizers", "no_sync", "accumulation", "scaler", "bfloat16", "tied", "frozen", "unused",
     "compile", "sites", "bucket view", "rules", "start_step", "changing rate", "own seeds", "eval mode",
 ]  # fmt: skip
+MAIN_HABITS = ["plain", "accumulation", "changing rate"]
 GPU_HABITS = ["plain", "bfloat16", "sites", "changing rate"]
 
 
@@ -276,7 +278,7 @@ def measure_largest_residual():
 
 
 def run_scripts(rank, world):
-    results = {habit: train_and_resume(habit) for habit in HABITS}
+    results = {habit: train_and_resume(habit) for habit in MAIN_HABITS}
     results["lost"] = {habit: measure_lost_gradient(habit) for habit in ("unused", "sites", "changing rate")}
     results["lost"]["automatic"] = measure_lost_gradient("plain", "lowrank")
     results["residual"] = measure_largest_residual()
@@ -289,8 +291,13 @@ def run_scripts(rank, world):
     return results
 
 
+def run_other_habits(rank, world):
+    return {habit: train_and_resume(habit) for habit in HABITS if habit not in MAIN_HABITS}
+
+
 def collect(name):
-    return [results[name] for results in run_once(run_scripts, 3)]
+    run = run_other_habits if name in HABITS and name not in MAIN_HABITS else run_scripts
+    return [results[name] for results in run_once(run, 3)]
 
 
 def check_runs(runs):
@@ -299,7 +306,7 @@ def check_runs(runs):
         assert [name for name, holds in run.items() if holds is False] == []
 
 
-@pytest.mark.parametrize("habit", HABITS)
+@pytest.mark.parametrize("habit", slow_except(HABITS, *MAIN_HABITS))
 def test_ranks_learn_stay_equal_and_resume_exactly(habit):
     check_runs(collect(habit))
 

@@ -14,7 +14,7 @@ from torch.distributed import device_mesh
 
 import dance.fsdp
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def make_model():

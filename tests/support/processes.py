@@ -25,6 +25,7 @@ from typing import Any
 HANGS_S = float(os.environ.get("DANCE_HANGS_S", "180"))
 # Imported once for all ranks. DistributedDataParallel and optimizers import torch._dynamo: 2 s a process.
 _PRELOADED = ["pytest", "torch._dynamo", "dance.ddp", "dance.elastic", "dance.gossip", "dance.local_sgd"]
+_PRELOADED += ["dance.gan.attached"]
 multiprocessing.set_forkserver_preload(_PRELOADED)
 
 unmarked = ""

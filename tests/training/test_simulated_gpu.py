@@ -24,7 +24,7 @@ from torch.utils._pytree import tree_map_only
 
 from dance.local_sgd import diloco
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda", 1)  # not the device that is current at first
 CODECS = ("none", "int8", "topk:ratio=0.1", "powersgd:rank=2", "int4:rounding=stochastic")
@@ -281,7 +281,6 @@ sys.exit(failed)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_the_tests_of_cuda_arrays_pass() -> None:
     """All but the kernels, whose place the CPU's take: memory, reports, sizes that only a GPU knows."""

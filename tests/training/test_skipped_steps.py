@@ -15,7 +15,7 @@ import dance
 from dance.codecs.feedback import ErrorFeedback
 from dance.local_sgd import LocalSGD, OuterSGD
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 CODECS = ("int8", "sign", "topk:ratio=0.05", "powersgd:rank=2")
 BAD = 3  # the step that is skipped

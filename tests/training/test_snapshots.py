@@ -21,7 +21,7 @@ import dance.fsdp
 from dance.ddp import CompressionState
 from dance.local_sgd import LocalSGD
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 Made = tuple[Any, Callable[[int], Any]]  # what has a state, and a step of training with it
 

@@ -3,7 +3,7 @@
 Requests and replies pass between the sites and the G-Node, and the gossip of discriminators between sites.
 Both share one link if rank 0 is also a site.
 
-The last part of each message says whether it is gossip, and has a *report*: a new estimate of the opposite
+The last part of each message says whether it is gossip, and has a report: a new estimate of the opposite
 direction's speed, which only its receiver can measure, or None.
 """
 
