@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import subprocess
@@ -12,6 +13,8 @@ import threading
 import time
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from logging.handlers import QueueHandler
+from queue import SimpleQueue
 
 import pytest
 import torch
@@ -187,6 +190,28 @@ def _spread_by_itself(rank, bed):
 
 def test_random_loss_without_bbr_gets_more_connections():
     assert min(_run(_spread_by_itself, Profile(round_trip_s=0.1, loss=0.02, allows_bbr=False))) > 4
+
+
+def _warn_beside_an_idle_group(rank, bed):
+    records = SimpleQueue()
+    logging.getLogger("dance.distributed").addHandler(QueueHandler(records))
+    monitor._GRACE_S = 0.0
+    _assume_random_loss()
+    dist.init_process_group("gloo")
+    for _ in range(4):
+        dd.all_reduce(torch.ones(1), codec="none", group=dist.new_group())
+    time.sleep(1.0)  # the monitors of these groups will check first
+    has_warned = torch.zeros(1)
+    while not has_warned:
+        dd.all_reduce(torch.randn(500_000), codec="int8")
+        has_warned.fill_(not records.empty())
+        dist.all_reduce(has_warned, dist.ReduceOp.MIN)
+    return records.get().getMessage()
+
+
+def test_the_warning_has_the_loss_of_the_group_that_sends():
+    for message in _run(_warn_beside_an_idle_group, Profile(round_trip_s=0.02, loss=0.01, allows_bbr=False)):
+        assert float(re.search(r"packet loss of ([\d.]+)%", message)[1]) > 0.1
 
 
 def _stay_near(rank, bed):

@@ -24,7 +24,7 @@ _FULL_WINDOWS = 4
 _STEADY_FACTOR = 1.25  # rates within this factor count as equal
 _PACKET_NBYTES = 1448
 _LOSS_PACKETS = 20_000  # the weight of a packet falls to 1/e after so many others
-_MIN_LOSSES = 5  # fewer say little about their rate
+MIN_LOSSES = 5  # fewer say little about their rate
 _BBR_MAX_LOSS = 0.1  # share of lost packets
 
 
@@ -161,7 +161,7 @@ class PathMeter:
 
     def _overwhelms_bbr(self, loss: float) -> bool:
         """Whether loss limits other algorithms is for a `LimitDetector` to say."""
-        if self._lost_packets < _MIN_LOSSES or self._round_trip_s < DISTANT_ROUND_TRIP_S:
+        if self._lost_packets < MIN_LOSSES or self._round_trip_s < DISTANT_ROUND_TRIP_S:
             return False
         return self._uses_bbr and loss > _BBR_MAX_LOSS
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 
 from dance.base.tcp.connection import Connection, Counters
 from dance.base.tcp.limits import Limit, LimitDetector
-from dance.base.tcp.meter import DISTANT_ROUND_TRIP_S, PathEstimate, PathMeter
+from dance.base.tcp.meter import DISTANT_ROUND_TRIP_S, MIN_LOSSES, PathEstimate, PathMeter
 from dance.base.tcp.system import read_send_buffer_nbytes, remedy_for_buffers, remedy_for_loss, wants_bbr
 
 MAX_CONNECTIONS = 16
@@ -196,7 +196,7 @@ class Monitor:
         path = self.estimate()
         if path is None:
             return
-        if Limit.LOSS in limits and self._wants_bbr and path.is_loss_limited and not path.uses_bbr:
+        if Limit.LOSS in limits and self._wants_bbr and _would_gain_from_bbr(path):
             _WARNED.add(Limit.LOSS)
             _LOG.warning("dance: %s; %s", describe_loss(path), remedy_for_loss())
         if Limit.BUFFER in limits:
@@ -208,6 +208,12 @@ def count_connections(host: str) -> int:
     """Returns over how many connections large messages to the machine ``host`` should be spread."""
     machine = _MACHINES.get((host, False))
     return 1 if machine is None else machine.num_connections
+
+
+def _would_gain_from_bbr(path: PathEstimate) -> bool:
+    """An idle group shares the findings about a machine, but has no figure for the loss."""
+    num_lost = path.packet_loss * path.num_packets
+    return path.is_loss_limited and not path.uses_bbr and num_lost >= MIN_LOSSES
 
 
 def _tune(watched: _Watched, counters: Counters) -> None:
