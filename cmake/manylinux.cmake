@@ -15,6 +15,8 @@ set(dance_moved_pthread
     sem_wait)
 set(dance_moved_dl dlclose dlerror dlopen dlsym dlvsym dlmopen)
 set(dance_moved_rt shm_open shm_unlink)
+# glibc 2.29 gave some of these new versions. The list has all that the module uses of libm.
+set(dance_moved_m exp log log1p sqrt)
 
 function(dance_link_for_manylinux module)
   if(NOT DANCE_MANYLINUX)
@@ -28,7 +30,7 @@ function(dance_link_for_manylinux module)
   endif()
   # Libraries without code in place of this machine's: the linker takes names and versions from them.
   set(folder ${PROJECT_BINARY_DIR}/manylinux)
-  foreach(library IN ITEMS pthread.so.0 dl.so.2 rt.so.1)
+  foreach(library IN ITEMS pthread.so.0 dl.so.2 rt.so.1 m.so.6)
     string(REGEX REPLACE "\\..*" "" name ${library})
     set(functions ${dance_moved_${name}})
     list(TRANSFORM functions REPLACE "(.+)" "extern \"C\" void \\1() {}\n")

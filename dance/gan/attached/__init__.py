@@ -31,6 +31,7 @@ The model parallel layout, in which rank 0 (the G-Node) runs the generator for a
     site, remote, stand_ins        a site, and its stubs of the generator and of its weights
     remote_gradients               the generator's gradients as a site sees them
     sharing                        chooses between discriminator_mean and the gossip of discriminators
+    second_moments, blended_norms  what else averaged discriminators need: Adam's state, and BatchNorm
     protocol, modes, records       the requests of a site
     links, wire, trees             their encoding as bytes; tensor_batches and tensors compress them
     g_node, served, standby        the G-Node, its generator, and its background thread

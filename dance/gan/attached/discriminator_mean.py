@@ -8,6 +8,7 @@ All sites keep the same vector of shared weights. With a codec C, a round is:
 
 What the first codec leaves out stays in the site's weights, and is sent later. A change travels with a call
 of the generator, and the mean with the reply, so no site waits for another. Late changes join the next mean.
+Every fifth round also averages the second moments of the optimizers.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from dance.codecs import Codec, Eden, Uncompressed
 from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet, derive_seed
 from dance.errors import PeerError
-from dance.gan.attached import weights
+from dance.gan.attached import second_moments, weights
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import MAIN_RANK
 from dance.gan.attached.weight_packets import PaddedLayout, pack_packet, unpack_packet
@@ -32,6 +33,7 @@ from dance.gan.attached.weight_packets import PaddedLayout, pack_packet, unpack_
 # The default for changes, since one bit delivers them too late. No mean is coarser: it has no residual.
 MEAN_CODEC = Eden(bits=3)
 _MAX_ROUNDS_APART = 10  # weights that have drifted for longer are too far apart for a coarse codec
+_MOMENT_ROUNDS = 5  # second moments change slowly
 _MAX_HELD_CHANGES = 8  # per site
 
 
@@ -42,6 +44,15 @@ class WeightChange:
     step: int
     steps_per_batch: float  # above 1 at a slow site, whose change counts that many times
     data: Tensor  # the bytes of a packet
+    moments: Tensor | None = None  # packed second moments
+
+
+@dataclass(frozen=True)
+class Mean:
+    """The result of a round."""
+
+    data: Tensor  # the bytes of a packet
+    moments: Tensor | None
 
 
 class MeanState(TypedDict):
@@ -69,6 +80,7 @@ class MeanSite:
         self._last_packet: Packet | None = None
         self._delivered_packet: Packet | None = None
         self._means: list[Packet] = []
+        self._moments: Tensor | None = None
 
     def start_batch(self, step: int, *, is_sharing: bool) -> None:
         """Encodes this site's change, if it ``is_sharing`` and a round is due at ``step``."""
@@ -86,7 +98,11 @@ class MeanSite:
             codec = Uncompressed() if is_far else self._codec
             self._last_packet = encode(self._layout.pad(change), codec, seed=seed, nonfinite="zero")
             steps_per_batch = 1.0 if is_far else (step - self._last_step) / self._batches
-            self._unsent_change = WeightChange(due_step, steps_per_batch, pack_packet(self._last_packet))
+            moments = None
+            if due_step % (_MOMENT_ROUNDS * self._every) == 0:
+                moments = second_moments.pack_moments(self._models)
+            data = pack_packet(self._last_packet)
+            self._unsent_change = WeightChange(due_step, steps_per_batch, data, moments)
             self._last_step = step
             self._batches = 0
         self._batches += 1
@@ -97,9 +113,13 @@ class MeanSite:
         self._unsent_change = None
         return change
 
-    def receive(self, means: Iterable[Tensor]) -> None:
+    def receive(self, means: Iterable[Mean]) -> None:
         """Keeps the ``means`` of a reply until the script has finished its batch."""
-        self._means += [unpack_packet(data, self._layout.numel, MAIN_RANK) for data in means]
+        for mean in means:
+            self._means.append(unpack_packet(mean.data, self._layout.numel, MAIN_RANK))
+            if mean.moments is not None:
+                second_moments.check_moments(mean.moments, len(self.shared), MAIN_RANK)
+                self._moments = mean.moments
 
     def confirm_change(self) -> None:
         """Notes that the G-Node has the last change."""
@@ -116,8 +136,11 @@ class MeanSite:
         for packet in self._means:
             self.shared += self._layout.decode(packet, change.device)
         weights.assign(parameters, self.shared + change)
+        if self._moments is not None:
+            second_moments.adopt_moments(self._models, self._moments)
         self._delivered_packet = None
         self._means = []
+        self._moments = None
 
     def end_epoch(self) -> None:
         """Finishes the round. A change that no call has taken along stays in the weights."""
@@ -164,6 +187,7 @@ class _HeldChange:
     step: int
     steps_per_batch: float
     packet: Packet
+    moments: Tensor | None
 
 
 class MeanHub:
@@ -173,8 +197,9 @@ class MeanHub:
         self._max_steps_per_batch = 1 + extra_steps
         self._main_has_data = main_has_data
         self._numel = PaddedLayout(discriminators.trained_parameters()).numel
+        self._num_weights = sum(parameter.numel() for parameter in discriminators.trained_parameters())
         self._changes: list[_HeldChange] = []
-        self._outboxes: dict[int, list[Tensor]] = {}
+        self._outboxes: dict[int, list[Mean]] = {}
         self._last_step = -1
 
     def restart(self, nodes: Iterable[int]) -> None:
@@ -187,8 +212,10 @@ class MeanHub:
         if num_held >= _MAX_HELD_CHANGES or not math.isfinite(change.steps_per_batch):
             raise PeerError(f"node {site} sent an invalid message: an unexpected change of its discriminator")
         packet = unpack_packet(change.data, self._numel, site)
+        if change.moments is not None:
+            second_moments.check_moments(change.moments, self._num_weights, site)
         steps_per_batch = min(max(1.0, change.steps_per_batch), self._max_steps_per_batch)
-        self._changes.append(_HeldChange(site, change.step, steps_per_batch, packet))
+        self._changes.append(_HeldChange(site, change.step, steps_per_batch, packet, change.moments))
 
     def average(self, step: int, site_weights: Mapping[int, float]) -> None:
         """Puts a mean into all outboxes, if a new round is due at ``step``."""
@@ -206,15 +233,23 @@ class MeanHub:
                 decode(change.packet, out=mean, add=True, weight=vote / sum(votes))
         seed = derive_seed(0, step=step, sender=MAIN_RANK, key="discriminator", phase="mean")
         data = pack_packet(encode(mean, self._choose_codec(changes), seed=seed, nonfinite="zero"))
+        moments = self._average_moments(changes)
         for outbox in self._outboxes.values():
-            outbox.append(data)
+            outbox.append(Mean(data, moments))
+
+    def _average_moments(self, changes: Sequence[_HeldChange]) -> Tensor | None:
+        """Returns None unless half of the sites have sent theirs, so that a few late ones replace nothing."""
+        site_moments = [change.moments for change in changes if change.moments is not None]
+        if 2 * len(site_moments) < len(self._outboxes):
+            return None
+        return second_moments.average_moments(site_moments)
 
     def _choose_codec(self, changes: Sequence[_HeldChange]) -> Codec:
         """Returns the finest codec of the changes, unless that is too coarse."""
         codecs = [MEAN_CODEC, *(change.packet.codec for change in changes)]
         return max(codecs, key=lambda codec: codec.packet_nbytes(self._numel))
 
-    def take_means(self, site: int) -> list[Tensor]:
+    def take_means(self, site: int) -> list[Mean]:
         """Returns the means for the next reply to ``site``."""
         means = self._outboxes[site]
         self._outboxes[site] = []

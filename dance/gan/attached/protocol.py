@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol, TypeAlias, TypeVar, cast
 from torch import Tensor
 
 from dance.errors import PeerError
-from dance.gan.attached.discriminator_mean import WeightChange
+from dance.gan.attached.discriminator_mean import Mean, WeightChange
 from dance.gan.attached.failures import Failure
 from dance.gan.attached.links import Part
 from dance.gan.attached.modes import CallModes, Hyperparameters
@@ -213,7 +213,7 @@ class Receipt:
     next_step: int  # of its next batch, at least
     failure: Failure | None  # the first one since the last reply
     others_train: bool  # after a failure, whether a site with data is left that has none
-    means: list[Tensor]  # of the discriminators' changes, as the bytes of packets
+    means: list[Mean]  # of the discriminators' changes
     is_excused: bool  # from its remaining batches in this epoch
 
 

@@ -18,17 +18,24 @@ def list_fields(record: object) -> list[object]:
     """Returns the values of a dataclass in order; those annotated as dataclasses become lists too."""
     record_type: object = type(record)
     values = []
-    for name, is_record in _describe_fields(record_type).items():
+    for name, has_records in _describe_fields(record_type).items():
         value = getattr(record, name)
-        values.append(list_fields(value) if is_record and value is not None else value)
+        if has_records and isinstance(value, list):
+            value = list(map(list_fields, value))
+        elif has_records and value is not None:
+            value = list_fields(value)
+        values.append(value)
     return values
 
 
 @cache
 def _describe_fields(record_type: object) -> dict[str, bool]:
-    """Returns for the name of each field whether it holds a dataclass."""
-    annotations = get_type_hints(record_type)
-    return {name: is_dataclass(_drop_none(annotation)) for name, annotation in annotations.items()}
+    """Returns for the name of each field whether it holds a dataclass, or a list of them."""
+    return {name: _has_records(annotation) for name, annotation in get_type_hints(record_type).items()}
+
+
+def _has_records(annotation: object) -> bool:
+    return is_dataclass(get_args(annotation)[0] if get_origin(annotation) is list else _drop_none(annotation))
 
 
 def _drop_none(annotation: object) -> object:

@@ -18,7 +18,7 @@ from torch import Tensor
 from dance.distributed.recovery import Roster, lacking, take_finite, transfer
 from dance.gan.attached.arguments import Options
 from dance.gan.attached.blended_norms import can_share
-from dance.gan.attached.discriminator_mean import MEAN_CODEC, MeanSite, MeanState, WeightChange
+from dance.gan.attached.discriminator_mean import MEAN_CODEC, Mean, MeanSite, MeanState, WeightChange
 from dance.gan.attached.discriminators import KIND, DiscriminatorGossip, GossipState
 from dance.gan.attached.links import Links
 from dance.gan.attached.model_set import ModelSet
@@ -103,7 +103,7 @@ class Sharing:
             self.mean.confirm_change()
             self._links.record_codec(KIND, self._mean_codec, {MAIN_RANK} - {self._links.node})
 
-    def receive_means(self, means: Sequence[Tensor]) -> None:
+    def receive_means(self, means: Sequence[Mean]) -> None:
         if self.mean is not None:
             self.mean.receive(means)
 
