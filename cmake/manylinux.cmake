@@ -51,5 +51,5 @@ function(dance_link_for_manylinux module)
   set_target_properties(${module} PROPERTIES UNITY_BUILD ON)
   # What is unused of libstdc++ would ask for newer versions yet. It comes first, so that its names are looked up in the rest.
   target_link_options(${module} PRIVATE -static-libstdc++ -Wl,--gc-sections -L${folder})
-  target_link_libraries(${module} PRIVATE -l:libstdc++.a -lpthread -ldl -lrt)
+  target_link_libraries(${module} PRIVATE -l:libstdc++.a -lpthread -ldl -lrt -lm)
 endfunction()
