@@ -294,6 +294,8 @@ class Execution:
         if error is not None:
             add_likely_causes(error)
             error.__traceback__ = None  # its frames may lead back to the caller's, which hold the group
+            if self.state.has_gloo:
+                self.state.wire.watchdog.record_failed_collective()
         timer = self.state.direct_timer
         self.stats.seconds = timer.duration_s(start_s, time.monotonic(), self.stats.raw_bytes)
         self._end(error)

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Uncompressed
 from dance.distributed.direct import gather_at_once
+from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.group import GroupState, get_state
 from dance.distributed.request import NONE, Bundle, Request, format_dtype, join_bundles
 from dance.distributed.streams import Download, upload
@@ -226,6 +227,8 @@ class Agreement:
             due_call = self._calls + 2
         if rows.is_cuda:
             work.wait()  # the stream waits, not the host
+        else:
+            get_watchdog(group).watch_collective(work)
         self._pending.append(_PendingExchange(due_call, None if rows.is_cuda else work, Download(rows)))
         return True
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from multiprocessing.synchronize import Barrier
@@ -21,7 +23,10 @@ import dance.distributed as dd
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
 from dance.distributed.gloo.waking import wake
 from dance.distributed.gloo.watchdog import get_watchdog
+from dance.distributed.lifetime import interrupt
+from dance.distributed.work import Waitable
 from dance.integrations import compress_all
+from dance.local_sgd.receipts import Receipts
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -116,3 +121,45 @@ def _wait_after_exit(rank: int) -> list[float]:
 
 def test_a_complete_message_counts_although_its_sender_has_exited() -> None:
     assert run_ranks(_wait_after_exit, 2)[0] == [1.0, 1.0]
+
+
+def _start_uncompressed_call() -> Waitable:
+    return dd.all_to_all_single(torch.zeros(3), torch.ones(3), codec="none", async_op=True)
+
+
+def _start_receipts() -> Waitable:
+    return Receipts(dist.group.WORLD, steps=1)
+
+
+def _talk_after_failed_collective(rank: int, start_collective: Callable[[], Waitable], folder: Path) -> None:
+    """Rank 0's part of the collective reaches rank 1 after that has given it up."""
+    exchange = ProcessGroupExchange()
+    dd.all_reduce(torch.ones(1))  # the first call of dance needs all ranks
+    if rank == 2:
+        wait_for((folder / "started").exists)
+        time.sleep(0.5)  # gloo posts the messages in a thread of its own
+        interrupt(dist.group.WORLD)
+        return
+    if rank == 0:
+        wait_for((folder / "failed").exists)
+    collective = start_collective()
+    (folder / "started").touch()
+    with pytest.raises(RuntimeError):
+        collective.wait()
+    (folder / "failed").touch()
+
+    peer = 1 - rank
+    message = Message(source=rank, target=peer, kind="model", packet=dance.encode(torch.ones(8), "none"))
+    expected = Expected(source=peer, target=rank, kind="model", shape=(8,))
+    with suppress(dance.PeerError):  # either outcome is right, unless it waits for the group's timeout
+        exchange.deliver([message], [expected])
+    (folder / f"ended{rank}").touch()
+    wait_for((folder / f"ended{peer}").exists)  # an exit would tell the peer
+
+
+@pytest.mark.parametrize("start_collective", [_start_uncompressed_call, _start_receipts])
+def test_a_failed_collective_of_torch_blocks_no_survivor(
+    start_collective: Callable[[], Waitable], tmp_path: Path
+) -> None:
+    run_ranks(_talk_after_failed_collective, 3, start_collective, tmp_path)
+    assert sorted(path.name for path in tmp_path.glob("ended*")) == ["ended0", "ended1"]

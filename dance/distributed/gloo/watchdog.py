@@ -5,6 +5,9 @@ until its timeout. So each peer gets a *sentinel*: a receive that is never answe
 
 Checking a sentinel sends nothing. That matters if a peer has exited normally while its last bytes are still
 on their way: anything sent to it would reset the connection, and discard them.
+
+When a lost peer fails one of torch's collectives, that frees its buffers. gloo then stops reading from every
+survivor whose message was meant for them, and reports nothing. So the watchdog closes those connections too.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 import threading
 import time
 import weakref
+from collections import deque
 from datetime import timedelta
 
 import torch
@@ -24,6 +28,7 @@ _SENTINEL_TAG = (1 << 31) - 2  # no message has it
 _AT_ONCE = timedelta(milliseconds=1)  # gloo reads 0 as no timeout
 _CHECK_EVERY_S = 0.1
 _WAKE_S = 1.0  # the longest wait for a woken thread
+_MAX_COLLECTIVES = 8  # that run in the background at once
 _CLOSED_HERE = "Application timeout"  # in gloo's error for the connections that this rank has closed
 
 
@@ -32,10 +37,13 @@ class Watchdog:
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         self._group = weakref.ref(group)
+        self._peers = [rank for rank in range(group.size()) if rank != group.rank()]
         self._lock = threading.RLock()  # the garbage collector may call `_close` in a thread that holds it
         self._sentinels: dict[int, dist.Work] = {}  # by peer
         self._closures: dict[int, str] = {}  # by peer: gloo's error
         self._waits: dict[dist.Work, int] = {}  # the peer of each message that a thread waits for
+        self._collectives: deque[torch.futures.Future[object]] = deque(maxlen=_MAX_COLLECTIVES)
+        self._has_failed_collective = False
         self._closed = threading.Event()
         threading.Thread(target=self._patrol, name="dance-watchdog", daemon=True).start()
         weakref.finalize(group, self._close)
@@ -50,6 +58,14 @@ class Watchdog:
                 buffer = torch.empty(1, dtype=torch.uint8, device="cpu")
                 self._sentinels[peer] = group.recv([buffer], peer, _SENTINEL_TAG)
                 self._is_disconnected(peer)  # ends the receive's record, which must not outlive a profiler
+
+    def watch_collective(self, work: dist.Work) -> None:
+        """Looks out for the failure of a small collective of torch that nobody awaits for a while."""
+        self._collectives.append(work.get_future())
+
+    def record_failed_collective(self) -> None:
+        """Notes that a collective of torch has failed. Unlike `disconnect`, it is safe in gloo's threads."""
+        self._has_failed_collective = True
 
     def wait(self, work: dist.Work, peer: int, timeout: timedelta) -> None:
         """Waits for a message to or from ``peer``. Raises RuntimeError at the timeout, or if that is lost."""
@@ -108,8 +124,26 @@ class Watchdog:
 
     def _patrol(self) -> None:
         while not self._closed.wait(_CHECK_EVERY_S):
-            if self._waits:
+            if not self._waits:
+                continue
+            if self._may_be_blocked():
+                self.disconnect()
+            else:
                 self._wake_stuck_threads()
+
+    def _may_be_blocked(self) -> bool:
+        """Returns whether a collective has failed and a peer is lost. Other failures leave a group usable."""
+        has_failed = self._has_failed_collective or any(map(_has_failed, self._collectives.copy()))
+        return has_failed and self._has_lost_peer()
+
+    def _has_lost_peer(self) -> bool:
+        """Returns whether any connection has closed, even one that only torch's collectives have used."""
+        try:
+            for peer in self._peers:
+                self.watch(peer)
+        except RuntimeError:
+            return True
+        return bool(self.list_lost_peers())
 
     def _close(self) -> None:
         """Runs when the group is freed, or at exit."""
@@ -118,6 +152,15 @@ class Watchdog:
             self._wake_stuck_threads()
             self._sentinels.clear()  # they keep the connections open
             self._lock.release()
+
+
+def _has_failed(future: torch.futures.Future[object]) -> bool:
+    try:
+        if future.done():
+            future.value()
+    except RuntimeError:
+        return True
+    return False
 
 
 _WATCHDOGS: weakref.WeakKeyDictionary[dist.ProcessGroup, Watchdog] = weakref.WeakKeyDictionary()

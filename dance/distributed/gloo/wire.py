@@ -51,7 +51,7 @@ class Wire:
         # Each of these receives the first header or message that a peer sends in a call.
         self.openings: defaultdict[int, OpeningBuffer] = defaultdict(OpeningBuffer)  # by peer
         self.waiters = Waiters(group)  # a thread for each peer, which waits in gloo in the caller's place
-        self._watchdog = get_watchdog(group)
+        self.watchdog = get_watchdog(group)
         self._spreader = get_spreader(group)  # None unless a peer is distant
         self._kept: dict[int, list[object]] = {}  # by call: buffers that gloo may still read or write
         self._is_distant = is_distant
@@ -92,7 +92,7 @@ class Wire:
         group = self._live_group()
         start = group.send if direction == "send" else group.recv
         try:
-            self._watchdog.watch(peer)
+            self.watchdog.watch(peer)
             if self._spreader is not None:
                 return self._spreader.post(group, direction, buffer, peer, tag)
             return start([buffer], peer, tag)
@@ -101,7 +101,7 @@ class Wire:
 
     def wait(self, work: dist.Work, deadline_s: float, collective: str, operation: str, peer: int) -> None:
         """Waits for ``work``; PeerError after a timeout or a lost peer, which make the group unusable."""
-        waiter = self._spreader or self._watchdog
+        waiter = self._spreader or self.watchdog
         try:
             # At least 1 ms, because gloo reads a timeout of 0 as no timeout.
             waiter.wait(work, peer, timedelta(0, max(0.001, deadline_s - time.monotonic())))
@@ -120,7 +120,7 @@ class Wire:
         """Marks the group as unusable because of ``error``; returns the error to raise."""
         if self.broken is None:
             message = describe_failure(operation, error)
-            message += describe_lost_peers("rank", self._watchdog.list_lost_peers())
+            message += describe_lost_peers("rank", self.watchdog.list_lost_peers())
             causes = guess_causes(error)
             if causes:
                 message += f"; {causes}"
@@ -130,7 +130,7 @@ class Wire:
     def _disconnect(self, operation: str, error: RuntimeError) -> PeerError:
         """Like `fail`, and also fails the other ranks, which may wait for this one and not the lost one."""
         failure = self.fail(operation, error)
-        self._watchdog.disconnect()
+        self.watchdog.disconnect()
         if self._spreader is not None:
             self._spreader.close()
         return failure
