@@ -1,11 +1,17 @@
 """Sites whose discriminators are averaged also share the second moments of Adam."""
 
+import os
+import signal
+
+import faults
 import pytest
 import simulated_gpu
 import torch
-from processes import run_ranks
+import torch.distributed as dist
+from processes import run_ranks, wait_for
 from torch import nn
 
+from dance.distributed.members import Members
 from dance.errors import PeerError
 from dance.gan import attach
 from dance.gan.attached.model_set import ModelSet
@@ -120,3 +126,41 @@ def check_gpus(rank, library):
 def test_sites_with_gpus_get_the_moments_of_cpus():
     simulated_gpu.require()
     run_ranks(check_gpus, 3, simulated_gpu.build())
+
+
+def train_with_members(port, node, say, hear):
+    """Like `train`, up to the round of step 150. Node 1 pauses at steps 20 and 60."""
+    os.environ["WORLD_SIZE"] = "3"
+    members = Members(dist.TCPStore("127.0.0.1", port), node, range(3), timeout_s=30.0)
+    generator = nn.Linear(4, 2)
+    discriminator = nn.Linear(3, 1, bias=False)
+    g_sgd = torch.optim.SGD(generator.parameters(), 0.1)
+    d_adam = torch.optim.AdamW(discriminator.parameters(), betas=(0.5, 0.98))
+    gan = attach(generator, discriminator, g_sgd, d_adam, main_has_data=True, members=members)
+    for step in gan.batches(range(151)):
+        generator(gan.randn(2, 4)).mean().backward()
+        g_sgd.step()
+        d_adam.zero_grad()
+        discriminator((node + torch.arange(3.0)) % 3 + 1).sum().backward()
+        d_adam.step()
+        if node == 1 and step in (20, 60):
+            say(step)
+            if hear() == "wait for a site":
+                wait_for(lambda: 2 in members.waiting() or members.is_called())
+    gan.close()
+    say(d_adam.state[discriminator.weight]["exp_avg_sq"].tolist())
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_killed_site_shares_its_moments_again_after_its_return():
+    with faults.nodes(train_with_members, 0, 1, 2) as running:
+        assert running.next(1) == [20]
+        running.signal(signal.SIGKILL, 2)
+        running.tell("go on", 1)
+        assert running.next(1) == [60]
+        running.start(2)
+        running.tell("wait for a site", 1)
+        site_moments = torch.tensor(running.next(0, 1, 2))
+    # Without sharing, the moments of a weight would be about 1, 4 and 9 at the three sites.
+    assert_within(ROUNDING, site_moments, site_moments.mean(0))
