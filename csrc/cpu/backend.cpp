@@ -42,9 +42,17 @@ void* element_address(void* array, Dtype dtype, uint64_t i) {
 
 // Converts float32 values to `dtype`, by decoding them as a packet of `none`.
 void store_sum(const float* sum, void* out, Dtype dtype, uint64_t numel) {
-  const DenseLayout none = dense_layout(None::id, 0, 0, 0, Dtype::float32, numel);
-  const DecodeJob job{
-      reinterpret_cast<const uint8_t*>(sum), nullptr, out, dtype, numel, 0, none.block, none.bits, 1.0f, 0};
+  const DenseLayout none = dense_layout(None::id, /*mode=*/0, /*block=*/0, /*levels=*/0, Dtype::float32, numel);
+  const DecodeJob job{reinterpret_cast<const uint8_t*>(sum),
+                      /*scales=*/nullptr,
+                      out,
+                      dtype,
+                      numel,
+                      /*begin=*/0,
+                      none.block,
+                      none.bits,
+                      /*weight=*/1.0f,
+                      /*seed=*/0};
   none.kernels->decode[0](job, 0, divide_up(numel, none.block));
 }
 
@@ -55,6 +63,7 @@ EncodeResult reduce_pieces(const ReduceRequest& request, const std::vector<Dense
   const uint64_t numel = request.numel;
   const bool in_place = target == nullptr && request.out_dtype == Dtype::float32;
   const DenseLayout* target_layout = target == nullptr ? nullptr : &layouts.back();
+  // Zeroes the padding between the codes and the scales, which the kernels do not write.
   if (target != nullptr && target_layout->has_scales && target_layout->bits >= 8) {
     const uint64_t used_nbytes = numel * (target_layout->bits / 8);
     std::memset(target->payload + used_nbytes, 0, target_layout->codes_size - used_nbytes);
@@ -73,7 +82,7 @@ EncodeResult reduce_pieces(const ReduceRequest& request, const std::vector<Dense
         const DecodeJob job{
             payload,        payload + layout.codes_size, sum, Dtype::float32, numel, begin, layout.block, layout.bits,
             request.weight, request.packets[i].seed};
-        layout.kernels->decode[i > 0](job, begin / layout.block, divide_up(begin + n, layout.block));
+        layout.kernels->decode[/*add=*/i > 0](job, begin / layout.block, divide_up(begin + n, layout.block));
       }
       if (target == nullptr) {
         if (!in_place) store_sum(buffer, element_address(request.out, request.out_dtype, begin), request.out_dtype, n);

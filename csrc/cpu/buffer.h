@@ -35,7 +35,9 @@ class Buffer {
 #if defined(MADV_HUGEPAGE)
       // A large buffer is faulted in again by every call. With small pages that takes a fifth of the time of topk.
       constexpr uintptr_t kHugePage = 2 << 20;
-      const uintptr_t skipped = -reinterpret_cast<uintptr_t>(data_) % 4096;
+      constexpr uintptr_t kPage = 4096;
+      // madvise needs an address at the start of a page, so the bytes before the first such address are skipped.
+      const uintptr_t skipped = -reinterpret_cast<uintptr_t>(data_) % kPage;
       const uintptr_t nbytes = capacity * sizeof(T);
       if (nbytes > 2 * kHugePage) madvise(reinterpret_cast<char*>(data_) + skipped, nbytes - skipped, MADV_HUGEPAGE);
 #endif

@@ -3,6 +3,7 @@
 #pragma once
 
 #include "codecs/operation.h"
+#include "cpu/cache_line.h"
 #include "cpu/elements.h"
 #include "cpu/packing.h"
 #include "cpu/rotate.h"
@@ -37,7 +38,8 @@ inline void decode_codes(const CodeOf<Codec>* __restrict codes, float scale, flo
 }
 
 // Codes of 1, 2 or 4 bits in a block of 32 or 256 are decoded in two steps, which invert encode_lanes. This first one
-// gives lane l a word with the codes of elements l, l + 32, ...
+// gives lane l a word with the codes of elements l, l + 32, ..., the first in its lowest bits. Codes of other lanes may
+// remain between them.
 template <class Codec, uint32_t kFixedSize>
 inline void spread_words(const uint32_t* __restrict words, uint32_t* __restrict lane) {
   constexpr uint32_t num_words = kFixedSize * Codec::bits / 32;
@@ -51,13 +53,14 @@ inline void spread_words(const uint32_t* __restrict words, uint32_t* __restrict 
 template <class Codec, bool add, uint32_t kFixedSize>
 inline void decode_lanes(const uint32_t* __restrict lane, float scale, float weight, float* __restrict out) {
   constexpr uint32_t mask = (1u << Codec::bits % 32) - 1;
-  constexpr uint32_t step = 32 / (kFixedSize / kLanes);
+  constexpr uint32_t stripe_bits = 32 / (kFixedSize / kLanes);  // the distance between the codes of a lane
   // Elements are written in order, because stores that skip cache lines take up to 3 times as long from memory.
 #pragma GCC unroll 8
-  for (uint32_t t = 0; t < kFixedSize / kLanes; ++t) {
+  for (uint32_t stripe = 0; stripe < kFixedSize / kLanes; ++stripe) {
     for (uint32_t l = 0; l < kLanes; ++l) {
-      float* target = out + t * kLanes + l;
-      *target = accumulate<add>(add ? *target : 0.0f, weight, Codec::decode(lane[l] >> t * step & mask, scale));
+      float* target = out + stripe * kLanes + l;
+      *target =
+          accumulate<add>(add ? *target : 0.0f, weight, Codec::decode(lane[l] >> stripe * stripe_bits & mask, scale));
     }
   }
 }
@@ -93,6 +96,8 @@ inline void decode_group(const DecodeJob& job, uint64_t b, uint32_t num_blocks, 
     for (uint32_t i = 0; i < num_blocks; ++i) {
       const auto* codes = load_codes<Codec>(job, b + i, unpacked, n);
       if constexpr (has_float16_codes<Codec>) {
+        // Conversion instructions decode float16. If they meet a code that is not finite, the plain loop below starts
+        // again.
         alignas(64) float values[add ? kChunk : 1];
         float* target = out + i * n;
         if (widen_halves(codes, add ? values : target, n, job.weight)) {
@@ -102,7 +107,9 @@ inline void decode_group(const DecodeJob& job, uint64_t b, uint32_t num_blocks, 
       }
 #if defined(DANCE_HAS_VECTORS)
       // The hardware prefetcher does not run far enough ahead in the output. This is 1.2 times as fast from memory.
-      for (uint32_t e = 0; add && e < kFixedSize; e += 16) __builtin_prefetch(out + i * n + 2 * kDefaultBlock + e);
+      for (uint32_t e = 0; add && e < kFixedSize; e += kLineFloats) {
+        __builtin_prefetch(out + i * n + 2 * kDefaultBlock + e);
+      }
 #endif
       decode_codes<Codec, add, kFixedSize>(codes, load_scale<Codec>(job, b + i), job.weight, out + i * n, n);
     }
@@ -144,10 +151,11 @@ bool check_blocks(const DecodeJob& job, uint32_t levels, uint64_t first, uint64_
     constexpr uint32_t mask = (1u << Codec::bits) - 1;
     const auto* words = reinterpret_cast<const uint32_t*>(job.codes);
     const uint64_t words_per_block = count_code_words(job.block, Codec::bits);
-    const uint64_t end = last == first
-                             ? first * words_per_block
-                             : (last - 1) * words_per_block + count_code_words(blocks.size(last - 1), Codec::bits);
-    for (uint64_t w = first * words_per_block; w < end; ++w) {
+    // The last block may be shorter than the others.
+    const uint64_t end_word = last == first
+                                  ? first * words_per_block
+                                  : (last - 1) * words_per_block + count_code_words(blocks.size(last - 1), Codec::bits);
+    for (uint64_t w = first * words_per_block; w < end_word; ++w) {
       for (uint32_t shift = 0; shift < 32; shift += Codec::bits) {
         any_invalid |= Codec::valid(words[w] >> shift & mask, levels) ? 0u : 1u;
       }

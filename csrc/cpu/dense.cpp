@@ -23,11 +23,12 @@ uint64_t min_blocks_per_thread(const DenseLayout& layout) { return divide_up(kGr
 
 // Throws unless the unused bits of a block of n codes are zero. They are the last slots of the words of each field.
 void check_unused_bits(const char* name, const uint8_t* words, uint64_t first_word, uint64_t n, uint32_t bits) {
-  for (uint32_t field = 4; field > 0; field /= 2) {
-    if ((bits & field) == 0) continue;
-    const uint64_t num_words = divide_up(n * field, 32);
-    for (uint64_t w = 0; n * field % 32 != 0 && w < num_words; ++w) {
-      const uint64_t used_bits = divide_up(n - w, num_words) * field;
+  for (uint32_t width = 4; width > 0; width /= 2) {
+    if ((bits & width) == 0) continue;
+    const uint64_t num_words = divide_up(n * width, 32);
+    for (uint64_t w = 0; n * width % 32 != 0 && w < num_words; ++w) {
+      // Word w holds this field of elements w, w + num_words, ... below n, from its lowest bits up.
+      const uint64_t used_bits = divide_up(n - w, num_words) * width;
       uint32_t word;
       std::memcpy(&word, words + 4 * (first_word + w), 4);
       if (used_bits < 32 && word >> used_bits != 0) {
@@ -52,6 +53,7 @@ void check_padding(const DenseLayout& layout, const char* name, const uint8_t* p
   const uint64_t num_full_blocks = numel / layout.block;
   const uint64_t tail_codes = layout.tail_codes;
   const uint64_t words_per_block = count_code_words(layout.block, layout.bits);
+  // A block of a multiple of 32 codes fills all its words.
   if (layout.block % 32 != 0) {
     for (uint64_t b = 0; b < num_full_blocks; ++b) {
       check_unused_bits(name, payload, b * words_per_block, layout.block, layout.bits);
@@ -67,6 +69,7 @@ void check_scales(const char* name, const uint8_t* scales, uint64_t num_scales, 
   const auto is_invalid = [&](uint64_t b) -> uint32_t {
     Bits bits;
     std::memcpy(&bits, scales + b * sizeof bits, sizeof bits);
+    // A scale below `smallest` wraps around, so one comparison tests both bounds.
     return bits != 0 && bits - smallest > largest - smallest ? 1 : 0;
   };
   uint32_t any_invalid = 0;
@@ -102,9 +105,10 @@ DenseLayout dense_layout(uint8_t id, uint8_t mode, uint32_t block, uint32_t leve
 int64_t encode_dense(const DenseLayout& layout, Operation operation, const void* x, Dtype dtype, void* state,
                      Dtype state_dtype, uint64_t numel, uint64_t seed, uint8_t* payload) {
   const EncodeBlocks encode = layout.kernels->encode[static_cast<int>(operation)];
+  // Codes of one byte may be followed by padding, which the kernels do not write.
   if (layout.bits == 8) std::memset(payload + numel, 0, layout.codes_size - numel);
-  const EncodeJob job{x,     state, dtype,        state_dtype, payload,       payload + layout.codes_size,
-                      numel, 0,     layout.block, layout.bits, layout.levels, seed};
+  const EncodeJob job{x,     state,       dtype,        state_dtype, payload,       payload + layout.codes_size,
+                      numel, /*begin=*/0, layout.block, layout.bits, layout.levels, seed};
   const uint64_t num_blocks = divide_up(numel, layout.block);
   if (num_threads_for(num_blocks, min_blocks_per_thread(layout)) == 1) return encode(job, 0, num_blocks);
   int64_t first_nonfinite[kMaxParts];
@@ -120,8 +124,9 @@ int64_t encode_dense(const DenseLayout& layout, Operation operation, const void*
 void decode_dense(const DenseLayout& layout, const uint8_t* payload, uint64_t seed, void* out, Dtype out_dtype,
                   uint64_t numel, bool add, float weight) {
   const DecodeBlocks decode = layout.kernels->decode[add ? 1 : 0];
-  const DecodeJob job{payload, payload + layout.codes_size, out, out_dtype, numel, 0, layout.block, layout.bits, weight,
-                      seed};
+  const DecodeJob job{
+      payload, payload + layout.codes_size, out, out_dtype, numel, /*begin=*/0, layout.block, layout.bits, weight,
+      seed};
   parallel_for(divide_up(numel, layout.block), min_blocks_per_thread(layout),
                [&](uint32_t, uint64_t first, uint64_t last) { decode(job, first, last); });
 }
@@ -134,10 +139,11 @@ void check_dense(const DenseLayout& layout, const char* name, const uint8_t* pay
   if (layout.has_float_scales) {
     check_scales<uint32_t>(name, scales, num_blocks, float_bits(kSmallestNormal), layout.largest_scale);
   } else if (layout.has_scales) {
-    check_scales<uint8_t>(name, scales, num_blocks, 1, layout.largest_scale);
+    check_scales<uint8_t>(name, scales, num_blocks, /*smallest=*/1, layout.largest_scale);
   }
   if (!check_codes) return;
-  const DecodeJob job{payload, scales, nullptr, Dtype::float32, numel, 0, layout.block, layout.bits, 1.0f, 0};
+  const DecodeJob job{payload,     scales,       /*out=*/nullptr, Dtype::float32,  numel,
+                      /*begin=*/0, layout.block, layout.bits,     /*weight=*/1.0f, /*seed=*/0};
   const auto are_valid = [&](uint64_t first, uint64_t last) {
     return layout.kernels->check(job, layout.levels, first, last);
   };

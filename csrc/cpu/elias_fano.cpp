@@ -23,9 +23,10 @@ struct WordWriter {
     std::memcpy(out, &word, 4);
     num_pending += bits;
     out += num_pending / 32 * 4;
-    pending >>= num_pending & 32;
+    pending >>= num_pending & 32;  // drops the word if it is full
     num_pending %= 32;
   }
+  // Writes the last word if it is partly filled.
   void finish() {
     const uint32_t word = static_cast<uint32_t>(pending);
     if (num_pending > 0) std::memcpy(out, &word, 4);
@@ -52,15 +53,18 @@ void write_low(const EliasFano& code, const uint32_t* indices, uint64_t first, u
 // Writes the words of the bit vector that belong to indices [first, last). A word belongs to the range that holds its
 // first one, so that threads never share a word.
 void write_high(const EliasFano& code, const uint32_t* indices, uint64_t first, uint64_t last, uint8_t* high) {
+  // The bit that index i sets. It increases with i.
   const auto position = [&](uint64_t i) { return (uint64_t{indices[i]} >> code.low_bits) + i; };
-  const uint64_t begin = first == 0 ? 0 : position(first - 1) / 32 + 1;
-  const uint64_t end = last == code.count ? code.high_words : position(last - 1) / 32 + 1;
-  if (begin >= end) return;
-  std::memset(high + 4 * begin, 0, 4 * (end - begin));
+  const uint64_t first_word = first == 0 ? 0 : position(first - 1) / 32 + 1;
+  const uint64_t end_word = last == code.count ? code.high_words : position(last - 1) / 32 + 1;
+  if (first_word >= end_word) return;
+  std::memset(high + 4 * first_word, 0, 4 * (end_word - first_word));
   uint64_t i = first;
-  while (i < code.count && position(i) / 32 < begin) ++i;
-  uint64_t w = begin;
+  // Skips the ones that fall into the last word of an earlier range.
+  while (i < code.count && position(i) / 32 < first_word) ++i;
+  uint64_t w = first_word;
   uint32_t word = 0;
+  // Adds the one of index i to `word`, which starts afresh in a new word w. Storing it every time avoids a branch.
   const auto set_bit = [&] {
     const uint64_t bit = position(i);
     word = (bit / 32 == w ? word : 0) | 1u << bit % 32;
@@ -69,12 +73,13 @@ void write_high(const EliasFano& code, const uint32_t* indices, uint64_t first, 
   };
   for (; i < last; ++i) set_bit();
   // Adds the ones of later indices that fall into this range's last word.
-  for (; i < code.count && position(i) / 32 < end; ++i) set_bit();
+  for (; i < code.count && position(i) / 32 < end_word; ++i) set_bit();
 }
 
 }  // namespace
 
 void write_elias_fano(const EliasFano& code, const uint32_t* indices, uint8_t* payload) {
+  // Threads take groups of 32 indices, whose low bits fill whole words.
   parallel_for(divide_up(code.count, 32), kIndexGrain / 32, [&](uint32_t, uint64_t first, uint64_t last) {
     first *= 32;
     last = last * 32 < code.count ? last * 32 : code.count;
@@ -91,6 +96,7 @@ void write_elias_fano(const EliasFano& code, const uint32_t* indices, uint8_t* p
 
 const char* check_elias_fano(const EliasFano& code, const uint8_t* payload) {
   const uint8_t* high = payload + 4 * code.low_words;
+  // The tails are the numbers of bits that are used in the last word of each array, or 0 if it is full.
   const uint64_t low_tail = code.count * code.low_bits % 32;
   if (low_tail != 0 && load_word(payload, code.low_words - 1) >> low_tail != 0) return "unused low bits are not zero";
   const uint64_t high_tail = (((code.numel - 1) >> code.low_bits) + code.count) % 32;

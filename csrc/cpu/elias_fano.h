@@ -24,17 +24,19 @@ const char* check_elias_fano(const EliasFano& code, const uint8_t* payload);
 struct EliasFanoPart {
   uint64_t first_word, last_word, first_value;
 };
+// Cuts the bit vector into `num_parts` nearly equal parts, and returns one. It counts the set bits before that part.
 EliasFanoPart elias_fano_part(const EliasFano& code, const uint8_t* payload, uint64_t part, uint64_t num_parts);
 
-// Calls body(i, index) for all indices of a part, in order; the code has been checked.
+// Calls body(i, index) for all indices of a part, in order; the code has been checked. The loop visits the ones of the
+// bit vector. The position of the i-th, minus i, is the high part of index i.
 template <class Body>
 void read_elias_fano(const EliasFano& code, const uint8_t* payload, EliasFanoPart part, Body&& body) {
-  const uint8_t* high = payload + 4 * code.low_words;
+  const uint8_t* bit_vector = payload + 4 * code.low_words;
   const uint64_t mask = (uint64_t{1} << code.low_bits) - 1;
   uint64_t i = part.first_value;
   for (uint64_t w = part.first_word; w < part.last_word; ++w) {
-    for (uint32_t word = load_word(high, w); word != 0; word &= word - 1, ++i) {
-      const uint64_t bucket = 32 * w + static_cast<uint32_t>(__builtin_ctz(word)) - i;
+    for (uint32_t word = load_word(bit_vector, w); word != 0; word &= word - 1, ++i) {
+      const uint64_t high_part = 32 * w + static_cast<uint32_t>(__builtin_ctz(word)) - i;
       uint64_t low = 0;
       if (code.low_bits > 0) {
         // Reading two words is safe, because the bit vector follows the low words.
@@ -42,7 +44,7 @@ void read_elias_fano(const EliasFano& code, const uint8_t* payload, EliasFanoPar
         std::memcpy(&low, payload + 4 * (bit / 32), 8);
         low = low >> bit % 32 & mask;
       }
-      body(i, bucket << code.low_bits | low);
+      body(i, high_part << code.low_bits | low);
     }
   }
 }

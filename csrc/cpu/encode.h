@@ -54,6 +54,7 @@ inline float striped_sum(uint32_t n, Term&& term) {
   return lane[0];
 }
 
+// Returns the offset of the first element whose v is not finite, or -1.
 template <Operation op>
 int64_t find_nonfinite(const float* x, const float* state, uint32_t n) {
   for (uint32_t i = 0; i < n; ++i) {
@@ -102,6 +103,7 @@ template <Operation op>
 inline uint32_t encode_halves(const float* __restrict x, float* __restrict state, float* __restrict v,
                               uint8_t* __restrict codes, uint32_t n) {
   alignas(64) float decoded[kChunk];
+  // `decoded` first holds v, and after the round trip through float16 what receivers will decode.
   for (uint32_t i = 0; i < n; ++i) decoded[i] = load_input<op>(x, state, i);
   if (!try_encode_16bit<Fp16>(decoded, codes, n)) return encode_unscaled<Fp16, op, kRuntimeSize>(x, state, v, codes, n);
   widen_halves(reinterpret_cast<const uint16_t*>(codes), decoded, n, 1.0f);
@@ -123,22 +125,22 @@ inline void encode_bytes(typename Codec::Coder coder, const float* __restrict x,
 
 // Writes packed codes of 1, 2 or 4 bits for a block of 32 or 256, without going through bytes. Each of 32 lanes
 // collects the codes of elements l, l + 32, l + 64, ... in a word, and then the lanes that share an output word are
-// merged.
+// merged. For that, a lane leaves gaps between its codes, and lane w + j * num_words is shifted by j codes into word w.
 template <class Codec, Operation op, uint32_t kFixedSize>
 inline void encode_lanes(typename Codec::Coder coder, const float* __restrict x, float* __restrict state,
                          const uint16_t* __restrict noise, uint32_t* __restrict words) {
   constexpr uint32_t mask = (1u << Codec::bits % 32) - 1;
   constexpr uint32_t num_words = kFixedSize * Codec::bits / 32;
-  constexpr uint32_t per_word = kLanes / num_words;
+  constexpr uint32_t lanes_per_word = kLanes / num_words;
   alignas(64) uint32_t lane[kLanes];
   for (uint32_t l = 0; l < kLanes; ++l) {
     uint32_t word = 0;
 #pragma GCC unroll 8
-    for (uint32_t t = 0; t < kFixedSize / kLanes; ++t) {
-      const uint32_t i = t * kLanes + l;
+    for (uint32_t stripe = 0; stripe < kFixedSize / kLanes; ++stripe) {
+      const uint32_t i = stripe * kLanes + l;
       const float v = load_input<op>(x, state, i);
       const Coded coded = Codec::encode(coder, v, Codec::kStochastic ? noise[i] : 0);
-      word |= (coded.code & mask) << t * per_word * Codec::bits;
+      word |= (coded.code & mask) << stripe * lanes_per_word * Codec::bits;
       if (op != Operation::encode) state[i] = next_state<op>(state[i], v, coded.decoded);
     }
     lane[l] = word;
@@ -146,7 +148,7 @@ inline void encode_lanes(typename Codec::Coder coder, const float* __restrict x,
   for (uint32_t w = 0; w < num_words; ++w) {
     uint32_t word = lane[w];
 #pragma GCC unroll 8
-    for (uint32_t j = 1; j < per_word; ++j) word |= lane[w + j * num_words] << j * Codec::bits;
+    for (uint32_t j = 1; j < lanes_per_word; ++j) word |= lane[w + j * num_words] << j * Codec::bits;
     words[w] = word;
   }
 }
@@ -190,19 +192,22 @@ inline void encode_block(const EncodeJob& job, Scratch& scratch, typename Codec:
 template <class Codec, Operation op>
 __attribute__((noinline)) bool encode_rotated_general(const EncodeJob& job, const Signs& signs, uint64_t b,
                                                       const float* __restrict x, float* __restrict state, uint32_t n) {
+  constexpr int kExponentShift = 23;  // the position of the exponent in a float32
   const uint32_t block_codes = static_cast<uint32_t>(num_codes<Codec>(n));
   const uint32_t spacing = kRotatedBlock / block_codes;
   const uint32_t largest = find_max_magnitude<op, kRuntimeSize>(x, state, n);
+  // The elements of a short block are spread evenly over a full block of zeros.
   alignas(64) float v[kRotatedBlock] = {}, decoded[kRotatedBlock] = {};
   for (uint32_t i = 0; i < n; ++i) v[i * spacing] = load_input<op>(x, state, i);
   const auto sum_squares = [&](float factor) {
     return striped_sum<kRotatedBlock>(kRotatedBlock, [&](uint32_t i) { return l2_summand(v[i], factor); });
   };
+  // If the squares overflow or vanish, the elements are divided by `unit`, a power of two near the largest of them.
   float unit = 1.0f;
   float sum = sum_squares(1.0f);
   if (!Codec::is_in_safe_range(sum)) {
     const float normalizer = l2_factor(largest);
-    unit = bits_float(l2_exponent(largest) << 23);
+    unit = bits_float(l2_exponent(largest) << kExponentShift);
     sum = sum_squares(normalizer);
     for (float& value : v) value *= normalizer;
   }
@@ -211,6 +216,8 @@ __attribute__((noinline)) bool encode_rotated_general(const EncodeJob& job, cons
   const float scale = finite ? coder.scale : 0.0f;
   auto* words = reinterpret_cast<uint32_t*>(job.codes + codes_offset<Codec>(b, job.block, job.bits));
   static_cast<float*>(job.scales)[b] = scale;
+  // A block with a scale of 0 is sent as zeros. Any other is encoded at full size, and `block_codes` of its codes are
+  // sent.
   if (scale == 0.0f) {
     for (uint32_t w = 0; w < count_code_words(block_codes, Codec::bits); ++w) words[w] = 0;
   } else {
@@ -237,6 +244,7 @@ inline bool encode_rotated(const EncodeJob& job, const Signs& signs, float sum, 
   auto* words = reinterpret_cast<uint32_t*>(job.codes + codes_offset<Codec>(b, job.block, job.bits));
   static_cast<float*>(job.scales)[b] = coder.scale;
   encode_full<Codec, op>(signs, coder.factor, x, state, words);
+  // The new state needs what receivers will decode, so the codes are rotated back.
   if constexpr (op == Operation::feedback) {
     decode_full<Codec>(
         signs, words, coder.scale,
@@ -288,6 +296,7 @@ inline int64_t encode_group(const EncodeJob& job, Scratch& scratch, uint64_t b, 
     }
     return -1;
   }
+  // The rare case: at least one block is not finite.
   int64_t nonfinite_offset = -1;
   for (uint32_t i = 0; i < num_blocks; ++i) {
     if (is_finite(statistic[i])) {
@@ -296,8 +305,8 @@ inline int64_t encode_group(const EncodeJob& job, Scratch& scratch, uint64_t b, 
       continue;
     }
     scales[i] = 0;
-    const uint64_t size = packs_words<Codec> && job.bits < 8 ? 4 * count_code_words(n, job.bits) : n;
-    for (uint64_t byte = 0; byte < size; ++byte) codes[i * codes_nbytes + byte] = 0;
+    const uint64_t used_nbytes = packs_words<Codec> && job.bits < 8 ? 4 * count_code_words(n, job.bits) : n;
+    for (uint64_t byte = 0; byte < used_nbytes; ++byte) codes[i * codes_nbytes + byte] = 0;
     if (nonfinite_offset < 0) nonfinite_offset = i * n + find_nonfinite<op>(x + i * n, state + i * n, n);
     for (uint32_t e = i * n; op == Operation::difference && e < (i + 1) * n; ++e) state[e] = unsent_state<op>(state[e]);
   }
@@ -305,7 +314,7 @@ inline int64_t encode_group(const EncodeJob& job, Scratch& scratch, uint64_t b, 
 }
 
 #if defined(DANCE_HAS_VECTORS)
-// Encodes `num_blocks` full blocks of 256 from block b on, with the loops of try_encode_vectors.h. Returns false if one
+// Encodes `num_blocks` full blocks of 256 from block b on, with the loops of encode_vectors.h. Returns false if one
 // of them is not finite; then only scales have been written.
 template <class Codec, Operation op, uint32_t num_blocks>
 inline bool try_encode_vectors(const EncodeJob& job, Scratch& scratch, uint64_t b, const float* x, float* state) {
@@ -323,12 +332,15 @@ inline bool try_encode_vectors(const EncodeJob& job, Scratch& scratch, uint64_t 
     scales[i] = coder[i].scale;
   }
   if (__builtin_expect(largest >= kInfinityBits, 0)) return false;
-  // The first half of the next batch is prefetched while the noise is drawn, and the second while codes are written.
+  // The next batch, which starts kPrefetchDistance elements after x, is prefetched meanwhile. Without noise, each block
+  // prefetches the block at that distance. With noise, fill_noise prefetches the first half of the batch, and block i
+  // the i-th piece of n / 2 elements of the second half. That piece starts num_blocks * n / 2 + i * n / 2 elements into
+  // the next batch, and the block i * n elements into this one, which adds (num_blocks - i) * n / 2 to the distance.
   constexpr uint32_t kPrefetchDistance = kBlocksPerBatch<Codec> * n;
   const uint16_t* noise = scratch.noise;
   if constexpr (Codec::kStochastic) {
-    noise = fill_noise<op == Operation::encode ? 1 : 2>(job.seed, b * n, scratch.noise, num_blocks * n,
-                                                        x + kPrefetchDistance, state + kPrefetchDistance);
+    noise = fill_noise</*kNumPrefetched=*/op == Operation::encode ? 1 : 2>(
+        job.seed, b * n, scratch.noise, num_blocks * n, x + kPrefetchDistance, state + kPrefetchDistance);
   }
   const float* v = op == Operation::encode ? x : scratch.v;
   for (uint32_t i = 0; i < num_blocks; ++i) {
@@ -344,6 +356,7 @@ inline bool try_encode_vectors(const EncodeJob& job, Scratch& scratch, uint64_t 
 #endif
 
 // Encodes up to `num_blocks` full blocks from b on with vectors, and returns how many. It stops at a non-finite block.
+// It takes whole batches where it can, and single blocks at the end or where a batch is not finite.
 template <class Codec, Operation op>
 inline uint64_t encode_finite_prefix([[maybe_unused]] const EncodeJob& job, [[maybe_unused]] Scratch& scratch,
                                      [[maybe_unused]] uint64_t b, [[maybe_unused]] uint64_t num_blocks,
@@ -383,6 +396,7 @@ int64_t encode_blocks(const EncodeJob& job, uint64_t first, uint64_t last) {
   for (uint64_t b = first, num_blocks; b < last; b += num_blocks) {
     const uint64_t start = b * job.block;
     const uint64_t array_offset = start - job.begin;
+    // Full blocks of the size that the loops are compiled for go in groups, and all others one by one.
     const bool grouped = job.block == kBlock && b < blocks.num_full();
     // Arrays that need no conversion are not limited by the size of the buffers.
     const bool direct = takes_vectors<Codec> && job.dtype == Dtype::float32 &&
@@ -397,11 +411,14 @@ int64_t encode_blocks(const EncodeJob& job, uint64_t first, uint64_t last) {
     }
     int64_t nonfinite_offset = -1;
     if constexpr (takes_vectors<Codec>) {
+      // The group ends before a block that is not finite. If the vectors take none, one block goes through the plain
+      // loops.
       const uint64_t num_done = grouped ? encode_finite_prefix<Codec, op>(job, scratch, b, num_blocks, x, state) : 0;
       num_blocks = num_done > 0 ? num_done : 1;
       group_numel = n * static_cast<uint32_t>(num_blocks);
       if (num_done == 0) nonfinite_offset = encode_group<Codec, op, kRuntimeSize>(job, scratch, b, 1, x, state, n);
     } else if constexpr (Codec::kRotates) {
+      // A rotating codec first draws the signs and sums the squares of all blocks of the group.
       const Signs signs = Signs::fill(job.seed, b, static_cast<uint32_t>(num_blocks), scratch.noise);
       float sum[kGroupNumel / kBlock];
       for (uint32_t i = 0; grouped && i < num_blocks; ++i) {
@@ -423,6 +440,7 @@ int64_t encode_blocks(const EncodeJob& job, uint64_t first, uint64_t last) {
                                                                    x, state, kBlock)
                                  : encode_group<Codec, op, kRuntimeSize>(job, scratch, b, 1, x, state, n);
     } else {
+      // A codec without scales. Its blocks are chunks of kChunk elements.
       for (uint32_t i = 0; i < num_blocks; ++i) {
         uint8_t* codes = job.codes + codes_offset<Codec>(b + i, job.block, job.bits);
         const uint32_t block_start = i * kBlock;
@@ -437,6 +455,7 @@ int64_t encode_blocks(const EncodeJob& job, uint64_t first, uint64_t last) {
                                                                  kBlock)
                             : encode_unscaled<Codec, op, kRuntimeSize>(x, state, scratch.v, codes, n);
         }
+        // Any state has been updated by now, so v cannot be computed again. encode_unscaled has left a copy of it.
         if (__builtin_expect(largest >= kInfinityBits, 0) && nonfinite_offset < 0) {
           nonfinite_offset = block_start + find_nonfinite<Operation::encode>(
                                                op == Operation::encode ? x + block_start : scratch.v, nullptr, n);

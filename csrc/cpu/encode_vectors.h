@@ -6,12 +6,14 @@
 #include <type_traits>
 
 #include "codecs/operation.h"
+#include "cpu/cache_line.h"
 #include "cpu/elements.h"
 #include "cpu/shuffle.h"
 
 namespace dance::cpu {
 namespace {
 
+// Whether Codec::encode accepts vectors on this target.
 template <class Codec, class = void>
 constexpr bool takes_vectors = false;
 
@@ -24,7 +26,10 @@ template <class Codec>
 constexpr bool
     takes_vectors<Codec, std::void_t<decltype(Codec::encode(typename Codec::Coder(), Floats(), FloatsBits()))>> = true;
 
-constexpr uint32_t kFloats = 8;
+constexpr uint32_t kFloats = 8;  // lanes of a vector
+// Each step of a loop takes four vectors, which together are the 32 lanes of base/reduce.h.
+constexpr uint32_t kStepVectors = 4;
+constexpr uint32_t kStepFloats = kStepVectors * kFloats;
 
 // Blocks that are encoded together. These loops are bound by memory, so a batch is small enough to share the L1 cache
 // with the next one, which is prefetched meanwhile.
@@ -49,10 +54,10 @@ inline __attribute__((always_inline)) Vector reduce_lanes(const Vector* lanes, c
 // Sums term(v) over a block, in the order of base/reduce.h.
 template <class Term>
 inline __attribute__((always_inline)) float sum_block(const float* v, const Term& term) {
-  Floats lanes[4] = {};
-  for (uint32_t i = 0; i < kDefaultBlock; i += 4 * kFloats) {
+  Floats lanes[kStepVectors] = {};
+  for (uint32_t i = 0; i < kDefaultBlock; i += kStepFloats) {
 #pragma GCC unroll 4
-    for (uint32_t k = 0; k < 4; ++k) lanes[k] += term(load_floats(v + i + k * kFloats));
+    for (uint32_t k = 0; k < kStepVectors; ++k) lanes[k] += term(load_floats(v + i + k * kFloats));
   }
   return reduce_lanes(lanes, [](Floats a, Floats b) { return a + b; })[0];
 }
@@ -68,6 +73,7 @@ inline __attribute__((always_inline)) __m256i narrow(const FloatsBits* codes) {
                             _mm256_packs_epi32((__m256i)codes[2], (__m256i)codes[3]));
 }
 
+// Clamps signed bytes to [-bound, bound].
 inline __attribute__((always_inline)) __m256i clamp_bytes(__m256i bytes, float bound) {
   const __m256i high = _mm256_set1_epi8(static_cast<char>(bound));
   const __m256i low = _mm256_set1_epi8(static_cast<char>(-bound));
@@ -85,13 +91,13 @@ template <class Codec, Operation op>
 struct VectorLoops {
   // Returns the statistic of a block, which is infinite or NaN if an element is. With a state it also writes v.
   static inline float compute_statistic(const float* x, const float* state, float* v) {
-    FloatsInts largest[4] = {};
-    Floats sums[4] = {};
+    FloatsInts largest[kStepVectors] = {};
+    Floats sums[kStepVectors] = {};
     // If this loop were unrolled, GCC 12 would take the maxima at the very end, from copies of v on the stack.
 #pragma GCC unroll 1
-    for (uint32_t i = 0; i < kDefaultBlock; i += 4 * kFloats) {
+    for (uint32_t i = 0; i < kDefaultBlock; i += kStepFloats) {
 #pragma GCC unroll 4
-      for (uint32_t k = 0; k < 4; ++k) {
+      for (uint32_t k = 0; k < kStepVectors; ++k) {
         const uint32_t offset = i + k * kFloats;
         Floats value = load_floats(x + offset);
         if (op != Operation::encode) {
@@ -120,7 +126,8 @@ struct VectorLoops {
   static inline void encode(typename Codec::Coder coder, uint32_t prefetch_distance, const float* x, const float* v,
                             float* state, const uint16_t* noise, uint8_t* codes) {
     constexpr bool kIsPacked = Codec::bits < 8;
-    FloatsBits lane_codes[4];
+    FloatsBits lane_codes[kStepVectors];
+    // Returns the codes of the eight elements from `offset` on, and updates their state.
     const auto encode_vector = [&](uint64_t offset) __attribute__((always_inline)) {
       Floats value = load_floats(v + offset);
       // Keeps GCC 12 from loading the value a second time for the state.
@@ -133,52 +140,62 @@ struct VectorLoops {
       }
       return coded.code;
     };
+    // Prefetches for the step at `offset`: two cache lines, or for a stochastic codec one line at half the offset.
     const auto prefetch = [&](uint64_t offset) __attribute__((always_inline)) {
 #pragma GCC unroll 2
-      for (uint64_t i = 0; i < (Codec::kStochastic ? 16 : 32); i += 16) {
+      for (uint64_t i = 0; i < (Codec::kStochastic ? kLineFloats : kStepFloats); i += kLineFloats) {
         const uint64_t target = prefetch_distance + (Codec::kStochastic ? offset / 2 : offset) + i;
         __builtin_prefetch(x + target);
         if (op != Operation::encode) __builtin_prefetch(state + target);
       }
     };
     if constexpr (kIsPacked) {
-      // Word w of a block holds elements w, w + W, w + 2 W, ..., with the first in its lowest bits. So the loop runs
-      // backwards, and shifts its sums before it adds the next 32 codes. Negative codes borrow from their neighbours.
-      // Adding kSignBits makes every field non-negative, and the final XOR restores two's complement.
-      constexpr uint32_t kWordVectors = Codec::bits;
+      // Of the W words of a block, word w holds elements w, w + W, w + 2 W, ..., with the first in its lowest bits.
+      // So the loop runs backwards, and shifts its sums before it adds the next 32 codes. After its 8 steps, each of
+      // the 32 lanes has 8 codes that are kSlotBits apart.
+      //
+      // Negative codes borrow from their neighbours. Adding kSignBits, the highest bit of every field, makes all fields
+      // non-negative, and the final XOR restores two's complement. Codes of one bit are never negative.
+      constexpr int kSlotBits = 4;
+      constexpr uint32_t kWordVectors = Codec::bits;  // the vectors that the W words fill
       constexpr uint32_t kSignBits = Codec::bits == 1 ? 0 : 0x88888888u | 0x22222222u * (Codec::bits == 2);
       for (FloatsBits& sum : lane_codes) sum = FloatsBits{};
       // This loop is not unrolled, for the same reason as in compute_statistic.
 #pragma GCC unroll 1
       for (uint64_t i = kDefaultBlock; i > 0;) {
         prefetch(kDefaultBlock - i);
-        i -= 4 * kFloats;
+        i -= kStepFloats;
 #pragma GCC unroll 4
-        for (uint32_t k = 0; k < 4; ++k) lane_codes[k] = (lane_codes[k] << 4) + encode_vector(i + k * kFloats);
+        for (uint32_t k = 0; k < kStepVectors; ++k) {
+          lane_codes[k] = (lane_codes[k] << kSlotBits) + encode_vector(i + k * kFloats);
+        }
       }
+      // Codes of 1 or 2 bits leave gaps in their slots. The lanes that belong to the same word fill these.
 #pragma GCC unroll 4
       for (uint32_t w = 0; w < kWordVectors; ++w) {
         FloatsBits word = lane_codes[w] + kSignBits;
 #pragma GCC unroll 4
-        for (uint32_t k = 1; k < 4 / kWordVectors; ++k) word += lane_codes[w + k * kWordVectors] << k * Codec::bits;
+        for (uint32_t k = 1; k < kStepVectors / kWordVectors; ++k) {
+          word += lane_codes[w + k * kWordVectors] << k * Codec::bits;
+        }
         word ^= kSignBits;
         std::memcpy(codes + 4 * kFloats * w, &word, sizeof word);
       }
     } else {
 #pragma GCC unroll 1
-      for (uint64_t i = 0; i < kDefaultBlock; i += 4 * kFloats) {
+      for (uint64_t i = 0; i < kDefaultBlock; i += kStepFloats) {
         prefetch(i);
         // Without a state no decoded values are needed, so codes are clamped as bytes, four times as many at once.
         if constexpr (Codec::kStochastic && op == Operation::encode) {
 #pragma GCC unroll 4
-          for (uint32_t k = 0; k < 4; ++k) {
+          for (uint32_t k = 0; k < kStepVectors; ++k) {
             const uint64_t offset = i + k * kFloats;
             lane_codes[k] = nearest(Codec::scaled(coder, load_floats(v + offset), load_noise(noise + offset))).code;
           }
           store_bytes(clamp_bytes(narrow(lane_codes), coder.bound), codes + i);
         } else {
 #pragma GCC unroll 4
-          for (uint32_t k = 0; k < 4; ++k) lane_codes[k] = encode_vector(i + k * kFloats);
+          for (uint32_t k = 0; k < kStepVectors; ++k) lane_codes[k] = encode_vector(i + k * kFloats);
           store_bytes(narrow(lane_codes), codes + i);
         }
       }

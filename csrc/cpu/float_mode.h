@@ -25,7 +25,9 @@ class FloatMode {
  private:
 #if defined(__x86_64__)
   using Register = uint32_t;
-  static constexpr Register kDefault = 0x1f80, kControl = 0xffc0;  // MXCSR without its sticky flags
+  // kControl selects the bits of MXCSR other than its sticky flags. kDefault masks all exceptions, rounds to nearest,
+  // and keeps subnormal numbers.
+  static constexpr Register kDefault = 0x1f80, kControl = 0xffc0;
   static Register get() { return _mm_getcsr(); }
   static void set(Register value) { _mm_setcsr(value); }
 #elif defined(__aarch64__)

@@ -10,6 +10,7 @@
 #endif
 
 #include "base/error.h"
+#include "cpu/cache_line.h"
 #include "cpu/dense.h"
 #include "cpu/float_mode.h"
 #include "cpu/parallel.h"
@@ -17,13 +18,13 @@
 namespace dance::cpu {
 namespace {
 
-// In elements: a piece, the prefetch distance, and a cache line. Pieces are too short for the hardware prefetcher, and
+// In elements: a piece, and the prefetch distance. Pieces are too short for the hardware prefetcher, and
 // explicit prefetching makes both passes 1.7 times as fast.
 constexpr uint64_t kPiece = 512;
 constexpr uint64_t kPrefetchDistance = 768;
-constexpr uint64_t kCacheLine = 16;
 static_assert(kPiece <= kMaxBlock);
 
+// Returns the layout of a packet. Throws unless it is dense, and has the size of `numel` elements of float32.
 DenseLayout checked_layout(const CodecSpec& codec, uint64_t payload_size, uint64_t numel) {
   if (is_sparse(codec.id) || payload_size != payload_nbytes(codec, Dtype::float32, numel)) {
     throw ArgumentError("outer step: expected a dense packet of float32 with as many elements as the start");
@@ -31,6 +32,7 @@ DenseLayout checked_layout(const CodecSpec& codec, uint64_t payload_size, uint64
   return dense_layout(codec, Dtype::float32, numel);
 }
 
+// Throws unless the runs have `numel` elements in all.
 void check_runs(const Runs& runs, uint64_t numel) {
   for (const Run& run : runs) numel -= run.numel;
   if (numel != 0) throw ArgumentError("outer step: expected as many weights as the start has elements");
@@ -46,15 +48,15 @@ class Cursor {
   template <class Body>
   void visit_range(uint64_t begin, uint64_t n, Body&& body) {
     for (uint64_t position = begin, count = 0; position < begin + n; position += count) {
-      while (position >= first_ + run_->numel) first_ += (run_++)->numel;
-      count = std::min(begin + n, first_ + run_->numel) - position;
-      body(position - begin, run_->data + (position - first_), count);
+      while (position >= run_begin_ + run_->numel) run_begin_ += (run_++)->numel;
+      count = std::min(begin + n, run_begin_ + run_->numel) - position;
+      body(position - begin, run_->data + (position - run_begin_), count);
     }
   }
 
  private:
   Runs::const_iterator run_;
-  uint64_t first_ = 0;
+  uint64_t run_begin_ = 0;  // the position of *run_ in the flat vector
 };
 
 // Calls body(part, cursor, begin, n) for pieces of whole blocks, on several threads.
@@ -66,31 +68,33 @@ void for_each_piece(uint64_t numel, uint64_t block, const Runs& runs, Body&& bod
     Cursor cursor(runs);
     for (uint64_t p = first; p < last; ++p) body(part, cursor, p * piece, std::min(piece, numel - p * piece));
 #if defined(__x86_64__)
-    _mm_sfence();
+    _mm_sfence();  // orders the non-temporal stores of copy_past_cache before the end of the part
 #endif
   });
 }
 
 // Prefetches at a byte offset, which may lie past the end of the array.
 void prefetch(const void* array, uint64_t num_bytes) {
-  __builtin_prefetch(reinterpret_cast<const void*>(reinterpret_cast<uintptr_t>(array) + num_bytes), 0, 2);
+  __builtin_prefetch(reinterpret_cast<const void*>(reinterpret_cast<uintptr_t>(array) + num_bytes), /*rw=*/0,
+                     /*locality=*/2);
 }
 
-// Calls body(i) for n elements, and prefetches from `arrays`.
+// Calls body(i) for n elements, and prefetches from `arrays` of float32 once for each cache line.
 template <class Body, class... Arrays>
 void for_each_element(uint64_t n, Body&& body, const Arrays*... arrays) {
   uint64_t i = 0;
-  for (; i + kCacheLine <= n; i += kCacheLine) {
-    (prefetch(arrays + i, 4 * kPrefetchDistance), ...);
+  for (; i + kLineFloats <= n; i += kLineFloats) {
+    (prefetch(arrays + i, sizeof(float) * kPrefetchDistance), ...);
 #if !defined(__clang__)
 #pragma GCC ivdep
 #endif
-    for (uint64_t k = 0; k < kCacheLine; ++k) body(i + k);
+    for (uint64_t k = 0; k < kLineFloats; ++k) body(i + k);
   }
   for (; i < n; ++i) body(i);
 }
 
-// Copies with non-temporal stores, since an ordinary store first reads the cache line that it overwrites.
+// Copies with non-temporal stores, since an ordinary store first reads the cache line that it overwrites. They take
+// four floats at an address that is a multiple of 16, so the elements before and after are copied as usual.
 void copy_past_cache(const float* source, float* target, uint64_t n) {
   uint64_t i = 0;
 #if defined(__x86_64__)
@@ -106,6 +110,7 @@ int64_t encode_update(const EncodeRequest& request, const Runs& weights) {
   const uint64_t numel = request.numel;
   const DenseLayout layout = checked_layout(request.codec, request.payload_size, numel);
   check_runs(weights, numel);
+  // Codes of one byte may be followed by padding, which the kernels do not write.
   if (layout.bits == 8) std::memset(request.payload + numel, 0, layout.codes_size - numel);
   int64_t first_nonfinite[kMaxParts];
   std::fill_n(first_nonfinite, kMaxParts, -1);
@@ -116,6 +121,7 @@ int64_t encode_update(const EncodeRequest& request, const Runs& weights) {
     cursor.visit_range(begin, n, [&](uint64_t offset, const float* local, uint64_t count) {
       const float* shared = start + offset;
       float* difference = update + offset;
+      // The arrays after the body are only prefetched. Without a residual, `local` stands in for it.
       for_each_element(
           count, [=](uint64_t i) { difference[i] = shared[i] - local[i]; }, shared, local,
           residual == nullptr ? local : residual + offset);
@@ -157,11 +163,12 @@ void outer_step(const ReduceRequest& request, float rate, float lr, const Runs& 
                           layouts[k].bits,
                           request.weight,
                           packet.seed};
+      // Prefetches as many bytes of codes as this piece has, 2 * kPrefetchDistance bytes further on.
       const uint8_t* codes = packet.payload + begin * layouts[k].bits / 8;
-      for (uint64_t offset = 0; offset < n * layouts[k].bits / 8; offset += 64) {
+      for (uint64_t offset = 0; offset < n * layouts[k].bits / 8; offset += kLineBytes) {
         prefetch(codes, offset + 2 * kPrefetchDistance);
       }
-      layouts[k].kernels->decode[k > 0](job, begin / block, divide_up(begin + n, block));
+      layouts[k].kernels->decode[/*add=*/k > 0](job, begin / block, divide_up(begin + n, block));
     }
     float* start = static_cast<float*>(request.out) + begin;
     for_each_element(n, [&sum, start, lr, rate](uint64_t i) { start[i] -= lr * (rate * sum[i]); }, start);

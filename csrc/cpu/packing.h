@@ -7,41 +7,45 @@
 namespace dance::cpu {
 namespace {
 
-// Packs bits [shift, shift + field) of every code into words, and returns the end of those words.
-template <uint32_t field>
+// Packs bits [shift, shift + width) of every code into words, and returns the end of those words. Each round of the
+// outer loop fills the same slot of all words, from consecutive codes.
+template <uint32_t width>
 inline uint32_t* pack_field(const uint8_t* __restrict codes, uint32_t shift, uint32_t* __restrict words, uint32_t n) {
-  constexpr uint32_t mask = (1u << field) - 1;
-  const uint32_t num_words = static_cast<uint32_t>(divide_up(n * field, 32));
+  constexpr uint32_t mask = (1u << width) - 1;
+  const uint32_t num_words = static_cast<uint32_t>(divide_up(n * width, 32));
   for (uint32_t w = 0; w < num_words; ++w) words[w] = 0;
-  for (uint32_t base = 0, slot_shift = 0; base < n; base += num_words, slot_shift += field) {
-    const uint32_t count = n - base < num_words ? n - base : num_words;
-    for (uint32_t w = 0; w < count; ++w) words[w] |= (codes[base + w] >> shift & mask) << slot_shift;
+  for (uint32_t first_code = 0, slot_shift = 0; first_code < n; first_code += num_words, slot_shift += width) {
+    const uint32_t count = n - first_code < num_words ? n - first_code : num_words;
+    for (uint32_t w = 0; w < count; ++w) words[w] |= (codes[first_code + w] >> shift & mask) << slot_shift;
   }
   return words + num_words;
 }
 
 // The inverse of pack_field. It ORs the field into `codes`.
-template <uint32_t field>
+template <uint32_t width>
 inline const uint32_t* unpack_field(const uint32_t* __restrict words, uint32_t shift, uint8_t* __restrict codes,
                                     uint32_t n) {
-  constexpr uint32_t mask = (1u << field) - 1;
-  const uint32_t num_words = static_cast<uint32_t>(divide_up(n * field, 32));
-  for (uint32_t base = 0, slot_shift = 0; base < n; base += num_words, slot_shift += field) {
-    const uint32_t count = n - base < num_words ? n - base : num_words;
+  constexpr uint32_t mask = (1u << width) - 1;
+  const uint32_t num_words = static_cast<uint32_t>(divide_up(n * width, 32));
+  for (uint32_t first_code = 0, slot_shift = 0; first_code < n; first_code += num_words, slot_shift += width) {
+    const uint32_t count = n - first_code < num_words ? n - first_code : num_words;
     for (uint32_t w = 0; w < count; ++w) {
-      codes[base + w] |= static_cast<uint8_t>((words[w] >> slot_shift & mask) << shift);
+      codes[first_code + w] |= static_cast<uint8_t>((words[w] >> slot_shift & mask) << shift);
     }
   }
   return words + num_words;
 }
 
-// Packs the n codes of a block, given one per byte, into words. `bits` is less than 8.
+// Packs the n codes of a block, given one per byte, into words. `bits` is less than 8. A code is cut into
+// fields of 4, 2 and 1 bits, one for each bit that is set in `bits`. Wider fields take the higher bits of the code, so
+// the shift of a field is the total width of the narrower ones.
 inline void pack(const uint8_t* codes, uint32_t bits, uint32_t* words, uint32_t n) {
   if (bits & 4) words = pack_field<4>(codes, bits & 3, words, n);
   if (bits & 2) words = pack_field<2>(codes, bits & 1, words, n);
   if (bits & 1) pack_field<1>(codes, 0, words, n);
 }
 
+// The inverse of pack.
 inline void unpack(const uint32_t* words, uint32_t bits, uint8_t* codes, uint32_t n) {
   for (uint32_t i = 0; i < n; ++i) codes[i] = 0;
   if (bits & 4) words = unpack_field<4>(words, bits & 3, codes, n);
@@ -55,7 +59,7 @@ inline void extend_sign(uint8_t* codes, uint32_t bits, uint32_t n) {
   for (uint32_t i = 0; i < n; ++i) codes[i] = static_cast<uint8_t>((codes[i] ^ sign) - sign);
 }
 
-// Where the codes of block b begin.
+// The offset in bytes at which the codes of block b begin.
 template <class Codec>
 inline uint64_t codes_offset(uint64_t b, uint32_t block, uint32_t bits) {
   if (packs_words<Codec> && bits < 8) return 4 * b * count_code_words(block, bits);

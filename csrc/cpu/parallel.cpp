@@ -76,6 +76,7 @@ std::atomic<uint32_t>& num_threads_setting() {
 std::atomic<uint32_t> grain_shift{0};
 std::atomic<uint64_t> begun_together{0};
 
+// One call of parallel_for.
 struct Task {
   void (*body)(void*, uint32_t, uint64_t, uint64_t) = nullptr;
   void* context = nullptr;
@@ -84,14 +85,16 @@ struct Task {
   // For tests: this many threads must each hold a part before any of them runs one.
   uint32_t num_together = 0;
 
+  // Runs the body on one part. The first `num_longer` parts have one item more than the others.
   void run(uint32_t part) const {
     const uint64_t part_size = num_items / num_parts;
-    const uint64_t extra = num_items % num_parts;
-    const uint64_t first = part * part_size + (part < extra ? part : extra);
-    body(context, part, first, first + part_size + (part < extra ? 1 : 0));
+    const uint64_t num_longer = num_items % num_parts;
+    const uint64_t first = part * part_size + (part < num_longer ? part : num_longer);
+    body(context, part, first, first + part_size + (part < num_longer ? 1 : 0));
   }
 };
 
+// Tells the CPU that this thread is spinning.
 void relax() {
 #if defined(__x86_64__)
   __builtin_ia32_pause();
@@ -137,7 +140,7 @@ class Pool {
       slots_.store(num_helpers * kFreeSlot);
       wake(num_helpers);
       take_parts(/*from_front=*/true);
-      slots_.fetch_and(kFreeSlot - 1);
+      slots_.fetch_and(kFreeSlot - 1);  // withdraws the slots that no worker has claimed
       wait_for_workers();
     }
     in_use_.clear(std::memory_order_release);
@@ -145,6 +148,7 @@ class Pool {
   }
 
  private:
+  // Starts workers until there are `num_helpers`. Returns false if the system refuses one.
   bool start_workers(uint32_t num_helpers) {
     spins_ = num_helpers < cpus_;
     try {
@@ -155,6 +159,7 @@ class Pool {
     return true;
   }
 
+  // Wakes as many sleeping workers as are needed to have `num_helpers` awake.
   void wake(uint32_t num_helpers) {
     const uint32_t sleeping = num_sleeping_.load();
     const uint32_t awake = num_workers_ - sleeping;
@@ -172,10 +177,10 @@ class Pool {
     bool waits = task_.num_together > 0;
     uint32_t range = untaken_parts_.load(std::memory_order_relaxed);
     for (;;) {
-      const uint32_t front = range >> 16;
-      const uint32_t back = range & 0xffff;
+      const uint32_t front = range >> kFrontShift;
+      const uint32_t back = range & kBackMask;
       if (front == back) return;
-      const uint32_t remaining = from_front ? range + (1u << 16) : range - 1;
+      const uint32_t remaining = from_front ? range + (1u << kFrontShift) : range - 1;
       if (!untaken_parts_.compare_exchange_weak(range, remaining, std::memory_order_relaxed)) continue;
       if (waits) begin_together();
       waits = false;
@@ -184,6 +189,7 @@ class Pool {
     }
   }
 
+  // For tests: waits until task_.num_together threads each hold a part.
   void begin_together() {
     begun_together.fetch_add(1, std::memory_order_relaxed);
     num_begun_.fetch_add(1);
@@ -223,6 +229,7 @@ class Pool {
     if (spins_) leave_cpu(caller_cpu_.load(std::memory_order_relaxed));
   }
 
+  // The life of a worker: it takes parts while it can claim a slot, then spins if that is allowed, and then sleeps.
   void work() {
     const FloatMode mode;
     const auto has_free_slot = [this] { return slots_.load() >= kFreeSlot; };
@@ -241,12 +248,14 @@ class Pool {
   }
 
   static constexpr uint32_t kFreeSlot = 1 << 16;
+  static constexpr int kFrontShift = 16;
+  static constexpr uint32_t kBackMask = 0xffff;
 
   uint32_t cpus_ = count_cpu_share();
   std::atomic_flag in_use_ = ATOMIC_FLAG_INIT;
   Task task_;                               // constant while any worker holds a slot
   std::atomic<uint32_t> slots_{0};          // free slots * kFreeSlot + held slots
-  std::atomic<uint32_t> untaken_parts_{0};  // the range of parts that nobody has taken: begin * 2^16 + end
+  std::atomic<uint32_t> untaken_parts_{0};  // parts [front, back) are not yet taken: front << kFrontShift | back
   std::atomic<bool> spins_{false}, caller_sleeps_{false};
   std::atomic<int> caller_cpu_{-1};
   std::atomic<uint32_t> num_sleeping_{0}, num_begun_{0};

@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "cpu/buffer.h"
+#include "cpu/cache_line.h"
 #include "cpu/dispatch.h"
 #include "cpu/one_element.h"
 #include "cpu/parallel.h"
@@ -32,6 +33,7 @@ struct Part {
   int64_t first_nonfinite;
 };
 
+// The parts that a calling thread keeps from call to call. The current selection uses the first `num_used`.
 struct Parts {
   std::vector<std::unique_ptr<Part>> list;
   uint64_t num_used = 0;
@@ -42,6 +44,7 @@ Parts& thread_local_parts() {
   return parts;
 }
 
+// The arguments of one pass over the array.
 struct Request {
   Operation operation;
   SelectJob job;
@@ -53,15 +56,17 @@ struct Request {
 // Cuts an array into chunks that, except for the first, start on a cache line of the state, or of x without one.
 // NumPy's arrays are seldom aligned to a line, and vectors that straddle two make feedback a third slower.
 struct ChunkBounds {
-  uint64_t shift;
+  uint64_t misalignment;  // how many elements after the start of a cache line the array begins
 
   ChunkBounds(Operation operation, const SelectJob& job) {
     const bool encodes = operation == Operation::encode;
-    const uint64_t size = dtype_nbytes(encodes ? job.dtype : job.state_dtype);
-    shift = reinterpret_cast<uintptr_t>(encodes ? job.x : job.state) % 64 / size;
+    const uint64_t element_nbytes = dtype_nbytes(encodes ? job.dtype : job.state_dtype);
+    misalignment = reinterpret_cast<uintptr_t>(encodes ? job.x : job.state) % kLineBytes / element_nbytes;
   }
   // The end of the chunk that i lies in.
-  uint64_t chunk_end(uint64_t i) const { return (i + shift) / kSelectChunk * kSelectChunk + kSelectChunk - shift; }
+  uint64_t chunk_end(uint64_t i) const {
+    return (i + misalignment) / kSelectChunk * kSelectChunk + kSelectChunk - misalignment;
+  }
 };
 
 // Divides the array into parts, and allocates for the worst case. Nothing may fail later, when the passes have begun to
@@ -79,7 +84,9 @@ void reserve_parts(const SelectJob& job, uint64_t max_count, bool writes_state) 
     Part& part = *parts.list[p];
     part.first = part_begin(p);
     part.last = part_begin(p + 1);
+    // There is room for all elements of the part, or for over twice the wanted number, and then for one more chunk.
     part.capacity = std::min(part.last - part.first, 2 * max_count + 2 * kSelectChunk) + kSelectChunk + kSelectSlack;
+    // The first part also receives the candidates of all others, in concatenate_parts.
     const uint64_t gathered = p == 0 ? std::min(numel, parts.num_used * max_count) + kSelectSlack : 0;
     const uint64_t capacity = std::max(part.capacity, gathered);
     part.indices.reserve(capacity);
@@ -109,7 +116,7 @@ void drop_nonfinite(const SelectKernels& table, const Request& request, Part& pa
   }
   if (part.threshold > 0) {
     part.num_checked = part.num_candidates =
-        part.num_candidates - n + table.keep_largest(indices, values, n, part.threshold - 1, 0);
+        part.num_candidates - n + table.keep_largest(indices, values, n, part.threshold - 1, /*ties=*/0);
   }
 }
 
@@ -120,6 +127,7 @@ void restore_states(const SelectJob& job, Part& part, uint32_t safe_key = kInfin
   const uint32_t sent_threshold = part.sent_threshold;
   const float* values = part.values.data();
   for (uint64_t i = 0; i < part.num_candidates; ++i) {
+    // One unsigned comparison tests sent_threshold <= magnitude < safe_key.
     if (magnitude(values[i]) - sent_threshold < safe_key - sent_threshold) {
       static_cast<float*>(job.state)[part.indices.data()[i]] = values[i];
     }
@@ -132,8 +140,8 @@ void restore_states(const SelectJob& job, Part& part, uint32_t safe_key = kInfin
 void prune(const SelectKernels& table, const SelectJob& job, uint64_t max_count, Part& part) {
   restore_states(job, part);
   uint64_t ties;
-  const uint32_t key = table.find_kth_key(part.values.data(), part.num_candidates, max_count, 0, part.threshold,
-                                          part.scratch.data(), &ties);
+  const uint32_t key = table.find_kth_key(part.values.data(), part.num_candidates, max_count, /*slack=*/0,
+                                          part.threshold, part.scratch.data(), &ties);
   part.num_candidates = table.keep_largest(part.indices.data(), part.values.data(), part.num_candidates, key, ties);
   part.num_checked = part.num_candidates;
   part.threshold = key + 1;
@@ -178,6 +186,7 @@ uint64_t collect_all(const Request& request) {
   return total;
 }
 
+// The lowest index of a non-finite element that the latest pass has met, or -1.
 int64_t find_first_nonfinite() {
   const Parts& parts = thread_local_parts();
   for (uint64_t p = 0; p < parts.num_used; ++p) {
@@ -217,7 +226,7 @@ uint64_t collect_from_state(const SelectJob& job, uint64_t count) {
     }
   }
   const SelectJob state_job{job.state, nullptr, Dtype::float32, Dtype::float32, job.numel};
-  const uint64_t total = collect_all({Operation::encode, state_job, {0, kInfinityBits}, count, false});
+  const uint64_t total = collect_all({Operation::encode, state_job, {0, kInfinityBits}, count, /*writes_state=*/false});
   for (uint64_t p = 0; p < parts.num_used; ++p) {
     const Part& part = *parts.list[p];
     for (uint64_t i = 0; i < part.num_saved; ++i) state[part.nonfinite.data()[i]] = part.saved_states.data()[i];
@@ -238,9 +247,10 @@ Chosen concatenate_parts(uint64_t total) {
     std::copy_n(part.values.data(), part.num_candidates, values + n);
     n += part.num_candidates;
   }
-  return {indices, values, total, -1, kInfinityBits};
+  return {indices, values, total, /*first_nonfinite=*/-1, /*zeroed_from=*/kInfinityBits};
 }
 
+// Calls SelectKernels::find_kth_key with the scratch buffer of the first part.
 uint32_t find_kth_key(const float* values, uint64_t n, uint64_t rank, uint64_t slack, uint32_t threshold,
                       uint64_t* ties) {
   Parts& parts = thread_local_parts();
@@ -253,38 +263,48 @@ uint32_t find_kth_key(const float* values, uint64_t n, uint64_t rank, uint64_t s
 
 Bounds estimate_bounds(Operation operation, const SelectJob& job, uint64_t count) {
   constexpr uint64_t kMaxSampleSize = 16384;
-  uint64_t sample_size = 256;
+  constexpr uint64_t kMinSampleSize = 256;
+  constexpr uint32_t kGoldenRatioHash = 0x9E3779B1u;  // close to 2^32 divided by the golden ratio
+  constexpr uint64_t kSamplesAhead = 32;              // the distance of prefetching
+  // The sample size is the first power of two that reaches 4 * sqrt(numel), within those limits. An array of less than
+  // four times that size is not sampled, and all its elements become candidates.
+  uint64_t sample_size = kMinSampleSize;
   while (sample_size < kMaxSampleSize && sample_size * sample_size < 16 * job.numel) sample_size *= 2;
   if (job.numel < 4 * sample_size) return {0, kInfinityBits};
   alignas(64) float sample[kMaxSampleSize];
-  const uint64_t step = job.numel / sample_size;
+  const uint64_t stratum_size = job.numel / sample_size;
   // Takes one element of each stratum at a hashed offset, so that the sample cannot resonate with a pattern in the
   // array.
   const auto sample_index = [&](uint64_t i) {
-    return i * step + (static_cast<uint32_t>(i * 0x9E3779B1u) * step >> 32);
+    return i * stratum_size + (static_cast<uint32_t>(i * kGoldenRatioHash) * stratum_size >> 32);
   };
   const uint64_t x_nbytes = dtype_nbytes(job.dtype);
   const uint64_t state_nbytes = dtype_nbytes(job.state_dtype);
   for (uint64_t i = 0; i < sample_size; ++i) {
     // Every element is a cache miss, and prefetching keeps more of them in flight than the CPU would.
-    const uint64_t later_index = sample_index((i + 32) & (sample_size - 1));
+    const uint64_t later_index = sample_index((i + kSamplesAhead) & (sample_size - 1));
     __builtin_prefetch(static_cast<const uint8_t*>(job.x) + later_index * x_nbytes);
     if (operation != Operation::encode) {
       __builtin_prefetch(static_cast<const uint8_t*>(job.state) + later_index * state_nbytes);
     }
     sample[i] = load_input_element(operation, job, sample_index(i));
   }
+  // `expected` of the `count` largest elements lie in the sample on average, with a standard deviation of at most about
+  // its square root. The threshold is taken over four such deviations further down the sample.
   const double expected =
       static_cast<double>(count) * static_cast<double>(sample_size) / static_cast<double>(job.numel);
   const double margin = 4 * std::sqrt(expected) + 4;
   const uint64_t rank = static_cast<uint64_t>(expected + margin);
   Bounds bounds{0, kInfinityBits};
   uint64_t ties;
-  if (rank < sample_size) bounds.threshold = find_kth_key(sample, sample_size, rank, rank / 32, 0, &ties);
+  if (rank < sample_size) {
+    bounds.threshold = find_kth_key(sample, sample_size, rank, /*slack=*/rank / 32, /*threshold=*/0, &ties);
+  }
   // This is the best guess at the k-th key. An error in either direction costs a cache miss for each corrected state.
   if (operation == Operation::feedback && expected > margin + 1) {
-    const auto likely = static_cast<uint64_t>(expected);
-    bounds.sent_threshold = find_kth_key(sample, sample_size, likely, likely / 64, 0, &ties);
+    const auto expected_rank = static_cast<uint64_t>(expected);
+    bounds.sent_threshold =
+        find_kth_key(sample, sample_size, expected_rank, /*slack=*/expected_rank / 64, /*threshold=*/0, &ties);
   }
   return bounds;
 }
@@ -299,6 +319,7 @@ int64_t update_all_states(Operation operation, const SelectJob& job) {
     float values[kSelectChunk + kSelectSlack];
     for (uint64_t i = first, end; i < last; i = end) {
       end = std::min(chunks.chunk_end(i), last);
+      // Only non-finite elements reach a threshold of infinity, so nothing else is collected, and no state is zeroed.
       const uint64_t num_nonfinite =
           collect(job, i, end, kInfinityBits, /*writes_state=*/true, kInfinityBits, indices, values);
       if (num_nonfinite > 0 && nonfinite_index[part] < 0) nonfinite_index[part] = indices[0];
@@ -327,7 +348,7 @@ Chosen select_global(Operation operation, const SelectJob& job, Bounds bounds, u
   if (total < min_count) {
     restore_all_states(job);
     total = writes_state ? collect_from_state(job, min_count)
-                         : collect_all({operation, job, {0, kInfinityBits}, min_count, false});
+                         : collect_all({operation, job, {0, kInfinityBits}, min_count, /*writes_state=*/false});
     max_count = min_count;
     bounds = {0, kInfinityBits};
   }
@@ -336,7 +357,7 @@ Chosen select_global(Operation operation, const SelectJob& job, Bounds bounds, u
   Chosen chosen = concatenate_parts(total);
   if (total > max_count) {
     uint64_t ties;  // how many elements that equal the least key are kept
-    const uint32_t key = find_kth_key(chosen.values, total, max_count, 0, bounds.threshold, &ties);
+    const uint32_t key = find_kth_key(chosen.values, total, max_count, /*slack=*/0, bounds.threshold, &ties);
     restore_all_states(job, key + 1);
     chosen.count = select_kernels().keep_largest(chosen.indices, chosen.values, total, key, ties);
   }
@@ -351,13 +372,13 @@ void trim_selection() {
   Parts& parts = thread_local_parts();
   // Half of the budget goes to candidates. The other half goes to non-finite elements, whose buffers are always
   // allocated but seldom touched.
-  const uint64_t half = kPartsCacheNbytes / 2 / (parts.list.empty() ? 1 : parts.list.size());
+  const uint64_t half_budget = kPartsCacheNbytes / 2 / (parts.list.empty() ? 1 : parts.list.size());
   for (auto& part : parts.list) {
-    part->indices.trim(half / 3);
-    part->values.trim(half / 3);
-    part->scratch.trim(half / 3);
-    part->nonfinite.trim(half / 2);
-    part->saved_states.trim(half / 2);
+    part->indices.trim(half_budget / 3);
+    part->values.trim(half_budget / 3);
+    part->scratch.trim(half_budget / 3);
+    part->nonfinite.trim(half_budget / 2);
+    part->saved_states.trim(half_budget / 2);
   }
 }
 

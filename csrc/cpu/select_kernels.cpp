@@ -2,6 +2,7 @@
 // set; plain loops that the compiler vectorises for that target.
 #include "cpu/select_kernels.h"
 
+#include "cpu/cache_line.h"
 #include "cpu/noise.h"
 #include "cpu/shuffle.h"
 #include "cpu/target.h"
@@ -33,6 +34,7 @@ void combine_chunk(const SelectJob& job, uint64_t first, uint32_t n, uint32_t se
   }
 }
 
+// Converts n elements of x to float32. Without a state, that is v.
 template <Dtype dtype>
 void convert_chunk(const SelectJob& job, uint64_t first, uint32_t n, float* __restrict v) {
   using X = Element<dtype>;
@@ -90,13 +92,17 @@ template <uint32_t num_arrays>
 struct Prefetcher {
   const float* arrays[2];
 
+  // For the mask of the 64 elements at `offset`, this requests 32 elements of the step after the next. They
+  // lie in the first half of that step if `loop` is 0, and in its second half if it is 1.
   inline __attribute__((always_inline)) void operator()(uint64_t offset, uint32_t loop) const {
-    const uint64_t later = 2 * kStep + offset / kStep * kStep + loop * kStep / 2 + offset % kStep / 2;
-    for (uint32_t a = 0; a != num_arrays; ++a) {
-      __builtin_prefetch(arrays[a] + later);
-      __builtin_prefetch(arrays[a] + later + 16);
+    const uint64_t ahead = 2 * kStep + offset / kStep * kStep + loop * kStep / 2 + offset % kStep / 2;
+    for (uint32_t i = 0; i != num_arrays; ++i) {
+      __builtin_prefetch(arrays[i] + ahead);
+      __builtin_prefetch(arrays[i] + ahead + kLineFloats);
       // Touches one line a few pages ahead, so that its address translation is ready in time.
-      if (loop == 1 && offset % kStep == 0) __builtin_prefetch(arrays[a] + offset + 8 * kStep, 0, 2);
+      if (loop == 1 && offset % kStep == 0) {
+        __builtin_prefetch(arrays[i] + offset + 8 * kStep, /*rw=*/0, /*locality=*/2);
+      }
     }
   }
 };
@@ -104,44 +110,47 @@ struct Prefetcher {
 // Appends the index and the value of each element that reaches the threshold, and returns their number. The first
 // kBranchFreeHits of every mask are written even if it has fewer, because the number of hits is unpredictable and
 // seldom larger. With 2, this is twice as fast as a plain loop over the bits when one element in 80 is a hit.
+// mask_of(i) returns the hits among the 64 elements from v[i] on, and v[0] has the index `first_index`.
 template <uint32_t kBranchFreeHits, class Mask, class Fetch>
 inline uint64_t scan(const float* v, uint64_t n, uint64_t first_index, uint32_t threshold, const Mask& mask_of,
                      const Fetch& prefetch, uint32_t* indices, float* values) {
   static_assert(kBranchFreeHits <= kSelectSlack);
-  uint64_t num_found = 0;
+  uint64_t num_hits = 0;
   uint64_t i = 0;
   const auto append = [&](uint64_t offset) {
-    indices[num_found] = static_cast<uint32_t>(first_index + offset);
+    indices[num_hits] = static_cast<uint32_t>(first_index + offset);
     // NOLINTNEXTLINE(clang-analyzer-core.uninitialized.Assign): load_chunk knows all dtypes there are
-    values[num_found] = v[offset];
+    values[num_hits] = v[offset];
   };
   // Several masks are computed first, because stores to data-dependent addresses would delay the following loads.
   uint64_t masks[kStep / kMaskBits];
   while (i + kMaskBits <= n) {
     const uint64_t num_masks = (n - i < kStep ? n - i : kStep) / kMaskBits;
-    for (uint64_t g = 0; g < num_masks; ++g) {
-      prefetch(i + g * kMaskBits, 0);
-      masks[g] = mask_of(i + g * kMaskBits);
+    for (uint64_t m = 0; m < num_masks; ++m) {
+      prefetch(i + m * kMaskBits, /*loop=*/0);
+      masks[m] = mask_of(i + m * kMaskBits);
     }
-    for (uint64_t g = 0; g < num_masks; ++g, i += kMaskBits) {
-      prefetch(i, 1);
-      uint64_t mask = masks[g];
-      const uint64_t end = num_found + static_cast<uint32_t>(__builtin_popcountll(mask));
+    for (uint64_t m = 0; m < num_masks; ++m, i += kMaskBits) {
+      prefetch(i, /*loop=*/1);
+      uint64_t mask = masks[m];
+      const uint64_t num_hits_after = num_hits + static_cast<uint32_t>(__builtin_popcountll(mask));
+      // `mask &= mask - 1` clears the lowest hit. Bit 63 keeps ctz defined once none is left; what is appended then
+      // does not count.
 #pragma GCC unroll 8
-      for (uint32_t j = 0; j < kBranchFreeHits; ++j, ++num_found, mask &= mask - 1) {
+      for (uint32_t j = 0; j < kBranchFreeHits; ++j, ++num_hits, mask &= mask - 1) {
         append(i + static_cast<uint32_t>(__builtin_ctzll(mask | uint64_t{1} << 63)));
       }
-      for (; __builtin_expect(mask != 0, 0); mask &= mask - 1, ++num_found) {
+      for (; __builtin_expect(mask != 0, 0); mask &= mask - 1, ++num_hits) {
         append(i + static_cast<uint32_t>(__builtin_ctzll(mask)));
       }
-      num_found = end;
+      num_hits = num_hits_after;
     }
   }
   for (; i < n; ++i) {
     append(i);
-    num_found += signed_magnitude(v[i]) >= static_cast<int32_t>(threshold);
+    num_hits += signed_magnitude(v[i]) >= static_cast<int32_t>(threshold);
   }
-  return num_found;
+  return num_hits;
 }
 
 // Scans with threshold_mask. `in_array` says that v lies in the caller's array, and is worth prefetching.
@@ -152,16 +161,18 @@ inline uint64_t scan(const float* v, uint64_t n, uint64_t first_index, uint32_t 
   return scan<kBranchFreeHits>(v, n, first_index, threshold, mask, Prefetcher<in_array>{{v}}, indices, values);
 }
 
+// SelectKernels::collect. It scans kStep elements at a time, and expects as many hits as in the previous step.
 template <Operation op>
 uint64_t collect(const SelectJob& job, uint64_t first, uint64_t last, uint32_t threshold, bool writes_state,
                  uint32_t sent_threshold, uint32_t* indices, float* values) {
   alignas(64) float buffer[kStep];
   constexpr uint64_t step = sizeof buffer / sizeof *buffer;
-  uint64_t num_found = 0;
-  bool has_many_hits = false;  // whether the previous step had more than two hits per mask
+  uint64_t num_collected = 0;
+  bool has_many_hits = false;  // whether the previous step had more than kFewHits hits per mask
   for (uint64_t i = first; i < last; i += step) {
     const uint32_t n = static_cast<uint32_t>(last - i < step ? last - i : step);
 #if defined(DANCE_HAS_VECTORS)
+    // Feedback on float32 computes v, the new state and the mask in one pass.
     if (op == Operation::feedback && writes_state && job.dtype == Dtype::float32 && job.state_dtype == Dtype::float32 &&
         n % kMaskBits == 0) {
       const float* x = static_cast<const float*>(job.x) + i;
@@ -170,50 +181,54 @@ uint64_t collect(const SelectJob& job, uint64_t first, uint64_t last, uint32_t t
       const auto mask = [&](uint64_t offset) {
         return add_and_mask(x + offset, state + offset, buffer + offset, threshold, sent_threshold);
       };
-      const uint64_t num_hits =
-          has_many_hits
-              ? scan<kManyHits>(buffer, n, i, threshold, mask, prefetch, indices + num_found, values + num_found)
-              : scan<kFewHits>(buffer, n, i, threshold, mask, prefetch, indices + num_found, values + num_found);
-      has_many_hits = num_hits * kMaskBits > 2 * n;
-      num_found += num_hits;
+      const uint64_t num_hits = has_many_hits ? scan<kManyHits>(buffer, n, i, threshold, mask, prefetch,
+                                                                indices + num_collected, values + num_collected)
+                                              : scan<kFewHits>(buffer, n, i, threshold, mask, prefetch,
+                                                               indices + num_collected, values + num_collected);
+      has_many_hits = num_hits * kMaskBits > kFewHits * n;
+      num_collected += num_hits;
       continue;
     }
 #endif
     const float* v = load_chunk<op>(job, i, n, writes_state, sent_threshold, buffer);
-    const uint64_t num_hits =
-        has_many_hits
-            ? scan<kManyHits, op == Operation::encode>(v, n, i, threshold, indices + num_found, values + num_found)
-            : scan<kFewHits, op == Operation::encode>(v, n, i, threshold, indices + num_found, values + num_found);
-    has_many_hits = num_hits * kMaskBits > 2 * n;
-    num_found += num_hits;
+    const uint64_t num_hits = has_many_hits ? scan<kManyHits, op == Operation::encode>(
+                                                  v, n, i, threshold, indices + num_collected, values + num_collected)
+                                            : scan<kFewHits, op == Operation::encode>(
+                                                  v, n, i, threshold, indices + num_collected, values + num_collected);
+    has_many_hits = num_hits * kMaskBits > kFewHits * n;
+    num_collected += num_hits;
   }
-  return num_found;
+  return num_collected;
 }
 
+// SelectKernels::draw_strata. It avoids a division for each stratum: one has numel / count elements, and one more
+// whenever the remainders have added up to `count`.
 void draw_strata(uint64_t seed, uint64_t count, uint64_t numel, uint64_t first, uint64_t last, uint32_t* indices) {
   // The noise consists of Philox words cut in halves, so two of its entries make one random_word.
   alignas(64) uint16_t noise[kNoiseSize];
   constexpr uint64_t kBatch = kMaxBlock / 2;
-  const uint64_t step = numel / count;
-  const uint64_t step_remainder = numel % count;
+  const uint64_t min_size = numel / count;
+  const uint64_t size_remainder = numel % count;
   uint64_t begin = stratum_begin(first, count, numel);
   uint64_t remainder = first * numel % count;
   for (uint64_t i = first; i < last; i += kBatch) {
     const uint32_t n = static_cast<uint32_t>(last - i < kBatch ? last - i : kBatch);
     const uint16_t* words = fill_noise(seed, 2 * i, noise, 2 * n);
     for (uint32_t j = 0; j < n; ++j) {
-      remainder += step_remainder;
-      const uint64_t longer = remainder >= count ? 1 : 0;
-      const uint64_t stratum_size = step + longer;
-      remainder -= longer * count;
+      remainder += size_remainder;
+      const uint64_t is_longer = remainder >= count ? 1 : 0;
+      const uint64_t stratum_size = min_size + is_longer;
+      remainder -= is_longer * count;
       uint32_t word;
       std::memcpy(&word, words + 2 * j, sizeof word);
+      // The high half of the product maps the random word to [0, stratum_size).
       *indices++ = static_cast<uint32_t>(begin + (word * stratum_size >> 32));
       begin += stratum_size;
     }
   }
 }
 
+// Counts the values whose magnitude, as bits, is `threshold` or more.
 inline uint64_t count_at_least(const float* __restrict values, uint64_t n, uint32_t threshold) {
   uint32_t total = 0;
   for (uint64_t i = 0; i < n; ++i) total += signed_magnitude(values[i]) >= static_cast<int32_t>(threshold);
@@ -247,34 +262,36 @@ inline __attribute__((always_inline)) uint32_t compress_by_mask(const Word* sour
   return num_kept;
 }
 
-// Finds the key by bisection, since counting is the fastest loop there is. Whenever fewer than a quarter of the
-// remaining values lie within the interval, the others are dropped.
+// SelectKernels::find_kth_key. It finds the key by bisection, since counting is the fastest loop there is. Whenever
+// fewer than a quarter of the remaining values lie within the interval, the others are dropped. The remaining values
+// are the first n of `scratch`, with zeros for non-finite ones.
 uint32_t find_kth_key(const float* values, uint64_t n, uint64_t rank, uint64_t slack, uint32_t threshold,
                       float* __restrict scratch, uint64_t* ties) {
+  constexpr uint64_t kFewValues = 1024;  // from this many or fewer, none are dropped
   const uint64_t num_values = n;
   int32_t largest = 0;
   for (uint64_t i = 0; i < n; ++i) {
-    const float finite = is_finite(values[i]) ? values[i] : 0.0f;
-    scratch[i] = finite;
-    largest = signed_magnitude(finite) > largest ? signed_magnitude(finite) : largest;
+    const float value = is_finite(values[i]) ? values[i] : 0.0f;
+    scratch[i] = value;
+    largest = signed_magnitude(value) > largest ? signed_magnitude(value) : largest;
   }
   uint32_t low = threshold, high = static_cast<uint32_t>(largest);  // low <= the answer <= high
-  // `above` counts the dropped values that exceed `high`. Of the remaining values, `at_low` reach `low`, and
-  // `past_high` exceed `high`.
-  uint64_t above = 0;
-  uint64_t at_low = n;
-  uint64_t past_high = 0;
-  while (low < high && above + at_low > rank + slack) {
+  // `dropped_above` counts the dropped values that exceed `high`. Of the remaining values, `num_at_low` reach `low`,
+  // and `num_past_high` exceed `high`.
+  uint64_t dropped_above = 0;
+  uint64_t num_at_low = n;
+  uint64_t num_past_high = 0;
+  while (low < high && dropped_above + num_at_low > rank + slack) {
     const uint32_t middle = low + (high - low + 1) / 2;
-    const uint64_t at_middle = count_at_least(scratch, n, middle);
-    if (above + at_middle >= rank) {
+    const uint64_t num_at_middle = count_at_least(scratch, n, middle);
+    if (dropped_above + num_at_middle >= rank) {
       low = middle;
-      at_low = at_middle;
+      num_at_low = num_at_middle;
     } else {
       high = middle - 1;
-      past_high = at_middle;
+      num_past_high = num_at_middle;
     }
-    if ((at_low - past_high) * 4 < n && n > 1024) {
+    if ((num_at_low - num_past_high) * 4 < n && n > kFewValues) {
       uint64_t num_kept = 0;
       uint64_t i = 0;
       for (; i + kMaskBits <= n; i += kMaskBits) {
@@ -285,16 +302,18 @@ uint32_t find_kth_key(const float* values, uint64_t n, uint64_t rank, uint64_t s
         const uint32_t key = magnitude(scratch[i]);
         if (key >= low && key <= high) scratch[num_kept++] = scratch[i];
       }
-      above += past_high;
-      past_high = 0;
-      n = at_low = num_kept;
+      dropped_above += num_past_high;
+      num_past_high = 0;
+      n = num_at_low = num_kept;
     }
   }
-  *ties = above + at_low > rank + slack ? rank - above - past_high : num_values;
+  // If too many values still reach `low`, the interval has shrunk to one key, and only some of its ties are wanted.
+  *ties = dropped_above + num_at_low > rank + slack ? rank - dropped_above - num_past_high : num_values;
   return low;
 }
 
-// Copies the elements whose selection key is `min_key` or more, and returns their number.
+// Copies the elements whose selection key is `min_key` or more, and returns their number. Non-finite values have key 0,
+// so they stay only if `min_key` is 0.
 inline uint64_t compact(const uint32_t* from_indices, const float* from_values, uint64_t n, uint32_t min_key,
                         uint32_t* indices, float* values) {
   uint64_t num_kept = 0;
@@ -322,18 +341,21 @@ inline uint64_t compact(const uint32_t* from_indices, const float* from_values, 
   return num_kept;
 }
 
+// SelectKernels::keep_largest. It compacts in two runs: with the ties up to position `cut`, and without them after it.
 uint64_t keep_largest(uint32_t* indices, float* values, uint64_t n, uint32_t key, uint64_t ties) {
-  // Finds the position after the last tie that is kept. All ties before it are kept, and none after it.
+  // Finds the position after the last tie that is kept. All ties before it are kept, and none after it. Ties are
+  // counted in batches, and only the batch with the last one is searched element by element.
+  constexpr uint64_t kBatch = 512;
   uint64_t cut = ties < n ? 0 : n;
   while (ties > 0 && cut < n) {
-    const uint64_t step = n - cut < 512 ? n - cut : 512;
+    const uint64_t batch_size = n - cut < kBatch ? n - cut : kBatch;
     uint64_t num_ties = 0;
-    for (uint64_t i = 0; i < step; ++i) num_ties += selection_key(values[cut + i]) == key;
+    for (uint64_t i = 0; i < batch_size; ++i) num_ties += selection_key(values[cut + i]) == key;
     if (num_ties >= ties) {
       for (; ties > 0; ++cut) ties -= selection_key(values[cut]) == key;
     } else {
       ties -= num_ties;
-      cut += step;
+      cut += batch_size;
     }
   }
   const uint64_t num_kept = compact(indices, values, cut, key, indices, values);
@@ -351,18 +373,24 @@ inline __attribute__((noinline)) void update_maxima(const float* __restrict v, u
 }
 
 // Returns a tight lower bound of the rank-th largest key: the rank-th largest among the maxima of disjoint groups.
-// Returns 0 if the groups would be too small to help.
+// Returns 0 if the groups would be too small to help. Element i belongs to group i % num_groups, and a last incomplete
+// round is ignored. `largest` and `maxima` are scratch memory, for one and two numbers per group.
 inline uint32_t bound_kth_key(const float* v, uint32_t n, uint32_t rank, int32_t* largest, float* maxima) {
-  uint32_t num_groups = 256;
-  while (num_groups < 4 * rank) num_groups *= 2;
-  if (n < 4 * num_groups) return 0;
+  constexpr uint32_t kMinGroups = 256;
+  constexpr uint32_t kMinGroupsPerRank = 4;
+  constexpr uint32_t kMinGroupSize = 4;
+  uint32_t num_groups = kMinGroups;
+  while (num_groups < kMinGroupsPerRank * rank) num_groups *= 2;
+  if (n < kMinGroupSize * num_groups) return 0;
   for (uint32_t g = 0; g < num_groups; ++g) largest[g] = 0;
   for (uint32_t i = 0; i + num_groups <= n; i += num_groups) update_maxima(v + i, num_groups, largest);
   for (uint32_t g = 0; g < num_groups; ++g) maxima[g] = bits_float(static_cast<uint32_t>(largest[g]));
   uint64_t ties;
-  return find_kth_key(maxima, num_groups, rank, rank / 8, 0, maxima + num_groups, &ties);
+  return find_kth_key(maxima, num_groups, rank, /*slack=*/rank / 8, /*threshold=*/0, maxima + num_groups, &ties);
 }
 
+// SelectKernels::topk_of_block. It bounds the count-th largest key from below, collects the candidates that reach the
+// bound, and chooses among them. `scratch` is cut into four arrays: v, the candidates, their indices, and a workspace.
 template <Operation op>
 int64_t topk_of_block(const SelectJob& job, uint64_t first, uint32_t n, uint32_t count, float* scratch,
                       uint32_t* indices, float* values) {
@@ -372,18 +400,20 @@ int64_t topk_of_block(const SelectJob& job, uint64_t first, uint32_t n, uint32_t
   float* workspace = scratch + 3 * kCapacity;
   const float* v = load_chunk<op>(job, first, n, /*writes_state=*/true, kInfinityBits, scratch);
   const uint32_t threshold = bound_kth_key(v, n, count, reinterpret_cast<int32_t*>(candidate_indices), workspace);
-  uint64_t num_found = scan<kFewHits>(v, n, first, threshold, candidate_indices, candidates);
+  uint64_t num_candidates = scan<kFewHits>(v, n, first, threshold, candidate_indices, candidates);
   int64_t first_nonfinite = -1;
-  for (uint64_t i = 0; i < num_found; ++i) {
+  for (uint64_t i = 0; i < num_candidates; ++i) {
     if (__builtin_expect(is_finite(candidates[i]), 1)) continue;
     first_nonfinite = candidate_indices[i];
     // Non-finite values count as zeros, so they must not take the places of elements that reach the threshold.
-    if (threshold > 0) num_found = keep_largest(candidate_indices, candidates, num_found, threshold - 1, 0);
+    if (threshold > 0) {
+      num_candidates = keep_largest(candidate_indices, candidates, num_candidates, threshold - 1, /*ties=*/0);
+    }
     break;
   }
   uint64_t ties;
-  const uint32_t kth_key = find_kth_key(candidates, num_found, count, 0, threshold, workspace, &ties);
-  keep_largest(candidate_indices, candidates, num_found, kth_key, ties);
+  const uint32_t kth_key = find_kth_key(candidates, num_candidates, count, /*slack=*/0, threshold, workspace, &ties);
+  keep_largest(candidate_indices, candidates, num_candidates, kth_key, ties);
   std::memcpy(indices, candidate_indices, count * sizeof *indices);
   std::memcpy(values, candidates, count * sizeof *values);
   return first_nonfinite;

@@ -16,8 +16,8 @@ inline __attribute__((always_inline)) Vector shuffle(Vector a, Vector b) {
 #endif
 }
 
-// Byte permutations for each 8-bit mask. `compress` lists the positions of its ones, and `expand` gives the number of
-// ones below each position.
+// Byte permutations for each 8-bit mask. Byte k of compress[mask] is the position of its k-th one, counted from 0, and
+// byte p of expand[mask] is the number of its ones below position p.
 struct Shuffles {
   uint64_t compress[256], expand[256];
 

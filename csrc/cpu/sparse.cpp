@@ -62,22 +62,24 @@ class ValueReader {
   }
 
  private:
+  // Decodes as many blocks as fit into piece_, from the one that holds value i on.
   void refill(uint64_t i) {
     const uint32_t block = layout_.block;
-    const uint64_t first = i / block;
-    const uint64_t last = divide_up(count_, block);
-    const uint64_t end = first + kMaxBlock / block < last ? first + kMaxBlock / block : last;
-    begin_ = first * block;
-    end_ = end * block < count_ ? end * block : count_;
+    const uint64_t first_block = i / block;
+    const uint64_t num_blocks = divide_up(count_, block);
+    const uint64_t end_block =
+        first_block + kMaxBlock / block < num_blocks ? first_block + kMaxBlock / block : num_blocks;
+    begin_ = first_block * block;
+    end_ = end_block * block < count_ ? end_block * block : count_;
     const DecodeJob job{
         payload_, payload_ + layout_.codes_size, piece_, Dtype::float32, count_, begin_, block, layout_.bits, weight_,
         seed_};
-    layout_.kernels->decode[0](job, first, end);
+    layout_.kernels->decode[0](job, first_block, end_block);
   }
 
   DenseLayout layout_;
   const uint8_t* payload_;
-  uint64_t seed_, count_, begin_ = 0, end_ = 0;
+  uint64_t seed_, count_, begin_ = 0, end_ = 0;  // piece_ holds values [begin_, end_) of all count_
   float weight_;
   alignas(64) float piece_[kMaxBlock];
 };
@@ -89,7 +91,8 @@ uint32_t load_u16(const uint8_t* payload, uint64_t i) {
 }
 
 // Calls body(i, index) for each value of a packet, on several threads. Each part gets its own body from `make_body`,
-// and visits its values in order.
+// and visits its values in order. Indices are drawn from the seed, or else read from the payload: as 16-bit offsets
+// within their blocks if the codec has a scope, and in the code of Elias and Fano if not.
 template <class MakeBody>
 void for_each_index(const CodecSpec& codec, uint64_t seed, const uint8_t* payload, uint64_t numel,
                     MakeBody&& make_body) {
@@ -101,12 +104,14 @@ void for_each_index(const CodecSpec& codec, uint64_t seed, const uint8_t* payloa
     parallel_for(divide_up(numel, codec.scope), grain, [&](uint32_t, uint64_t first, uint64_t last) {
       auto body = make_body();
       for_each_block(codec, numel, first, last,
-                     [&](uint64_t b, uint64_t begin, uint64_t n, uint64_t first_value, uint64_t k) {
+                     [&](uint64_t b, uint64_t begin, uint64_t n, uint64_t first_value, uint64_t count) {
                        if (seeded) {
-                         for_each_stratum(seed_of_block(seed, b), k, n, 0, k,
+                         for_each_stratum(seed_of_block(seed, b), count, n, 0, count,
                                           [&](uint64_t i, uint64_t index) { body(first_value + i, begin + index); });
                        } else {
-                         for (uint64_t i = first_value; i < first_value + k; ++i) body(i, begin + load_u16(payload, i));
+                         for (uint64_t i = first_value; i < first_value + count; ++i) {
+                           body(i, begin + load_u16(payload, i));
+                         }
                        }
                      });
     });
@@ -168,8 +173,8 @@ Chosen select_strata(const EncodeRequest& request, uint64_t total) {
     parallel_for(divide_up(request.numel, codec.scope), std::max<uint64_t>(1, kValueGrain / codec.count),
                  [&](uint32_t, uint64_t first, uint64_t last) {
                    for_each_block(codec, request.numel, first, last,
-                                  [&](uint64_t b, uint64_t begin, uint64_t n, uint64_t first_value, uint64_t k) {
-                                    for_each_stratum(seed_of_block(request.seed, b), k, n, 0, k,
+                                  [&](uint64_t b, uint64_t begin, uint64_t n, uint64_t first_value, uint64_t count) {
+                                    for_each_stratum(seed_of_block(request.seed, b), count, n, 0, count,
                                                      [&](uint64_t i, uint64_t index) {
                                                        gather_element(first_value + i, begin + index);
                                                      });
@@ -189,6 +194,8 @@ Chosen select_blocks(const EncodeRequest& request, uint64_t total) {
   float* values = buffers.values.reserve(total);
   const uint64_t num_blocks = divide_up(request.numel, codec.scope);
   const uint64_t num_parts = count_parts(request.numel);
+  // Each of the parts has its own scratch memory. parallel_for may hand out several at once; `thread_part` numbers its
+  // calls.
   float* scratch = buffers.scratch.reserve(num_parts * kBlockScratch);
   int64_t part_nonfinite[kMaxParts];
   std::fill_n(part_nonfinite, kMaxParts, int64_t{-1});
@@ -197,21 +204,21 @@ Chosen select_blocks(const EncodeRequest& request, uint64_t total) {
       const uint64_t first = num_blocks * part / num_parts;
       const uint64_t last = num_blocks * (part + 1) / num_parts;
       for_each_block(codec, request.numel, first, last,
-                     [&](uint64_t, uint64_t begin, uint64_t n, uint64_t first_value, uint64_t k) {
+                     [&](uint64_t, uint64_t begin, uint64_t n, uint64_t first_value, uint64_t count) {
                        const int64_t block_nonfinite =
-                           topk_of_block(job, begin, static_cast<uint32_t>(n), static_cast<uint32_t>(k),
+                           topk_of_block(job, begin, static_cast<uint32_t>(n), static_cast<uint32_t>(count),
                                          scratch + part * kBlockScratch, indices + first_value, values + first_value);
                        if (block_nonfinite >= 0 && part_nonfinite[thread_part] < 0) {
                          part_nonfinite[thread_part] = block_nonfinite;
                        }
-                       for (uint64_t i = first_value; i < first_value + k; ++i) {
+                       for (uint64_t i = first_value; i < first_value + count; ++i) {
                          const uint16_t offset = static_cast<uint16_t>(indices[i] - begin);
                          std::memcpy(request.payload + 2 * i, &offset, 2);
                        }
                      });
     }
   });
-  if (total % 2 != 0) std::memset(request.payload + 2 * total, 0, 2);
+  if (total % 2 != 0) std::memset(request.payload + 2 * total, 0, 2);  // pads the offsets to a multiple of 4 bytes
   int64_t first_nonfinite = -1;
   for (const int64_t index : part_nonfinite) {
     if (first_nonfinite < 0) first_nonfinite = index;
@@ -226,6 +233,7 @@ uint32_t exact_threshold(const EncodeRequest& request, uint64_t rank) {
   const SelectKernels& table = select_kernels();
   Buffers& buffers = thread_local_buffers();
   uint32_t* indices = buffers.indices.reserve(job.numel + kSelectSlack);
+  // The second half is the scratch memory of find_kth_key.
   float* values = buffers.values.reserve(2 * (job.numel + kSelectSlack));
   uint64_t ties;
   // Tries the estimated bound first, and 0 if that fails. Non-finite values count as 0, and so could hide that the
@@ -235,18 +243,21 @@ uint32_t exact_threshold(const EncodeRequest& request, uint64_t rank) {
         job, 0, job.numel, threshold, /*writes_state=*/false, kInfinityBits, indices, values);
     const bool finite = std::all_of(values, values + num_candidates, [](float v) { return is_finite(v); });
     if (threshold > 0 && (num_candidates < rank || !finite)) continue;
-    return table.find_kth_key(values, num_candidates, rank, 0, threshold, values + job.numel + kSelectSlack, &ties);
+    return table.find_kth_key(values, num_candidates, rank, /*slack=*/0, threshold, values + job.numel + kSelectSlack,
+                              &ties);
   }
 }
 
 // The `rank`-th largest key of dgc's sample of `size` elements.
 uint32_t sampled_threshold(const EncodeRequest& request, uint64_t size, uint64_t rank) {
   const SelectJob job = make_select_job(request);
+  // The second half is the scratch memory of find_kth_key.
   float* sample = thread_local_buffers().values.reserve(2 * size);
   for_each_stratum(request.seed, size, job.numel, 0, size,
                    [&](uint64_t i, uint64_t index) { sample[i] = load_input_element(request.operation, job, index); });
   uint64_t ties;
-  const uint32_t bound = select_kernels().find_kth_key(sample, size, rank, 0, 0, sample + size, &ties);
+  const uint32_t bound =
+      select_kernels().find_kth_key(sample, size, rank, /*slack=*/0, /*threshold=*/0, sample + size, &ties);
   if (ties < size) return bound;
   // The search has only found a bound, so the key is the smallest one that reaches it. Keys fit into signed integers,
   // with which compilers vectorize this loop for any CPU.
@@ -267,13 +278,16 @@ bool sends_exact_values(const EncodeRequest& request) {
   return request.codec.values == None::id && request.dtype == Dtype::float32;
 }
 
+// The selection of dgc: between k and 2 k elements. The threshold is the key that 1.5 k elements reach, as estimated
+// from a sample.
 Chosen select_dgc(const EncodeRequest& request) {
   const uint64_t k = request.codec.count;
   const uint64_t numel = request.numel;
-  const uint64_t size = std::min(numel, kDgcSample);
-  const uint64_t rank = std::min(size, divide_up(3 * k * size, 2 * numel));
+  const uint64_t sample_size = std::min(numel, kDgcSample);
+  const uint64_t rank = std::min(sample_size, divide_up(3 * k * sample_size, 2 * numel));
   const SelectJob job = make_select_job(request);
-  const uint32_t threshold = size == numel ? exact_threshold(request, rank) : sampled_threshold(request, size, rank);
+  const uint32_t threshold =
+      sample_size == numel ? exact_threshold(request, rank) : sampled_threshold(request, sample_size, rank);
   return select_global(request.operation, job, {threshold, sends_exact_values(request) ? threshold : kInfinityBits}, k,
                        std::min(2 * k, numel));
 }
@@ -286,6 +300,7 @@ Chosen select_topk(const EncodeRequest& request, uint64_t total) {
   return select_global(request.operation, job, bounds, total, total);
 }
 
+// Runs the selection of the request's codec. For threshold, codec.argument is the threshold as float bits.
 Chosen select(const EncodeRequest& request, uint64_t total) {
   const SelectJob job = make_select_job(request);
   switch (request.codec.id) {
@@ -294,8 +309,9 @@ Chosen select(const EncodeRequest& request, uint64_t total) {
     case Threshold::id:
       return select_global(
           request.operation, job,
-          {request.codec.argument, sends_exact_values(request) ? request.codec.argument : kInfinityBits}, 0,
-          request.numel);
+          {request.codec.argument, sends_exact_values(request) ? request.codec.argument : kInfinityBits},
+          /*min_count=*/0,
+          /*max_count=*/request.numel);
     case Dgc::id:
       return select_dgc(request);
     case TopK::id:
@@ -381,15 +397,15 @@ void check_indices(const CodecSpec& codec, const uint8_t* payload, uint64_t nume
     return;
   }
   for_each_block(codec, numel, 0, divide_up(numel, codec.scope),
-                 [&](uint64_t b, uint64_t, uint64_t n, uint64_t first_value, uint64_t k) {
+                 [&](uint64_t b, uint64_t, uint64_t n, uint64_t first_value, uint64_t count) {
                    bool is_increasing = true;
-                   uint32_t next = 0;
-                   for (uint64_t i = first_value; i < first_value + k; ++i) {
+                   uint32_t min_next = 0;
+                   for (uint64_t i = first_value; i < first_value + count; ++i) {
                      const uint32_t index = load_u16(payload, i);
-                     is_increasing &= index >= next;
-                     next = index + 1;
+                     is_increasing &= index >= min_next;
+                     min_next = index + 1;
                    }
-                   if (is_increasing && next <= n) return;
+                   if (is_increasing && min_next <= n) return;
                    throw FrameError(name_of(codec.id) + std::string(": indices of block ") + std::to_string(b) +
                                     " do not increase or are out of range");
                  });
@@ -409,6 +425,7 @@ void decode_sparse(const DecodeRequest& request) {
   if (total == 0) return;
   const DenseLayout layout = dense_layout(codec, request.dtype, total);
   const uint8_t* values = request.payload + sent_indices_nbytes(codec, request.numel, total);
+  // The outer lambda makes the body of one part, with a ValueReader of its own.
   for_each_index(codec, request.seed, request.payload, request.numel, [&] {
     return [&, read = ValueReader(layout, values, request.seed, total, request.weight)](uint64_t i,
                                                                                         uint64_t index) mutable {

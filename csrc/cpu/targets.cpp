@@ -13,8 +13,8 @@ bool always() { return true; }
 #if defined(DANCE_HAS_AVX2)
 // clang 14 has no name for F16C.
 bool has_f16c() {
-  unsigned a, b, c, d;
-  return __get_cpuid(1, &a, &b, &c, &d) != 0 && (c & bit_F16C) != 0;
+  unsigned eax, ebx, ecx, edx;
+  return __get_cpuid(/*leaf=*/1, &eax, &ebx, &ecx, &edx) != 0 && (ecx & bit_F16C) != 0;
 }
 bool has_avx2() { return __builtin_cpu_supports("avx2") && has_f16c(); }
 #endif
