@@ -33,6 +33,7 @@ void check_unused(const CodecSpec& codec, const char* name, uint32_t value) {
 // The id of the dense codec in a spec: its own, or that of the values if it is sparse.
 uint8_t dense_id(const CodecSpec& codec) { return is_sparse(codec.id) ? codec.values : codec.id; }
 
+// Checks the mode, block and levels of the dense codec in a spec.
 void check_dense(const CodecSpec& codec) {
   const uint8_t id = dense_id(codec);
   const bool is_known = with_mode(DenseCodecs{}, id, codec.mode, [&](auto candidate) {
@@ -60,8 +61,10 @@ void check_dense(const CodecSpec& codec) {
   refuse(codec, "has no mode " + text(codec.mode) + (id == codec.id ? "" : " of values " + std::string(name_of(id))));
 }
 
+// Checks the float parameter of a sparse codec: the value of threshold, or the ratio of dgc.
 void check_argument(const CodecSpec& codec) {
-  // Compared as integers: the caller's thread may flush subnormal numbers to zero.
+  // Compared as integers: the caller's thread may flush subnormal numbers to zero. Subtracting 1 wraps the bits of
+  // zero around, so that one comparison refuses zero, negative numbers, NaN, and numbers that are too large.
   const auto refuse_argument = [&](const char* expected) {
     refuse(codec, std::string("its argument") + expected + ", got " + number_text(bits_float(codec.argument)));
   };
@@ -119,6 +122,7 @@ bool overlap(const void* a, uint64_t a_size, const void* b, uint64_t b_size) {
   return a_begin < b_begin + b_size && b_begin < a_begin + a_size;
 }
 
+// Checks that a payload has the expected size, has memory, and is aligned.
 void check_size(const CodecSpec& codec, const uint8_t* payload, uint64_t size, uint64_t expected, uint64_t numel) {
   if (size != expected) {
     refuse(codec, "a payload of " + text(numel) + " elements has " + text(expected) + " bytes, got " + text(size));
@@ -163,6 +167,7 @@ void check_encode(const EncodeRequest& request) {
 
 std::vector<CodecInfo> codecs() {
   std::vector<CodecInfo> list;
+  // The modes of a codec are neighbours in the list, and share one entry.
   const auto add = [&](const char* name, uint8_t id) {
     if (list.empty() || list.back().id != id) {
       list.push_back({id, name, is_sparse(id), is_fixed_size(id), is_seeded(id)});
@@ -192,11 +197,12 @@ uint64_t payload_nbytes(const CodecSpec& codec, Dtype dtype, uint64_t numel) {
 uint64_t payload_bound(const CodecSpec& codec, Dtype dtype, uint64_t numel) {
   uint64_t max_nbytes = payload_nbytes(codec, dtype, numel);
   if (is_fixed_size(codec.id) || numel == 0) return max_nbytes;
-  const bool bounded = codec.id == Dgc::id && uint64_t{2} * codec.count < numel;
+  // dgc sends between k and 2 k values, and threshold any number.
+  const bool is_bounded_by_2k = codec.id == Dgc::id && uint64_t{2} * codec.count < numel;
   const uint64_t min_count = codec.id == Dgc::id ? codec.count : 1;
   // The size grows with the count while low_bits stays the same, but may drop by a word where low_bits changes. So the
   // largest count for each value of low_bits is tried.
-  for (uint64_t count = bounded ? uint64_t{2} * codec.count : numel; count >= min_count && count > 0;) {
+  for (uint64_t count = is_bounded_by_2k ? uint64_t{2} * codec.count : numel; count >= min_count && count > 0;) {
     const uint64_t size = sparse_payload_nbytes(codec, dtype, numel, count);
     max_nbytes = size > max_nbytes ? size : max_nbytes;
     count = numel >> (EliasFano(numel, count).low_bits + 1);
@@ -206,14 +212,14 @@ uint64_t payload_bound(const CodecSpec& codec, Dtype dtype, uint64_t numel) {
 
 EncodeResult encode(const EncodeRequest& request) {
   check_encode(request);
-  if (request.numel == 0) return {-1, request.codec.count};
+  if (request.numel == 0) return {/*first_nonfinite=*/-1, request.codec.count};
   check_memory(request.codec, "the input", request.x, request.numel);
   if (overlap(request.payload, request.payload_size, request.x, dtype_nbytes(request.dtype) * request.numel)) {
     refuse(request.codec, "the packet to write shares memory with the input; pass another out");
   }
   if (request.device.ordinal >= 0) {
     cuda::encode(request);
-    return {-1, request.codec.count};
+    return {/*first_nonfinite=*/-1, request.codec.count};
   }
   const cpu::FloatMode mode;
   return cpu::encode(request);
@@ -265,10 +271,10 @@ EncodeResult reduce(const ReduceRequest& request) {
     check_no_overlap(request);
   }
   const uint32_t count = request.encode_into == nullptr ? 0 : request.encode_into->codec.count;
-  if (request.numel == 0) return {-1, count};
+  if (request.numel == 0) return {/*first_nonfinite=*/-1, count};
   if (request.device.ordinal >= 0) {
     cuda::reduce(request);
-    return {-1, count};
+    return {/*first_nonfinite=*/-1, count};
   }
   const cpu::FloatMode mode;
   for (uint32_t i = 0; i < request.num_packets; ++i) {

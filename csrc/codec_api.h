@@ -120,12 +120,14 @@ void check_received(const CodecSpec& codec, Dtype dtype, const uint8_t* payload,
 // Validates a sparse packet on the CPU, and writes its num_values indices to `out` in increasing order.
 void indices(const CodecSpec& codec, Dtype dtype, uint64_t seed, const uint8_t* payload, uint64_t payload_size,
              uint64_t numel, int64_t* out);
+// The number of values that a packet of numel elements holds: all of them unless the codec is sparse.
 uint64_t num_values(const CodecSpec& codec, uint64_t numel);
 
 // x += step_size * (neighbour_sum - reference), in place; all of one dtype.
 void mix(void* x, const void* neighbour_sum, const void* reference, Dtype dtype, float step_size, uint64_t numel,
          Device device);
 
+// The bytes of device memory that the `scratch` of a request needs on CUDA.
 uint64_t cuda_scratch_nbytes(const CodecSpec& codec, Dtype dtype, uint64_t numel);
 uint64_t cuda_reduce_scratch_nbytes(const ReduceRequest& request);
 

@@ -71,6 +71,7 @@ struct Smoothing {
   double level = 0.0;
 };
 
+// Smooths exponentially from the level 0: each value moves the level by `gain` times its clipped error.
 Smoothing smooth(const std::vector<double>& values, double gain) {
   Smoothing smoothing;
   for (const double value : values) {
@@ -85,11 +86,13 @@ Smoothing smooth(const std::vector<double>& values, double gain) {
 
 std::size_t ChangeDetector::observe(double value) {
   for (Run& run : runs) extend_run(run, value);
+  // A new run is the hypothesis that a level begins with this value.
   const double new_probability = runs.empty() ? 1.0 : kHazard * kUniformDensity;
   runs.push_back({/*length=*/1.0, new_probability, /*weight=*/1.0, /*mean=*/value, /*squares=*/0.0});
   normalize(runs);
   ++length;
 
+  // The first run is the present level. Once it is improbable, the likeliest later run takes its place.
   if (runs.front().probability < 1.0 - kChangeProbability) {
     const auto is_less_likely = [](const Run& a, const Run& b) { return a.probability < b.probability; };
     const auto new_level = std::max_element(runs.begin() + 1, runs.end(), is_less_likely);

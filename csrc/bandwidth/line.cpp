@@ -55,21 +55,23 @@ double weighted_median(std::vector<Weighted>& items) {
   return first->value;
 }
 
+// Returns the weighted median of the slopes between all deliveries of different sizes, in seconds per byte.
 double fit_slope(const Deliveries& deliveries, double latency_s) {
   std::vector<Weighted> slopes;
   slopes.reserve(deliveries.size() * (deliveries.size() + 1) / 2);
   for (auto large = deliveries.begin(); large != deliveries.end(); ++large) {
-    const double root = std::sqrt(large->size());
-    slopes.push_back({(large->seconds - latency_s) / large->size(), root});  // with the delivery of 0 bytes
+    const double sqrt_size = std::sqrt(large->size());
+    slopes.push_back({(large->seconds - latency_s) / large->size(), sqrt_size});  // with the delivery of 0 bytes
     for (const Delivery& small : deliveries) {
       if (small.num_bytes >= large->num_bytes) continue;
       const double size_gap = large->size() - small.size();
-      slopes.push_back({(large->seconds - small.seconds) / size_gap, size_gap / root});
+      slopes.push_back({(large->seconds - small.seconds) / size_gap, size_gap / sqrt_size});
     }
   }
   return weighted_median(slopes);
 }
 
+// Returns the weighted median of the seconds that the slope leaves unexplained.
 double fit_intercept(const Deliveries& deliveries, double slope_s, double latency_s) {
   std::vector<Weighted> residuals;
   residuals.reserve(deliveries.size() + 1);
@@ -160,6 +162,7 @@ Line fit_line(const Deliveries& deliveries, double latency_s) {
   const Line line{fit_intercept(deliveries, slope_s, latency_s), slope_s, least_s};
   if (line.intercept_s >= 0.0) return limit_rate(deliveries, line, latency_s);
 
+  // A negative intercept suggests a token bucket. It is kept only if it fits clearly better than a plain rate.
   const Line without_burst = fit_rate(deliveries, 0.0, least_s);
   const bool has_burst = sum_errors(deliveries, line) < kBurstErrorRatio * sum_errors(deliveries, without_burst);
   return has_burst ? line : without_burst;
@@ -167,6 +170,7 @@ Line fit_line(const Deliveries& deliveries, double latency_s) {
 
 Uncertainty estimate_uncertainty(const Deliveries& deliveries, const Line& line) {
   const auto count = static_cast<double>(deliveries.size());
+  // The noise is relative, so each delivery has the weight 1 / (predicted seconds)^2.
   std::vector<double> errors;
   std::vector<Weighted> sizes;
   errors.reserve(deliveries.size());
@@ -180,6 +184,7 @@ Uncertainty estimate_uncertainty(const Deliveries& deliveries, const Line& line)
   }
   sizes.push_back({0.0, std::sqrt(count) * max_weight});  // the delivery of 0 bytes gains weight with the others
 
+  // The weighted mean of the sizes, and their weighted sum of squares around it.
   double total_weight = 0.0;
   double center = 0.0;
   for (const auto& [size, weight] : sizes) {
@@ -190,6 +195,7 @@ Uncertainty estimate_uncertainty(const Deliveries& deliveries, const Line& line)
   double spread = 0.0;
   for (const auto& [size, weight] : sizes) spread += weight * (size - center) * (size - center);
 
+  // The variance of one delivery pools the observed noise with the prior.
   const double noise = kMedianToDeviation * median(errors);
   const double squares = count * noise * noise + kPriorCount * kPriorNoise * kPriorNoise;
   const double variance = squares / (count + kPriorCount - kNumFitted);

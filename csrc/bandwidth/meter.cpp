@@ -79,13 +79,14 @@ void Meter::observe(Delivery delivery) {
     state_.doubtful.push_back(delivery);
     return;
   }
-  Deliveries earlier = std::exchange(state_.doubtful, {});
-  if (!has_doubt && !earlier.empty()) {
+  // The held deliveries are released: all of them if this one is doubtful too, which shows a faster link.
+  Deliveries released = std::exchange(state_.doubtful, {});
+  if (!has_doubt && !released.empty()) {
     // The link has not changed. One delivery cannot declare a change, and may reveal a token bucket, so it stays.
-    state_.num_observations += earlier.size() - 1;
-    earlier = {earlier.back()};
+    state_.num_observations += released.size() - 1;
+    released = {released.back()};
   }
-  for (const Delivery& held : earlier) accept(held);
+  for (const Delivery& held : released) accept(held);
   accept(delivery);
 }
 
@@ -100,6 +101,8 @@ const Line& Meter::estimate_line() {
 
 bool Meter::is_lower_bound() {
   const Line& line = estimate_line();
+  // The rate is a lower bound if faster deliveries are being held back, if even the largest transfer is too short to
+  // time, or if a delivery clearly beats the rate.
   const Delivery& largest = *std::max_element(state_.window.begin(), state_.window.end(), is_smaller);
   if (!state_.doubtful.empty() || largest.size() * line.slope_s < kTypicalLatenessS) return true;
   const auto beats_rate = [&](const Delivery& delivery) {
@@ -114,6 +117,7 @@ bool Meter::is_provisional() const {
   return state_.num_observations < kMinTrusted && std::all_of(state_.window.begin(), state_.window.end(), is_short);
 }
 
+// Returns whether a delivery is much faster than predicted, by no more time than a late reader could explain.
 bool Meter::is_doubtful(const Delivery& delivery) {
   if (state_.window.size() < kMinTrusted) return false;
   const double predicted_s = estimate_line().predict_s(delivery.size());
@@ -131,6 +135,7 @@ void Meter::accept(const Delivery& delivery) {
   if (!state_.reference) state_.reference = fit_window();
   const Line reference = *state_.reference;
 
+  // The detector returns the length of the present level, which grows unless the link has changed.
   const std::size_t previous_length = state_.detector.length;
   std::size_t length = state_.detector.observe(log_ratio(delivery.size(), delivery.seconds, reference));
   bool has_changed = length <= previous_length;
@@ -146,6 +151,7 @@ void Meter::accept(const Delivery& delivery) {
   if (has_changed) begin_level(length);
 }
 
+// Returns the line through the window, without the correction for drift.
 const Line& Meter::fit_window() {
   if (!fitted_line_) fitted_line_ = fit_line(state_.window, state_.latency_s);
   return *fitted_line_;

@@ -6,6 +6,12 @@
 
 namespace dance {
 
+// Both 16-bit formats have their sign in the top bit. Magnitudes from that of infinity on are not finite.
+constexpr uint32_t kSignBit16 = 0x8000u;
+constexpr uint32_t kMagnitudeMask16 = 0x7fffu;
+constexpr uint32_t kFp16InfinityBits = 0x7c00u;
+constexpr uint32_t kBf16InfinityBits = 0x7f80u;
+
 DANCE_HD uint32_t float_to_half(float value) { return Binary16::round(value).code; }
 
 DANCE_HD float half_to_float(uint32_t half) {
@@ -15,9 +21,11 @@ DANCE_HD float half_to_float(uint32_t half) {
   asm("cvt.f32.f16 %0, %1;" : "=f"(value) : "h"(static_cast<uint16_t>(half)));
   return value;
 #else
-  // Infinity and NaN keep their payload bits.
-  const uint32_t special = (half & 0x8000u) << 16 | (half & 0x7fffu) << 13 | kInfinityBits;
-  return static_cast<int32_t>(half & 0x7fffu) < 0x7c00 ? Binary16::to_float(half) : bits_float(special);
+  // Infinity and NaN keep their payload bits. The mantissa of a float32 is 13 bits longer.
+  const uint32_t special = (half & kSignBit16) << 16 | (half & kMagnitudeMask16) << 13 | kInfinityBits;
+  return static_cast<int32_t>(half & kMagnitudeMask16) < static_cast<int32_t>(kFp16InfinityBits)
+             ? Binary16::to_float(half)
+             : bits_float(special);
 #endif
 }
 
@@ -26,13 +34,14 @@ constexpr uint32_t kBfloatOverflow = 0x7f7f8000u;
 // Rounds a value whose magnitude is below kBfloatOverflow.
 DANCE_HD uint32_t float_to_bfloat_below(float value) {
   const uint32_t bits = float_bits(value);
+  // Adds just under half of the last kept bit, or exactly half if that bit is set, so that ties go to even.
   return (bits + 0x7fffu + ((bits >> 16) & 1u)) >> 16;
 }
 
 // Rounds any finite value. One that would overflow becomes the largest finite bfloat16.
 DANCE_HD uint32_t float_to_bfloat(float value) {
   const uint32_t rounded = float_to_bfloat_below(value);
-  return rounded - ((rounded & 0x7fffu) == 0x7f80u ? 1u : 0u);
+  return rounded - ((rounded & kMagnitudeMask16) == kBf16InfinityBits ? 1u : 0u);
 }
 
 DANCE_HD float bfloat_to_float(uint32_t bfloat) { return bits_float(bfloat << 16); }
@@ -48,7 +57,8 @@ DANCE_HD uint32_t store_half(float value) {
   return half;
 #else
   const uint32_t bits = float_bits(value);
-  const uint32_t special = ((bits >> 16) & 0x8000u) | 0x7c00u | ((bits >> 13) & 0x3ffu);
+  // Infinity and NaN keep their sign and the top 10 bits of their mantissa.
+  const uint32_t special = ((bits >> 16) & kSignBit16) | kFp16InfinityBits | ((bits >> 13) & 0x3ffu);
   return is_finite(value) ? float_to_half(value) : special;
 #endif
 }

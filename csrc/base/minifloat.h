@@ -38,11 +38,13 @@ struct MiniFloat {
     constexpr int32_t max_bits = static_cast<int32_t>(kLargestBits);
     constexpr int32_t min_magic = static_cast<int32_t>(kMagic);
     const int32_t clamped = abs_bits < max_bits ? abs_bits : max_bits;
+    // `magic` is that power of two, as bits. All subnormal results share the smallest one, kMagic.
     int32_t magic = (clamped & static_cast<int32_t>(kInfinityBits)) + static_cast<int32_t>(kDropped << 23);
     magic = magic > min_magic ? magic : min_magic;
     const float unit = bits_float(static_cast<uint32_t>(magic));
     const float sum = bits_float(static_cast<uint32_t>(clamped)) + unit;
     const uint32_t mantissa = float_bits(sum) - static_cast<uint32_t>(magic);
+    // `mantissa` includes the leading one of a normal number, which adds the missing 1 to the exponent field.
     const uint32_t code = mantissa + ((static_cast<uint32_t>(magic) >> kDropped) - (kMagic >> kDropped));
     return {code | sign >> (31 - exponent_bits - mantissa_bits), bits_float(float_bits(sum - unit) | sign)};
   }

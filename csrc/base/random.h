@@ -12,23 +12,29 @@ struct Random4 {
 
 // Block `counter` of the stream of `seed`: key = seed, counter words (low, high, 0, 0).
 DANCE_HD Random4 philox(uint64_t seed, uint64_t counter) {
+  constexpr int kRounds = 7;
+  constexpr uint32_t kMultiplier0 = 0xD2511F53u;
+  constexpr uint32_t kMultiplier1 = 0xCD9E8D57u;
+  constexpr uint32_t kKeyStep0 = 0x9E3779B9u;
+  constexpr uint32_t kKeyStep1 = 0xBB67AE85u;
+  // c0 to c3 are the words of the counter, and k0 and k1 those of the key.
   uint32_t c0 = static_cast<uint32_t>(counter);
   uint32_t c1 = static_cast<uint32_t>(counter >> 32);
   uint32_t c2 = 0;
   uint32_t c3 = 0;
   uint32_t k0 = static_cast<uint32_t>(seed);
   uint32_t k1 = static_cast<uint32_t>(seed >> 32);
-  for (int round = 0; round < 7; ++round) {
-    const uint64_t p0 = uint64_t{0xD2511F53u} * c0;
-    const uint64_t p1 = uint64_t{0xCD9E8D57u} * c2;
-    const uint32_t n0 = static_cast<uint32_t>(p1 >> 32) ^ c1 ^ k0;
-    const uint32_t n2 = static_cast<uint32_t>(p0 >> 32) ^ c3 ^ k1;
-    c1 = static_cast<uint32_t>(p1);
-    c3 = static_cast<uint32_t>(p0);
-    c0 = n0;
-    c2 = n2;
-    k0 += 0x9E3779B9u;
-    k1 += 0xBB67AE85u;
+  for (int round = 0; round < kRounds; ++round) {
+    const uint64_t product0 = uint64_t{kMultiplier0} * c0;
+    const uint64_t product1 = uint64_t{kMultiplier1} * c2;
+    const uint32_t next_c0 = static_cast<uint32_t>(product1 >> 32) ^ c1 ^ k0;
+    const uint32_t next_c2 = static_cast<uint32_t>(product0 >> 32) ^ c3 ^ k1;
+    c1 = static_cast<uint32_t>(product1);
+    c3 = static_cast<uint32_t>(product0);
+    c0 = next_c0;
+    c2 = next_c2;
+    k0 += kKeyStep0;
+    k1 += kKeyStep1;
   }
   return {{c0, c1, c2, c3}};
 }
@@ -46,6 +52,7 @@ DANCE_HD uint64_t random_word(uint64_t seed, uint64_t i) { return philox(seed, i
 // It is (noise - 32767.5) / 2^16, exactly; made from the bits of 1 + noise / 2^16, which is cheaper than a conversion.
 template <class Value>
 DANCE_HD Value dither(BitsOf<Value> noise) {
+  // The bits of 1.0f get the noise as the top 16 of their 23 mantissa bits. The constant is 1 + 32767.5 / 2^16.
   return bits_float(0x3f800000u | noise << 7) - 1.49999237060546875f;
 }
 

@@ -21,17 +21,20 @@ enum class Statistic {
 constexpr float kSumScale = 0.0001220703125f;
 constexpr float kSumUnscale = 8192.0f;
 
+// The term of one element in Statistic::sum_abs.
 template <class Value>
 DANCE_HD Value summand(Value value) {
   return bits_float(magnitude(value)) * kSumScale;
 }
 
 // For the Euclidean norm values are brought near 1 by a power of two first, so that no square overflows or vanishes.
-// `largest` is the largest magnitude of the block, as bits.
+// `largest` is the largest magnitude of the block, as bits. This returns its biased exponent, limited to 253 so that
+// l2_factor is a normal number.
 DANCE_HD uint32_t l2_exponent(uint32_t largest) {
   const uint32_t exponent = largest >> 23;
   return exponent < 253u ? exponent : 253u;
 }
+// Returns 2^(127 - exponent), the reciprocal of the power of two with that biased exponent.
 DANCE_HD float l2_factor(uint32_t largest) { return bits_float((254u - l2_exponent(largest)) << 23); }
 template <class Value>
 DANCE_HD Value l2_summand(Value value, float factor) {

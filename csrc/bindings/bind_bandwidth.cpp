@@ -129,6 +129,7 @@ void observe(SharedMeter& shared, uint64_t num_bytes, double seconds) {
   shared.meter.observe({num_bytes, seconds});
 }
 
+// Returns the number of observations, including the doubtful ones, the number of changes, and MeterState::changed_at.
 std::tuple<uint64_t, uint64_t, uint64_t> get_counts(SharedMeter& shared) {
   const Lock lock(shared.mutex);
   const MeterState& state = shared.meter.state();

@@ -19,6 +19,11 @@ namespace {
 // releases the lock may wait 5 ms to get it back.
 constexpr uint64_t kMinNumelWithoutGil = 1 << 14;
 
+// A Memory (dance/codecs/arrays/kind.py) is the tuple (address, numel, device, owner, dtype). These are its numbers for
+// the CPU and for float32.
+constexpr int kCpuDevice = -1;
+constexpr int kFloat32Number = 0;
+
 // The arguments of a call, taken one after the other.
 class Arguments {
  public:
@@ -53,6 +58,7 @@ class Arguments {
   }
 
  private:
+  // Narrows the result of a PyLong_As function, which returns -1 and sets a Python error if it fails.
   template <class T, class Wide>
   static T checked(Wide value) {
     if (value == static_cast<Wide>(-1) && PyErr_Occurred() != nullptr) throw py::error_already_set();
@@ -97,9 +103,10 @@ PyObject* make_tuple_of(Items*... items) {
   return tuple;
 }
 
+// _core.encode: fills an EncodeRequest from the arguments, and returns (first non-finite index, count).
 PyObject* encode_array(PyObject* /*module*/, PyObject* const* values, Py_ssize_t count) {
   return translate_errors([&] {
-    Arguments arguments("encode", values, count, 14);
+    Arguments arguments("encode", values, count, /*expected=*/14);
     EncodeRequest request;
     request.codec = arguments.spec();
     const int operation = arguments.integer<int>();
@@ -127,9 +134,10 @@ PyObject* encode_array(PyObject* /*module*/, PyObject* const* values, Py_ssize_t
   });
 }
 
+// _core.decode: fills a DecodeRequest from the arguments, and returns None.
 PyObject* decode_array(PyObject* /*module*/, PyObject* const* values, Py_ssize_t count) {
   return translate_errors([&] {
-    Arguments arguments("decode", values, count, 13);
+    Arguments arguments("decode", values, count, /*expected=*/13);
     DecodeRequest request;
     request.codec = arguments.spec();
     request.dtype = arguments.dtype();
@@ -158,7 +166,7 @@ PyObject* address(PyObject* /*module*/, PyObject* array) {
   return result;
 }
 
-// The Memory (dance/codecs/arrays/kind.py) of a NumPy array of float32, or None unless it is contiguous and aligned.
+// The Memory of a NumPy array of float32, or None unless it is contiguous and aligned.
 PyObject* describe_floats(PyObject* array, int flags) {
   Py_buffer view;
   if (PyObject_GetBuffer(array, &view, flags) != 0) {
@@ -170,8 +178,8 @@ PyObject* describe_floats(PyObject* array, int flags) {
   PyBuffer_Release(&view);
   if (data_address % alignof(float) != 0) Py_RETURN_NONE;
   Py_INCREF(array);
-  return make_tuple_of(PyLong_FromSize_t(data_address), PyLong_FromSsize_t(numel), PyLong_FromLong(-1), array,
-                       PyLong_FromLong(0));
+  return make_tuple_of(PyLong_FromSize_t(data_address), PyLong_FromSsize_t(numel), PyLong_FromLong(kCpuDevice), array,
+                       PyLong_FromLong(kFloat32Number));
 }
 
 PyObject* readable_floats(PyObject* /*module*/, PyObject* array) { return describe_floats(array, PyBUF_SIMPLE); }
@@ -192,6 +200,7 @@ PyObject* tensor_floats(PyObject* /*module*/, PyObject* const* values, Py_ssize_
     }
     int64_t numel = 1;
     bool is_plain = tensor.is_on_cpu() && tensor.is_float32();
+    // The tensor is contiguous if each stride is the product of the later sizes; that of a size of 1 does not matter.
     for (int32_t i = tensor.ndim; i-- > 0;) {
       is_plain &= tensor.strides[i] == numel || tensor.shape[i] == 1;
       numel *= tensor.shape[i];
@@ -205,8 +214,8 @@ PyObject* tensor_floats(PyObject* /*module*/, PyObject* const* values, Py_ssize_
     Py_DECREF(negated);  // True or False, which live on
     if (negated != Py_False) Py_RETURN_NONE;
     Py_INCREF(array);
-    return make_tuple_of(PyLong_FromSize_t(data_address), PyLong_FromLongLong(numel), PyLong_FromLong(-1), array,
-                         PyLong_FromLong(0));
+    return make_tuple_of(PyLong_FromSize_t(data_address), PyLong_FromLongLong(numel), PyLong_FromLong(kCpuDevice),
+                         array, PyLong_FromLong(kFloat32Number));
   });
 }
 
@@ -219,6 +228,7 @@ PyObject* new_bytes(PyObject* /*module*/, PyObject* num_bytes) {
   });
 }
 
+// Casts a METH_FASTCALL function to the type in PyMethodDef. Going through void (*)() avoids a warning about the cast.
 PyCFunction as_c_function(PyObject* (*function)(PyObject*, PyObject* const*, Py_ssize_t)) noexcept {
   return reinterpret_cast<PyCFunction>(reinterpret_cast<void (*)()>(function));
 }

@@ -42,6 +42,7 @@ struct Reduction {
     request.device = {device, stream};
   }
 
+  // Adds a packet to the sum.
   void add(const CodecSpec& codec, uint8_t dtype, uint64_t seed, uintptr_t payload, uint64_t payload_nbytes,
            uint64_t numel) {
     DecodeRequest packet;
@@ -55,11 +56,13 @@ struct Reduction {
     packets.push_back(packet);
   }
 
+  // Has the sum written to the array `out`.
   void store(uintptr_t out, uint8_t out_dtype) {
     request.out = to_pointer<void>(out);
     request.out_dtype = dtype_of(out_dtype);
   }
 
+  // Has the sum encoded into a new packet, with error feedback unless `residual` is 0.
   void encode(const CodecSpec& codec, uint8_t dtype, uintptr_t residual, uint8_t residual_dtype, uint64_t seed,
               uintptr_t payload, uint64_t payload_nbytes, uintptr_t flags) {
     encode_request.operation = residual == 0 ? Operation::encode : Operation::feedback;
@@ -77,6 +80,7 @@ struct Reduction {
     request.encode_into = &encode_request;
   }
 
+  // Points the request at the packets, which may have moved while they were added.
   const ReduceRequest& link_packets() {
     request.packets = packets.data();
     request.num_packets = static_cast<uint32_t>(packets.size());
@@ -85,6 +89,7 @@ struct Reduction {
 
   uint64_t scratch_nbytes() { return cuda_reduce_scratch_nbytes(link_packets()); }
 
+  // Returns (first non-finite index, count), as in EncodeResult.
   py::tuple run(uintptr_t scratch) {
     link_packets();
     request.scratch = to_pointer<void>(scratch);

@@ -17,9 +17,10 @@ struct Bytes {
   std::size_t size() const { return static_cast<std::size_t>(info.size * info.itemsize); }
 };
 
+// Returns the header for the payload at the given address, with the checksum of that payload.
 py::bytes header_write(const CodecSpec& codec, uint8_t dtype, uint64_t numel, uint64_t seed, uint32_t round,
                        uint32_t sender, uintptr_t payload, uint64_t size) {
-  Header header{codec, dtype_of(dtype), numel, size, seed, round, sender, 0};
+  Header header{codec, dtype_of(dtype), numel, size, seed, round, sender, /*payload_crc=*/0};
   uint8_t out[kHeaderSize];
   {
     py::gil_scoped_release release;

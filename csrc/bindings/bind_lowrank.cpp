@@ -20,6 +20,7 @@ using Numbers =
     std::tuple<uint32_t, uint32_t, uint32_t, uint32_t, uint32_t, bool, uint32_t, uint32_t, uint8_t, float, float>;
 using Addresses = std::array<uintptr_t, 13>;
 
+// Sets each pointer to the address in the same position.
 template <class... Pointers>
 void assign(const Addresses& addresses, Pointers&... pointers) {
   static_assert(sizeof...(Pointers) == std::tuple_size_v<Addresses>);
@@ -29,6 +30,7 @@ void assign(const Addresses& addresses, Pointers&... pointers) {
 
 bool is_side(uint32_t length) { return length >= 1 && length <= lowrank::kMaxSide; }
 
+// Builds and checks a Stack, and runs the pass on the CPU (device < 0) or on a CUDA stream.
 void run_pass(uint8_t pass_number, const Numbers& numbers, const Addresses& addresses, int device, uintptr_t stream) {
   lowrank::Stack stack{};
   uint8_t dtype = 0;

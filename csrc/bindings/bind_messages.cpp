@@ -15,7 +15,7 @@ namespace dance {
 namespace {
 
 using messages::Form;
-using Shape = std::array<uint64_t, 3>;
+using Shape = std::array<uint64_t, 3>;  // before, count and after of messages::Columns
 using EncodeTensorJob = std::tuple<uintptr_t, Shape, uint8_t, bool, CodecSpec, uint64_t>;
 using DecodeTensorJob = std::tuple<uintptr_t, Shape, uint8_t, std::string_view>;
 
@@ -39,6 +39,7 @@ py::list encode_tensors(const std::vector<EncodeTensorJob>& jobs) {
   return results;
 }
 
+// Fills a tensor from untrusted bytes. Returns false if they or their form are invalid.
 bool decode_tensor(const DecodeTensorJob& job) {
   const auto& [address, shape, form, bytes] = job;
   try {

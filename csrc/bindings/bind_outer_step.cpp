@@ -22,6 +22,7 @@ cpu::Runs runs_of(const Tensors& tensors) {
   return runs;
 }
 
+// Calls cpu::encode_update, with error feedback unless `residual` is 0. `packet` says where and how to encode.
 int64_t encode_update(const Payload& packet, uintptr_t start, uintptr_t residual, uint64_t numel,
                       const Tensors& weights) {
   EncodeRequest request;
@@ -35,22 +36,15 @@ int64_t encode_update(const Payload& packet, uintptr_t start, uintptr_t residual
   return cpu::encode_update(request, runs_of(weights));
 }
 
+// Calls cpu::outer_step on the float32 packets in `payloads`.
 void outer_step(const std::vector<Payload>& payloads, float weight, float rate, float lr, uintptr_t start,
                 uint64_t numel, const Tensors& weights) {
   std::vector<DecodeRequest> packets;
   packets.reserve(payloads.size());
   for (const auto& [codec, seed, address, size] : payloads) {
-    packets.push_back({codec,
-                       Dtype::float32,
-                       seed,
-                       reinterpret_cast<const uint8_t*>(address),
-                       size,
-                       nullptr,
-                       Dtype::float32,
-                       numel,
-                       false,
-                       1.0f,
-                       {}});
+    packets.push_back({codec, Dtype::float32, seed, reinterpret_cast<const uint8_t*>(address), size,
+                       /*out=*/nullptr, /*out_dtype=*/Dtype::float32, numel, /*add=*/false, /*weight=*/1.0f,
+                       /*device=*/{}});
   }
   ReduceRequest request;
   request.packets = packets.data();

@@ -26,7 +26,7 @@ std::vector<Job> jobs_of(const Rows& rows, bool digests = true) {
   for (const auto& [old, now, numel, start, width, exponent_bits, payload, nbytes, base, result] : rows) {
     const patches::Layout layout = {static_cast<uint32_t>(width), static_cast<uint32_t>(exponent_bits)};
     jobs.push_back({reinterpret_cast<const void*>(old), reinterpret_cast<void*>(now), numel, start, layout,
-                    reinterpret_cast<const uint8_t*>(payload), nbytes, base, result, 0, digests});
+                    reinterpret_cast<const uint8_t*>(payload), nbytes, base, result, /*changed=*/0, digests});
   }
   return jobs;
 }
@@ -50,6 +50,7 @@ Results encode_on_cpu(const Rows& rows, uintptr_t out, uint64_t capacity, bool d
   return results_of(jobs);
 }
 
+// Returns nothing if a payload is invalid.
 std::optional<Results> decode_on_cpu(const Rows& rows, bool digests) {
   std::vector<Job> jobs = jobs_of(rows, digests);
   if (!patches::decode(jobs)) return std::nullopt;

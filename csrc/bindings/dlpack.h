@@ -14,8 +14,11 @@ struct DlpackTensor {
   int64_t *shape, *strides;  // of the tensor itself, in elements
   uint64_t byte_offset;
 
-  bool is_on_cpu() const { return device_type == 1; }
-  bool is_float32() const { return type_code == 2 && type_bits == 32 && type_lanes == 1; }
+  static constexpr int kCpuDeviceType = 1;  // kDLCPU
+  static constexpr int kFloatTypeCode = 2;  // kDLFloat
+
+  bool is_on_cpu() const { return device_type == kCpuDeviceType; }
+  bool is_float32() const { return type_code == kFloatTypeCode && type_bits == 32 && type_lanes == 1; }
 };
 
 // What a capsule named "dlpack_exchange_api" points to.

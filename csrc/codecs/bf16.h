@@ -15,7 +15,7 @@ struct Bf16 : DenseCodec {
     return {code, bfloat_to_float(code)};
   }
   DANCE_HD static float decode(uint32_t code, float) { return bfloat_to_float(code); }
-  DANCE_HD static bool valid(uint32_t code, uint32_t) { return (code & 0x7fffu) < 0x7f80u; }
+  DANCE_HD static bool valid(uint32_t code, uint32_t) { return (code & kMagnitudeMask16) < kBf16InfinityBits; }
 };
 
 }  // namespace dance

@@ -132,6 +132,7 @@ DANCE_HD uint32_t bits_of_levels(uint32_t levels) {
   return bits;
 }
 
+// A stored scale as a float. A byte is the biased exponent of a power of two, except that 0 stands for zero.
 DANCE_HD float scale_value(float scale) { return scale; }
 DANCE_HD float scale_value(uint8_t exponent) {
   return exponent == 0 ? 0.0f : bits_float(static_cast<uint32_t>(exponent) << 23);
@@ -174,6 +175,7 @@ DANCE_HD Nearest<Floats> nearest(Floats values) {
 }
 #endif
 
+// Limits a value to [-bound, bound].
 template <class Value>
 DANCE_HD Value clamp(Value value, float bound) {
   const Value high = broadcast(bound, value);

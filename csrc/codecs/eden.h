@@ -51,6 +51,7 @@ struct Eden : DenseCodec {
 
   // Magnitude k of the kHalf levels. These are close to the Lloyd-Max levels of the normal distribution.
   DANCE_HD static constexpr int32_t level(uint32_t k) {
+    // Byte k holds magnitude k.
     constexpr uint64_t levels =
         num_bits == 1   ? 16
         : num_bits == 2 ? (6 | 20 << 8)
@@ -66,12 +67,15 @@ struct Eden : DenseCodec {
   }
   // The code of the rotated element t. Codes rise with t, and t and -1 - t get levels of opposite signs.
   DANCE_HD static uint32_t code(int32_t t) {
+    // t ^ sign is t, or -1 - t for a negative t. The level k is the number of thresholds that it reaches, and the code
+    // is kHalf + k, or kHalf - 1 - k for a negative t.
     const int32_t sign = t < 0 ? -1 : 0;
     uint32_t k = 0;
 #pragma GCC unroll 8
     for (uint32_t j = 1; j < kHalf; ++j) k += (t ^ sign) >= threshold(j) ? 1 : 0;
     return kHalf + (k ^ static_cast<uint32_t>(sign));
   }
+  // The signed level that a code stands for.
   DANCE_HD static int32_t value(uint32_t code) { return code < kHalf ? -level(kHalf - 1 - code) : level(code - kHalf); }
 
   // `factor` multiplies the elements of a block before they are rounded to integers, and `scale` is sent.

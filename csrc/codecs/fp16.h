@@ -15,7 +15,7 @@ struct Fp16 : DenseCodec {
     return {rounded.code, rounded.value};
   }
   DANCE_HD static float decode(uint32_t code, float) { return half_to_float(code); }
-  DANCE_HD static bool valid(uint32_t code, uint32_t) { return (code & 0x7fffu) < 0x7c00u; }
+  DANCE_HD static bool valid(uint32_t code, uint32_t) { return (code & kMagnitudeMask16) < kFp16InfinityBits; }
 };
 
 }  // namespace dance

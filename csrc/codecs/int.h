@@ -30,14 +30,14 @@ struct Int : DenseCodec {
   }
   template <class Value>
   DANCE_HD static Value scaled(Coder coder, Value value, BitsOf<Value> noise) {
-    const Value t = value * coder.inverse;
-    return stochastic ? t + dither<Value>(noise) : t;
+    const Value unrounded = value * coder.inverse;
+    return stochastic ? unrounded + dither<Value>(noise) : unrounded;
   }
   template <class Value>
   DANCE_HD static CodedAs<Value> encode(Coder coder, Value value, BitsOf<Value> noise) {
-    const Value t = scaled(coder, value, noise);
-    // Without noise |t| <= kLargestCode (1 + 2^-22), so rounding to nearest needs no clamp.
-    const auto rounded = nearest(stochastic ? clamp(t, coder.bound) : t);
+    const Value unrounded = scaled(coder, value, noise);
+    // Without noise |unrounded| <= kLargestCode (1 + 2^-22), so rounding to nearest needs no clamp.
+    const auto rounded = nearest(stochastic ? clamp(unrounded, coder.bound) : unrounded);
     return {rounded.code, rounded.value * coder.scale};
   }
   DANCE_HD static float decode(uint32_t code, float scale) {
@@ -46,6 +46,7 @@ struct Int : DenseCodec {
     constexpr uint32_t shift = 32 - num_bits;
     return static_cast<float>(static_cast<int32_t>(code << shift) >> shift) * scale;
   }
+  // The range is symmetric, so the most negative code is never made.
   DANCE_HD static bool valid(uint32_t code, uint32_t) { return code != 1u << (num_bits - 1); }
   DANCE_HD static uint32_t largest_scale(uint32_t) { return float_bits(fit_scale(kLargest, kLargestCode).scale); }
 };

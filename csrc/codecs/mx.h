@@ -22,11 +22,13 @@ struct Mx : DenseCodec {
     uint32_t mask;  // 0 when the block is sent as zeros, so that no code keeps its sign
   };
 
+  // The scale gives the largest magnitude the exponent `max_exponent`, but is at least 2^-126. A block without a normal
+  // number is sent as zeros. The biased exponent 254 - scale is that of the reciprocal.
   DANCE_HD static Coder coder(float largest, uint32_t, uint32_t) {
-    const uint32_t biased = float_bits(largest) >> 23;
-    uint32_t scale = biased > max_exponent ? biased - max_exponent : 1u;
-    scale = biased > 0 ? scale : 0u;
-    return {static_cast<uint8_t>(scale), bits_float((254u - scale) << 23), biased > 0 ? ~0u : 0u};
+    const uint32_t biased_exponent = float_bits(largest) >> 23;
+    uint32_t scale = biased_exponent > max_exponent ? biased_exponent - max_exponent : 1u;
+    scale = biased_exponent > 0 ? scale : 0u;
+    return {static_cast<uint8_t>(scale), bits_float((254u - scale) << 23), biased_exponent > 0 ? ~0u : 0u};
   }
   DANCE_HD static Coded encode(Coder coder, float value, uint32_t) {
     const Rounded rounded = Format::round(value * coder.inverse);

@@ -81,6 +81,7 @@ DANCE_HD float add_finite(float out, float value) {
   return bits_float(sum + (infinite & ~unchanged));
 #else
   // These selects pass a NaN in the sum through, and each is one vector instruction.
+  // The bound is the largest finite float, or the magnitude of `out` if that is not finite.
   const int32_t abs_bits = static_cast<int32_t>(magnitude(out));
   const int32_t max_bits = static_cast<int32_t>(kInfinityBits) - 1;
   const float high = bits_float(static_cast<uint32_t>(abs_bits > max_bits ? abs_bits : max_bits));

@@ -19,7 +19,7 @@ struct Qsgd : DenseCodec {
   struct Coder {
     float scale;
     float inverse;
-    float bound;
+    float bound;  // the largest code
   };
 
   DANCE_HD static int32_t largest_code(uint32_t levels) { return static_cast<int32_t>(levels - 1) / 2; }

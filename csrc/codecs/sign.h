@@ -14,6 +14,7 @@ struct Sign : DenseCodec {
     float scale;
     uint32_t mask;  // the sign bit; 0 when the block is sent as zero, so that its bits are zero too
   };
+  // `sum` is the Statistic::sum_abs of the n elements. A block with a subnormal scale is sent as zeros.
   DANCE_HD static Coder coder(float sum, uint32_t n, uint32_t) {
     float scale = sum / static_cast<float>(static_cast<int32_t>(n)) * kSumUnscale;
     scale = scale < kLargest ? scale : kLargest;

@@ -32,6 +32,7 @@ struct EliasFano {
 
   DANCE_HD EliasFano(uint64_t n, uint64_t k) : numel(n), count(k), low_bits(0), low_words(0), high_words(0) {
     if (k == 0) return;
+    // low_bits becomes floor(log2(n / k)). Both parts are padded to 32-bit words.
     while (k << (low_bits + 1) <= n) ++low_bits;
     low_words = divide_up(k * low_bits, 32);
     high_words = divide_up(((n - 1) >> low_bits) + k, 32);
@@ -61,6 +62,7 @@ DANCE_HD uint64_t stratum_begin(uint64_t i, uint64_t count, uint64_t numel) { re
 DANCE_HD uint64_t stratified_index(uint64_t seed, uint64_t i, uint64_t count, uint64_t numel) {
   const uint64_t begin = stratum_begin(i, count, numel);
   const uint64_t end = stratum_begin(i + 1, count, numel);
+  // 32 random bits, read as a fraction of 2^32, choose the place within the stratum.
   return begin + ((random_word(seed, i) * (end - begin)) >> 32);
 }
 

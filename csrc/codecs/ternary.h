@@ -18,6 +18,7 @@ struct Ternary : DenseCodec {
   };
   static constexpr float kUnscale = 1.5f * kSumUnscale;
 
+  // `sum` is the Statistic::sum_abs of the n elements. A block with a subnormal scale is sent as zeros.
   DANCE_HD static Coder coder(float sum, uint32_t n, uint32_t) {
     float scale = sum / static_cast<float>(static_cast<int32_t>(n)) * kUnscale;
     scale = scale < kLargest ? scale : kLargest;
@@ -25,14 +26,16 @@ struct Ternary : DenseCodec {
     return {usable ? scale : 0.0f, usable ? float_bits(scale * 0.5f) : kMagnitudeMask};
   }
   DANCE_HD static Coded encode(Coder coder, float value, uint32_t) {
-    const uint32_t sent = magnitude(value) > coder.threshold ? 0xffffffffu : 0u;
+    const uint32_t sent_mask = magnitude(value) > coder.threshold ? 0xffffffffu : 0u;
     const uint32_t sign = float_bits(value) & 0x80000000u;
     // 1 and -1 are 01 and 11: bit 0 says that it is sent, bit 1 is the sign.
-    return {(1u | sign >> 30) & sent, bits_float((float_bits(coder.scale) | sign) & sent)};
+    return {(1u | sign >> 30) & sent_mask, bits_float((float_bits(coder.scale) | sign) & sent_mask)};
   }
   DANCE_HD static float decode(uint32_t code, float scale) {
+    // The shifts extend the sign of the 2-bit code.
     return static_cast<float>(static_cast<int32_t>(code << 30) >> 30) * scale;
   }
+  // The code 2 would stand for -2.
   DANCE_HD static bool valid(uint32_t code, uint32_t) { return code != 2u; }
   DANCE_HD static uint32_t largest_scale(uint32_t) { return float_bits(kLargest); }
 };

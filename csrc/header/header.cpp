@@ -33,11 +33,13 @@ constexpr std::size_t kSender = 52;
 constexpr std::size_t kPayloadCrc = 56;
 constexpr std::size_t kHeaderCrc = 60;
 
+// Writes a little-endian field.
 template <class Integer>
 void put(uint8_t* out, std::size_t offset, Integer value) {
   for (std::size_t i = 0; i < sizeof value; ++i) out[offset + i] = static_cast<uint8_t>(value >> (8 * i));
 }
 
+// Reads a little-endian field.
 template <class Integer>
 Integer get(const uint8_t* data, std::size_t offset) {
   Integer value = 0;
@@ -54,6 +56,8 @@ Integer get(const uint8_t* data, std::size_t offset) {
 // parameter.
 constexpr uint8_t kLosslessId = 17;
 
+// Refuses a lossless header with codec parameters, or with a payload size that its elements cannot have. Every chunk
+// takes at least one byte.
 void check_lossless(const Header& header, const uint8_t* data) {
   for (std::size_t offset = kBlock; offset < kSeed; ++offset) {
     if (data[offset] != 0) {

@@ -42,6 +42,7 @@ inline void measure_and_steer_range(const float* __restrict weights, float* __re
   }
 }
 
+// Divides measure_and_steer_range among the threads.
 inline void measure_and_steer(const float* weights, float* buffer, const float* residual, uint64_t numel, float length,
                               float steering) {
   cpu::parallel_for(numel, cpu::kGrain, [&](uint32_t, uint64_t first, uint64_t last) {
@@ -49,6 +50,7 @@ inline void measure_and_steer(const float* weights, float* buffer, const float* 
   });
 }
 
+// Divides move_range among the threads.
 inline void move_weights(Move move, float* weights, float* buffer, uint64_t numel, float length) {
   cpu::parallel_for(numel, cpu::kGrain, [&](uint32_t, uint64_t first, uint64_t last) {
     move_range(move, weights + first, buffer + first, last - first, length);

@@ -10,18 +10,18 @@ namespace dance::lowrank {
 template <Dtype dtype, class Team>
 DANCE_HD void gather(const Team& team, const Stack& stack, uint64_t item) {
   using Format = Element<dtype>;
-  const uint64_t index = item / stack.rows;
+  const uint64_t tile_index = item / stack.rows;
   const uint64_t row = item % stack.rows;
-  const Tile& tile = stack.tiles[index];
+  const Tile& tile = stack.tiles[tile_index];
   const uint32_t columns = stack.columns;
   const auto* __restrict grad = static_cast<typename Format::Type*>(stack.grads) + tile.grad_offset + row * tile.stride;
   const float* __restrict residual = tile.residual + row * tile.stride;
-  const float* __restrict column_scales = stack.scales_of(index) + stack.rows;
+  const float* __restrict column_scales = stack.scales_of(tile_index) + stack.rows;
   float* __restrict balanced = stack.local_matrix + item * columns;
-  const float row_scale = stack.scales_of(index)[row];
+  const float row_scale = stack.scales_of(tile_index)[row];
   const float weight = stack.weight;
 
-  uint32_t grad_bits = 0;
+  uint32_t grad_bits = 0;  // stays 0 only if all of this thread's gradients are zero
   for (uint32_t j = team.first(); j < columns; j += Team::kSize) {
     const float value = Format::load(grad[j]);
     grad_bits |= magnitude(value);
@@ -40,25 +40,26 @@ DANCE_HD void gather(const Team& team, const Stack& stack, uint64_t item) {
 template <Dtype dtype, class Team>
 DANCE_HD void scatter(const Team& team, const Stack& stack, uint64_t item) {
   using Format = Element<dtype>;
-  const uint64_t index = item / stack.rows;
+  const uint64_t tile_index = item / stack.rows;
   const uint64_t row = item % stack.rows;
-  const Tile& tile = stack.tiles[index];
+  const Tile& tile = stack.tiles[tile_index];
   const uint32_t columns = stack.columns;
   auto* __restrict grad = static_cast<typename Format::Type*>(stack.grads) + tile.grad_offset + row * tile.stride;
   float* __restrict residual = tile.residual + row * tile.stride;
-  const float* __restrict column_scales = stack.scales_of(index) + stack.rows;
+  const float* __restrict column_scales = stack.scales_of(tile_index) + stack.rows;
   const float* __restrict sent = stack.local_matrix + item * columns;
   const float* __restrict mean = stack.mean_matrix + item * columns;
-  const float row_scale = stack.scales_of(index)[row];
+  const float row_scale = stack.scales_of(tile_index)[row];
   const float weight = stack.weight;
   const float share = stack.share;
-  const bool updates_residual = stack.verdicts[index].updates_residual != 0.0f;
+  const bool updates_residual = stack.verdicts[tile_index].updates_residual != 0.0f;
 
   for (uint32_t j = team.first(); j < columns; j += Team::kSize) {
     const float scale = row_scale * column_scales[j];
     const float result = mean[j] * scale + 0.0f;  // the sign of a zero depends on the order of a product's terms
     const auto stored = Format::store(result);
     float input = weight * Format::load(grad[j]);
+    // What rounding the result to 16 bits loses goes into the residuals, of which each rank takes its share.
     if constexpr (dtype != Dtype::float32) input += share * (result - Format::load(stored));
     const float old_residual = residual[j];
     const float new_residual = old_residual + (input - sent[j] * scale);

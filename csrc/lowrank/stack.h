@@ -1,5 +1,9 @@
 // What the passes of low-rank gradients work on. dance/lowrank/algorithm.py shows their order, and the matrix products
 // between them; dance/lowrank/kernels.py fills these structs.
+//
+// The passes are templates over a Team, the threads that share an item. It has kSize threads, and first() is the index
+// of the calling one. For rows it has any(condition), a vote; for tiles it has sync(), a barrier, and the shared arrays
+// `terms` and `energies`.
 #pragma once
 
 #include <cstdint>
@@ -20,7 +24,7 @@ struct History {
   // any magnitude can share a packet. A thin tile's two factors differ too much to share one.
   float norms[2];
   float usual_norm;  // a slowly decaying maximum of both, which shows spikes
-  float steps;
+  float steps;       // how many steps have updated the norms
 };
 
 // A rectangle of one gradient. Arrays by position have the tile's rows first, and then its columns.
@@ -53,10 +57,10 @@ struct Stack {
   uint32_t rank;       // 0: a tile is sent whole, as its own factor
   uint32_t next_rank;  // of the next step, whose basis comes from this side's factors
   bool sends_rows;     // whether the factor has a value for each row and the basis for each column, or the reverse
-  uint32_t count_bits, seed;
-  Dtype dtype;   // of grads
-  float weight;  // of this rank's gradient in the sum
-  float share;   // 1 / ranks: its part of a rounding error that all have in common
+  uint32_t count_bits, seed;  // the width of a row count in a report; the seed of the random signs in the basis
+  Dtype dtype;                // of grads
+  float weight;               // of this rank's gradient in the sum
+  float share;                // 1 / ranks: its part of a rounding error that all have in common
 
   const Tile* tiles;
   void* grads;
@@ -72,6 +76,7 @@ struct Stack {
   float* local_matrix;  // [row][column]
   const float* mean_matrix;
 
+  // A factor is a matrix of directions() by factor_length(), and a basis one of rank by basis_length().
   DANCE_HD uint32_t directions() const { return rank == 0 ? rows : rank; }
   DANCE_HD uint32_t factor_length() const { return sends_rows ? rows : columns; }
   DANCE_HD uint32_t basis_length() const { return sends_rows ? columns : rows; }

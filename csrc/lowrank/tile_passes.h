@@ -20,9 +20,10 @@ constexpr uint32_t kNanBits = 0x7fc00000u;
 
 DANCE_HD float larger(float a, float b) { return a > b ? a : b; }
 DANCE_HD float smaller(float a, float b) { return a < b ? a : b; }
-// For magnitudes below 2^22; ties go to even.
+// For magnitudes below 2^22; ties go to even. The sum has no bits left for a fraction, so the addition rounds.
 DANCE_HD float round_to_integer(float value) { return (value + 0x1.8p23f) - 0x1.8p23f; }
 
+// The remembered norm of the side that this step sends.
 DANCE_HD float last_norm_of(const Stack& stack, const History& history) {
   return stack.sends_rows ? history.norms[1] : history.norms[0];
 }
@@ -34,7 +35,7 @@ DANCE_HD float unit_of(const Stack& stack, const History& history) {
   return norm > 0.0f ? norm / square_root(static_cast<float>(stack.directions() * stack.factor_length())) : 1.0f;
 }
 
-// -1 or 1, by a multiplicative hash.
+// Returns -1 or 1: the top bit of a multiplicative hash becomes the sign of 1.0f.
 DANCE_HD float random_sign(uint32_t seed, uint32_t counter) {
   uint32_t hash = (counter + seed) * 0x9e3779b1u;
   hash = (hash ^ hash >> 15) * 0x85ebca6bu;
@@ -48,6 +49,7 @@ enum class Fold : uint8_t { sum, maximum };
 template <Fold kind, class Team>
 DANCE_HD float fold(const Team& team, uint32_t count) {
   team.sync();
+  // Each round combines the upper half of the terms into the lower half.
   while (count > 1) {
     const uint32_t half = (count + 1) / 2;
     float* __restrict lower = team.terms;
@@ -63,6 +65,7 @@ DANCE_HD float fold(const Team& team, uint32_t count) {
   return result;
 }
 
+// Returns the largest magnitude in a factor to all threads. It overwrites `team.terms`.
 template <class Team>
 DANCE_HD float find_peak(const Team& team, const float* factor, uint32_t directions, uint32_t length) {
   float* peaks = team.terms;
@@ -91,12 +94,13 @@ DANCE_HD void add_squares(const Team& team, const float* factor, float scale, ui
 // Writes the scales that balance rows and columns, and as the raw basis the latest mean factor of that side. Random
 // signs are added to it, so that new directions, and those that have become zero, start from noise.
 template <class Team>
-DANCE_HD void prepare(const Team& team, const Stack& stack, uint64_t index) {
-  const Tile tile = stack.tiles[index];
+DANCE_HD void prepare(const Team& team, const Stack& stack, uint64_t tile_index) {
+  const Tile tile = stack.tiles[tile_index];
   const uint32_t rows = stack.rows;
   const uint32_t positions = rows + stack.columns;
+  // The row scales also divide by the factor's expected magnitude, and by the norm of a basis vector if there is one.
   const float unit = unit_of(stack, *tile.history) * (stack.rank == 0 ? 1.0f : kMaxCode);
-  float* scales = stack.scales_of(index);
+  float* scales = stack.scales_of(tile_index);
   for (uint32_t i = team.first(); i < positions; i += Team::kSize) {
     scales[i] = 1.0f / (square_root(tile.powers[i] + kMinPower) * (i < rows ? unit : 1.0f));
   }
@@ -105,7 +109,7 @@ DANCE_HD void prepare(const Team& team, const Stack& stack, uint64_t index) {
   const uint32_t seed = stack.seed;
   for (uint32_t k = 0; k < stack.rank; ++k) {
     const int8_t* __restrict codes = tile.factors + k * tile.factor_stride + stack.first_basis_position();
-    float* __restrict vector = stack.basis_of(index) + uint64_t{k} * length;
+    float* __restrict vector = stack.basis_of(tile_index) + uint64_t{k} * length;
     for (uint32_t i = team.first(); i < length; i += Team::kSize) {
       vector[i] = static_cast<float>(codes[i]) + random_sign(seed, k * kMaxSide + i);
     }
@@ -139,11 +143,13 @@ DANCE_HD void subtract_earlier(const Team& team, const float* cholesky, uint64_t
 
 // Cholesky QR: factors the Gram matrix into U'U in place, solves U' Q = basis, and rounds kMaxCode * Q to integers.
 template <class Team>
-DANCE_HD void orthonormalize(const Team& team, const Stack& stack, uint64_t index) {
+DANCE_HD void orthonormalize(const Team& team, const Stack& stack, uint64_t tile_index) {
   const uint64_t rank = stack.rank;
   const uint64_t length = stack.basis_length();
-  float* gram = stack.gram + index * rank * rank;
-  float* basis = stack.basis_of(index);
+  float* gram = stack.gram + tile_index * rank * rank;
+  float* basis = stack.basis_of(tile_index);
+  // Step k completes row k of U, to the right of its diagonal, and vector k of Q: it subtracts the earlier rows from
+  // both, and divides them by the diagonal element.
   for (uint64_t k = 0; k < rank; ++k) {
     float* gram_row = gram + k * rank;
     const float ridge = larger(gram_row[k], 1.0f) * kRidge;
@@ -163,23 +169,25 @@ DANCE_HD void orthonormalize(const Team& team, const Stack& stack, uint64_t inde
 
 // Writes this rank's report: the norm of its factor, and where it has a gradient.
 template <class Team>
-DANCE_HD void report(const Team& team, const Stack& stack, uint64_t index) {
-  const Tile tile = stack.tiles[index];
+DANCE_HD void report(const Team& team, const Stack& stack, uint64_t tile_index) {
+  const Tile tile = stack.tiles[tile_index];
   const uint32_t rows = stack.rows;
   const uint32_t length = stack.factor_length();
-  const float* factor = stack.local_factor + index * stack.factor_numel();
-  const float* used_rows = stack.used_rows + index * rows;
-  float* fields = stack.reports + tile.report_offset;
+  const float* factor = stack.local_factor + tile_index * stack.factor_numel();
+  const float* used_rows = stack.used_rows + tile_index * rows;
+  float* report_fields = stack.reports + tile.report_offset;
 
+  // The factor is divided by its peak before it is squared, so that the squares neither overflow nor all vanish.
   const float peak = larger(find_peak(team, factor, stack.directions(), length), kNegligible);
   add_squares(team, factor, 1.0f / peak, stack.directions(), length, team.terms);
   const float norm = peak * square_root(fold<Fold::sum>(team, length));
   const float has_gradient = find_peak(team, used_rows, 1, rows);
   if (team.first() == 0) {
-    fields[kNorm] = norm;
-    fields[kRanksWithGradient] = has_gradient;
+    report_fields[kNorm] = norm;
+    report_fields[kRanksWithGradient] = has_gradient;
   }
   if (tile.lifetimes == nullptr) return;
+  // Packs a count of 0 or 1 for each row into floats, in which the all-reduce adds them up as integers.
   const uint32_t rows_per_word = kExactBits / stack.count_bits;
   for (uint32_t word = team.first(); word * rows_per_word < rows; word += Team::kSize) {
     uint32_t counts = 0;
@@ -187,7 +195,7 @@ DANCE_HD void report(const Team& team, const Stack& stack, uint64_t index) {
       const uint32_t row = word * rows_per_word + slot;
       if (row < rows && used_rows[row] != 0.0f) counts |= 1u << (slot * stack.count_bits);
     }
-    fields[kRowCounts + word] = static_cast<float>(counts);
+    report_fields[kRowCounts + word] = static_cast<float>(counts);
   }
 }
 
@@ -199,6 +207,7 @@ DANCE_HD float age_rows(const Team& team, const Stack& stack, const Tile& tile, 
   const uint32_t rows_per_word = kExactBits / stack.count_bits;
   const uint32_t count_mask = (1u << stack.count_bits) - 1;
   for (uint32_t row = team.first(); row < stack.rows; row += Team::kSize) {
+    // The clamp keeps the conversion defined for any float, including NaN.
     const auto counts = static_cast<uint32_t>(smaller(larger(words[row / rows_per_word], 0.0f), 0x1p24f));
     const bool is_used = (counts >> (row % rows_per_word * stack.count_bits) & count_mask) != 0;
     const float lifetime = is_used ? kRowLifetime : tile.lifetimes[row];
@@ -212,34 +221,37 @@ DANCE_HD float age_rows(const Team& team, const Stack& stack, const Tile& tile, 
 // Divides the mean factor by `code_size` and rounds it, and turns the local factor into this rank's part of that. The
 // parts of all ranks add up to the rounded mean. Positions with the scale 0 are cleared.
 template <class Team>
-DANCE_HD void round_factors(const Team& team, const Stack& stack, uint64_t index, float code_size) {
+DANCE_HD void round_factors(const Team& team, const Stack& stack, uint64_t tile_index, float code_size) {
   const uint32_t length = stack.factor_length();
-  const float* __restrict scales = stack.scales_of(index) + stack.first_factor_position();
+  const float* __restrict scales = stack.scales_of(tile_index) + stack.first_factor_position();
   const float inverse_size = 1.0f / code_size;
   const float share = stack.share;
   const bool is_whole = stack.rank == 0;
   for (uint64_t k = 0; k < stack.directions(); ++k) {
-    const uint64_t start = index * stack.factor_numel() + k * length;
+    const uint64_t start = tile_index * stack.factor_numel() + k * length;
     float* __restrict mean = stack.mean_factor + start;
     float* __restrict local = stack.local_factor + start;
     const float* __restrict errors = stack.errors + start;
     for (uint32_t i = team.first(); i < length; i += Team::kSize) {
       const float exact = mean[i] * (scales[i] == 0.0f ? 0.0f : inverse_size);
       const float code = is_whole ? exact : round_to_integer(exact);
+      // The rank takes off its own errors of the all-reduce, and adds its share of this rounding.
       local[i] = (local[i] - errors[i]) * inverse_size + (code - exact) * share;
       mean[i] = code;
     }
   }
 }
 
-// Moves the powers of the side that was sent towards those of this step. `team.energies` are the balanced ones.
+// Moves the powers of the side that was sent towards those of this step. `team.energies` holds the mean factor's sum of
+// squares at each position, which is still balanced. Positions with the scale 0 keep their powers.
 template <class Team>
-DANCE_HD void update_powers(const Team& team, const Stack& stack, uint64_t index, float steps) {
+DANCE_HD void update_powers(const Team& team, const Stack& stack, uint64_t tile_index, float steps) {
   const uint32_t length = stack.factor_length();
-  const float* scales = stack.scales_of(index) + stack.first_factor_position();
-  float* powers = stack.tiles[index].powers + stack.first_factor_position();
+  const float* scales = stack.scales_of(tile_index) + stack.first_factor_position();
+  float* powers = stack.tiles[tile_index].powers + stack.first_factor_position();
   for (uint32_t i = team.first(); i < length; i += Team::kSize) team.terms[i] = scales[i] == 0.0f ? 0.0f : 1.0f;
   const float num_live = fold<Fold::sum>(team, length);
+  // Undoes the balancing. The energies are then taken relative to their mean over the live positions.
   for (uint32_t i = team.first(); i < length; i += Team::kSize) {
     team.energies[i] *= powers[i] + kMinPower;
     team.terms[i] = team.energies[i];
@@ -247,7 +259,7 @@ DANCE_HD void update_powers(const Team& team, const Stack& stack, uint64_t index
   const float total = fold<Fold::sum>(team, length);
   if (total < kNegligible) return;
   const float inverse_mean = num_live / total;
-  const float rate = larger(kPowerRate, 2.0f / (steps + 6.0f));  // a plain average of the first steps
+  const float rate = larger(kPowerRate, 2.0f / (steps + 6.0f));  // the first steps have larger weights
   for (uint32_t i = team.first(); i < length; i += Team::kSize) {
     powers[i] += (scales[i] == 0.0f ? 0.0f : rate) * (team.energies[i] * inverse_mean - powers[i]);
   }
@@ -255,16 +267,17 @@ DANCE_HD void update_powers(const Team& team, const Stack& stack, uint64_t index
 
 // Puts the mean factor in front of the earlier ones, of which a larger next rank keeps some.
 template <class Team>
-DANCE_HD void store_factor(const Team& team, const Stack& stack, uint64_t index) {
-  const Tile tile = stack.tiles[index];
+DANCE_HD void store_factor(const Team& team, const Stack& stack, uint64_t tile_index) {
+  const Tile tile = stack.tiles[tile_index];
   const uint32_t length = stack.factor_length();
+  // Moves the earlier directions back by `rank` places, the last one first.
   for (uint64_t k = stack.next_rank; k > stack.rank; --k) {
     int8_t* __restrict codes = tile.factors + (k - 1) * tile.factor_stride + stack.first_factor_position();
     const int8_t* __restrict newer_codes = codes - stack.rank * tile.factor_stride;
     for (uint32_t i = team.first(); i < length; i += Team::kSize) codes[i] = newer_codes[i];
   }
   for (uint64_t k = 0; k < stack.rank; ++k) {
-    const float* __restrict mean = stack.mean_factor + index * stack.factor_numel() + k * length;
+    const float* __restrict mean = stack.mean_factor + tile_index * stack.factor_numel() + k * length;
     int8_t* __restrict codes = tile.factors + k * tile.factor_stride + stack.first_factor_position();
     for (uint32_t i = team.first(); i < length; i += Team::kSize) {
       codes[i] = static_cast<int8_t>(static_cast<int32_t>(mean[i]));
@@ -275,39 +288,42 @@ DANCE_HD void store_factor(const Team& team, const Stack& stack, uint64_t index)
 // Takes the results of the all-reduce: rounds the mean factor to 8 bits, learns from it, and writes the scales that
 // undo the balancing. A tile that is not finite becomes NaN, and one that no rank has used 0; both keep their state.
 template <class Team>
-DANCE_HD void accept(const Team& team, const Stack& stack, uint64_t index) {
-  const Tile tile = stack.tiles[index];
+DANCE_HD void accept(const Team& team, const Stack& stack, uint64_t tile_index) {
+  const Tile tile = stack.tiles[tile_index];
   const History history = *tile.history;
   const uint32_t rows = stack.rows;
   const uint32_t positions = rows + stack.columns;
   const uint32_t length = stack.factor_length();
-  const float* fields = stack.reports + tile.report_offset;
-  const float* mean = stack.mean_factor + index * stack.factor_numel();
-  float* scales = stack.scales_of(index);
-  const float norm_bound = fields[kNorm];  // the sum of the ranks' norms
-  if (!is_finite(norm_bound) || fields[kRanksWithGradient] == 0.0f) {
+  const float* report_fields = stack.reports + tile.report_offset;
+  const float* mean = stack.mean_factor + tile_index * stack.factor_numel();
+  float* scales = stack.scales_of(tile_index);
+  const float norm_bound = report_fields[kNorm];  // the sum of the ranks' norms
+  if (!is_finite(norm_bound) || report_fields[kRanksWithGradient] == 0.0f) {
     const float scale = is_finite(norm_bound) ? 0.0f : bits_float(kNanBits);
     for (uint32_t row = team.first(); row < rows; row += Team::kSize) scales[row] = scale;
-    if (team.first() == 0) stack.verdicts[index] = {0.0f, 1.0f};
+    if (team.first() == 0) stack.verdicts[tile_index] = {/*updates_residual=*/0.0f, /*has_unused_rows=*/1.0f};
     return;
   }
 
+  // Rounds the mean factor to codes. `code_size` is the value of one unit, such that the peak becomes kMaxCode.
   const float has_unused_rows = tile.lifetimes == nullptr ? 0.0f : age_rows(team, stack, tile, scales);
   const float code_size = larger(find_peak(team, mean, stack.directions(), length), kNegligible) / kMaxCode;
-  round_factors(team, stack, index, code_size);
+  round_factors(team, stack, tile_index, code_size);
   add_squares(team, mean, 1.0f, stack.directions(), length, team.energies);
   for (uint32_t i = team.first(); i < length; i += Team::kSize) team.terms[i] = team.energies[i];
   const float code_norm = square_root(fold<Fold::sum>(team, length));
 
+  // Learns from the step, unless its norm is a spike. A spike raises the usual norm instead, and stays out of the
+  // residual.
   const float norm = larger(unit_of(stack, history) * norm_bound, kNegligible);
   const bool is_spike = history.usual_norm > 0.0f && norm > kSpikeGrowth * history.usual_norm;
   if (!is_spike) {
-    update_powers(team, stack, index, history.steps);
-    store_factor(team, stack, index);
+    update_powers(team, stack, tile_index, history.steps);
+    store_factor(team, stack, tile_index);
   }
   team.sync();
   if (team.first() == 0) {
-    stack.verdicts[index] = {is_spike ? 0.0f : 1.0f, has_unused_rows};
+    stack.verdicts[tile_index] = {is_spike ? 0.0f : 1.0f, has_unused_rows};
     if (is_spike) {
       tile.history->usual_norm = kSpikeGrowth * history.usual_norm;
     } else if (norm_bound > 0.0f) {
@@ -320,23 +336,25 @@ DANCE_HD void accept(const Team& team, const Stack& stack, uint64_t index) {
   // A mean that exceeds the bound is mostly noise from larger tiles in the same packet, as in the first step. It is
   // damped as by a Wiener filter, so that the noise cannot build up in the residual.
   const float signal_share = smaller(norm_bound / (code_size * larger(code_norm, 1.0f)), 1.0f);
-  const float bounded_size = code_size * signal_share * signal_share;
-  const float row_factor = stack.rank == 0 ? bounded_size : bounded_size / (kMaxCode * kMaxCode);
+  const float damped_code_size = code_size * signal_share * signal_share;
+  // Inverts the scales. Those of the rows also turn codes back into values, and divide by the norm of a basis vector
+  // twice: the tile is multiplied by the basis on its way in and again on its way out.
+  const float row_factor = stack.rank == 0 ? damped_code_size : damped_code_size / (kMaxCode * kMaxCode);
   for (uint32_t i = team.first(); i < positions; i += Team::kSize) {
     scales[i] = scales[i] == 0.0f ? 0.0f : (i < rows ? row_factor : 1.0f) / scales[i];
   }
 }
 
 template <class Team>
-DANCE_HD void run_on_tile(Pass pass, const Team& team, const Stack& stack, uint64_t index) {
+DANCE_HD void run_on_tile(Pass pass, const Team& team, const Stack& stack, uint64_t tile_index) {
   if (pass == Pass::prepare) {
-    prepare(team, stack, index);
+    prepare(team, stack, tile_index);
   } else if (pass == Pass::orthonormalize) {
-    orthonormalize(team, stack, index);
+    orthonormalize(team, stack, tile_index);
   } else if (pass == Pass::report) {
-    report(team, stack, index);
+    report(team, stack, tile_index);
   } else {
-    accept(team, stack, index);
+    accept(team, stack, tile_index);
   }
 }
 

@@ -22,6 +22,7 @@ bool is_whole(float value) { return value == std::trunc(value); }
 
 bool fits_int8(float value) { return value >= -128.0f && value <= 127.0f && is_whole(value); }
 
+// Returns whether some column holds only whole numbers, which may be labels.
 bool has_whole_column(const Columns& columns) {
   for (uint64_t column = 0; column < columns.count; ++column) {
     bool is_whole_column = true;
@@ -46,6 +47,7 @@ void visit_elements(const Columns& columns, Visit visit) {
 // Appends to `scales` the extreme of each column, as chosen by select(a, b).
 template <class Select>
 void append_extremes(const Columns& columns, Floats& scales, Select select) {
+  // Reduces all rows to one, and then the `after` elements of each column within that row.
   Floats row(columns.values, columns.values + columns.row_numel());
   visit_elements(columns,
                  [&](uint64_t i, uint64_t position) { row[position] = select(row[position], columns.values[i]); });
@@ -78,6 +80,7 @@ Floats spread(const float* scales, const Columns& columns) {
   return row;
 }
 
+// Returns the values mapped into [-1, 1] by the scales of their columns.
 Floats normalize(const Columns& columns, Form form, const Floats& scales) {
   Floats normalized(columns.numel());
   if (form == Form::scaled) {
@@ -100,6 +103,7 @@ Floats normalize(const Columns& columns, Form form, const Floats& scales) {
 // Unlike std::clamp, it accepts the bounds of a peer, which may be in the wrong order.
 float limit(float value, float low, float high) { return std::min(std::max(value, low), high); }
 
+// The inverse of normalize, in place. In the ranged form, values are limited to the range of their column.
 void denormalize(const Columns& columns, Form form, const Floats& scales) {
   if (form == Form::scaled) {
     const Floats magnitudes = spread(scales.data(), columns);
@@ -140,6 +144,7 @@ bool append_packet(const Floats& values, const CodecSpec& codec, uint64_t seed, 
   return result.first_nonfinite < 0;
 }
 
+// Checks an untrusted packet with its header, and decodes it into the array.
 void decode_packet(std::string_view packet, const Columns& columns) {
   const auto* bytes = reinterpret_cast<const uint8_t*>(packet.data());
   const Header header = parse_header(bytes, packet.size());

@@ -17,7 +17,8 @@ enum class Form : uint8_t {
   ranged = 3,  // each column's minimum and maximum become -1 and 1
 };
 
-// A contiguous array of the shape (before, count, after), which is not empty.
+// A contiguous array of the shape (before, count, after), which is not empty. A row is the elements with the same
+// first index, and a column those with the same second index.
 struct Columns {
   float* values = nullptr;
   uint64_t before = 0;

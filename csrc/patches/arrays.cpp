@@ -26,6 +26,7 @@ struct Task {
 
   uint64_t offset() const { return first * chunk.layout.width; }
   uint32_t nbytes() const { return chunk.n * chunk.layout.width; }
+  // The widths 1, 2 and 4 have the tables 0, 1 and 2.
   const Kernels& kernels() const { return active_kernels()[chunk.layout.width / 2]; }
   const char* old() const { return job->old == nullptr ? nullptr : static_cast<const char*>(job->old) + offset(); }
   char* now() const { return job->now == nullptr ? nullptr : static_cast<char*>(job->now) + offset(); }
@@ -61,6 +62,7 @@ std::vector<Task> make_tasks(std::vector<Job>& jobs) {
 
 // Makes the tasks of a decode, and finds their bytes. Returns false unless the frames fill each payload exactly.
 bool locate_chunks(std::vector<Job>& jobs, std::vector<Task>& tasks) {
+  // Every chunk takes at least a byte, so a short payload cannot cause many tasks to be allocated.
   for (const Job& job : jobs) {
     if (job.nbytes < (job.numel + kChunk - 1) / kChunk || job.nbytes > payload_bound(job.numel, job.layout.width)) {
       return false;
@@ -69,6 +71,7 @@ bool locate_chunks(std::vector<Job>& jobs, std::vector<Task>& tasks) {
   tasks = make_tasks(jobs);
   const uint8_t *cursor = nullptr, *end = nullptr;
   for (Task& task : tasks) {
+    // A new job begins, so the payload of the one before must be used up.
     if (task.first == 0) {
       if (cursor != end) return false;
       cursor = task.job->payload;
@@ -100,7 +103,8 @@ Scratch& thread_local_scratch() {
 }
 
 // Calls body(part, index, last, scratch, prefetcher) for every task on several threads, in order within each part.
-// Stops and returns false as soon as a body does. std::bad_alloc is thrown only after all threads have stopped.
+// A part is a range of tasks that one thread takes, and `last` is its end. Stops and returns false as soon as a body
+// does. std::bad_alloc is thrown only after all threads have stopped.
 template <class Body>
 bool for_each_task(const std::vector<Task>& tasks, const Body& body) {
   std::atomic<bool> failed{false}, out_of_memory{false};
@@ -111,6 +115,8 @@ bool for_each_task(const std::vector<Task>& tasks, const Body& body) {
       for (uint64_t i = first; i < last && !failed.load(std::memory_order_relaxed); ++i) {
         const Task& task = tasks[i];
         const Job& job = *task.job;
+        // The prefetcher keeps the lead that it gained during the previous chunk, now counted from this chunk's start.
+        // It may run to the end of the next chunk of the job.
         prefetcher.offset =
             task.first == 0 ? 0 : std::max<int64_t>(prefetcher.offset - task.chunk.layout.width * int64_t{kChunk}, 0);
         prefetcher.end =
@@ -171,7 +177,8 @@ class UndoLog {
   // Makes room for the record of any chunk. The other methods do not throw.
   void prepare() {
     if (records_.size() == records_.capacity()) records_.reserve(2 * records_.size() + 64);
-    if (end_ - next_ >= 6 * int64_t{kChunk}) return;
+    if (end_ - next_ >= kMaxEntryNbytes * int64_t{kChunk}) return;
+    // Records lie in slabs of memory that never move. The first slab is smaller than the later ones.
     const size_t nbytes = slabs_.empty() ? kHugePage / 2 : 2 * kHugePage;
     slabs_.emplace_back(nullptr, std::free);
     slabs_.back().reset(static_cast<char*>(std::aligned_alloc(std::min(nbytes, kHugePage), nbytes)));
@@ -183,7 +190,8 @@ class UndoLog {
 #endif
   }
 
-  // Records a chunk that was just decoded, and returns the number of bytes that this takes.
+  // Records a chunk that was just decoded, and returns the number of bytes that this takes. The entries are the
+  // 16-bit positions of the elements whose exponent changed, followed by their old values.
   int64_t record(const Task& task, const Scratch& scratch) {
     const size_t count = task.chunk.changed;
     const size_t nbytes = (2 + task.chunk.layout.width) * count;
@@ -194,6 +202,7 @@ class UndoLog {
     return static_cast<int64_t>(nbytes);
   }
 
+  // Returns every recorded chunk to its old elements.
   void roll_back(Scratch& scratch) const {
     for (const auto& [logged_task, entries] : records_) {
       Task task = *logged_task;
@@ -206,6 +215,8 @@ class UndoLog {
           std::memcpy(task.now() + width * position, values + width * i, width);
         }
       };
+      // With the old exponents back, decoding into scratch.now repeats the steps. Stepping back then also moves the
+      // recorded elements, which were already old, so they are restored a second time.
       restore();
       Prefetcher no_prefetch;
       decode_task(task, /*writes=*/false, scratch, no_prefetch);
@@ -219,6 +230,7 @@ class UndoLog {
     const Task* task;
     const char* entries;
   };
+  static constexpr int kMaxEntryNbytes = 6;  // a position and the widest element
   static constexpr size_t kHugePage = size_t{2} << 20;
 
   // `stepped_twice` is now + step, so 2 * now - stepped_twice is the old element.
@@ -232,7 +244,7 @@ class UndoLog {
 
   std::vector<std::unique_ptr<char, void (*)(void*)>> slabs_;
   std::vector<Record> records_;
-  char *next_ = nullptr, *end_ = nullptr;
+  char *next_ = nullptr, *end_ = nullptr;  // the free part of the last slab
 };
 
 }  // namespace
@@ -262,6 +274,7 @@ const Kernels*& active_kernels() {
     const char* forced = std::getenv("DANCE_CPU");
     const std::string name = forced == nullptr ? "" : forced;
     const std::vector<const Kernels*> supported = supported_kernels();
+    // The list is ordered by width: baseline or NEON, then AVX2, then AVX-512.
     return supported[std::min<size_t>(name == "baseline" ? 0 : name == "avx2" ? 1 : 2, supported.size() - 1)];
   }();
   return active;
@@ -295,8 +308,9 @@ void encode(std::vector<Job>& jobs, uint8_t* out, uint64_t capacity) {
     Task& task = tasks[i];
     Part& part = parts[part_index];
     if (part.begin == nullptr) part.begin = part.end = out + bounds[i];
-    // The chunk is encoded in place, after the longest frame of 3 bytes, if the part has room for the worst case.
-    uint8_t* target = out + bounds[last] - part.end >= 3 + kEncodeRoom ? part.end + 3 : scratch.bytes;
+    // The chunk is encoded in place, after the longest frame, if the part has room for the worst case.
+    uint8_t* target =
+        out + bounds[last] - part.end >= kMaxFrameNbytes + kEncodeRoom ? part.end + kMaxFrameNbytes : scratch.bytes;
     task.kernels().encode(task.chunk, task.pad_if_needed(task.old(), scratch.old),
                           task.pad_if_needed(task.now(), scratch.now), target, scratch, prefetcher);
     write_frame(part.end, task.chunk.nbytes, task.chunk.mode);
@@ -351,6 +365,7 @@ bool apply(std::vector<Job>& jobs) {
   for (const Job& job : jobs) undo_budget += static_cast<int64_t>(job.numel * job.layout.width / 8);
   bool valid = for_each_task(tasks, [&](uint32_t part, uint64_t i, uint64_t, Scratch& scratch, Prefetcher& prefetcher) {
     Task& task = tasks[i];
+    // An unchanged chunk needs no log. Decoding it in place writes nothing, and saves a copy.
     if (task.chunk.nbytes == 0 && task.chunk.mode == Mode::coarse) {
       return decode_task(task, task.chunk.n % kBlock == 0, scratch, prefetcher);
     }
@@ -364,19 +379,20 @@ bool apply(std::vector<Job>& jobs) {
     return decoded;
   });
   sum_chunk_results(jobs, tasks);
-  uint64_t base = 0;
-  uint64_t result = 0;
+  // The digests of the parts of an array add up, so they are compared after its last part.
+  uint64_t base_mismatch = 0;
+  uint64_t result_mismatch = 0;
   for (size_t i = 0; i < jobs.size(); ++i) {
-    base += jobs[i].base - expected[i].base;
-    result += jobs[i].result - expected[i].result;
-    if (i + 1 == jobs.size() || jobs[i + 1].start == 0) valid &= base == 0 && result == 0;
+    base_mismatch += jobs[i].base - expected[i].base;
+    result_mismatch += jobs[i].result - expected[i].result;
+    if (i + 1 == jobs.size() || jobs[i + 1].start == 0) valid &= base_mismatch == 0 && result_mismatch == 0;
   }
   if (!valid) return false;
   // The second pass writes the remaining chunks, and must not fail. If other threads lack memory, the caller finishes.
   const auto write = [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Prefetcher& prefetcher) {
     Task& task = tasks[i];
     if (!task.chunk.undoable && task.chunk.nbytes != 0) decode_task(task, /*writes=*/true, scratch, prefetcher);
-    task.chunk.nbytes = 0;
+    task.chunk.nbytes = 0;  // marks it as done, so that the retry below skips it
     return true;
   };
   logs.per_part.clear();

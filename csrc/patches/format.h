@@ -17,15 +17,15 @@ constexpr uint32_t kBlock = 1 << 10;
 enum class Mode : uint32_t { coarse = 0, fine = 1, dense = 2, plain = 3 };
 
 constexpr uint32_t kClasses = 16;
-constexpr uint32_t kTopSamples = 32;
-constexpr uint32_t kPlainSamples = 256;
-constexpr uint32_t kEscape = 8;  // the largest quotient of a Rice code
-constexpr uint32_t kLanes = 32;
-constexpr uint32_t kSymbols = 64;
+constexpr uint32_t kTopSamples = 32;     // the elements that are sampled for the largest exponent
+constexpr uint32_t kPlainSamples = 256;  // the bytes of a plane that are sampled for the commonest ones
+constexpr uint32_t kEscape = 8;          // the largest quotient of a Rice code
+constexpr uint32_t kLanes = 32;          // the interleaved rANS coders of a dense chunk
+constexpr uint32_t kSymbols = 64;        // the symbols for steps in each class of a dense chunk
 constexpr uint32_t kScaleBits = 10;
-constexpr uint32_t kScale = 1 << kScaleBits;
-constexpr uint32_t kStateBits = 15;
-constexpr uint32_t kLevels = 6;  // the most coded levels of a plane in a plain chunk
+constexpr uint32_t kScale = 1 << kScaleBits;  // the sum of the rANS frequencies of a class
+constexpr uint32_t kStateBits = 15;           // a rANS state lies in [2^kStateBits, 2^31)
+constexpr uint32_t kLevels = 6;               // the most coded levels of a plane in a plain chunk
 constexpr uint32_t kMaxSparseChanges = kChunk / 4;
 
 // The most bytes that an encoded chunk can take beyond those of its elements.
@@ -44,6 +44,7 @@ DANCE_HD uint64_t payload_bound(uint64_t numel, uint32_t width) {
 struct Layout {
   uint32_t width, exponent_bits;
 
+  // The exponent is the field mask() << shift() of an element.
   DANCE_HD uint32_t shift() const { return 8 * width - 1 - exponent_bits; }
   DANCE_HD uint32_t mask() const { return (1u << exponent_bits) - 1; }
   DANCE_HD uint32_t exponent(uint32_t element) const { return element >> shift() & mask(); }
@@ -54,6 +55,7 @@ struct Layout {
 DANCE_HD uint32_t min_of(uint32_t a, uint32_t b) { return a < b ? a : b; }
 DANCE_HD uint32_t padded(uint32_t n) { return (n + kBlock - 1) / kBlock * kBlock; }
 
+// bit_length counts binary digits, and is 0 for 0. lowest_one gives the position of the lowest one, which must exist.
 #if defined(__CUDA_ARCH__)
 DANCE_HD uint32_t bit_length(uint32_t value) { return 32 - __clz(value); }
 DANCE_HD uint32_t count_ones(uint64_t bits) { return __popcll(bits); }
@@ -65,7 +67,7 @@ DANCE_HD uint32_t lowest_one(uint64_t bits) { return __builtin_ctzll(bits); }
 #endif
 
 // The position of sample i among n <= 2^16 elements. Multiples of the golden ratio spread evenly, whereas a fixed
-// stride would hit only a few columns of a matrix.
+// stride would hit only a few columns of a matrix. 40503 is 2^16 divided by that ratio.
 DANCE_HD uint32_t sample_at(uint32_t i, uint32_t n) { return (i * 40503 & 0xffff) * n >> 16; }
 
 // An element's class is the distance of its old exponent below the largest exponent in the chunk's sample.
@@ -73,10 +75,13 @@ DANCE_HD uint32_t class_of(uint32_t exponent, uint32_t top_exponent) {
   return exponent >= top_exponent ? 0 : min_of(top_exponent - exponent, kClasses - 1);
 }
 
+constexpr uint32_t kMaxCoarseChanges = 1536;
+constexpr uint32_t kAlwaysSparseChanges = 4096;
+
 // Chooses how to code a chunk of n elements with a base. Short chunks cannot pay for the tables of a dense one.
 DANCE_HD Mode choose_mode(uint32_t changed, uint32_t n) {
-  if (changed > n / 4 && changed > 4096) return Mode::dense;
-  return changed > 1536 ? Mode::fine : Mode::coarse;
+  if (changed > n / 4 && changed > kAlwaysSparseChanges) return Mode::dense;
+  return changed > kMaxCoarseChanges ? Mode::fine : Mode::coarse;
 }
 
 // Whether a patch of `nbytes` is so large that the encoder also tries a plain chunk.
@@ -93,6 +98,7 @@ DANCE_HD constexpr uint64_t mix(uint64_t x) {
   return x ^ x >> 31;
 }
 
+// The hash key of the 64-bit word with this index in its block.
 DANCE_HD constexpr uint64_t key_of(uint64_t word) { return mix((word + 1) * kGolden); }
 
 // A block's term of the digest, from the sum over its words (the NH hash of Black et al. 1999).
@@ -124,6 +130,7 @@ constexpr uint32_t kLargestWeight = 128;
 // The weight that is sent for a symbol's count: about half its square root. Finer steps would only describe noise.
 DANCE_HD uint32_t weight_of(uint32_t count) {
   uint32_t root = 0;
+  // Finds the integer square root bit by bit. A count is at most kChunk, whose root is 256.
   for (uint32_t bit = count == 0 ? 0 : 256; bit != 0; bit >>= 1) {
     if ((root + bit) * (root + bit) <= count) root += bit;
   }
@@ -142,6 +149,7 @@ constexpr uint8_t kCoded = 2;
 constexpr uint32_t kMinCodedBytes = 64;
 constexpr uint32_t kMinCoveredSamples = 96;
 
+// How many extra rows of low bits a plane may have. Only an outermost plane without low bits of its own has any.
 DANCE_HD uint32_t max_extra_bits(uint32_t num_low_bits, uint32_t level) {
   return num_low_bits == 0 && level == 0 ? 2 : 0;
 }
@@ -149,6 +157,7 @@ DANCE_HD uint32_t max_extra_bits(uint32_t num_low_bits, uint32_t level) {
 // Whether the encoder tries another extra bit. Random bytes cover fewer samples, and are not worth a second look.
 DANCE_HD bool is_spread(uint32_t covered) { return covered >= 32 && covered < 112; }
 
+// Whether a plane at this level of nesting may begin with the byte `kind`.
 DANCE_HD bool is_valid_kind(uint32_t kind, uint32_t num_low_bits, uint32_t level) {
   return kind < kCoded || (level < kLevels && kind - kCoded <= max_extra_bits(num_low_bits, level));
 }
@@ -156,7 +165,8 @@ DANCE_HD bool is_valid_kind(uint32_t kind, uint32_t num_low_bits, uint32_t level
 // The size of a row with one bit for each of n bytes, padded to 8 bytes.
 DANCE_HD uint32_t plane_nbytes(uint32_t n) { return (n + 63) / 64 * 8; }
 
-// The size of a level after the byte that gives its kind, without its escapes.
+// The size of a level after the byte that gives its kind, without its escapes. A coded level has its three
+// commonest bytes, two rows for the bits of the codes, and a row for each low bit.
 DANCE_HD uint32_t level_nbytes(uint32_t kind, uint32_t n, uint32_t num_low_bits) {
   if (kind == kRaw) return n;
   return kind == kConstant ? 1 : 3 + (2 + num_low_bits) * plane_nbytes(n);
@@ -179,6 +189,8 @@ DANCE_HD T sign_first(T x) {
 // Picks the three commonest bytes of a histogram, preferring smaller bytes in a tie. Returns how many samples they
 // cover.
 DANCE_HD uint32_t choose_common(const uint16_t* counts, uint8_t* common) {
+  // A key orders bytes by count, and then by smallness. Each round finds the largest key below that of the round
+  // before; a mask turns the other keys into 0 without a branch.
   uint32_t covered = 0;
   uint32_t previous_key = ~0u;
   for (uint32_t i = 0; i < 3; ++i) {
@@ -197,8 +209,12 @@ DANCE_HD uint32_t choose_common(const uint16_t* counts, uint8_t* common) {
 
 // ---- the frame of a chunk: 4 * bytes + mode, in groups of seven bits
 
-DANCE_HD uint32_t frame_nbytes(uint32_t nbytes) { return nbytes < 32 ? 1 : nbytes < 4096 ? 2 : 3; }
+constexpr int kMaxFrameNbytes = 3;
 
+// The mode takes two bits, so one byte holds sizes of 5 bits, and two bytes hold sizes of 12.
+DANCE_HD uint32_t frame_nbytes(uint32_t nbytes) { return nbytes < 32 ? 1 : nbytes < 4096 ? 2 : kMaxFrameNbytes; }
+
+// Writes the lowest group first. The top bit of a byte says that another follows (LEB128).
 DANCE_HD void write_frame(uint8_t* out, uint32_t nbytes, Mode mode) {
   uint32_t value = 4 * nbytes + static_cast<uint32_t>(mode);
   for (; value >= 128; value >>= 7) *out++ = static_cast<uint8_t>(value | 128);
@@ -216,7 +232,7 @@ DANCE_HD bool read_frame(const uint8_t*& cursor, const uint8_t* end, Frame& fram
   uint32_t value = 0;
   uint32_t shift = 0;
   do {
-    if (cursor == end || shift == 21) return false;
+    if (cursor == end || shift == 7 * kMaxFrameNbytes) return false;
     value |= (*cursor & 127u) << shift;
     shift += 7;
   } while (*cursor++ >= 128);

@@ -32,6 +32,7 @@ void encode(Chunk& chunk, const void* old_data, const void* new_data, uint8_t* o
   chunk.result = chunk.base = scan<kCompared>(chunk, old, now, top_exponent, scratch, prefetcher);
   if (chunk.changed == 0) return;
   chunk.mode = choose_mode(chunk.changed, chunk.n);
+  // encode_sparse updates the block sums to the new elements. After encode_dense, the digest takes another pass.
   const auto coder = chunk.mode == Mode::dense ? encode_dense<T> : encode_sparse<T>;
   chunk.nbytes = coder(chunk, old, now, top_exponent, out, scratch, prefetcher);
   chunk.result =
@@ -45,12 +46,13 @@ void encode(Chunk& chunk, const void* old_data, const void* new_data, uint8_t* o
   chunk.nbytes = nbytes;
 }
 
-// An empty coarse chunk means that nothing has changed, and an empty fine one is invalid.
+// Implements Kernels::decode. An empty coarse chunk means that nothing has changed, and an empty fine one is invalid.
 template <class T>
 bool decode(Chunk& chunk, const uint8_t* bytes, bool has_base, void* memory, Scratch& scratch, Prefetcher& prefetcher) {
   T* data = static_cast<T*>(memory);
   const bool sparse = chunk.mode == Mode::coarse || chunk.mode == Mode::fine;
   bool valid;
+  // A sparse chunk needs the classes of the old elements, which the scan finds along with their digest.
   if (sparse && chunk.nbytes != 0) {
     chunk.base =
         scan<kClassed, T>(chunk, data, nullptr, sample_top_exponent(data, chunk.n, chunk.layout), scratch, prefetcher);

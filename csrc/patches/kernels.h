@@ -7,7 +7,7 @@
 
 namespace dance::patches {
 
-constexpr uint32_t kChunkWords = kChunk / 64;
+constexpr uint32_t kChunkWords = kChunk / 64;  // of a bitmap with a bit for each element
 
 // Tracks the prefetching of the next chunk while this one is coded.
 struct Prefetcher {
@@ -21,13 +21,15 @@ struct alignas(64) Scratch {
   struct Sparse {
     uint64_t members[kChunkWords + 8];  // a bit for each element of the current class
     uint16_t before[kChunkWords + 32];  // the number of members in earlier words
+    // The arrays of write_list and read_list (bits.h), which also hold intermediate results.
     uint32_t ranks[2 * kChunk + 80], sizes[2 * kChunk + 80], values[kChunk + 80];
+    // The encoder's changed elements, sorted by class.
     uint32_t positions[kClasses][kMaxSparseChanges + 80], steps[kClasses][kMaxSparseChanges + 80];
   };
   struct Dense {
-    uint32_t counts[4][kClasses * kSymbols + 16];
-    uint32_t table[kClasses * kScale];
-    uint16_t symbols[kChunk];
+    uint32_t counts[4][kClasses * kSymbols + 16];  // partial histograms of `symbols`
+    uint32_t table[kClasses * kScale];  // for rANS; encode_dense and decode_dense each describe their entries
+    uint16_t symbols[kChunk];           // class * kSymbols + symbol, for each element
   };
   struct Plain {
     uint8_t planes[4][kChunk + 320], escapes[kLevels][kChunk + 320];
@@ -41,7 +43,7 @@ struct alignas(64) Scratch {
   Plain plain;
   uint32_t old[kChunk], now[kChunk];  // padded copies
   uint32_t old_values[kChunk];        // of the elements in `positions`, for the undo log
-  uint8_t bytes[kEncodeRoom];
+  uint8_t bytes[kEncodeRoom];         // an encoded chunk that lacks room or slack in its payload
 };
 
 // A chunk of n elements, which begins with block `block` of its array. Its memory is padded with zeros to padded(n).
@@ -54,7 +56,7 @@ struct Chunk {
   uint32_t changed = 0;
   Mode mode = Mode::coarse;
   uint32_t nbytes = 0;
-  bool undoable = false;
+  bool undoable = false;  // whether decoding lists what the undo log needs
 };
 
 struct Kernels {

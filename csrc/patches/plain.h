@@ -27,6 +27,7 @@ uint32_t count_samples(const uint8_t* bytes, uint32_t n, uint32_t num_low_bits, 
 // `bytes` must be readable up to the next multiple of 64.
 uint8_t* encode_plane(const uint8_t* bytes, uint32_t n, uint32_t num_low_bits, uint32_t level, uint8_t* out,
                       Scratch& scratch, Prefetcher& caller_prefetcher) {
+  // The plane is constant if all of its bytes equal the first.
   uint32_t equal_prefix = 0;
   while (equal_prefix < n && (valid_mask(equal_prefix, n) & ~equal(load<Bytes>(bytes + equal_prefix), bytes[0])) == 0)
     equal_prefix += kVectorNbytes;
@@ -35,12 +36,15 @@ uint8_t* encode_plane(const uint8_t* bytes, uint32_t n, uint32_t num_low_bits, u
     out[1] = bytes[0];
     return out + 2;
   }
+  // Samples the three commonest bytes into out[1] to out[3], with more low bits ignored while they cover too little.
   uint32_t covered = n >= kMinCodedBytes && level < kLevels ? count_samples(bytes, n, num_low_bits, out + 1) : 0;
   uint32_t extra_bits = 0;
   while (extra_bits < max_extra_bits(num_low_bits, level) && is_spread(covered)) {
     ++extra_bits;
     covered = count_samples(bytes, n, num_low_bits + extra_bits, out + 1);
   }
+  // A coded plane is its kind, the three bytes, rows of `stride` bytes, and the plane of escapes. Rows 0 and 1 hold the
+  // bits of the codes: 0 to 2 name one of the three bytes, and 3 is an escape. The other rows hold the low bits.
   if (covered >= kMinCoveredSamples) {
     num_low_bits += extra_bits;
     const auto high_mask = static_cast<uint8_t>(0xff << num_low_bits);
@@ -71,7 +75,7 @@ uint8_t* encode_plane(const uint8_t* bytes, uint32_t n, uint32_t num_low_bits, u
     uint8_t* end = encode_plane(escapes, num_escapes, 0, level + 1, rows + (2 + num_low_bits) * stride, scratch,
                                 caller_prefetcher);
     out[0] = static_cast<uint8_t>(kCoded + extra_bits);
-    if (end - out <= n) return end;
+    if (end - out <= n) return end;  // shorter than a raw plane, which otherwise overwrites it
   }
   out[0] = kRaw;
   std::memcpy(out + 1, bytes, n);
@@ -93,6 +97,8 @@ const uint8_t* decode_plane(const uint8_t*& cursor, const uint8_t* end, uint32_t
   cursor += nbytes;
   if (kind == kRaw || (kind == kConstant && out == nullptr)) return begin;
   if (kind == kConstant) return static_cast<uint8_t*>(std::memset(out, *begin, n));
+  // The plane is coded, with the layout that encode_plane describes. Its escapes, whose codes have both bits set, are
+  // counted and decoded first.
   const uint8_t* rows = begin + 3;
   uint32_t num_escapes = 0;
   for (uint32_t i = 0; i < stride; i += 8) {
@@ -104,6 +110,7 @@ const uint8_t* decode_plane(const uint8_t*& cursor, const uint8_t* end, uint32_t
       decode_plane(cursor, end, num_escapes, 0, level + 1, escape_buffer, scratch, caller_prefetcher);
   if (escapes == nullptr || out == nullptr) return escapes;
   Prefetcher prefetcher = caller_prefetcher;
+  // Each code selects one of the three commonest bytes or the next escape, and the other rows add the low bits.
   const Bytes first = Bytes{} + begin[0];
   const Bytes second = Bytes{} + begin[1];
   const Bytes third = Bytes{} + begin[2];
@@ -133,7 +140,7 @@ void split_planes(const T* __restrict data, uint32_t n, Scratch::Plain& __restri
   }
 }
 
-// The inverse of split_planes.
+// The inverse of split_planes. It works on 64 elements at a time, and clears those that it has written beyond n.
 template <class T, bool kFloat>
 void merge_planes(const uint8_t* const* planes, uint32_t n, T* __restrict data, Prefetcher& caller_prefetcher) {
   Prefetcher prefetcher = caller_prefetcher;
@@ -152,6 +159,7 @@ void merge_planes(const uint8_t* const* planes, uint32_t n, T* __restrict data, 
   caller_prefetcher = prefetcher;
 }
 
+// Writes the planes of a chunk, the lowest first, and returns their size.
 template <class T>
 uint32_t encode_plain(const Chunk& chunk, const T* data, uint8_t* out, Scratch& scratch, Prefetcher& prefetcher) {
   (chunk.layout.exponent_bits != 0 ? split_planes<T, /*kFloat=*/true>

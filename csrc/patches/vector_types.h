@@ -20,7 +20,7 @@ using Mask = uint16_t;
 #endif
 
 constexpr uint32_t kVectorNbytes = 8 * sizeof(Mask);
-constexpr uint32_t kWords = kVectorNbytes / 4;
+constexpr uint32_t kWords = kVectorNbytes / 4;  // the 32-bit lanes of a vector
 
 template <class T>
 struct VectorOf {

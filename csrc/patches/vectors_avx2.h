@@ -9,26 +9,31 @@ namespace dance::patches {
 namespace {
 
 // NOLINTBEGIN(portability-simd-intrinsics,portability-no-assembler): vectors_portable.h is the portable form
+// pdep moves bit n to the place of the one that has n ones below it.
 DANCE_HD uint32_t nth_one(uint64_t bits, uint32_t n) { return _tzcnt_u64(_pdep_u64(uint64_t{1} << n, bits)); }
 
 DANCE_HD Words for_refill(Words words) { return words; }
 
 // Counts the ones of each nibble with a table, and takes the prefix sums of sixteen counts in one vector.
 DANCE_HD uint32_t count_before(const Longs* vectors, const uint64_t*, uint32_t count, uint16_t* out) {
-  const auto table = (__m256i)Longs{0x0302020102010100, 0x0403030203020201, 0x0302020102010100, 0x0403030203020201};
+  const auto nibble_ones =
+      (__m256i)Longs{0x0302020102010100, 0x0403030203020201, 0x0302020102010100, 0x0403030203020201};
   const auto ones_of = [&](Longs words) {
-    const __m256i low = _mm256_shuffle_epi8(table, (__m256i)((Bytes)words & 15));
-    const __m256i high = _mm256_shuffle_epi8(table, (__m256i)((Bytes)(words >> 4) & 15));
+    const __m256i low = _mm256_shuffle_epi8(nibble_ones, (__m256i)((Bytes)words & 15));
+    const __m256i high = _mm256_shuffle_epi8(nibble_ones, (__m256i)((Bytes)(words >> 4) & 15));
     return _mm256_sad_epu8(_mm256_add_epi8(low, high), __m256i{});
   };
-  const __m256i mixed = _mm256_packus_epi32(_mm256_packus_epi32(ones_of(vectors[0]), ones_of(vectors[1])),
-                                            _mm256_packus_epi32(ones_of(vectors[2]), ones_of(vectors[3])));
-  const __m256i ones = _mm256_permutevar8x32_epi32(mixed, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7));
+  // Packs the counts to 16 bits. Packing works within 128-bit halves, so a permutation restores their order.
+  const __m256i interleaved = _mm256_packus_epi32(_mm256_packus_epi32(ones_of(vectors[0]), ones_of(vectors[1])),
+                                                  _mm256_packus_epi32(ones_of(vectors[2]), ones_of(vectors[3])));
+  const __m256i ones = _mm256_permutevar8x32_epi32(interleaved, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7));
+  // Takes the prefix sums within each half, and then adds the total of the low half (its bytes 14 and 15) to the high
+  // half.
   __m256i sums = _mm256_add_epi16(ones, _mm256_slli_si256(ones, 2));
   sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 4));
   sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 8));
-  const __m256i lasts = _mm256_shuffle_epi8(sums, _mm256_set1_epi16(0x0f0e));
-  sums = _mm256_add_epi16(sums, _mm256_permute2x128_si256(lasts, lasts, 0x08));
+  const __m256i half_totals = _mm256_shuffle_epi8(sums, _mm256_set1_epi16(0x0f0e));
+  sums = _mm256_add_epi16(sums, _mm256_permute2x128_si256(half_totals, half_totals, 0x08));
   store(out, _mm256_add_epi16(_mm256_sub_epi16(sums, ones), _mm256_set1_epi16(static_cast<short>(count))));
   return count + _mm256_extract_epi16(sums, 15);
 }
@@ -38,17 +43,18 @@ DANCE_HD __m128i load_eight(const void* source) { return _mm_cvtsi64_si128(load<
 DANCE_HD Mask extract_bit(Bytes bytes, uint32_t b) { return _mm256_movemask_epi8((__m256i)((Words)bytes << (7 - b))); }
 DANCE_HD Mask equal(Bytes bytes, uint8_t byte) { return _mm256_movemask_epi8((__m256i)(bytes == byte)); }
 
-// The elements must lie in [-128, 127] if kSigned is set, and otherwise in [0, 255].
+// The elements must lie in [-128, 127] if kSigned is set, and otherwise in [0, 255], because packing saturates.
+// It also works within 128-bit halves, so a permutation restores the order of the elements.
 template <class T, bool kSigned = false>
-DANCE_HD Bytes low_bytes(const Vector<T>* v) {
+DANCE_HD Bytes low_bytes(const Vector<T>* vectors) {
   const auto pack = [](auto a, auto b) {
     return kSigned ? _mm256_packs_epi16((__m256i)a, (__m256i)b) : _mm256_packus_epi16((__m256i)a, (__m256i)b);
   };
-  if constexpr (sizeof(T) == 1) return v[0];
-  if constexpr (sizeof(T) == 2) return (Bytes)_mm256_permute4x64_epi64(pack(v[0], v[1]), 0xd8);
+  if constexpr (sizeof(T) == 1) return vectors[0];
+  if constexpr (sizeof(T) == 2) return (Bytes)_mm256_permute4x64_epi64(pack(vectors[0], vectors[1]), 0xd8);
   if constexpr (sizeof(T) == 4) {
-    const __m256i bytes =
-        pack(_mm256_packs_epi32((__m256i)v[0], (__m256i)v[1]), _mm256_packs_epi32((__m256i)v[2], (__m256i)v[3]));
+    const __m256i bytes = pack(_mm256_packs_epi32((__m256i)vectors[0], (__m256i)vectors[1]),
+                               _mm256_packs_epi32((__m256i)vectors[2], (__m256i)vectors[3]));
     return (Bytes)_mm256_permutevar8x32_epi32(bytes, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7));
   }
 }
@@ -57,20 +63,22 @@ template <class T>
 DANCE_HD Mask compare_unequal(const Vector<T>* a, const Vector<T>* b) {
   Vector<T> same[sizeof(T)];
   for (uint32_t i = 0; i < sizeof(T); ++i) same[i] = (Vector<T>)(a[i] == b[i]);
-  return ~extract_bit(low_bytes<T, true>(same), 7);
+  return ~extract_bit(low_bytes<T, /*kSigned=*/true>(same), 7);
 }
 
 DANCE_HD Bytes clamped_differences(Bytes bytes, Bytes tops, Bytes limit) {
   return (Bytes)_mm256_min_epu8(_mm256_subs_epu8((__m256i)tops, (__m256i)bytes), (__m256i)limit);
 }
 
+// Copies byte i / 8 of the mask into byte i of a vector, and tests its bit i % 8 there.
 DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
-  const Longs bytes = Longs{0, 1, 2, 3} * 0x0101010101010101;
-  const Longs bits = Longs{} + 0x8040201008040201;
-  const Bytes spread = (Bytes)_mm256_shuffle_epi8(_mm256_set1_epi32(static_cast<int>(mask)), (__m256i)bytes);
-  return (spread & (Bytes)bits) == 0 ? b : a;
+  const Longs byte_indices = Longs{0, 1, 2, 3} * 0x0101010101010101;
+  const Longs bit_weights = Longs{} + 0x8040201008040201;
+  const Bytes spread = (Bytes)_mm256_shuffle_epi8(_mm256_set1_epi32(static_cast<int>(mask)), (__m256i)byte_indices);
+  return (spread & (Bytes)bit_weights) == 0 ? b : a;
 }
 
+// Compresses eight bytes at a time, with the shuffle that a table gives for their byte of the mask.
 DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
   const __m128i low = _mm256_castsi256_si128((__m256i)bytes);
   const __m128i high = _mm256_extracti128_si256((__m256i)bytes, 1);
@@ -83,6 +91,8 @@ DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
   }
 }
 
+// A shuffle stays within 128-bit halves, so each half loads its own 16 bytes of the source. A table gives the indices
+// for each byte of the mask; those of the second byte in a half skip what the first has taken.
 DANCE_HD Bytes expand(Mask mask, const uint8_t* source) {
   const auto permutation = [&](uint32_t part) {
     const uint64_t before = part % 2 == 0 ? 0 : count_ones(mask >> 8 * (part - 1) & 255);
@@ -109,6 +119,7 @@ DANCE_HD Words gather(const uint32_t* table, Words indices) {
                                             4);
 }
 
+// Lane i of the result is the lane of `words` that byte i of `permutation` names.
 DANCE_HD Words permute(Words words, const uint64_t& permutation) {
   return (Words)_mm256_permutevar8x32_epi32((__m256i)words,
                                             (__m256i)widen(reinterpret_cast<const uint8_t*>(&permutation)));
@@ -138,6 +149,7 @@ DANCE_HD void refill(Words& states, const uint8_t*& cursor, const uint8_t* begin
                : states;
 }
 
+// A saturating subtraction leaves zero exactly where a value is at most the limit.
 DANCE_HD uint32_t count_at_most(const uint16_t* values, uint32_t limit) {
   const __m256i limits = _mm256_set1_epi16(static_cast<short>(limit));
   const __m256i above = _mm256_packs_epi16(_mm256_subs_epu16(load<__m256i>(values), limits),

@@ -9,13 +9,16 @@ namespace dance::patches {
 namespace {
 
 // NOLINTBEGIN(portability-simd-intrinsics,portability-no-assembler): vectors_portable.h is the portable form
+// pdep moves bit n to the place of the one that has n ones below it.
 DANCE_HD uint32_t nth_one(uint64_t bits, uint32_t n) { return _tzcnt_u64(_pdep_u64(uint64_t{1} << n, bits)); }
 
 DANCE_HD uint32_t count_before(const Longs* vectors, const uint64_t*, uint32_t count, uint16_t* out) {
-  const __m512i fourth = (__m512i)(Longs{0, 1, 2, 3} * 0x0010001000100010 + 0x000c000800040000);
-  const __m512i both = _mm512_permutex2var_epi16(_mm512_popcnt_epi64((__m512i)vectors[0]), fourth,
-                                                 _mm512_popcnt_epi64((__m512i)vectors[1]));
-  const __m256i ones = load<__m256i>(&both);
+  // Counts the ones of the sixteen words, and collects the counts from the 16-bit lanes 0, 4, 8, ... of both vectors.
+  const __m512i every_fourth = (__m512i)(Longs{0, 1, 2, 3} * 0x0010001000100010 + 0x000c000800040000);
+  const __m512i packed_counts = _mm512_permutex2var_epi16(_mm512_popcnt_epi64((__m512i)vectors[0]), every_fourth,
+                                                          _mm512_popcnt_epi64((__m512i)vectors[1]));
+  const __m256i ones = load<__m256i>(&packed_counts);
+  // Takes the prefix sums within each 128-bit half, and then adds the total of the low half (lane 7) to the high half.
   __m256i sums = _mm256_add_epi16(ones, _mm256_slli_si256(ones, 2));
   sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 4));
   sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 8));
@@ -34,6 +37,7 @@ DANCE_HD Mask equal(Bytes bytes, uint8_t byte) {
 template <class T>
 DANCE_HD Mask compare_unequal(const Vector<T>* a, const Vector<T>* b) {
   if constexpr (sizeof(T) == 1) return _mm512_cmpneq_epi8_mask((__m512i)a[0], (__m512i)b[0]);
+  // The mask of 32 elements, which fill one vector of 16-bit elements or two of 32-bit ones.
   const auto half = [&](int i) -> __mmask32 {
     if constexpr (sizeof(T) == 2) return _mm512_cmpneq_epi16_mask((__m512i)a[i], (__m512i)b[i]);
     return _mm512_kunpackw(_mm512_cmpneq_epi32_mask((__m512i)a[2 * i + 1], (__m512i)b[2 * i + 1]),
@@ -42,18 +46,21 @@ DANCE_HD Mask compare_unequal(const Vector<T>* a, const Vector<T>* b) {
   return _mm512_kunpackd(half(1), half(0));
 }
 
+// Returns the bytes 0, 1, ..., 63.
 DANCE_HD Bytes make_byte_indices() {
   return (Bytes)(Longs{0, 1, 2, 3, 4, 5, 6, 7} * 0x0808080808080808 + 0x0706050403020100);
 }
 
 template <class T>
 DANCE_HD Bytes low_bytes(const Vector<T>* vectors) {
-  const auto even = [](auto a, auto b) {
+  const auto even_bytes = [](auto a, auto b) {
     return _mm512_permutex2var_epi8((__m512i)a, (__m512i)(make_byte_indices() + make_byte_indices()), (__m512i)b);
   };
   if constexpr (sizeof(T) == 1) return vectors[0];
-  if constexpr (sizeof(T) == 2) return (Bytes)even(vectors[0], vectors[1]);
-  if constexpr (sizeof(T) == 4) return (Bytes)even(even(vectors[0], vectors[1]), even(vectors[2], vectors[3]));
+  if constexpr (sizeof(T) == 2) return (Bytes)even_bytes(vectors[0], vectors[1]);
+  if constexpr (sizeof(T) == 4) {
+    return (Bytes)even_bytes(even_bytes(vectors[0], vectors[1]), even_bytes(vectors[2], vectors[3]));
+  }
 }
 
 DANCE_HD Bytes clamped_differences(Bytes bytes, Bytes tops, Bytes limit) {
@@ -70,7 +77,7 @@ DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
 }
 DANCE_HD Bytes expand(Mask mask, const uint8_t* source) {
   __m512i bytes = load<__m512i>(source);
-  asm("" : "+v"(bytes));
+  asm("" : "+v"(bytes));  // keeps the compiler from merging the load into the expansion
   return (Bytes)_mm512_mask_expand_epi8(bytes, mask, bytes);
 }
 
@@ -122,6 +129,8 @@ DANCE_HD uint32_t count_at_most(const uint16_t* values, uint32_t limit) {
   return count_ones(_mm512_cmple_epu16_mask(load<__m512i>(values), _mm512_set1_epi16(static_cast<short>(limit))));
 }
 
+// Compresses the indices 0 to 63 by `bits`, and widens them to 16 bits. It writes 16 positions, or all 64 if there are
+// more.
 DANCE_HD void append_ones(uint64_t bits, uint32_t base, uint16_t* out) {
   const __m512i byte_indices = (__m512i)make_byte_indices();
   const __m512i positions = _mm512_mask_compress_epi8(byte_indices, bits, byte_indices);

@@ -10,6 +10,8 @@ namespace {
 
 DANCE_HD Words for_refill(Words words) { return words; }
 
+// Takes eight words at a time. Pairwise additions turn the counts of their bytes into one count for each word, and
+// adding copies that are shifted by 1, 2 and 4 lanes gives the prefix sums.
 DANCE_HD uint32_t count_before(const Longs* vectors, const uint64_t*, uint32_t count, uint16_t* out) {
   const auto count_two = [&](uint32_t i) {
     return vpaddq_u8(vcntq_u8((uint8x16_t)vectors[i]), vcntq_u8((uint8x16_t)vectors[i + 1]));
@@ -28,7 +30,8 @@ DANCE_HD uint32_t count_before(const Longs* vectors, const uint64_t*, uint32_t c
 
 constexpr Longs kBitWeights = {0x8040201008040201, 0x8040201008040201};
 
-// Packs bytes that are 0 or 255 into a mask.
+// Packs bytes that are 0 or 255 into a mask. Byte i keeps its bit i % 8. Bytes i and i + 8 then form a 16-bit lane, and
+// the lanes are added up.
 DANCE_HD Mask mask_of(Bytes set) {
   const uint8x16_t bits = (uint8x16_t)(set & (Bytes)kBitWeights);
   return vaddvq_u16((uint16x8_t)vzip1q_u8(bits, vextq_u8(bits, bits, 8)));
@@ -37,11 +40,13 @@ DANCE_HD Mask extract_bit(Bytes bytes, uint32_t b) { return mask_of((Bytes)vtstq
 DANCE_HD Mask equal(Bytes bytes, uint8_t byte) { return mask_of((Bytes)(bytes == byte)); }
 
 template <class T>
-DANCE_HD Bytes low_bytes(const Vector<T>* v) {
-  const auto pack = [](auto a, auto b) { return (Bytes)vuzp1q_u8((uint8x16_t)a, (uint8x16_t)b); };
-  if constexpr (sizeof(T) == 1) return v[0];
-  if constexpr (sizeof(T) == 2) return pack(v[0], v[1]);
-  if constexpr (sizeof(T) == 4) return pack(pack(v[0], v[1]), pack(v[2], v[3]));
+DANCE_HD Bytes low_bytes(const Vector<T>* vectors) {
+  const auto even_bytes = [](auto a, auto b) { return (Bytes)vuzp1q_u8((uint8x16_t)a, (uint8x16_t)b); };
+  if constexpr (sizeof(T) == 1) return vectors[0];
+  if constexpr (sizeof(T) == 2) return even_bytes(vectors[0], vectors[1]);
+  if constexpr (sizeof(T) == 4) {
+    return even_bytes(even_bytes(vectors[0], vectors[1]), even_bytes(vectors[2], vectors[3]));
+  }
 }
 
 template <class T>
@@ -55,16 +60,19 @@ DANCE_HD Bytes clamped_differences(Bytes bytes, Bytes tops, Bytes limit) {
   return vminq_u8(vqsubq_u8(tops, bytes), limit);
 }
 
+// Copies byte i / 8 of the mask into byte i of a vector, and tests its bit i % 8 there.
 DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
   const uint8x16_t spread = vqtbl1q_u8((uint8x16_t)vdupq_n_u16(mask), (uint8x16_t)Longs{0, 0x0101010101010101});
   return vbslq_u8(vtstq_u8(spread, (uint8x16_t)kBitWeights), a, b);
 }
 
+// Compresses eight bytes at a time, with the shuffle that a table gives for their byte of the mask.
 DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
   vst1_u8(out, vqtbl1_u8(bytes, load<uint8x8_t>(kShuffles.compress + (mask & 255))));
   vst1_u8(out + count_ones(mask & 255), vqtbl1_u8(bytes, load<uint8x8_t>(kShuffles.compress + (mask >> 8)) + 8));
 }
 
+// A table gives the source indices for each byte of the mask; those of the second skip what the first has taken.
 DANCE_HD Bytes expand(Mask mask, const uint8_t* source) {
   const uint8x8_t before = vcnt_u8(vdup_n_u8(static_cast<uint8_t>(mask)));
   return vqtbl1q_u8(vld1q_u8(source), vcombine_u8(load<uint8x8_t>(kShuffles.expand + (mask & 255)),
@@ -82,7 +90,8 @@ DANCE_HD Words gather(const uint32_t* table, Words indices) {
   return Words{table[indices[0]], table[indices[1]], table[indices[2]], table[indices[3]]};
 }
 
-// For each mask of four words: the bytes that emit writes, and those that refill reads.
+// For each mask of four words: the bytes that emit writes, and those that refill reads. Only the two low bytes
+// of a word are transferred. The index 255 is out of range, for which a table lookup gives zero.
 struct WordShuffles {
   uint8_t out[16][8], in[16][16], nbytes[16];
 
@@ -118,6 +127,7 @@ DANCE_HD void refill(Words& states, const uint8_t*& cursor, const uint8_t* begin
   states = must_refill ? states << 16 | (Words)vqtbl1q_u8(vld1q_u8(cursor), vld1q_u8(kWordShuffles.in[mask])) : states;
 }
 
+// A true comparison is -1, so the sum of all comparisons is minus the count.
 DANCE_HD uint32_t count_at_most(const uint16_t* values, uint32_t limit) {
   const auto compare_eight = [&](uint32_t i) {
     return vcleq_u16(vld1q_u16(values + i), vdupq_n_u16(static_cast<uint16_t>(limit)));

@@ -21,6 +21,7 @@ DANCE_HD uint32_t count_before(const Longs*, const uint64_t* words, uint32_t cou
 }
 // NOLINTEND(portability-no-assembler)
 
+// Moves bit b to the bottom of each byte. The multiplication then collects eight such bits in the top byte of a word.
 DANCE_HD Mask extract_bit(Bytes bytes, uint32_t b) {
   const Longs bits = (Longs)bytes >> b & 0x0101010101010101;
   return static_cast<Mask>(bits[0] * 0x0102040810204080 >> 56 | bits[1] * 0x0102040810204080 >> 56 << 8);
@@ -49,11 +50,13 @@ DANCE_HD Bytes clamped_differences(Bytes bytes, Bytes tops, Bytes limit) {
   return below < limit ? below : limit;
 }
 
+// Copies byte i / 8 of the mask into byte i of a vector, and tests its bit i % 8 there.
 DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
   const Longs spread = {(mask & 255u) * 0x0101010101010101u, uint64_t{mask} / 256 * 0x0101010101010101};
   return (Bytes)(spread & 0x8040201008040201) == 0 ? b : a;
 }
 
+// Every byte is stored, but only those in the mask advance `out`.
 DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
   for (uint32_t i = 0; i < kVectorNbytes; out += mask >> i++ & 1) *out = bytes[i];
 }
@@ -91,6 +94,7 @@ DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
 DANCE_HD void refill(Words& states, const uint8_t*& cursor, const uint8_t* begin) {
   const Ints must_refill = (Ints)states < 1 << kStateBits;
   Words words = {};
+  // Every lane loads, but only those that refill move the cursor, by 2 bytes.
   for (uint32_t i = kWords; i-- > 0;) {
     cursor = cursor - begin < 2 ? begin : cursor - (must_refill[i] & 2);
     words[i] = load<uint16_t>(cursor);
