@@ -41,7 +41,7 @@ void sum_packets(const ReduceRequest& request, float* sum, void* scratch, cudaSt
       continue;
     }
     const DenseLayout layout = layout_of(packet.codec, packet.dtype, request.numel);
-    Packets batch{{}, {}, layout.codes_nbytes, 0, request.weight};
+    Packets batch{{}, {}, layout.codes_nbytes, /*count=*/0, request.weight};
     for (; p < request.num_packets && batch.count < kMaxPackets; ++p) {
       const DecodeRequest& next = request.packets[p];
       if (is_sparse(next.codec.id) || !use_same_kernels(layout, layout_of(next.codec, next.dtype, request.numel))) {
@@ -66,6 +66,7 @@ bool try_fuse_packets(const ReduceRequest& request, DenseLayout* layout, Packets
     const DecodeRequest& packet = request.packets[p];
     if (is_sparse(packet.codec.id)) return false;
     if (!use_same_kernels(*layout, layout_of(packet.codec, packet.dtype, request.numel))) {
+      // uncompressed_index is below p only if an earlier packet was uncompressed, too.
       if (packet.codec.id != None::id || packets->uncompressed_index < p) return false;
       packets->uncompressed_index = p;
       packets->uncompressed_dtype = packet.dtype;
@@ -111,7 +112,7 @@ void decode(const DecodeRequest& request) {
   const cudaStream_t stream = stream_of(request.device);
   if (is_sparse(request.codec.id)) return decode_sparse(request, stream);
   const DenseLayout layout = layout_of(request.codec, request.dtype, request.numel);
-  const Packets single_packet{{request.payload}, {request.seed}, layout.codes_nbytes, 1, request.weight};
+  const Packets single_packet{{request.payload}, {request.seed}, layout.codes_nbytes, /*count=*/1, request.weight};
   decode_dense(layout, single_packet, request.numel, request.out, request.out_dtype, request.add, stream);
 }
 
@@ -145,8 +146,9 @@ void reduce(const ReduceRequest& request) {
     encode_array(encode_request, sum, Dtype::float32, stream);
   } else if (!in_place) {
     // The sum is rounded to the output's type only once, by decoding it as a packet of `none`.
-    const DenseLayout plain = dense_layout(None::id, 0, 0, 0, Dtype::float32, request.numel);
-    const Packets single_packet{{reinterpret_cast<const uint8_t*>(sum)}, {}, plain.codes_nbytes, 1, 1.0f};
+    const DenseLayout plain =
+        dense_layout(None::id, /*mode=*/0, /*block=*/0, /*levels=*/0, Dtype::float32, request.numel);
+    const Packets single_packet{{reinterpret_cast<const uint8_t*>(sum)}, {}, plain.codes_nbytes, /*count=*/1, 1.0f};
     decode_dense(plain, single_packet, request.numel, request.out, request.out_dtype, /*add=*/false, stream);
   }
 }
@@ -155,6 +157,7 @@ uint64_t scratch_nbytes(const CodecSpec& codec, Dtype, uint64_t numel) {
   return is_sparse(codec.id) ? sparse_scratch_nbytes(codec, numel) : 0;
 }
 
+// A reduction that one kernel cannot do needs the float32 sum, and behind it the largest scratch of any of its codecs.
 uint64_t reduce_scratch_nbytes(const ReduceRequest& request) {
   DenseLayout layout{};
   Packets packets{};

@@ -9,7 +9,7 @@ namespace dance::cuda {
 
 constexpr uint32_t kPackBytes = 16;
 constexpr uint32_t kPackWords = 4;
-constexpr uint32_t kEveryByte = 0x01010101;
+constexpr uint32_t kEveryByte = 0x01010101;  // a byte times this fills a word with copies of it
 
 struct BytePack {
   uint32_t words[kPackWords];
@@ -23,6 +23,7 @@ __device__ __forceinline__ uint32_t misalignment(const void* address, uint32_t a
 
 // Returns the four bytes that begin `offset` bytes (0 to 3) into `low` and continue in `high`.
 __device__ __forceinline__ uint32_t read_unaligned_word(uint32_t low, uint32_t high, uint32_t offset) {
+  // The digits of the selector number the bytes to take: offset, offset + 1, offset + 2 and offset + 3.
   return __byte_perm(low, high, 0x3210 + 0x1111 * offset);
 }
 
@@ -40,6 +41,7 @@ __device__ __forceinline__ BytePack load_pack(const uint8_t* bytes, uint32_t nby
   const uint8_t* begin = bytes + first;
   if (misalignment(begin, kPackBytes) == 0 && first + kPackBytes <= nbytes) return load_aligned_pack(begin);
   BytePack pack = {};
+  // Away from the ends of the array, five aligned words cover the pack. Near them, it is read byte by byte.
   if (first >= 4 && first + kPackBytes + 4 <= nbytes) {
     const uint32_t offset = misalignment(begin, 4);
     const auto* words = reinterpret_cast<const uint32_t*>(begin - offset);

@@ -49,6 +49,7 @@ inline std::string find_problem() {
   // The version stays 0 if there is no driver, for which the runtime reports the same error.
   int driver = 0;
   if (error == cudaErrorInsufficientDriver && cudaDriverGetVersion(&driver) == cudaSuccess && driver > 0) {
+    // CUDA gives versions as 1000 * major + 10 * minor.
     remedy = "the driver is made for CUDA " + std::to_string(driver / 1000) + "." + std::to_string(driver % 1000 / 10) +
              " and this build needs " + std::to_string(CUDART_VERSION / 1000) +
              ": update the driver, or build dance with an older nvcc";
@@ -60,6 +61,7 @@ inline std::string find_problem() {
 }
 
 // Whether a device has a primary context. Only the driver API can tell, so its function is looked up at run time.
+// Returns true if the lookup or the call fails.
 inline bool has_context(int device) {
   using GetState = int (*)(int device, unsigned* flags, int* active);
   static const GetState get_state = [] {
@@ -129,8 +131,10 @@ constexpr uint64_t kFullGrid = 2048;
 
 // Plans a launch with one warp for each span (decode.h). If `numel` is only an upper bound, the grid is capped.
 inline Launch plan_warp_per_span(uint64_t numel, uint32_t block, bool numel_is_exact, cudaStream_t stream) {
-  const uint32_t span = 256 % block == 0 ? 256 : block;
-  const uint32_t warps = kThreads / 32;
+  constexpr uint32_t kElementsPerRow = 256;  // kRowSize of elements.h
+  constexpr uint32_t kThreadsPerWarp = 32;
+  const uint32_t span = kElementsPerRow % block == 0 ? kElementsPerRow : block;
+  const uint32_t warps = kThreads / kThreadsPerWarp;
   const uint64_t grid = numel / span / warps + 1;
   return {numel_is_exact || grid < kFullGrid ? grid : kFullGrid, kThreads, stream};
 }

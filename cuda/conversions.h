@@ -56,7 +56,7 @@ __device__ __forceinline__ void store_full_row(void* array, uint64_t run, const 
     }
   }
   store_run(array, dtype, run, v, 0);
-  store_run(array, dtype, run + kLanes, v, 4);
+  store_run(array, dtype, run + kLanes, v, kRunLength);
 }
 
 __device__ __forceinline__ void store_full_row(void* array, Dtype dtype, uint64_t run,
@@ -66,7 +66,8 @@ __device__ __forceinline__ void store_full_row(void* array, Dtype dtype, uint64_
   store_full_row<Dtype::bfloat16>(array, run, v);
 }
 
-// Converts between four finite values of one block and their 8-bit codes, which are packed into one word.
+// Converts between four finite values of one block and their 8-bit codes, which are packed into one word. encode
+// also sets `decoded` to what receivers will get.
 template <class Codec>
 struct FourBytes {
   static __device__ __forceinline__ uint32_t encode(const typename Codec::Coder& coder, const float* v,
@@ -74,7 +75,7 @@ struct FourBytes {
     uint32_t code[4];
 #pragma unroll
     for (uint32_t i = 0; i < 4; ++i) {
-      const Coded coded = Codec::encode(coder, v[i], 0);
+      const Coded coded = Codec::encode(coder, v[i], /*noise=*/0);
       code[i] = coded.code;
       decoded[i] = coded.decoded;
     }
@@ -88,6 +89,7 @@ struct FourBytes {
 };
 
 #if defined(DANCE_CONVERTS_FP8)
+// The version for fp8 on GPUs that convert two values in one instruction.
 template <class Format, uint8_t mode>
 struct FourBytes<Fp8<Format, mode>> {
   using Coder = typename Fp8<Format, mode>::Coder;
@@ -110,6 +112,7 @@ struct FourBytes<Fp8<Format, mode>> {
   }
 
  private:
+  // Rounds two floats to fp8 with saturation, and returns the code of `low` in the low byte.
   static __device__ __forceinline__ uint16_t narrow(float low, float high) {
     uint16_t codes;
     if constexpr (mode == Fp8E4m3::mode) {
@@ -120,7 +123,7 @@ struct FourBytes<Fp8<Format, mode>> {
     return codes;
   }
 
-  // float16 holds all values of both formats exactly.
+  // Converts two codes to two float16 in one word. float16 holds all values of both formats exactly.
   static __device__ __forceinline__ uint32_t widen(uint16_t codes) {
     uint32_t halves;
     if constexpr (mode == Fp8E4m3::mode) {

@@ -6,7 +6,7 @@
 namespace dance::cuda {
 namespace {
 
-// Writes the weighted sum of the packets to `out`, or adds it, from element `begin` on.
+// Each warp sums one span of all packets at a time, from element `begin` on, and writes or adds it to `out`.
 template <class Codec>
 __global__ void __launch_bounds__(kThreads)
     decode_blocks(Packets packets, uint64_t begin, uint64_t numel, uint32_t block, uint32_t bits, void* out,
@@ -31,7 +31,8 @@ __global__ void __launch_bounds__(kThreads)
   }
 }
 
-// Decodes the values of a sparse packet, and applies each to the element that its index names.
+// Each warp decodes one span of a sparse packet's values at a time, and applies each value to the element that its
+// index names.
 template <class Codec>
 __global__ void __launch_bounds__(kThreads)
     scatter_blocks(uint8_t* codes, void* scales, uint64_t num_values, uint32_t block, uint32_t bits, float weight,

@@ -11,7 +11,7 @@ namespace dance::cuda {
 // A span is the unit of work of a warp: one row if several blocks fit into it exactly, and otherwise one block.
 struct Span {
   uint32_t block, size;  // elements in a block, and in a span
-  uint32_t shift;        // log2(block), if has_many_blocks
+  uint32_t shift;        // log2(block) if has_many_blocks, when a block has 32, 64 or 128 elements
   bool has_many_blocks;
 
   __device__ __forceinline__ explicit Span(uint32_t block_)
@@ -59,12 +59,13 @@ struct Decoder {
   const uint8_t* codes;
   const void* scales;
   Span span;
-  WordLayout full_layout;
+  WordLayout full_layout;  // of a full block
   uint32_t bits;
 
   __device__ __forceinline__ Decoder(const uint8_t* codes_, const void* scales_, uint32_t block, uint32_t bits_)
       : codes(codes_), scales(scales_), span(block), full_layout(block, bits_), bits(bits_) {}
 
+  // Whether codes have less than a byte, and lie in words as packing.h describes.
   __device__ __forceinline__ bool is_packed() const {
     return packs_words<Codec> && (!Codec::kVariableBits || bits < 8);
   }
@@ -72,16 +73,16 @@ struct Decoder {
   // Decodes this lane's elements of row r into v, with zeros past the end of the task.
   __device__ __forceinline__ void decode_row(const Warp& warp, const Task& task, uint32_t r,
                                              float (&v)[kElementsPerLane]) const {
-    const uint32_t first = r * kRowSize;
+    const uint32_t row_begin = r * kRowSize;
     uint32_t code[kElementsPerLane];
     if (is_packed()) {
-      load_packed(warp, task, first, code);
+      load_packed(warp, task, row_begin, code);
     } else {
-      load_unpacked(warp, task.start + first, task.n - first, code);
+      load_unpacked(warp, task.start + row_begin, task.n - row_begin, code);
     }
 #pragma unroll
     for (uint32_t t = 0; t < kElementsPerLane; t += kRunLength) {
-      const uint32_t e = first + position_in_row(warp.lane, t);
+      const uint32_t e = row_begin + position_in_row(warp.lane, t);
       float scale = 1.0f;
       if constexpr (has_scales<Codec>) {
         // All four elements lie in one block.
@@ -89,7 +90,7 @@ struct Decoder {
         if (e < task.n) scale = scale_value(task_scales[span.block_of(e)]);
       }
 #pragma unroll
-      for (uint32_t c = 0; c < kRunLength; ++c) v[t + c] = e + c < task.n ? Codec::decode(code[t + c], scale) : 0.0f;
+      for (uint32_t i = 0; i < kRunLength; ++i) v[t + i] = e + i < task.n ? Codec::decode(code[t + i], scale) : 0.0f;
     }
   }
 
@@ -113,6 +114,7 @@ struct Decoder {
       code[t] = block < task.num_full_blocks ? full_layout.code(block_words, index_in_block)
                                              : tail_layout.code(block_words, index_in_block);
       if constexpr (Codec::kVariableBits) {
+        // Extends the sign of the code to 32 bits.
         code[t] = static_cast<uint32_t>(static_cast<int32_t>(code[t] << (32 - bits)) >> (32 - bits));
       }
     }
@@ -121,8 +123,9 @@ struct Decoder {
   // Loads codes of one, two or four bytes, for the row that starts at element `start` of the payload.
   __device__ __forceinline__ void load_unpacked(const Warp& warp, uint64_t start, uint32_t n,
                                                 uint32_t (&code)[kElementsPerLane]) const {
-    constexpr uintptr_t alignment = Codec::bits > 8 ? Codec::bits / 2 : 4;
+    constexpr uintptr_t alignment = Codec::bits > 8 ? Codec::bits / 2 : 4;  // the bytes of a run of four codes
     const bool aligned = span.block % kRunLength == 0 && reinterpret_cast<uintptr_t>(codes) % alignment == 0;
+    // Wide codes are loaded like floats of the same size, but not converted.
     if constexpr (Codec::bits == 32) {
       const RawRow raw = load_raw_row(warp, codes, Dtype::float32, start, n < kRowSize ? n : kRowSize, aligned);
 #pragma unroll
@@ -133,7 +136,7 @@ struct Decoder {
       for (uint32_t t = 0; t < kElementsPerLane; ++t) code[t] = raw.word[t / 2] >> (16 * (t % 2)) & 0xffffu;
     } else if (aligned && n >= kRowSize) {
       const uint32_t* words = reinterpret_cast<const uint32_t*>(codes + start);
-      const uint32_t code_words[2] = {words[warp.lane], words[warp.lane + kLanes]};
+      const uint32_t code_words[kRunsPerLane] = {words[warp.lane], words[warp.lane + kLanes]};
 #pragma unroll
       for (uint32_t t = 0; t < kElementsPerLane; ++t) {
         code[t] = code_words[t / kRunLength] >> (8 * (t % kRunLength)) & 0xffu;
@@ -156,11 +159,11 @@ __device__ __forceinline__ void sum_row(const Warp& warp, const Packets& packets
                                         float (&v)[kElementsPerLane]) {
   // Unrolling keeps the loads of two packets in flight. Packed codes need too many registers for that.
 #pragma unroll(packs_words<Codec> ? 1 : 2)
-  for (uint32_t p = 0; p < packets.count; ++p) {
-    decoder.codes = packets.payload[p];
+  for (uint32_t packet = 0; packet < packets.count; ++packet) {
+    decoder.codes = packets.payload[packet];
     decoder.scales = decoder.codes + packets.codes_nbytes;
     float decoded[kElementsPerLane];
-    if (p == packets.uncompressed_index) {
+    if (packet == packets.uncompressed_index) {
       const bool aligned =
           decoder.span.block % kRunLength == 0 && is_vector_aligned(decoder.codes, packets.uncompressed_dtype);
       const uint32_t n = min_of(task.n - r * kRowSize, kRowSize);
@@ -169,11 +172,11 @@ __device__ __forceinline__ void sum_row(const Warp& warp, const Packets& packets
       decoder.decode_row(warp, task, r, decoded);
     }
     // The addend is converted only now, so that its load overlaps with that of the codes.
-    if (p == 0 && addend != nullptr) convert(*addend, dtype, v);
+    if (packet == 0 && addend != nullptr) convert(*addend, dtype, v);
 #pragma unroll
     for (uint32_t t = 0; t < kElementsPerLane; ++t) {
-      v[t] = p == 0 && addend == nullptr ? accumulate</*add=*/false>(0.0f, packets.weight, decoded[t])
-                                         : accumulate</*add=*/true>(v[t], packets.weight, decoded[t]);
+      v[t] = packet == 0 && addend == nullptr ? accumulate</*add=*/false>(0.0f, packets.weight, decoded[t])
+                                              : accumulate</*add=*/true>(v[t], packets.weight, decoded[t]);
     }
   }
 }

@@ -20,8 +20,9 @@ constexpr uint32_t kElementsPerLane = kRowSize / kLanes;
 constexpr uint32_t kRunLength = 4;
 constexpr uint32_t kRunsPerLane = 2;
 static_assert(kElementsPerLane == kRunsPerLane * kRunLength);
-// The mask of store_row that writes all elements of a lane.
+// Masks with one bit for each element of a lane: all its elements, and those of its first run.
 constexpr uint32_t kAllElements = 0xffu;
+constexpr uint32_t kRunMask = 0xfu;
 
 // The position in the row of a lane's element t, for t from 0 to 7.
 __device__ __forceinline__ uint32_t position_in_row(uint32_t lane, uint32_t t) {
@@ -75,7 +76,7 @@ __device__ __forceinline__ RawRow load_raw_row(const Warp& warp, const void* arr
     const uint32_t even = e < n ? source[e] : 0u;
     const uint32_t odd = e + 1 < n ? source[e + 1] : 0u;
     raw.word[t / 2] = even | odd << 16;
-    raw.word[t / 2 + 4] = 0;
+    raw.word[t / 2 + kElementsPerLane / 2] = 0;  // 16-bit elements fill only half of the words
   }
   return raw;
 }
@@ -102,8 +103,8 @@ __device__ __forceinline__ void load_row(const Warp& warp, const void* array, Dt
 // Loads a single element as float32, for scattered accesses.
 __device__ __forceinline__ float load_element(const void* array, Dtype dtype, uint64_t i) {
   if (dtype == Dtype::float32) return static_cast<const float*>(array)[i];
-  const uint32_t half = static_cast<const uint16_t*>(array)[i];
-  return dtype == Dtype::float16 ? half_to_float(half) : bfloat_to_float(half);
+  const uint32_t bits = static_cast<const uint16_t*>(array)[i];
+  return dtype == Dtype::float16 ? half_to_float(bits) : bfloat_to_float(bits);
 }
 
 // Loads v of element i: x, combined with the state as the operation demands.
@@ -129,27 +130,28 @@ __device__ __forceinline__ void store_run(void* array, Dtype dtype, uint64_t run
     static_cast<float4*>(array)[run] = make_float4(v[first], v[first + 1], v[first + 2], v[first + 3]);
     return;
   }
-  uint32_t half[4];
+  uint32_t narrowed[kRunLength];
 #pragma unroll
-  for (uint32_t c = 0; c < kRunLength; ++c) {
-    half[c] = dtype == Dtype::float16 ? store_half(v[first + c]) : store_bfloat(v[first + c]);
+  for (uint32_t i = 0; i < kRunLength; ++i) {
+    narrowed[i] = dtype == Dtype::float16 ? store_half(v[first + i]) : store_bfloat(v[first + i]);
   }
-  static_cast<uint2*>(array)[run] = make_uint2(half[0] | half[1] << 16, half[2] | half[3] << 16);
+  static_cast<uint2*>(array)[run] = make_uint2(narrowed[0] | narrowed[1] << 16, narrowed[2] | narrowed[3] << 16);
 }
 
 // Stores each element t of this lane for which bit t of `store_mask` is set. n and `aligned` are as in load_raw_row.
 __device__ __forceinline__ void store_row(const Warp& warp, void* array, Dtype dtype, uint64_t start, uint32_t n,
                                           bool aligned, uint32_t store_mask, const float (&v)[kElementsPerLane]) {
 #pragma unroll
-  for (uint32_t t = 0; t < kElementsPerLane; t += kRunLength) {
-    if (aligned && n == kRowSize && (store_mask >> t & 15u) == 15u) {
-      store_run(array, dtype, start / 4 + t / kRunLength * kLanes + warp.lane, v, t);
+  for (uint32_t run_begin = 0; run_begin < kElementsPerLane; run_begin += kRunLength) {
+    // A complete run takes one vector store. Any other is stored element by element.
+    if (aligned && n == kRowSize && (store_mask >> run_begin & kRunMask) == kRunMask) {
+      store_run(array, dtype, start / kRunLength + run_begin / kRunLength * kLanes + warp.lane, v, run_begin);
       continue;
     }
 #pragma unroll
-    for (uint32_t c = t; c < t + kRunLength; ++c) {
-      const uint32_t e = position_in_row(warp.lane, c);
-      if (e < n && store_mask >> c & 1u) store_element(array, dtype, start + e, v[c]);
+    for (uint32_t t = run_begin; t < run_begin + kRunLength; ++t) {
+      const uint32_t e = position_in_row(warp.lane, t);
+      if (e < n && store_mask >> t & 1u) store_element(array, dtype, start + e, v[t]);
     }
   }
 }

@@ -3,6 +3,8 @@
 // An Elias-Fano code (codecs/sparse.h) is the packed low bits of all indices, followed by a bit vector for their high
 // bits. To write it, each thread computes one whole word. To read it, each warp counts the ones in one part of the bit
 // vector, a scan ranks the parts, and each lane then decodes the ones of one word. No result depends on thread order.
+//
+// The file also has the kernels for indices that are sent as offsets in blocks, or drawn from a seed.
 #include "cuda/elias_fano.h"
 
 #include "cuda/check.h"
@@ -12,7 +14,8 @@
 namespace dance::cuda {
 namespace {
 
-// Words of the bit vector that one warp reads.
+constexpr uint32_t kWordBits = 32;
+// The size of a part: the words of the bit vector that one warp reads.
 constexpr uint32_t kPartWords = 256;
 // Stands for an index that a corrupt payload does not define. It is out of range, so its value is skipped.
 constexpr uint32_t kInvalidIndex = 0xffffffffu;
@@ -24,34 +27,39 @@ Launch plan_thread_per_item(uint64_t num_items, cudaStream_t stream) {
   return {num_items / kThreads + 1, kThreads, stream};
 }
 
-// Computes word w of the packed low bits.
-__device__ __forceinline__ uint32_t compute_low_word(const uint32_t* indices, const EliasFano& code, uint64_t w) {
+// Computes one word of the packed low bits, in which index i begins at bit i * low_bits. The first and the last index
+// of a word may lie partly in its neighbours.
+__device__ __forceinline__ uint32_t compute_low_word(const uint32_t* indices, const EliasFano& code,
+                                                     uint64_t word_index) {
   const uint32_t bits = code.low_bits, mask = (1u << bits) - 1u;  // bits < 32, as numel < 2^32
-  const uint64_t begin = 32 * w;
+  const uint64_t first_bit = kWordBits * word_index;
   uint32_t word = 0;
-  for (uint64_t i = begin / bits; i < code.count && i * bits < begin + 32; ++i) {
+  for (uint64_t i = first_bit / bits; i < code.count && i * bits < first_bit + kWordBits; ++i) {
     const uint32_t low = indices[i] & mask;
-    word |= i * bits >= begin ? low << (i * bits - begin) : low >> (begin - i * bits);
+    word |= i * bits >= first_bit ? low << (i * bits - first_bit) : low >> (first_bit - i * bits);
   }
   return word;
 }
 
-// Word w of the bit vector: bit (index_i >> low_bits) + i is set for each i.
-__device__ __forceinline__ uint32_t compute_high_word(const uint32_t* indices, const EliasFano& code, uint64_t w) {
+// Computes one word of the bit vector, in which bit (indices[i] >> low_bits) + i is set for each i.
+__device__ __forceinline__ uint32_t compute_high_word(const uint32_t* indices, const EliasFano& code,
+                                                      uint64_t word_index) {
   const auto position = [&](uint64_t i) { return uint64_t{indices[i] >> code.low_bits} + i; };
   // Binary search for the first index whose bit lies in this word or a later one.
   uint64_t first = 0;
   uint64_t last = code.count;
   while (first < last) {
     const uint64_t middle = (first + last) / 2;
-    if (position(middle) < 32 * w) {
+    if (position(middle) < kWordBits * word_index) {
       first = middle + 1;
     } else {
       last = middle;
     }
   }
   uint32_t word = 0;
-  for (uint64_t i = first; i < code.count && position(i) < 32 * w + 32; ++i) word |= 1u << (position(i) - 32 * w);
+  for (uint64_t i = first; i < code.count && position(i) < kWordBits * word_index + kWordBits; ++i) {
+    word |= 1u << (position(i) - kWordBits * word_index);
+  }
   return word;
 }
 
@@ -60,57 +68,63 @@ __global__ void __launch_bounds__(kThreads)
     write_words(const uint32_t* indices, uint64_t numel, uint64_t count, DeviceCount values, uint32_t* words) {
   if (values.count != nullptr) count = *values.count < count ? *values.count : count;
   const EliasFano code(numel, count);
-  for (uint64_t w = first_thread(); w < code.low_words + code.high_words; w += num_threads()) {
-    words[w] =
-        w < code.low_words ? compute_low_word(indices, code, w) : compute_high_word(indices, code, w - code.low_words);
+  for (uint64_t word_index = first_thread(); word_index < code.low_words + code.high_words;
+       word_index += num_threads()) {
+    words[word_index] = word_index < code.low_words ? compute_low_word(indices, code, word_index)
+                                                    : compute_high_word(indices, code, word_index - code.low_words);
   }
 }
 
-// Each warp counts the ones in one part of the bit vector.
-__global__ void __launch_bounds__(kThreads) count_ones(const uint32_t* high, EliasFano code, Counts* parts) {
+// Each warp counts the ones in one part of the bit vector. The scan works on pairs of counts (scan.h), of which only
+// the first, `above`, is used here.
+__global__ void __launch_bounds__(kThreads) count_ones(const uint32_t* high, EliasFano code, Counts* part_counts) {
   const Warp warp;
-  for (uint64_t p = Warp::first(); p * kPartWords < code.high_words; p += Warp::stride()) {
+  for (uint64_t part = Warp::first(); part * kPartWords < code.high_words; part += Warp::stride()) {
     uint32_t ones = 0;
 #pragma unroll
-    for (uint32_t t = 0; t < kPartWords; t += kLanes) {
-      const uint64_t w = p * kPartWords + t + warp.lane;
-      ones += w < code.high_words ? static_cast<uint32_t>(__popc(high[w])) : 0u;
+    for (uint32_t offset = 0; offset < kPartWords; offset += kLanes) {
+      const uint64_t word_index = part * kPartWords + offset + warp.lane;
+      ones += word_index < code.high_words ? static_cast<uint32_t>(__popc(high[word_index])) : 0u;
     }
     ones = warp.sum(ones);
-    if (warp.lane == 0) parts[p] = {ones, 0};
+    if (warp.lane == 0) part_counts[part] = {ones, 0};
   }
 }
 
-// Each warp decodes the indices of one part; parts[p].above is the number of ones before it. The i-th one of the bit
-// vector gives index i. If there are too few ones, the remaining indices become kInvalidIndex.
+// Each warp decodes the indices of one part, 32 words at a time with one word in each lane. The i-th one of the bit
+// vector gives index i: the one's position minus i is the high part, and entry i of the packed low bits the low part.
+// If there are too few ones, the remaining indices become kInvalidIndex.
 __global__ void __launch_bounds__(kThreads)
-    read_words(const uint32_t* low, EliasFano code, const Counts* parts, uint32_t* indices) {
+    read_words(const uint32_t* low, EliasFano code, const Counts* scanned_counts, uint32_t* indices) {
   const Warp warp;
   const uint32_t* high = low + code.low_words;
-  const uint32_t mask = (1u << code.low_bits) - 1u;
-  for (uint64_t p = Warp::first(); p * kPartWords < code.high_words; p += Warp::stride()) {
-    uint64_t ones_before = parts[p].above;
-    for (uint32_t t = 0; t < kPartWords; t += kLanes) {
-      const uint64_t w = p * kPartWords + t + warp.lane;
-      uint32_t word = w < code.high_words ? high[w] : 0u;
+  const uint32_t low_mask = (1u << code.low_bits) - 1u;
+  for (uint64_t part = Warp::first(); part * kPartWords < code.high_words; part += Warp::stride()) {
+    // The scan has left the number of ones in all earlier parts in `above`.
+    uint64_t ones_before = scanned_counts[part].above;
+    for (uint32_t offset = 0; offset < kPartWords; offset += kLanes) {
+      const uint64_t word_index = part * kPartWords + offset + warp.lane;
+      uint32_t word = word_index < code.high_words ? high[word_index] : 0u;
       const uint32_t ones = static_cast<uint32_t>(__popc(word));
-      const uint32_t prefix = warp.prefix_sum(ones);
-      uint64_t i = ones_before + prefix - ones;
+      const uint32_t ones_through_lane = warp.prefix_sum(ones);
+      uint64_t i = ones_before + ones_through_lane - ones;
+      // Takes the ones of the word from the lowest on, and clears each in turn.
       for (; word != 0 && i < code.count; word &= word - 1, ++i) {
-        const uint64_t high_part = 32 * w + static_cast<uint32_t>(__ffs(static_cast<int>(word)) - 1) - i;
+        const uint64_t high_part =
+            kWordBits * word_index + static_cast<uint32_t>(__ffs(static_cast<int>(word)) - 1) - i;
         uint32_t low_part = 0;
         if (code.low_bits > 0) {
           // Reading one word further is safe, because the bit vector follows the low words.
           const uint64_t bit = i * code.low_bits;
-          const uint64_t word_pair = low[bit / 32] | uint64_t{low[bit / 32 + 1]} << 32;
-          low_part = static_cast<uint32_t>(word_pair >> (bit % 32)) & mask;
+          const uint64_t word_pair = low[bit / kWordBits] | uint64_t{low[bit / kWordBits + 1]} << kWordBits;
+          low_part = static_cast<uint32_t>(word_pair >> (bit % kWordBits)) & low_mask;
         }
         const uint64_t index = high_part << code.low_bits | low_part;
         indices[i] = index < code.numel ? static_cast<uint32_t>(index) : kInvalidIndex;
       }
-      ones_before += warp.shuffle(prefix, kLanes - 1);
+      ones_before += warp.shuffle(ones_through_lane, kLanes - 1);
     }
-    const bool is_last_part = (p + 1) * kPartWords >= code.high_words;
+    const bool is_last_part = (part + 1) * kPartWords >= code.high_words;
     for (uint64_t i = ones_before + warp.lane; is_last_part && i < code.count; i += kLanes) indices[i] = kInvalidIndex;
   }
 }
@@ -124,16 +138,17 @@ __global__ void __launch_bounds__(kThreads) offsets_to_indices(const uint16_t* b
   }
 }
 
-// Each thread draws one index of randk from its stratum.
+// Each thread draws one index of randk. Its block of n elements is cut into k strata, each of which gives one index.
+// With a `scope` of 0, the whole array is one block.
 __global__ void __launch_bounds__(kThreads)
     draw_strata(uint64_t seed, uint64_t numel, uint32_t scope, uint32_t count, uint64_t total, uint32_t* indices) {
   for (uint64_t i = first_thread(); i < total; i += num_threads()) {
-    const uint64_t b = scope == 0 ? 0 : i / count;
-    const uint64_t begin = b * scope;
+    const uint64_t block = scope == 0 ? 0 : i / count;
+    const uint64_t begin = block * scope;
     const uint64_t remaining = numel - begin;
     const uint64_t n = scope == 0 || remaining < scope ? remaining : scope;
     const uint64_t k = scope == 0 ? total : count_of_block(n, scope, count);
-    indices[i] = static_cast<uint32_t>(begin + stratified_index(seed_of_block(seed, b), i - b * count, k, n));
+    indices[i] = static_cast<uint32_t>(begin + stratified_index(seed_of_block(seed, block), i - block * count, k, n));
   }
 }
 

@@ -6,7 +6,7 @@ namespace dance::cuda {
 
 void encode_dense(const DenseLayout& layout, Operation operation, EncodeJob job, uint8_t* payload, DeviceCount values,
                   bool zero_nonfinite, int64_t* nonfinite, cudaStream_t stream) {
-  EncodeArgs args{job, values, zero_nonfinite, nonfinite, 0};
+  EncodeArgs args{job, values, zero_nonfinite, nonfinite, /*begin=*/0};
   if (values.count == nullptr && !zero_nonfinite) {
     args.begin = encode_whole(layout, operation, job, payload, nonfinite, stream);
     if (args.begin == job.numel) return;

@@ -17,12 +17,18 @@ constexpr bool needs_sum = Codec::statistic == Statistic::sum_abs || Codec::stat
 
 // A warp's shared memory has two parts. The stage holds the summands of a row, or the unpacked codes of a span. The
 // noise of a row takes 33 Philox outputs of 16 bytes, since a row need not start at a multiple of eight elements.
-constexpr uint32_t kNoiseNbytes = 33 * 16;
+constexpr uint32_t kElementsPerPhilox = 8;  // each takes 16 bits of noise
+constexpr uint32_t kPhiloxNbytes = 16;
+constexpr uint32_t kNoiseNbytes = (kRowSize / kElementsPerPhilox + 1) * kPhiloxNbytes;
+constexpr uint32_t kSummandNbytes = sizeof(float);
+
+// The size of the stage. Packed codes need one byte for each element of a span, and a sum needs the summands of a row.
+// The two use the same memory in turn.
 template <class Codec>
 DANCE_HD uint32_t stage_nbytes(uint32_t block, uint32_t bits) {
-  const uint32_t codes =
+  const uint32_t staged_codes =
       packs_words<Codec> && bits < 8 ? static_cast<uint32_t>(divide_up(block, kRowSize)) * kRowSize : 0;
-  return needs_sum<Codec> && codes < kRowSize * 4 ? kRowSize * 4 : codes;
+  return needs_sum<Codec> && staged_codes < kRowSize * kSummandNbytes ? kRowSize * kSummandNbytes : staged_codes;
 }
 template <class Codec>
 DANCE_HD uint32_t shared_nbytes(uint32_t block, uint32_t bits) {
@@ -123,12 +129,13 @@ struct Encoder {
         for (uint32_t t = 0; t < kElementsPerLane; ++t) lane_sum += staged[warp.lane + t * kLanes];
         continue;
       }
-      for (uint32_t b = 0; b < kRowSize / job.block; ++b) {
+      // The warp sums the short blocks of the row one by one, and each lane keeps the sums that its runs need.
+      for (uint32_t block = 0; block < kRowSize / job.block; ++block) {
         float block_sum = 0.0f;
-        for (uint32_t e = warp.lane; e < job.block; e += kLanes) block_sum += staged[b * job.block + e];
+        for (uint32_t e = warp.lane; e < job.block; e += kLanes) block_sum += staged[block * job.block + e];
         block_sum = warp.sum(block_sum);
-        if (decoder.span.block_of(position_in_row(warp.lane, 0)) == b) sum[0] = block_sum;
-        if (decoder.span.block_of(position_in_row(warp.lane, 4)) == b) sum[1] = block_sum;
+        if (decoder.span.block_of(position_in_row(warp.lane, 0)) == block) sum[0] = block_sum;
+        if (decoder.span.block_of(position_in_row(warp.lane, kRunLength)) == block) sum[1] = block_sum;
       }
     }
     if (!decoder.span.has_many_blocks) sum[0] = sum[1] = warp.sum(lane_sum);
@@ -137,15 +144,17 @@ struct Encoder {
   // Draws the noise of the row that starts at element `start`. Each lane computes one Philox output, which serves eight
   // neighbouring elements, and then picks the noise of its own elements from shared memory.
   __device__ __forceinline__ void draw_noise(uint64_t start, uint32_t (&lane_noise)[kElementsPerLane]) {
-    const uint32_t shift = static_cast<uint32_t>(start % 8);
+    // The first output also serves `skipped` elements before the row. If there are any, lane 0 computes a 33rd.
+    const uint32_t skipped = static_cast<uint32_t>(start % kElementsPerPhilox);
     warp.sync();  // all lanes have read what is overwritten
-    for (uint32_t k = warp.lane; k < (shift == 0 ? kLanes : kLanes + 1); k += kLanes) {
-      const Random4 random = philox(job.seed, start / 8 + k);
-      reinterpret_cast<uint4*>(noise)[k] = make_uint4(random.word[0], random.word[1], random.word[2], random.word[3]);
+    for (uint32_t output = warp.lane; output < (skipped == 0 ? kLanes : kLanes + 1); output += kLanes) {
+      const Random4 random = philox(job.seed, start / kElementsPerPhilox + output);
+      reinterpret_cast<uint4*>(noise)[output] =
+          make_uint4(random.word[0], random.word[1], random.word[2], random.word[3]);
     }
     warp.sync();
 #pragma unroll
-    for (uint32_t t = 0; t < kElementsPerLane; ++t) lane_noise[t] = noise[shift + position_in_row(warp.lane, t)];
+    for (uint32_t t = 0; t < kElementsPerLane; ++t) lane_noise[t] = noise[skipped + position_in_row(warp.lane, t)];
   }
 
   // Stores the codes of row r: in the payload, or in the stage if they still have to be packed into words.
@@ -153,36 +162,40 @@ struct Encoder {
     const uint64_t start = task.start + r * kRowSize;
     const uint32_t n = min_of(task.n - r * kRowSize, kRowSize);
     constexpr uint32_t code_nbytes = Codec::bits < 8 ? 1 : Codec::bits / 8;
-    const uint32_t code_words[2] = {join_bytes(code[0], code[1], code[2], code[3]),
-                                    join_bytes(code[4], code[5], code[6], code[7])};
+    // The codes of each run as four bytes, for codes of at most 8 bits.
+    const uint32_t code_words[kRunsPerLane] = {join_bytes(code[0], code[1], code[2], code[3]),
+                                               join_bytes(code[4], code[5], code[6], code[7])};
     if (decoder.is_packed()) {  // pack_words reads them when the span is complete
       reinterpret_cast<uint32_t*>(stage + r * kRowSize)[warp.lane] = code_words[0];
       reinterpret_cast<uint32_t*>(stage + r * kRowSize)[warp.lane + kLanes] = code_words[1];
       return;
     }
     uint8_t* target = job.codes + start * code_nbytes;
-    const bool vectorized = n == kRowSize && reinterpret_cast<uintptr_t>(target) % (4 * code_nbytes) == 0;
+    // A full, aligned row takes one store for each run. Any other is stored code by code.
+    const bool vectorized = n == kRowSize && reinterpret_cast<uintptr_t>(target) % (kRunLength * code_nbytes) == 0;
 #pragma unroll
-    for (uint32_t t = 0; t < kElementsPerLane; t += kRunLength) {
-      const uint32_t run = warp.lane + t / kRunLength * kLanes;
+    for (uint32_t run_begin = 0; run_begin < kElementsPerLane; run_begin += kRunLength) {
+      const uint32_t run = warp.lane + run_begin / kRunLength * kLanes;
       if (vectorized) {
-        if (code_nbytes == 1) reinterpret_cast<uint32_t*>(target)[run] = code_words[t / kRunLength];
+        if (code_nbytes == 1) reinterpret_cast<uint32_t*>(target)[run] = code_words[run_begin / kRunLength];
         if (code_nbytes == 2) {
           reinterpret_cast<uint2*>(target)[run] =
-              make_uint2((code[t] & 0xffffu) | code[t + 1] << 16, (code[t + 2] & 0xffffu) | code[t + 3] << 16);
+              make_uint2((code[run_begin] & 0xffffu) | code[run_begin + 1] << 16,
+                         (code[run_begin + 2] & 0xffffu) | code[run_begin + 3] << 16);
         }
         if (code_nbytes == 4) {
-          reinterpret_cast<uint4*>(target)[run] = make_uint4(code[t], code[t + 1], code[t + 2], code[t + 3]);
+          reinterpret_cast<uint4*>(target)[run] =
+              make_uint4(code[run_begin], code[run_begin + 1], code[run_begin + 2], code[run_begin + 3]);
         }
         continue;
       }
 #pragma unroll
-      for (uint32_t c = t; c < t + kRunLength; ++c) {
-        const uint32_t e = position_in_row(warp.lane, c);
+      for (uint32_t t = run_begin; t < run_begin + kRunLength; ++t) {
+        const uint32_t e = position_in_row(warp.lane, t);
         if (e >= n) continue;
-        if (code_nbytes == 1) target[e] = static_cast<uint8_t>(code[c]);
-        if (code_nbytes == 2) reinterpret_cast<uint16_t*>(target)[e] = static_cast<uint16_t>(code[c]);
-        if (code_nbytes == 4) reinterpret_cast<uint32_t*>(target)[e] = code[c];
+        if (code_nbytes == 1) target[e] = static_cast<uint8_t>(code[t]);
+        if (code_nbytes == 2) reinterpret_cast<uint16_t*>(target)[e] = static_cast<uint16_t>(code[t]);
+        if (code_nbytes == 4) reinterpret_cast<uint32_t*>(target)[e] = code[t];
       }
     }
   }
@@ -203,6 +216,7 @@ struct Encoder {
       const float value = has_scales<Codec> || finite ? v[t] : 0.0f;
       const Coded coded = Codec::encode(coder[t / kRunLength], value, lane_noise[t]);
       code[t] = has_scales<Codec> && !sent ? 0u : coded.code;
+      // A finite reference is stored even if its element is not sent, because unsent_state turns -0.0 into +0.0.
       const bool updates_state = sent || (op == Operation::difference && is_finite(state[t]));
       store_mask |= updates_state ? 1u << t : 0u;
       state[t] = sent ? next_state<op>(state[t], v[t], coded.decoded) : unsent_state<op>(state[t]);
@@ -227,10 +241,11 @@ struct Encoder {
       float statistic[kRunsPerLane] = {};
       if (Codec::statistic != Statistic::sum_abs) find_largest(task, rows, largest);
       if constexpr (needs_sum<Codec>) sum_blocks(task, rows, largest, statistic);
+      // Derives the coder for the block of each run. If the span is one block, the second run copies that of the first.
 #pragma unroll
       for (uint32_t run = 0; run < kRunsPerLane; ++run) {
-        const uint32_t e = position_in_row(warp.lane, kRunLength * run);
-        const uint32_t block = span.block_of(e);
+        const uint32_t run_position = position_in_row(warp.lane, kRunLength * run);
+        const uint32_t block = span.block_of(run_position);
         const uint32_t remaining = task.n - block * span.block;
         if (run == 1 && !span.has_many_blocks) {
           coder[1] = coder[0];
@@ -246,7 +261,8 @@ struct Encoder {
         }
         coder[run] = Codec::coder(block_finite[run] ? statistic[run] : 0.0f,
                                   remaining < span.block ? remaining : span.block, job.levels);
-        if (span.has_many_blocks ? e < task.n && (e & (span.block - 1)) == 0 : warp.lane == 0) {
+        // The lane that holds the first element of a block writes its scale.
+        if (span.has_many_blocks ? run_position < task.n && (run_position & (span.block - 1)) == 0 : warp.lane == 0) {
           auto* scales = static_cast<typename Codec::Scale*>(job.scales) + task.first_block;
           scales[block] = block_finite[run] ? coder[run].scale : typename Codec::Scale{};
         }
@@ -260,6 +276,7 @@ struct Encoder {
       if (rows > 1) load_input_row(task, r);
       encode_row(task, r, coder, block_finite);
     }
+    // Packs the staged codes: those of the full blocks, and then those of a shorter last block, with its own layout.
     if (decoder.is_packed()) {
       warp.sync();
       const uint32_t words_per_block = static_cast<uint32_t>(count_code_words(span.block, job.bits));
@@ -267,18 +284,19 @@ struct Encoder {
       const uint32_t tail_numel = task.n - task.num_full_blocks * span.block;
       if (task.num_full_blocks > 0) pack_words(warp, stage, task.num_full_blocks, span.block, job.bits, words);
       if (tail_numel > 0) {
-        pack_words(warp, stage + task.num_full_blocks * span.block, 1, tail_numel, job.bits,
+        pack_words(warp, stage + task.num_full_blocks * span.block, /*num_blocks=*/1, tail_numel, job.bits,
                    words + task.num_full_blocks * words_per_block);
       }
     }
   }
 };
 
-// Each warp encodes one span at a time.
+// Each warp encodes one span at a time, from element args.begin on: of job.x, or of the sum if `source` is Packets.
 template <class Codec, Operation op, class Source>
 __global__ void __launch_bounds__(kThreads) encode_blocks(EncodeArgs args, Source source) {
   const Warp warp;
   EncodeJob job = args.job;
+  // Parameters that the codec fixes become compile-time constants.
   if constexpr (Codec::kFixedBlock != 0) job.block = Codec::kFixedBlock;
   if constexpr (!Codec::kVariableBits) job.bits = Codec::bits;
   locate_values<Codec>(args.values, job.block, job.bits, job.codes, job.scales, job.numel);

@@ -33,6 +33,7 @@ struct Batch {
     const uint64_t remaining = job.numel - (first_chunk + chunk) * kChunk;
     return remaining < kChunk ? static_cast<uint32_t>(remaining) : kChunk;
   }
+  // The offset in the payload at which this batch begins.
   __device__ uint64_t begin() const { return first_chunk == 0 ? 0 : offsets[0]; }
 };
 
@@ -96,6 +97,7 @@ uint64_t count_slots(const Job& job, uint64_t batch_chunks) {
   return std::min(count_chunks(job), batch_chunks) * (job.layout.width + 1);
 }
 
+// Scratch memory holds the slots of one batch, which all batches reuse, and then the offsets of all chunks.
 Batch make_batch(const Job& job, uint64_t first_chunk, uint64_t batch_chunks, void* scratch) {
   auto* slots = static_cast<plain::Slot*>(scratch);
   auto* offsets = reinterpret_cast<uint64_t*>(slots + count_slots(job, batch_chunks));

@@ -11,6 +11,7 @@ namespace {
 using lowrank::Pass;
 using lowrank::Stack;
 
+// Each thread of a team takes every kSize-th position, from first() on.
 struct RowWarp {
   static constexpr uint32_t kSize = 32;
   static constexpr uint32_t kAllLanes = 0xffffffffu;
@@ -21,8 +22,8 @@ struct RowWarp {
 
 struct TileBlock {
   static constexpr uint32_t kSize = 512;
-  float* terms;
-  float* energies;
+  float* terms;     // shared memory of kMaxSide floats
+  float* energies;  // likewise
 
   __device__ uint32_t first() const { return threadIdx.x; }
   __device__ void sync() const { __syncthreads(); }

@@ -22,6 +22,16 @@ using patches::kLevels;
 using patches::kRaw;
 using patches::Layout;
 
+// A level begins with a byte for its kind. In a coded level, the common bytes follow, and then the rows.
+constexpr uint32_t kNumCommon = 3;
+constexpr uint32_t kCodedHeadNbytes = 1 + kNumCommon;
+constexpr uint32_t kCodeRows = 2;
+
+// The highest bit of each byte of a word.
+constexpr uint32_t kTopBits = 0x80808080;
+// Bits 0, 7, 14 and 21. A product with it moves four neighbouring bits to one bit of each byte, or the other way.
+constexpr uint32_t kEverySeventhBit = 0x00204081;
+
 // A chunk's scratch memory is an array of slots: one for each plane, and one more for escapes.
 struct alignas(kPackBytes) Slot {
   uint32_t begin, nbytes;  // of the encoded plane in `bytes`
@@ -33,6 +43,7 @@ __device__ __forceinline__ uint32_t blend(uint32_t mask, uint32_t ones, uint32_t
   return (ones & mask) | (zeros & ~mask);
 }
 
+// How many low bits of a plane's bytes get rows of their own in any case: the mantissa's bits in the highest plane.
 __device__ __forceinline__ uint32_t low_bits_of_plane(Layout layout, uint32_t plane) {
   return plane + 1 == layout.width ? layout.low_bits() : 0;
 }

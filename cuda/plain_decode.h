@@ -1,5 +1,5 @@
 // Decodes an untrusted plain chunk, as csrc/patches/plain.h does. All threads of a thread block call these functions
-// together.
+// together, and each takes packs of sixteen bytes. plain_chunks.h describes planes, levels and rows.
 #pragma once
 
 #include <cstdint>
@@ -17,7 +17,8 @@ struct Level {
 // Loads the sixteen bits that one row holds for a pack.
 __device__ __forceinline__ uint32_t load_bits(const uint8_t* column) { return column[0] | uint32_t{column[1]} << 8; }
 
-// Moves bit i of a byte to bit 4 i.
+// Moves bit i of a byte to bit 4 i. Each product adds a shifted copy, from which the mask keeps the upper half of each
+// group of bits: the byte is split into groups of four, of two, and of one.
 __device__ __forceinline__ uint32_t spread_to_nibbles(uint32_t bits) {
   bits = (bits * 0x1001) & 0x000f000f;
   bits = (bits * 0x41) & 0x03030303;
@@ -43,11 +44,13 @@ __device__ __forceinline__ BytePack look_up_codes(uint32_t code_bit0, uint32_t c
   BytePack pack;
 #pragma unroll
   for (uint32_t w = 0; w < kPackWords; ++w) {
+    // The low four nibbles of `codes` become the codes of word w, and `escaped` has a 1 in those that are 3.
     const uint32_t bit0_nibbles = spread_to_nibbles(code_bit0 >> w / 2 * 8 & 0xff);
     const uint32_t bit1_nibbles = spread_to_nibbles(code_bit1 >> w / 2 * 8 & 0xff);
     const uint32_t codes = (bit0_nibbles + 2 * bit1_nibbles) >> w % 2 * 16;
     const uint32_t escaped = (bit0_nibbles & bit1_nibbles) >> w % 2 * 16 & 0xffff;
-    // Numbers the escapes among the four codes from 1 on, so that code 3 becomes input 4, 5, 6 or 7.
+    // Numbers the escapes among the four codes from 1 on, so that code 3 becomes input 4, 5, 6 or 7. The first
+    // product is a prefix sum over the nibbles, and the second a mask of the escaped ones.
     const uint32_t escape_numbers = (escaped * 0x1111) & (escaped * 15);
     const auto* words = reinterpret_cast<const uint32_t*>(escapes.bytes) + position / 4;
     pack.words[w] = __byte_perm(common, read_unaligned_word(words[0], words[1], position % 4), codes + escape_numbers);
@@ -60,34 +63,37 @@ __device__ __forceinline__ BytePack look_up_codes(uint32_t code_bit0, uint32_t c
 __device__ __forceinline__ void expand_level(const uint8_t* chunk, Level level, const Slot& escapes, Slot& out) {
   const uint8_t* head = chunk + level.begin;
   const uint32_t common = load_bits(head) | uint32_t{head[2]} << 16;
-  const uint32_t stride = patches::plane_nbytes(level.n);
+  const uint32_t row_nbytes = patches::plane_nbytes(level.n);
   uint32_t num_escapes = 0;
-  for (uint32_t tile = 0; tile < level.n; tile += blockDim.x * kPackBytes) {
-    const uint32_t first = tile + threadIdx.x * kPackBytes;
-    const uint8_t* column = head + 3 + first / 8;
+  for (uint32_t tile_begin = 0; tile_begin < level.n; tile_begin += blockDim.x * kPackBytes) {
+    const uint32_t first = tile_begin + threadIdx.x * kPackBytes;
+    // The two bytes of the first row that belong to this thread's pack.
+    const uint8_t* column = head + kNumCommon + first / 8;
     uint32_t code_bit0 = 0;
     uint32_t code_bit1 = 0;
     if (first < level.n) {
       code_bit0 = load_bits(column);
-      code_bit1 = load_bits(column + stride);
+      code_bit1 = load_bits(column + row_nbytes);
     }
-    const ThreadBlockSum sum = sum_over_thread_block(__popc(code_bit0 & code_bit1));
-    const uint32_t position = num_escapes + sum.before;
-    num_escapes += sum.total;
+    const ThreadBlockSum tile_escapes = sum_over_thread_block(__popc(code_bit0 & code_bit1));
+    const uint32_t first_escape = num_escapes + tile_escapes.before;
+    num_escapes += tile_escapes.total;
     if (first >= level.n) continue;
-    BytePack pack = look_up_codes(code_bit0, code_bit1, common, escapes, position);
+    BytePack pack = look_up_codes(code_bit0, code_bit1, common, escapes, first_escape);
+    // Each further row gives one low bit of every byte; four of its bits are spread over the bytes of a word.
 #pragma unroll 1
     for (uint32_t bit = 0; bit < level.num_low_bits; ++bit) {
-      const uint32_t bits = load_bits(column + (2 + bit) * stride);
+      const uint32_t bits = load_bits(column + (kCodeRows + bit) * row_nbytes);
 #pragma unroll
       for (uint32_t w = 0; w < kPackWords; ++w) {
-        pack.words[w] |= ((bits >> 4 * w & 15) * 0x00204081 & kEveryByte) << bit;
+        pack.words[w] |= ((bits >> 4 * w & 15) * kEverySeventhBit & kEveryByte) << bit;
       }
     }
     store_aligned_pack(out.bytes + first, pack);
   }
 }
 
+// Sets the first n bytes of the slot to `byte`, rounded up to whole packs.
 __device__ __forceinline__ void fill(Slot& out, uint32_t n, uint32_t byte) {
   const uint32_t word = byte * kEveryByte;
   for (uint32_t first = threadIdx.x * kPackBytes; first < n; first += blockDim.x * kPackBytes) {
@@ -108,6 +114,7 @@ __device__ __forceinline__ bool decode_plane(const patches::Frame& frame, uint32
     if (offset == frame.nbytes) return false;
     const uint32_t kind = frame.bytes[offset++];
     if (!patches::is_valid_kind(kind, num_low_bits, depth)) return false;
+    // Kind kCoded + e is a coded level with e extra rows of low bits.
     if (kind > kCoded) num_low_bits += kind - kCoded;
     const uint32_t begin = offset;
     offset += patches::level_nbytes(kind, n, num_low_bits);
@@ -116,7 +123,7 @@ __device__ __forceinline__ bool decode_plane(const patches::Frame& frame, uint32
     if (kind == kConstant) fill(slot_of(depth), n, frame.bytes[begin]);
     if (kind < kCoded) break;
     if (threadIdx.x == 0) levels[depth] = {begin, n, num_low_bits};
-    const uint32_t num_escapes = count_escapes(frame.bytes + begin + 3, patches::plane_nbytes(n));
+    const uint32_t num_escapes = count_escapes(frame.bytes + begin + kNumCommon, patches::plane_nbytes(n));
     if (num_escapes > n) return false;
     n = num_escapes;
     num_low_bits = 0;
@@ -132,24 +139,28 @@ __device__ __forceinline__ bool decode_plane(const patches::Frame& frame, uint32
 template <uint32_t kWidth>
 __device__ __forceinline__ void interleave(uint32_t* planes, bool is_float, uint32_t* words) {
   if (is_float) {
+    // The two highest bytes each shift right, and take the lowest bit of the other as their highest. A single byte is
+    // its own partner.
     constexpr uint32_t kTop = kWidth - 1;
     constexpr uint32_t kPartner = kWidth == 1 ? 0 : kWidth - 2;
     const uint32_t top = planes[kTop];
     const uint32_t partner = planes[kPartner];
-    planes[kTop] = blend(0x80808080, partner << 7, top >> 1);
-    planes[kPartner] = blend(0x80808080, top << 7, partner >> 1);
+    planes[kTop] = blend(kTopBits, partner << 7, top >> 1);
+    planes[kPartner] = blend(kTopBits, top << 7, partner >> 1);
   }
   if constexpr (kWidth == 1) {
     words[0] = planes[0];
   } else {
 #pragma unroll
     for (uint32_t pair = 0; pair < 2; ++pair) {
+      // Takes bytes 0 and 1, or 2 and 3, of two planes in turn, which gives 16 bits of each of two elements.
       const uint32_t selector = 0x5140 + 0x2222 * pair;
       const uint32_t low_halves = __byte_perm(planes[0], planes[1], selector);
       if constexpr (kWidth == 2) {
         words[pair] = low_halves;
       } else {
         const uint32_t high_halves = __byte_perm(planes[2], planes[3], selector);
+        // Joins the low and the high half of the pair's first element, and then of its second.
         words[2 * pair] = __byte_perm(low_halves, high_halves, 0x5410);
         words[2 * pair + 1] = __byte_perm(low_halves, high_halves, 0x7632);
       }
@@ -157,7 +168,8 @@ __device__ __forceinline__ void interleave(uint32_t* planes, bool is_float, uint
   }
 }
 
-// Interleaves the decoded planes into the n elements of the chunk.
+// Interleaves the decoded planes into the n elements of the chunk. A thread turns one pack of each plane into sixteen
+// elements, which fill kWidth packs.
 template <uint32_t kWidth>
 __device__ __forceinline__ void merge_planes(const Slot* slots, uint32_t n, bool is_float, uint8_t* elements) {
   for (uint32_t first = threadIdx.x * kPackBytes; first < n; first += blockDim.x * kPackBytes) {
@@ -180,8 +192,8 @@ __device__ __forceinline__ void merge_planes(const Slot* slots, uint32_t n, bool
 __device__ __forceinline__ bool decode_chunk(const patches::Frame& frame, uint32_t n, Layout layout, Slot* slots,
                                              uint8_t* elements) {
   uint32_t offset = 0;
-  for (uint32_t index = 0; index < layout.width; ++index) {
-    if (!decode_plane(frame, offset, n, low_bits_of_plane(layout, index), slots[index], slots[layout.width])) {
+  for (uint32_t plane = 0; plane < layout.width; ++plane) {
+    if (!decode_plane(frame, offset, n, low_bits_of_plane(layout, plane), slots[plane], slots[layout.width])) {
       return false;
     }
   }

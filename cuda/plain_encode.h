@@ -1,5 +1,5 @@
 // Encodes a plain chunk, with the bytes of csrc/patches/plain.h. All threads of a thread block call these functions
-// together.
+// together, and each takes packs of sixteen bytes. plain_chunks.h describes planes, levels and rows.
 #pragma once
 
 #include <cstdint>
@@ -31,7 +31,8 @@ struct Plane {
   }
 
  private:
-  // One byte of each of the four elements in `words`.
+  // Returns byte number `byte` of each of the four elements in `words`. The digits of a selector of __byte_perm number
+  // the bytes to take from its two words, so adding `byte` to each digit moves from the lowest byte to the wanted one.
   template <uint32_t kWidth>
   static __device__ __forceinline__ uint32_t extract_bytes(const uint32_t* words, uint32_t byte) {
     if constexpr (kWidth == 1) {
@@ -44,6 +45,7 @@ struct Plane {
     }
   }
 
+  // Loads sixteen elements from `first` on, which fill kWidth packs, and returns this plane's byte of each.
   template <uint32_t kWidth>
   __device__ __forceinline__ BytePack gather(uint32_t first) const {
     BytePack loaded[kWidth], pack;
@@ -72,26 +74,28 @@ struct Plane {
 // Sets the highest bit of each byte that differs from `byte`; the other bits mean nothing.
 __device__ __forceinline__ uint32_t mark_differing(uint32_t word, uint32_t byte) {
   const uint32_t difference = word ^ byte * kEveryByte;
+  // The sum carries into the highest bit of a byte if any of its lower seven bits is set.
   return ((difference & 0x7f7f7f7f) + 0x7f7f7f7f) | difference;
 }
 
 // Gathers the highest bits of the four bytes into a 4-bit mask.
-__device__ __forceinline__ uint32_t collect_marks(uint32_t word) { return (word & 0x80808080) * 0x00204081 >> 28; }
+__device__ __forceinline__ uint32_t collect_marks(uint32_t word) { return (word & kTopBits) * kEverySeventhBit >> 28; }
 
 // The statistics of a sample of a plane.
 struct Survey {
-  uint32_t common;      // the three commonest bytes
+  uint32_t common;      // the three commonest bytes, the commonest in the lowest byte
   uint32_t covered;     // samples that are among them
   uint32_t extra_bits;  // low bits that get rows, beyond those of the layout
 };
 
 // One warp builds a histogram of the sample and picks its three commonest bytes, like patches::choose_common.
 __device__ __forceinline__ Survey count_samples(const Plane& plane, uint32_t num_low_bits) {
-  constexpr uint32_t kPerLane = 256 / kLanes;
-  __shared__ uint32_t counts[256];
+  constexpr uint32_t kByteValues = 256;
+  constexpr uint32_t kBinsPerLane = kByteValues / kLanes;
+  __shared__ uint32_t counts[kByteValues];
   const Warp warp;
 #pragma unroll
-  for (uint32_t i = 0; i < kPerLane; ++i) counts[i * kLanes + warp.lane] = 0;
+  for (uint32_t i = 0; i < kBinsPerLane; ++i) counts[i * kLanes + warp.lane] = 0;
   warp.sync();
 #pragma unroll
   for (uint32_t i = 0; i < patches::kPlainSamples; i += kLanes) {
@@ -99,12 +103,14 @@ __device__ __forceinline__ Survey count_samples(const Plane& plane, uint32_t num
   }
   warp.sync();
   Survey survey = {};
+  // A key has a byte's count in its high bits and the byte's complement in its low bits, so that the smaller byte wins
+  // a tie. Each round finds the largest key below that of the round before.
   uint32_t previous_key = ~0u;
 #pragma unroll
-  for (uint32_t rank = 0; rank < 3; ++rank) {
+  for (uint32_t rank = 0; rank < kNumCommon; ++rank) {
     uint32_t best_key = 0;
 #pragma unroll
-    for (uint32_t i = 0; i < kPerLane; ++i) {
+    for (uint32_t i = 0; i < kBinsPerLane; ++i) {
       const uint32_t byte = i * kLanes + warp.lane;
       const uint32_t key = counts[byte] << 8 | (255 - byte);
       if (key < previous_key && key > best_key) best_key = key;
@@ -149,18 +155,22 @@ __device__ __forceinline__ bool is_constant(const Plane& plane) {
 
 // Writes the 16 bits that a pack has in each row, unless `column` is null. Clears the low bits of the pack, and returns
 // the mask of its escapes.
-__device__ __forceinline__ uint32_t encode_pack(BytePack& pack, uint32_t valid, uint32_t common, uint32_t num_low_bits,
-                                                uint8_t* column, uint32_t stride) {
+__device__ __forceinline__ uint32_t encode_pack(BytePack& pack, uint32_t valid_mask, uint32_t common,
+                                                uint32_t num_low_bits, uint8_t* column, uint32_t row_nbytes) {
   const auto store_bits = [&](uint32_t row, uint32_t bits) {
-    if (column != nullptr) *reinterpret_cast<uint16_t*>(column + row * stride) = static_cast<uint16_t>(bits & valid);
+    if (column != nullptr) {
+      *reinterpret_cast<uint16_t*>(column + row * row_nbytes) = static_cast<uint16_t>(bits & valid_mask);
+    }
   };
 #pragma unroll 1
   for (uint32_t bit = 0; bit < num_low_bits; ++bit) {
     uint32_t bits = 0;
 #pragma unroll
     for (uint32_t w = 0; w < kPackWords; ++w) bits += collect_marks(pack.words[w] << (7 - bit)) << 4 * w;
-    store_bits(2 + bit, bits);
+    store_bits(kCodeRows + bit, bits);
   }
+  // The common bytes get the codes 0, 1 and 2, and all others 3. So bit 0 is set unless a byte is the first or the
+  // third common one, and bit 1 unless it is the first or the second.
   uint32_t code_bit0 = 0;
   uint32_t code_bit1 = 0;
 #pragma unroll
@@ -172,36 +182,38 @@ __device__ __forceinline__ uint32_t encode_pack(BytePack& pack, uint32_t valid, 
   }
   store_bits(0, code_bit0);
   store_bits(1, code_bit1);
-  return code_bit0 & code_bit1 & valid;
+  return code_bit0 & code_bit1 & valid_mask;
 }
 
 // Writes the rows of one level, unless `rows` is null, and its escapes, and returns the number of escapes. These may
 // overwrite the plane, because the barrier in the sum separates the reads of a tile from the writes to it.
 __device__ __forceinline__ uint32_t encode_level(const Plane& plane, uint32_t common, uint32_t num_low_bits,
                                                  uint8_t* rows, uint8_t* escapes) {
-  const uint32_t stride = patches::plane_nbytes(plane.n);
+  const uint32_t row_nbytes = patches::plane_nbytes(plane.n);
   uint32_t num_escapes = 0;
-  for (uint32_t tile = 0; tile < plane.n; tile += blockDim.x * kPackBytes) {
-    const uint32_t first = tile + threadIdx.x * kPackBytes;
+  for (uint32_t tile_begin = 0; tile_begin < plane.n; tile_begin += blockDim.x * kPackBytes) {
+    const uint32_t first = tile_begin + threadIdx.x * kPackBytes;
     BytePack pack = {};
     uint32_t escaped = 0;
-    if (first < 8 * stride) {
+    // Packs beyond the plane still write zeros to the padding of the rows.
+    if (first < 8 * row_nbytes) {
       pack = plane.pack_at(first);
       uint8_t* column = rows == nullptr ? nullptr : rows + first / 8;
-      escaped = encode_pack(pack, valid_bits(first, plane.n), common, num_low_bits, column, stride);
+      escaped = encode_pack(pack, valid_bits(first, plane.n), common, num_low_bits, column, row_nbytes);
     }
-    const ThreadBlockSum sum = sum_over_thread_block(__popc(escaped));
-    uint8_t* next = escapes + num_escapes + sum.before;
-    num_escapes += sum.total;
+    const ThreadBlockSum tile_escapes = sum_over_thread_block(__popc(escaped));
+    uint8_t* next_escape = escapes + num_escapes + tile_escapes.before;
+    num_escapes += tile_escapes.total;
     if (escaped == 0) continue;
 #pragma unroll
     for (uint32_t i = 0; i < kPackBytes; ++i) {
-      if ((escaped & 1u << i) != 0) *next++ = pack.byte(i);
+      if ((escaped & 1u << i) != 0) *next_escape++ = pack.byte(i);
     }
   }
   return num_escapes;
 }
 
+// Writes a raw level: its kind, and the bytes of the plane.
 __device__ __forceinline__ void write_raw(const Plane& plane, uint8_t* out) {
   if (threadIdx.x == 0) out[0] = kRaw;
   for (uint32_t first = threadIdx.x * kPackBytes; first < plane.n; first += blockDim.x * kPackBytes) {
@@ -217,10 +229,13 @@ __device__ __forceinline__ uint32_t try_encode_plane(Plane plane, uint32_t max_l
   uint32_t level = 0;
   uint32_t begin = 0;
   uint32_t end = 0;
+  // Each round appends one level to bytes [begin, end) of the slot. A constant or raw level is the last. After a coded
+  // one, its escapes become the plane.
   for (;; ++level) {
     __syncthreads();
     const Survey survey = plane.n > 1 ? survey_plane(plane, num_low_bits, level) : Survey{};
     if (survey.covered == patches::kPlainSamples && is_constant(plane)) {
+      // A constant level has two bytes: its kind and its value.
       if (threadIdx.x == 0 && end + 2 <= sizeof slot.bytes) {
         slot.bytes[end] = kConstant;
         slot.bytes[end + 1] = static_cast<uint8_t>(plane.byte_at(0));
@@ -236,15 +251,15 @@ __device__ __forceinline__ uint32_t try_encode_plane(Plane plane, uint32_t max_l
       break;
     }
     num_low_bits += survey.extra_bits;
-    const uint32_t nbytes = 4 + (2 + num_low_bits) * patches::plane_nbytes(plane.n);
+    const uint32_t nbytes = kCodedHeadNbytes + (kCodeRows + num_low_bits) * patches::plane_nbytes(plane.n);
     const bool fits = end + nbytes <= sizeof slot.bytes;
     if (threadIdx.x == 0) {
       raw_ends[level] = end + 1 + plane.n;
       if (fits) *reinterpret_cast<uint32_t*>(slot.bytes + end) = survey.common << 8 | (kCoded + survey.extra_bits);
     }
     const uint32_t num_escapes =
-        encode_level(plane, survey.common, num_low_bits, fits ? slot.bytes + end + 4 : nullptr, escapes);
-    plane = {escapes, num_escapes, {1, 0}, 0};
+        encode_level(plane, survey.common, num_low_bits, fits ? slot.bytes + end + kCodedHeadNbytes : nullptr, escapes);
+    plane = {escapes, num_escapes, {/*width=*/1, /*exponent_bits=*/0}, /*index=*/0};
     num_low_bits = 0;
     end += nbytes;
   }
@@ -261,7 +276,7 @@ __device__ __forceinline__ uint32_t try_encode_plane(Plane plane, uint32_t max_l
   return max_levels;
 }
 
-// Encodes n elements into `slots`.
+// Encodes n elements into `slots`. A plane is encoded again with fewer levels until each of them makes it shorter.
 __device__ __forceinline__ void encode_chunk(const void* elements, uint32_t n, Layout layout, Slot* slots) {
   for (uint32_t index = 0; index < layout.width; ++index) {
     const Plane plane = {static_cast<const uint8_t*>(elements), n, layout, index};

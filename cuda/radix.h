@@ -28,9 +28,9 @@ struct Digit {
   uint32_t shift, bits;
 
   __device__ __forceinline__ explicit Digit(uint32_t number) {
-    const uint32_t below = kKeyBits - number * width;
-    bits = below < width ? below : width;
-    shift = below - bits;
+    const uint32_t remaining_bits = kKeyBits - number * width;
+    bits = remaining_bits < width ? remaining_bits : width;
+    shift = remaining_bits - bits;
   }
   // Whether a key has the same higher digits as `prefix`.
   __device__ __forceinline__ bool matches_prefix(uint32_t key, uint32_t prefix) const {
@@ -63,7 +63,7 @@ __device__ __forceinline__ uint32_t sum_earlier_threads(const Warp& warp, uint32
 template <uint32_t num_bins>
 __device__ __forceinline__ void pick_bin(const Warp& warp, const uint32_t (&bins)[num_bins], uint32_t rank,
                                          uint32_t* bin, uint32_t* rank_in_bin) {
-  __shared__ uint32_t shared_result[2];
+  __shared__ uint32_t shared_result[2];  // the bin, and the rank in it
   // Thread 0 takes the highest bins, so that a prefix sum over threads counts the larger keys.
   const uint32_t bins_per_thread = num_bins / blockDim.x;
   const uint32_t bins_end = num_bins - threadIdx.x * bins_per_thread;
@@ -74,10 +74,11 @@ __device__ __forceinline__ void pick_bin(const Warp& warp, const uint32_t (&bins
     thread_count += bins[bins_end - 1 - ((j + rotation) & (bins_per_thread - 1))];
   }
   uint32_t above = sum_earlier_threads(warp, thread_count, &total);
+  // `above` counts the keys in higher bins. One thread finds the rank among its own bins, and walks down to it.
   if (above < rank && above + thread_count >= rank) {
-    uint32_t b = bins_end - 1;
-    while (above + bins[b] < rank) above += bins[b--];
-    shared_result[0] = b;
+    uint32_t candidate_bin = bins_end - 1;
+    while (above + bins[candidate_bin] < rank) above += bins[candidate_bin--];
+    shared_result[0] = candidate_bin;
     shared_result[1] = rank - above;
   }
   __syncthreads();
@@ -85,12 +86,14 @@ __device__ __forceinline__ void pick_bin(const Warp& warp, const uint32_t (&bins
   *rank_in_bin = shared_result[1];
 }
 
-// The `keys_per_thread` keys of one thread. Those that do not fit into registers are kept in shared memory.
+// The `keys_per_thread` keys of one thread. Those that do not fit into registers are kept in shared memory, where
+// the keys with the same t of all `threads` lie side by side. The inner conditions on t keep the index within
+// `in_registers` even in a branch that is not taken.
 template <uint32_t keys_per_thread, uint32_t threads>
 struct Keys {
   static constexpr uint32_t kMaxInRegisters = 24;
   static constexpr uint32_t kInRegisters = keys_per_thread < kMaxInRegisters ? keys_per_thread : kMaxInRegisters;
-  static constexpr uint32_t shared_nbytes = (keys_per_thread - kInRegisters) * threads * 4;
+  static constexpr uint32_t shared_nbytes = (keys_per_thread - kInRegisters) * threads * sizeof(uint32_t);
   uint32_t in_registers[kInRegisters];
   uint32_t* spilled;  // shared_nbytes for the whole thread block
 
@@ -125,6 +128,7 @@ __device__ __forceinline__ void find_kth_key(const Warp& warp, const Key& key, u
     }
     __syncthreads();
     uint32_t bin;
+    // From here on, `rank` counts only among the keys in the picked bin.
     pick_bin(warp, bins, rank, &bin, &rank);
     prefix |= bin << digit.shift;
   }
@@ -145,7 +149,7 @@ __device__ __forceinline__ void find_kth_key_in_warp(const Warp& warp, const Key
     }
     return count;
   };
-  // Invariant: at least `rank` keys are `lower_bound` or larger.
+  // Invariant: at least `rank` keys are `lower_bound` or larger. If there are exactly `rank`, no further bit is needed.
   uint32_t lower_bound = 0;
   for (uint32_t bit = 1u << (kKeyBits - 1); bit > 0; bit /= 2) {
     const uint32_t count = count_above((lower_bound | bit) - 1);

@@ -6,8 +6,9 @@ namespace dance::cuda {
 
 void reduce_dense(const DenseLayout& layout, Operation operation, EncodeJob job, const Packets& packets,
                   uint8_t* payload, int64_t* nonfinite, cudaStream_t stream) {
-  const EncodeArgs args{
-      job, {}, false, nonfinite, reduce_whole(layout, operation, job, packets, payload, nonfinite, stream)};
+  // whole.cu takes what it can, and the kernel of encode.h begins where that has ended.
+  const EncodeArgs args{job, /*values=*/{}, /*zero_nonfinite=*/false, nonfinite,
+                        reduce_whole(layout, operation, job, packets, payload, nonfinite, stream)};
   if (args.begin == job.numel) return;
   if (operation == Operation::encode) {
     launch_encode<Operation::encode>(layout, args, packets, payload, stream);

@@ -40,6 +40,7 @@ __device__ __forceinline__ void decode_codes(const StripedBlock& block, uint64_t
   saturate_block(scale, decoded);
 }
 
+// Decodes this lane's stripe of one block of a payload.
 template <class Codec>
 __device__ __forceinline__ void decode_block(const StripedBlock& block, const uint8_t* payload, const void* scales,
                                              uint64_t seed, Stripe<float>& decoded) {
@@ -82,6 +83,7 @@ __device__ __forceinline__ float sum_squares(const Warp& warp, const Stripe<floa
   return warp.sum(lane_sum);
 }
 
+// Returns the largest magnitude of the block, as bits, in every lane.
 __device__ __forceinline__ uint32_t find_largest(const Warp& warp, const Stripe<float>& v) {
   uint32_t largest = 0;
 #pragma unroll
@@ -107,7 +109,7 @@ __device__ __forceinline__ Scaling find_scaling(const Warp& warp, const Stripe<f
     const uint32_t largest = find_largest(warp, v);
     if (largest >= kInfinityBits) return {false, 0.0f, 0.0f, 0.0f};
     normalizer = l2_factor(largest);
-    unit = bits_float(l2_exponent(largest) << 23);
+    unit = bits_float(l2_exponent(largest) << 23);  // the power of two with this biased exponent
     sum = sum_squares(warp, v, normalizer);
   }
   const typename Codec::Coder coder = Codec::coder(sum, unit);
@@ -169,8 +171,8 @@ __global__ void __launch_bounds__(kThreads, kResidentThreadBlocks)
   const Warp warp;
   EncodeJob job = args.job;
   locate_values<Codec>(args.values, kRotatedBlock, Codec::bits, job.codes, job.scales, job.numel);
-  for (uint64_t b = Warp::first(); b * kRotatedBlock < job.numel; b += Warp::stride()) {
-    const StripedBlock block(warp, b, job.numel);
+  for (uint64_t block_index = Warp::first(); block_index * kRotatedBlock < job.numel; block_index += Warp::stride()) {
+    const StripedBlock block(warp, block_index, job.numel);
     Stripe<float> v;
     load_input<Codec, op>(block, job, source, args.zero_nonfinite, v);
     const Scaling scaling = find_scaling<Codec>(warp, v);
@@ -182,7 +184,7 @@ __global__ void __launch_bounds__(kThreads, kResidentThreadBlocks)
       Rotation<Codec>(block, job.seed).encode(v, scaling.normalizer, scaling.factor, codes);
     }
     block.store_codes<Codec::bits>(job.codes, codes);
-    if (warp.lane == 0) static_cast<float*>(job.scales)[b] = scaling.scale;
+    if (warp.lane == 0) static_cast<float*>(job.scales)[block_index] = scaling.scale;
     if constexpr (op != Operation::encode) {
       if (scaling.finite) update_state<Codec, op>(block, job, scaling.scale, codes, v);
     }
@@ -194,8 +196,8 @@ template <class Codec>
 __global__ void __launch_bounds__(kThreads, kResidentThreadBlocks)
     decode_rotated_blocks(Packets packets, uint64_t numel, void* out, Dtype dtype, bool add) {
   const Warp warp;
-  for (uint64_t b = Warp::first(); b * kRotatedBlock < numel; b += Warp::stride()) {
-    const StripedBlock block(warp, b, numel);
+  for (uint64_t block_index = Warp::first(); block_index * kRotatedBlock < numel; block_index += Warp::stride()) {
+    const StripedBlock block(warp, block_index, numel);
     Stripe<float> sum = {};
     if (add) block.load(out, dtype, sum);
     sum_block<Codec>(block, packets, add, sum);
@@ -210,8 +212,8 @@ __global__ void __launch_bounds__(kThreads, kResidentThreadBlocks)
                            DeviceCount values, ScatterJob job) {
   const Warp warp;
   locate_values<Codec>(values, kRotatedBlock, Codec::bits, codes, scales, num_values);
-  for (uint64_t b = Warp::first(); b * kRotatedBlock < num_values; b += Warp::stride()) {
-    const StripedBlock block(warp, b, num_values);
+  for (uint64_t block_index = Warp::first(); block_index * kRotatedBlock < num_values; block_index += Warp::stride()) {
+    const StripedBlock block(warp, block_index, num_values);
     Stripe<float> decoded;
     decode_block<Codec>(block, codes, scales, seed, decoded);
     block.visit_elements(decoded, [&](uint64_t i, float value) { scatter_value(job, i, weight, value); });
@@ -226,6 +228,7 @@ void with_rotating_codec(const DenseLayout& layout, F&& f) {
   });
 }
 
+// Plans a launch with one warp for each block, and a stage in shared memory for each warp.
 Launch plan_launch(uint64_t numel, DeviceCount values, cudaStream_t stream) {
   Launch config = plan_warp_per_span(numel, kRotatedBlock, values.count == nullptr, stream);
   config.shared_nbytes = config.threads / kLanes * kStageWords * sizeof(uint32_t);

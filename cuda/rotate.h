@@ -1,4 +1,5 @@
-// How a warp rotates a block of a codec with kRotates (codecs/eden.h), in the stripes of stripes.h.
+// How a warp rotates a block of a codec with kRotates (codecs/eden.h), in the stripes of stripes.h: entry j of lane l
+// is position l + 32 j of the block.
 //
 // The format computes modulo 2^16, and registers have 32 bits. Values are narrowed only where they can overflow.
 #pragma once
@@ -10,10 +11,12 @@ namespace dance::cuda {
 template <class Codec>
 class Rotation {
  public:
+  // Draws the random signs of the block, and hands each lane its two words by way of the stage.
   __device__ __forceinline__ Rotation(const StripedBlock& block, uint64_t seed)
       : warp_(block.warp), stage_(block.stage) {
     // The 64 sign words of a block (sign_word) are 16 Philox outputs. Lanes l and l + 16 compute the same one.
-    const Random4 random = philox(~seed, 16 * block.block_index + warp_.lane % 16);
+    constexpr uint32_t kPhiloxOutputs = 16;
+    const Random4 random = philox(~seed, kPhiloxOutputs * block.block_index + warp_.lane % kPhiloxOutputs);
     warp_.sync();  // all lanes have read what is overwritten
     reinterpret_cast<uint4*>(stage_)[warp_.lane] =
         make_uint4(random.word[0], random.word[1], random.word[2], random.word[3]);
@@ -30,6 +33,7 @@ class Rotation {
     for (uint32_t j = 0; j < kStripeLength; ++j) {
       // Rounding is symmetric, so the sign may change before it.
       const float signed_factor = first_signs_ >> j & 1u ? -factor : factor;
+      // The code of `nearest` is the bits of kRoundMagic plus the rounded integer.
       stripe[j] = static_cast<int32_t>(nearest(v[j] * normalizer * signed_factor).code - float_bits(kRoundMagic));
     }
     mix_rows</*inverse=*/false>(stripe);
@@ -46,7 +50,7 @@ class Rotation {
 
   // Replaces codes by their levels and rotates these back. The result still has to be multiplied by the scale.
   __device__ __forceinline__ void decode(Stripe<int32_t>& stripe) const {
-    // Lane c holds the level of code c, so that a shuffle looks it up.
+    // Lane c holds the level of code c, so that a shuffle looks it up. Codes of one bit only choose the sign.
     const int32_t lane_level = Codec::value(warp_.lane % (1u << Codec::bits));
 #pragma unroll
     for (uint32_t j = 0; j < kStripeLength; ++j) {
@@ -71,7 +75,7 @@ class Rotation {
 
   static __device__ __forceinline__ int32_t wrap_to_int16(int32_t value) { return static_cast<int16_t>(value); }
 
-  // Entry j becomes its complement, -entry - 1, where bit j of `signs` is set.
+  // Entry j becomes its complement, -entry - 1, where bit j of `signs` is set. The two shifts copy that bit to all 32.
   static __device__ __forceinline__ void complement(uint32_t signs, Stripe<int32_t>& stripe) {
 #pragma unroll
     for (uint32_t j = 0; j < kStripeLength; ++j) stripe[j] ^= static_cast<int32_t>(signs << (31 - j)) >> 31;
@@ -84,24 +88,32 @@ class Rotation {
     stripe[kStripeLength / 2] += second;
   }
 
-  // The first transform, or its inverse. Each lane holds two columns of the eight rows in each half of the block.
+  // The first transform, or its inverse. Each half of the block has eight rows of 64 positions, of which a lane holds
+  // two columns. So a lane mixes four columns, and needs no other lane. A round combines the rows in pairs
+  // (codecs/eden.h).
   template <bool inverse>
   static __device__ __forceinline__ void mix_rows(Stripe<int32_t>& stripe) {
+    constexpr uint32_t kRows = 8;
+    constexpr uint32_t kRowPairs = kRows / 2;
+    constexpr uint32_t kColumnsPerHalf = 2;  // of this lane
 #pragma unroll
-    for (uint32_t column = 0; column < 4; ++column) {
-      int32_t* top = stripe + column / 2 * (kStripeLength / 2) + column % 2;  // row r is top[2 r]
+    for (uint32_t column = 0; column < 2 * kColumnsPerHalf; ++column) {
+      // The column's entry in row 0. Those of the next rows follow kColumnsPerHalf entries apart.
+      int32_t* top = stripe + column / kColumnsPerHalf * (kStripeLength / 2) + column % kColumnsPerHalf;
 #pragma unroll
       for (uint32_t round = 0; round < kRowMixRounds; ++round) {
-        int32_t next[8];
+        int32_t next[kRows];
 #pragma unroll
-        for (uint32_t r = 0; r < 4; ++r) {
-          const int32_t a = top[2 * (inverse ? mixed_row(r) : r)];
-          const int32_t b = top[2 * (inverse ? mixed_row(r) ^ 1 : r + 4)];
+        for (uint32_t r = 0; r < kRowPairs; ++r) {
+          const int32_t a = top[kColumnsPerHalf * (inverse ? mixed_row(r) : r)];
+          const int32_t b = top[kColumnsPerHalf * (inverse ? mixed_row(r) ^ 1 : r + kRowPairs)];
           next[inverse ? r : mixed_row(r)] = a + (b >> 2);
-          next[inverse ? r + 4 : mixed_row(r) ^ 1] = (a >> 2) - b;
+          next[inverse ? r + kRowPairs : mixed_row(r) ^ 1] = (a >> 2) - b;
         }
 #pragma unroll
-        for (uint32_t r = 0; r < 8; ++r) top[2 * r] = inverse && kLevelsOverflow ? wrap_to_int16(next[r]) : next[r];
+        for (uint32_t r = 0; r < kRows; ++r) {
+          top[kColumnsPerHalf * r] = inverse && kLevelsOverflow ? wrap_to_int16(next[r]) : next[r];
+        }
       }
     }
   }

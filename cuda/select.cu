@@ -47,12 +47,12 @@ struct Tile {
 // The head of the scratch memory, zeroed before each selection.
 struct Selection {
   uint32_t bins[KeyDigit::kDigitsPerKey][KeyDigit::bins];
-  uint32_t tickets[KeyDigit::kDigitsPerKey + 1];
-  uint32_t threshold;     // as estimated from the sample
-  uint32_t above;         // elements above the threshold, and thus the end of the pool
-  uint32_t equal;         // elements equal to the threshold
-  uint32_t num_unpooled;  // tiles that did not fit into the pool
-  uint32_t kth_key;       // the digits of the k-th key found so far, zeros below
+  uint32_t tickets[KeyDigit::kDigitsPerKey + 1];  // for is_last_thread_block: one for each digit, one for the sample
+  uint32_t threshold;                             // as estimated from the sample
+  uint32_t above;                                 // elements above the threshold, and thus the end of the pool
+  uint32_t equal;                                 // elements equal to the threshold
+  uint32_t num_unpooled;                          // tiles that did not fit into the pool
+  uint32_t kth_key;                               // the digits of the k-th key found so far, zeros below
   // The rank of the k-th key among the keys with these digits. After the last digit, this is the number of chosen
   // elements that equal the k-th key.
   uint32_t ties;
@@ -141,6 +141,7 @@ __global__ void __launch_bounds__(kSampleThreads) sample_keys(SelectArgs args) {
   }
   if (!is_last_thread_block(&selection->tickets[KeyDigit::kDigitsPerKey])) return;
   constexpr uint32_t kKeysPerThread = kMaxSample / kSampleThreads;
+  // Other thread blocks may have written the sample, so __ldcg reads it past the L1 cache.
   uint32_t key[kKeysPerThread], kth_key, ties;
 #pragma unroll
   for (uint32_t t = 0; t < kKeysPerThread; ++t) {
@@ -201,9 +202,9 @@ __global__ void __launch_bounds__(kTileThreads) collect_candidates(SelectArgs ar
       }
     }
     // The low half counts the candidates of the lane's first run, and the high half those of its second.
-    const uint32_t counts =
-        static_cast<uint32_t>(__popc(above_mask & 15u)) | static_cast<uint32_t>(__popc(above_mask >> 4)) << 16;
-    const uint32_t prefix = warp.prefix_sum(counts);
+    const uint32_t run_counts = static_cast<uint32_t>(__popc(above_mask & kRunMask)) |
+                                static_cast<uint32_t>(__popc(above_mask >> kRunLength)) << 16;
+    const uint32_t prefix = warp.prefix_sum(run_counts);
     const uint32_t row_totals = warp.shuffle(prefix, kLanes - 1);
     equal = warp.sum(equal);
     const uint32_t row_has_nonfinite = warp.ballot(has_nonfinite) != 0;
@@ -212,12 +213,13 @@ __global__ void __launch_bounds__(kTileThreads) collect_candidates(SelectArgs ar
                                row_has_nonfinite << 2 * PackedCounts::bits;
     }
     __syncthreads();
+    // Lane r takes the PackedCounts of row r, so that sums over the warp give those of the tile and of earlier rows.
     const uint32_t row_count = warp.lane < kTileWarps ? row_counts[warp.lane] : 0u;
     const PackedCounts tile_counts{warp.sum(row_count)},
         earlier_rows{warp.sum(warp.lane < warp_index ? row_count : 0u)};
     if (threadIdx.x == 0) {
-      Tile tile{0, tile_counts.above(), tile_counts.equal(), true,
-                state_can_hold_v && tile_counts.nonfinite_rows() == 0};
+      Tile tile{/*pool_offset=*/0, tile_counts.above(), tile_counts.equal(), /*is_pooled=*/true,
+                /*state_holds_v=*/state_can_hold_v && tile_counts.nonfinite_rows() == 0};
       if (tile.above > 0) tile.pool_offset = atomicAdd(&scratch.selection->above, tile.above);
       if (tile.equal > 0) atomicAdd(&scratch.selection->equal, tile.equal);
       tile.is_pooled = tile.above == 0 || uint64_t{tile.pool_offset} + tile.above <= scratch.pool_size;
@@ -227,12 +229,14 @@ __global__ void __launch_bounds__(kTileThreads) collect_candidates(SelectArgs ar
     }
     __syncthreads();
     const Tile tile = shared_tile;
+    // In order of index, the first runs of all lanes come before the second runs. prefix - run_counts has the
+    // candidates of the lower lanes, in the same two halves.
     if (tile.is_pooled && above_mask != 0) {
-      const uint32_t first = tile.pool_offset + earlier_rows.above();
-      uint32_t pool_offset = first + ((prefix - counts) & 0xffffu);
+      const uint32_t row_offset = tile.pool_offset + earlier_rows.above();
+      uint32_t pool_offset = row_offset + ((prefix - run_counts) & 0xffffu);
 #pragma unroll
       for (uint32_t t = 0; t < kElementsPerLane; ++t) {
-        if (t == kRunLength) pool_offset = first + (row_totals & 0xffffu) + ((prefix - counts) >> 16);
+        if (t == kRunLength) pool_offset = row_offset + (row_totals & 0xffffu) + ((prefix - run_counts) >> 16);
         if (!(above_mask >> t & 1u)) continue;
         scratch.pool_indices[pool_offset] = static_cast<uint32_t>(start + position_in_row(warp.lane, t));
         scratch.pool_values[pool_offset++] = v[t];
@@ -288,6 +292,7 @@ __global__ void __launch_bounds__(kTileThreads) histogram_digit(SelectArgs args,
   const auto count_key = [&](uint32_t key) {
     if (digit.matches_prefix(key, prefix)) atomicAdd(&bins[digit.bin(key)], 1u);
   };
+  // If the pool has all candidates, it is read as one array. Otherwise each warp takes one tile at a time.
   if (!cutoff.needs_full_scan && selection->num_unpooled == 0) {
     const uint64_t stride = uint64_t{gridDim.x} * blockDim.x;
 #pragma unroll 4
@@ -295,9 +300,9 @@ __global__ void __launch_bounds__(kTileThreads) histogram_digit(SelectArgs args,
       count_key(selection_key(scratch.pool_values[i]));
     }
   } else {
-    for (uint64_t b = Warp::first(); b < args.num_tiles; b += Warp::stride()) {
-      const Tile tile = scratch.tiles[b];
-      for_each_key<op>(warp, args, tile, b, in_pool(tile, cutoff), [&](uint32_t key) {
+    for (uint64_t tile_index = Warp::first(); tile_index < args.num_tiles; tile_index += Warp::stride()) {
+      const Tile tile = scratch.tiles[tile_index];
+      for_each_key<op>(warp, args, tile, tile_index, in_pool(tile, cutoff), [&](uint32_t key) {
         if (cutoff.needs_full_scan || key > cutoff.threshold) count_key(key);
       });
     }
@@ -359,6 +364,7 @@ __device__ __forceinline__ void write_if_chosen(const Chosen& chosen, const Cuto
 }
 
 // The slow path of write_chosen: a warp reads the whole tile again, and updates its state if that is still due.
+// `before` is as in write_if_chosen, for the first element of the tile.
 template <Operation op>
 __device__ __forceinline__ void write_tile(const Warp& warp, const SelectArgs& args, const Cutoff& cutoff,
                                            const Tile& tile, uint64_t tile_index, Counts before, const Chosen& chosen) {
@@ -367,34 +373,42 @@ __device__ __forceinline__ void write_tile(const Warp& warp, const SelectArgs& a
     const uint32_t n = row_size(start, job.numel);
     float v[kElementsPerLane];
     load_values<op>(warp, job, start, n, tile.state_holds_v, v);
-    // `counts` packs four bytes: the keys above and equal to the k-th key in the first run, and then in the second.
     uint32_t finite_mask = 0;
+    // `counts` packs four bytes: the keys above and equal to the k-th key in the first run, and then in the second. One
+    // prefix sum serves all four, since half a row has only 128 keys.
+    constexpr uint32_t kCountBits = 8;
+    constexpr uint32_t kCountMask = (1u << kCountBits) - 1u;
+    constexpr uint32_t kRunBits = 2 * kCountBits;
+    constexpr uint32_t kOneEqual = 1u << kCountBits;
+    constexpr uint32_t kShiftPerElement = kRunBits / kRunLength;  // a run's counts begin at bit run_begin * this
     uint32_t counts = 0;
 #pragma unroll
     for (uint32_t t = 0; t < kElementsPerLane; ++t) {
       const uint32_t key = selection_key(v[t]);
-      const uint32_t shift = t < 4 ? 0 : 16;
+      const uint32_t shift = t < kRunLength ? 0 : kRunBits;
       finite_mask |= is_finite(v[t]) ? 1u << t : 0u;
       if (position_in_row(warp.lane, t) >= n) continue;
-      counts += key > cutoff.kth_key ? 1u << shift : key == cutoff.kth_key ? 256u << shift : 0u;
+      counts += key > cutoff.kth_key ? 1u << shift : key == cutoff.kth_key ? kOneEqual << shift : 0u;
     }
     const uint32_t prefix = warp.prefix_sum(counts);
     const uint32_t row_totals = warp.shuffle(prefix, kLanes - 1);
+    // Writes the first runs of all lanes, and then the second runs, which is the order of their indices.
 #pragma unroll
-    for (uint32_t t = 0; t < kElementsPerLane; t += kRunLength) {
-      const uint32_t earlier_in_run = (prefix - counts) >> (t * 4);
-      Counts running{before.above + (earlier_in_run & 255u), before.equal + (earlier_in_run >> 8 & 255u)};
+    for (uint32_t run_begin = 0; run_begin < kElementsPerLane; run_begin += kRunLength) {
+      const uint32_t lower_lanes = (prefix - counts) >> (run_begin * kShiftPerElement);
+      Counts running{before.above + (lower_lanes & kCountMask),
+                     before.equal + (lower_lanes >> kCountBits & kCountMask)};
 #pragma unroll
-      for (uint32_t c = t; c < t + kRunLength; ++c) {
-        const uint32_t e = position_in_row(warp.lane, c);
-        const uint32_t key = selection_key(v[c]);
+      for (uint32_t t = run_begin; t < run_begin + kRunLength; ++t) {
+        const uint32_t e = position_in_row(warp.lane, t);
+        const uint32_t key = selection_key(v[t]);
         if (e >= n) continue;
-        write_if_chosen(chosen, cutoff, running, key, static_cast<uint32_t>(start + e), v[c]);
+        write_if_chosen(chosen, cutoff, running, key, static_cast<uint32_t>(start + e), v[t]);
         running.above += key > cutoff.kth_key;
         running.equal += key == cutoff.kth_key;
       }
-      before.above += row_totals >> (t * 4) & 255u;
-      before.equal += row_totals >> (t * 4 + 8) & 255u;
+      before.above += row_totals >> (run_begin * kShiftPerElement) & kCountMask;
+      before.equal += row_totals >> (run_begin * kShiftPerElement + kCountBits) & kCountMask;
     }
     if (op == Operation::feedback && !tile.state_holds_v) {
       store_row(warp, job.state, job.state_dtype, start, n, is_vector_aligned(job.state, job.state_dtype), finite_mask,

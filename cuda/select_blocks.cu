@@ -24,13 +24,13 @@ constexpr uint32_t kSmallBlockKeys = 4;
 constexpr uint32_t kDefaultKeys = 16;
 constexpr uint32_t kLargeBlockKeys = 32;
 
-// Each thread block selects the `count` largest of one block of `scope` elements.
+// Each thread block selects the `count` largest of one block of `scope` elements, or k of a shorter last block.
 template <Operation op, uint32_t keys_per_thread, uint32_t digit_width>
 __global__ void __launch_bounds__(digit_width == kSingleWarp ? kLanes : kMaxThreads)
     topk_per_block(SelectJob job, uint32_t scope, uint32_t count, Chosen chosen, uint16_t* block_offsets,
                    int64_t* nonfinite) {
-  // One word for each 32 neighbouring elements. Its low half counts the keys above the k-th key, and its high half
-  // those equal to it. The counts are later replaced by their exclusive prefix sums.
+  // One word for each part: 32 neighbouring elements, which are key t of one warp. Its low half counts the keys above
+  // the k-th key, and its high half those equal to it. The counts are later replaced by their exclusive prefix sums.
   __shared__ uint32_t part_counts[keys_per_thread * (digit_width == kSingleWarp ? 1 : kMaxThreads / kLanes)];
   const Warp warp;
   const uint32_t warp_index = threadIdx.x / kLanes;
@@ -38,8 +38,8 @@ __global__ void __launch_bounds__(digit_width == kSingleWarp ? kLanes : kMaxThre
   const uint32_t num_parts = keys_per_thread * num_warps;
   const uint32_t lower_lanes_mask = (1u << warp.lane) - 1u;
   const uint64_t num_blocks = divide_up(job.numel, scope);
-  for (uint64_t b = blockIdx.x; b < num_blocks; b += gridDim.x) {
-    const uint64_t begin = b * scope;
+  for (uint64_t block = blockIdx.x; block < num_blocks; block += gridDim.x) {
+    const uint64_t begin = block * scope;
     const uint64_t remaining = job.numel - begin;
     const uint32_t n = remaining < scope ? static_cast<uint32_t>(remaining) : scope;
     const uint32_t k = static_cast<uint32_t>(count_of_block(n, scope, count));
@@ -65,13 +65,14 @@ __global__ void __launch_bounds__(digit_width == kSingleWarp ? kLanes : kMaxThre
     } else {
       find_kth_key<digit_width, keys_per_thread>(warp, key, k, &kth_key, &ties);
     }
+    // Counts the keys of each part, and then scans the parts with one thread for each.
 #pragma unroll
     for (uint32_t t = 0; t < keys_per_thread; ++t) {
-      const uint32_t above = warp.ballot(is_above(key[t], kth_key));
-      const uint32_t equal = warp.ballot(key[t] == kth_key);
+      const uint32_t above_lanes = warp.ballot(is_above(key[t], kth_key));
+      const uint32_t equal_lanes = warp.ballot(key[t] == kth_key);
       if (warp.lane == 0) {
         part_counts[t * num_warps + warp_index] =
-            static_cast<uint32_t>(__popc(above)) | static_cast<uint32_t>(__popc(equal)) << 16;
+            static_cast<uint32_t>(__popc(above_lanes)) | static_cast<uint32_t>(__popc(equal_lanes)) << 16;
       }
     }
     __syncthreads();
@@ -80,19 +81,22 @@ __global__ void __launch_bounds__(digit_width == kSingleWarp ? kLanes : kMaxThre
     const uint32_t before = sum_earlier_threads(warp, part_count, &total);
     if (threadIdx.x < num_parts) part_counts[threadIdx.x] = before;
     __syncthreads();
+    // Writes the elements above the k-th key and the first `ties` equal to it, in order of index, and updates the
+    // state.
 #pragma unroll
     for (uint32_t t = 0; t < keys_per_thread; ++t) {
       const uint32_t e = t * blockDim.x + threadIdx.x;
-      const uint32_t above = warp.ballot(is_above(key[t], kth_key));
-      const uint32_t equal = warp.ballot(key[t] == kth_key);
-      const uint32_t packed = part_counts[t * num_warps + warp_index];
-      const uint32_t equal_before = (packed >> 16) + static_cast<uint32_t>(__popc(equal & lower_lanes_mask));
-      const uint32_t above_before = (packed & 0xffffu) + static_cast<uint32_t>(__popc(above & lower_lanes_mask));
+      const uint32_t above_lanes = warp.ballot(is_above(key[t], kth_key));
+      const uint32_t equal_lanes = warp.ballot(key[t] == kth_key);
+      const uint32_t before_part = part_counts[t * num_warps + warp_index];
+      const uint32_t equal_before = (before_part >> 16) + static_cast<uint32_t>(__popc(equal_lanes & lower_lanes_mask));
+      const uint32_t above_before =
+          (before_part & 0xffffu) + static_cast<uint32_t>(__popc(above_lanes & lower_lanes_mask));
       if (e >= n) continue;
       const bool finite = (nonfinite_mask >> t & 1u) == 0;
       const float v = bits_float(finite ? key[t] | sign_mask >> t << 31 : kMagnitudeMask);
       if (key[t] > kth_key || (key[t] == kth_key && equal_before < ties)) {
-        const uint64_t position = b * count + above_before + (equal_before < ties ? equal_before : ties);
+        const uint64_t position = block * count + above_before + (equal_before < ties ? equal_before : ties);
         block_offsets[position] = static_cast<uint16_t>(e);
         chosen.indices[position] = static_cast<uint32_t>(begin + e);
         chosen.values[position] = v;
@@ -104,7 +108,7 @@ __global__ void __launch_bounds__(digit_width == kSingleWarp ? kLanes : kMaxThre
       }
     }
     // Pads the 16-bit offsets to a whole word.
-    if (b == num_blocks - 1 && threadIdx.x == 0 && chosen.capacity % 2 != 0) block_offsets[chosen.capacity] = 0;
+    if (block == num_blocks - 1 && threadIdx.x == 0 && chosen.capacity % 2 != 0) block_offsets[chosen.capacity] = 0;
   }
 }
 

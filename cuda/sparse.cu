@@ -24,27 +24,51 @@ bool is_global(const CodecSpec& codec) { return codec.id != RandK::id && codec.s
 // Returns the rule by which threshold, dgc or topk selects from a whole array.
 Cut make_cut(const CodecSpec& codec, uint64_t numel, uint64_t seed) {
   const uint64_t k = codec.count;
-  if (codec.id == Threshold::id) return {0, numel, false, codec.argument - 1, 0, 0, 0};
-  const uint32_t size = codec.id == Dgc::id ? dgc_sample(numel) : topk_sample(numel);
+  if (codec.id == Threshold::id) {
+    // `argument` holds the bits of the threshold, so the keys that reach it are those above argument - 1.
+    return {
+        /*min_count=*/0,   /*max_count=*/numel, /*includes_ties=*/false, /*threshold=*/codec.argument - 1,
+        /*sample_seed=*/0, /*sample_rank=*/0,   /*sample_size=*/0,
+    };
+  }
+  const uint32_t sample_size = codec.id == Dgc::id ? dgc_sample(numel) : topk_sample(numel);
   if (codec.id == Dgc::id) {
-    const uint64_t rank = divide_up(3 * k * size, 2 * numel);
-    return {k, max_values(codec, numel), true, 0, seed, static_cast<uint32_t>(rank < size ? rank : size), size};
+    // dgc aims at 1.5 k elements, in the middle of the k to 2 k that it may send.
+    const uint64_t rank = divide_up(3 * k * sample_size, 2 * numel);
+    return {
+        /*min_count=*/k,
+        /*max_count=*/max_values(codec, numel),
+        /*includes_ties=*/true,
+        /*threshold=*/0,
+        seed,
+        /*sample_rank=*/static_cast<uint32_t>(rank < sample_size ? rank : sample_size),
+        sample_size,
+    };
   }
   // The threshold of topk lies six standard deviations below where the k-th key is expected in the sample. This rank
   // and the sample's seed affect only the speed, not the result.
-  const double mean = static_cast<double>(k) * static_cast<double>(size) / static_cast<double>(numel);
-  const auto rank = size == numel ? k : static_cast<uint64_t>(mean + 6.0 * std::sqrt(mean) + 8.0);
-  return {k, k, true, 0, 0, static_cast<uint32_t>(rank < size ? rank : size), size};
+  const double mean = static_cast<double>(k) * static_cast<double>(sample_size) / static_cast<double>(numel);
+  const auto rank = sample_size == numel ? k : static_cast<uint64_t>(mean + 6.0 * std::sqrt(mean) + 8.0);
+  return {
+      /*min_count=*/k,
+      /*max_count=*/k,
+      /*includes_ties=*/true,
+      /*threshold=*/0,
+      /*sample_seed=*/0,
+      /*sample_rank=*/static_cast<uint32_t>(rank < sample_size ? rank : sample_size),
+      sample_size,
+  };
 }
 
-// Estimates how many elements lie above the threshold, to size the pool of candidates.
+// Estimates how many elements lie above the threshold, to size the pool of candidates. Without a sample, it guesses
+// an eighth of the array.
 uint64_t estimate_candidates(const CodecSpec& codec, uint64_t numel) {
-  const Cut cut = make_cut(codec, numel, 0);
+  const Cut cut = make_cut(codec, numel, /*seed=*/0);
   return cut.sample_rank == 0 ? numel / 8 : cut.sample_rank * numel / cut.sample_size;
 }
 
-// Scratch memory begins with the chosen indices and values. The workspace of the selection or of the Elias-Fano reader
-// follows.
+// Scratch memory begins with the chosen indices and values, of 4 bytes each. The workspace of the selection or of the
+// Elias-Fano reader follows.
 struct SparseScratch {
   Chosen chosen;
   void* workspace;
@@ -78,8 +102,9 @@ void encode_sparse(const EncodeRequest& request, const void* x, Dtype dtype, cud
   const SelectJob job{x, request.state, dtype, request.state_dtype, numel};
   const SparseScratch buffers = split_scratch(request.scratch, capacity);
   const Chosen& chosen = buffers.chosen;
-  DeviceCount values;
+  DeviceCount device_count;
   uint8_t* payload = request.payload;
+  // Fills `chosen`, and writes the indices to the payload unless they follow from the seed.
   if (codec.id == RandK::id) {
     draw_indices(request.seed, numel, codec.scope, codec.count, capacity, chosen.indices, stream);
     gather(request.operation, job, chosen, request.nonfinite, stream);
@@ -90,20 +115,22 @@ void encode_sparse(const EncodeRequest& request, const void* x, Dtype dtype, cud
     const uint32_t* count =
         select_global(request.operation, job, make_cut(codec, numel, request.seed), chosen, request.nonfinite,
                       request.count, buffers.workspace, estimate_candidates(codec, numel), stream);
-    if (codec.id != TopK::id) values = {count, numel};
-    write_elias_fano(chosen.indices, numel, capacity, values, payload, stream);
+    if (codec.id != TopK::id) device_count = {count, numel};
+    write_elias_fano(chosen.indices, numel, capacity, device_count, payload, stream);
   }
-  if (values.count == nullptr) payload += sent_indices_nbytes(codec, numel, capacity);
+  // The values follow the indices. If only the device knows their number, the kernels skip the indices themselves.
+  if (device_count.count == nullptr) payload += sent_indices_nbytes(codec, numel, capacity);
   const DenseLayout layout = dense_layout(codec.values, codec.mode, codec.block, codec.levels, request.dtype, capacity);
   EncodeJob values_job{};
   values_job.x = chosen.values;
   values_job.numel = capacity;
   values_job.seed = request.seed;
-  encode_dense(layout, Operation::encode, values_job, payload, values, /*zero_nonfinite=*/true, nullptr, stream);
+  encode_dense(layout, Operation::encode, values_job, payload, device_count, /*zero_nonfinite=*/true,
+               /*nonfinite=*/nullptr, stream);
   if (request.operation == Operation::encode) return;
   // The sender decodes its own values, to update the state by exactly what receivers will see.
   const Sink sink = request.operation == Operation::feedback ? Sink::feedback : Sink::difference;
-  scatter_dense(layout, payload, request.seed, capacity, 1.0f, values,
+  scatter_dense(layout, payload, request.seed, capacity, /*weight=*/1.0f, device_count,
                 {chosen.indices, numel, sink, request.state, request.state_dtype, chosen.values}, stream);
 }
 

@@ -37,6 +37,7 @@ struct StripedBlock {
         block_index(block_index_),
         start(block_index_ * kRotatedBlock),
         numel(array_numel - start < kRotatedBlock ? static_cast<uint32_t>(array_numel - start) : kRotatedBlock) {
+    // The number of codes is the smallest power of two that is at least numel, and at least kMinRotatedCodes.
     while (num_codes() > kMinRotatedCodes && num_codes() / 2 >= numel) ++shift;
   }
 
@@ -71,6 +72,7 @@ struct StripedBlock {
     read_stage(v);
   }
 
+  // Loads this lane's stripe of the block as float32, with zeros where no element lies.
   __device__ __forceinline__ void load(const void* array, Dtype dtype, Stripe<float>& v) const {
     if (is_full()) {
       if (dtype == Dtype::float32) return load_full<Dtype::float32>(array, v);
@@ -84,6 +86,8 @@ struct StripedBlock {
     read_stage(v);
   }
 
+  // Stores the elements of this lane's stripe. A shorter block, or a stripe that may have to saturate, takes the slow
+  // path through the stage.
   __device__ __forceinline__ void store(void* array, Dtype dtype, const Stripe<float>& v) const {
     if (is_full()) {
       if (dtype == Dtype::float32) return store_floats(array, v);
@@ -103,18 +107,21 @@ struct StripedBlock {
       for (uint32_t j = 0; j < kStripeLength; ++j) staged(j) = layout.code(words, position(j) >> shift);
       return read_stage(codes);
     }
+    // In a full block, each field of the codes (packing.h) has field_bits words for each lane, 32 words apart. Entry j
+    // lies in the lane's word j % field_bits, in slot j / field_bits.
     words += warp.lane;
 #pragma unroll
     for (uint32_t j = 0; j < kStripeLength; ++j) codes[j] = 0;
 #pragma unroll
-    for (uint32_t field = 4; field > 0; field /= 2) {
-      if (!(bits & field)) continue;
+    for (uint32_t field_bits = 4; field_bits > 0; field_bits /= 2) {
+      if (!(bits & field_bits)) continue;
 #pragma unroll
       for (uint32_t j = 0; j < kStripeLength; ++j) {
-        const uint32_t part = words[j % field * kLanes] >> (j / field * field) & ((1u << field) - 1);
-        codes[j] = codes[j] << field | static_cast<int32_t>(part);
+        const uint32_t field =
+            words[j % field_bits * kLanes] >> (j / field_bits * field_bits) & ((1u << field_bits) - 1);
+        codes[j] = codes[j] << field_bits | static_cast<int32_t>(field);
       }
-      words += field * kLanes;
+      words += field_bits * kLanes;
     }
   }
 
@@ -124,21 +131,24 @@ struct StripedBlock {
   __device__ __forceinline__ void store_codes(uint8_t* payload, Stripe<int32_t>& codes) const {
     uint32_t* words = reinterpret_cast<uint32_t*>(payload) + block_index * (bits * kLanes);
     if (shift != 0) return store_fewer_codes(words, bits, codes);
+    // For each field of the codes (packing.h), a lane builds field_bits words, which take its entries in turn. The
+    // narrower fields lie below this one in a code, and have bits & (field_bits - 1) bits in all.
     words += warp.lane;
 #pragma unroll
-    for (uint32_t field = 4; field > 0; field /= 2) {
-      if (!(bits & field)) continue;
+    for (uint32_t field_bits = 4; field_bits > 0; field_bits /= 2) {
+      if (!(bits & field_bits)) continue;
 #pragma unroll
-      for (uint32_t w = 0; w < field; ++w) {
+      for (uint32_t word_index = 0; word_index < field_bits; ++word_index) {
         uint32_t word = 0;
 #pragma unroll
-        for (uint32_t j = w; j < kStripeLength; j += field) {
-          const uint32_t part = static_cast<uint32_t>(codes[j]) >> (bits & (field - 1)) & ((1u << field) - 1);
-          word |= part << (j - w);
+        for (uint32_t j = word_index; j < kStripeLength; j += field_bits) {
+          const uint32_t field =
+              static_cast<uint32_t>(codes[j]) >> (bits & (field_bits - 1)) & ((1u << field_bits) - 1);
+          word |= field << (j - word_index);
         }
-        words[w * kLanes] = word;
+        words[word_index * kLanes] = word;
       }
-      words += field * kLanes;
+      words += field_bits * kLanes;
     }
   }
 
@@ -175,6 +185,7 @@ struct StripedBlock {
     for (uint32_t j = 0; j < kStripeLength; ++j) elements[j * kLanes] = v[j];
   }
 
+  // Stores a full block in a 16-bit type. Its values must have passed is_in_range.
   template <Dtype dtype>
   __device__ __forceinline__ void store_halves(void* array, const Stripe<float>& v) const {
     uint16_t* elements = static_cast<uint16_t*>(array) + start + warp.lane;
@@ -195,7 +206,7 @@ struct StripedBlock {
 #pragma unroll 1
     for (uint32_t i = warp.lane; i < num_codes(); i += kLanes) sent[i] = static_cast<uint8_t>(stage[i << shift]);
     warp.sync();
-    pack_words(warp, sent, 1, num_codes(), bits, words);
+    pack_words(warp, sent, /*num_blocks=*/1, num_codes(), bits, words);
 #pragma unroll 1
     for (uint32_t j = 0; j < kStripeLength; ++j) staged(j) = sent[position(j) >> shift];
     read_stage(codes);
