@@ -10,13 +10,15 @@ struct Random4 {
   uint32_t word[4];
 };
 
+// The rounds of Philox, the factors of c0 and c2, and what is added to the keys after each round.
+constexpr uint32_t kRounds = 7;
+constexpr uint32_t kFactor0 = 0xD2511F53u;
+constexpr uint32_t kFactor1 = 0xCD9E8D57u;
+constexpr uint32_t kKeyStep0 = 0x9E3779B9u;
+constexpr uint32_t kKeyStep1 = 0xBB67AE85u;
+
 // Block `counter` of the stream of `seed`: key = seed, counter words (low, high, 0, 0).
 DANCE_HD Random4 philox(uint64_t seed, uint64_t counter) {
-  constexpr int kRounds = 7;
-  constexpr uint32_t kMultiplier0 = 0xD2511F53u;
-  constexpr uint32_t kMultiplier1 = 0xCD9E8D57u;
-  constexpr uint32_t kKeyStep0 = 0x9E3779B9u;
-  constexpr uint32_t kKeyStep1 = 0xBB67AE85u;
   // c0 to c3 are the words of the counter, and k0 and k1 those of the key.
   uint32_t c0 = static_cast<uint32_t>(counter);
   uint32_t c1 = static_cast<uint32_t>(counter >> 32);
@@ -24,9 +26,9 @@ DANCE_HD Random4 philox(uint64_t seed, uint64_t counter) {
   uint32_t c3 = 0;
   uint32_t k0 = static_cast<uint32_t>(seed);
   uint32_t k1 = static_cast<uint32_t>(seed >> 32);
-  for (int round = 0; round < kRounds; ++round) {
-    const uint64_t product0 = uint64_t{kMultiplier0} * c0;
-    const uint64_t product1 = uint64_t{kMultiplier1} * c2;
+  for (uint32_t round = 0; round < kRounds; ++round) {
+    const uint64_t product0 = uint64_t{kFactor0} * c0;
+    const uint64_t product1 = uint64_t{kFactor1} * c2;
     const uint32_t next_c0 = static_cast<uint32_t>(product1 >> 32) ^ c1 ^ k0;
     const uint32_t next_c2 = static_cast<uint32_t>(product0 >> 32) ^ c3 ^ k1;
     c1 = static_cast<uint32_t>(product1);

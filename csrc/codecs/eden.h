@@ -71,7 +71,9 @@ struct Eden : DenseCodec {
     // is kHalf + k, or kHalf - 1 - k for a negative t.
     const int32_t sign = t < 0 ? -1 : 0;
     uint32_t k = 0;
+#if !defined(__CUDACC__)
 #pragma GCC unroll 8
+#endif
     for (uint32_t j = 1; j < kHalf; ++j) k += (t ^ sign) >= threshold(j) ? 1 : 0;
     return kHalf + (k ^ static_cast<uint32_t>(sign));
   }
