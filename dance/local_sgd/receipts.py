@@ -10,8 +10,8 @@ import torch.distributed as dist
 
 from dance.distributed.bypass import bypass
 from dance.distributed.direct import gather_at_once
-from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
+from dance.distributed.group import get_state
 
 
 class Receipts:
@@ -23,7 +23,7 @@ class Receipts:
         self._steps_by_rank = receipt.new_empty(group.size())
         with bypass():
             self._work: dist.Work = gather_at_once(self._steps_by_rank, receipt, group)
-        get_watchdog(group).watch_collective(self._work)
+        get_state(group).wire.watchdog.watch_collective(self._work)
 
     def wait(self) -> int:
         """Returns the latest step of any node. Raises RuntimeError if one is lost."""
