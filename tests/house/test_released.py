@@ -21,7 +21,9 @@ from released import (
     attached,
     attached_gans,
     generators,
+    histories,
     invitations,
+    low_rank,
     patches,
     policies,
     states,
@@ -43,6 +45,7 @@ RUNS = [path.parent for release in RELEASED for path in sorted(release.glob("run
 SINCE_0_2 = [release for release in RELEASED if release.name != "0.1.0"]
 SINCE_0_3 = [release for release in SINCE_0_2 if release.name != "0.2.0"]
 SINCE_0_4 = [release for release in SINCE_0_3 if release.name != "0.3.0"]
+SINCE_0_6 = [release for release in SINCE_0_4 if release.name not in ("0.4.0", "0.5.0")]
 
 
 @pytest.fixture(scope="module")
@@ -261,6 +264,38 @@ def test_states_of_an_attached_gan_go_on(release: Path, layout: str) -> None:
     for rank, weights in enumerate(resumed):
         with np.load(folder / f"ends-{rank}.npz") as ends:
             np.testing.assert_allclose(weights, ends[layout], rtol=0, atol=2e-3, err_msg=f"rank {rank}")
+
+
+@pytest.mark.parametrize("release", SINCE_0_6, ids=lambda path: path.name)
+def test_snapshots_of_lowrank_and_the_look_ahead_deliver_what_was_owed(release: Path, tmp_path: Path) -> None:
+    """The bound allows for some tens of roundings of values below 16."""
+    folder = shutil.copytree(release / "low_rank", tmp_path / "low_rank")
+    for gradients in run_ranks(low_rank.go_on, low_rank.RANKS, folder):
+        assert {kind for kind, _ in gradients} == low_rank.KINDS.keys()
+        for key, (arrived, owed) in gradients.items():
+            assert np.abs(owed).max() > 0.1, key
+            np.testing.assert_allclose(arrived, owed, rtol=0, atol=1e-4, err_msg=str(key))
+
+
+@pytest.mark.parametrize("release", SINCE_0_6, ids=lambda path: path.name)
+def test_members_restart_from_their_histories(release: Path) -> None:
+    path = release / "histories" / "node-1-trained-last.json"
+    assert histories.restart(path, 2, HANGS_S) == [histories.NODES] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ending", "refusal"),
+    [
+        ("node-1-finished", "RunEndedError"),
+        ("node-1-saved-last", "nodes [1] have the newest checkpoint"),
+        ("node-1-trained-last", "nodes [1] were the last to train"),
+    ],
+)
+@pytest.mark.parametrize("release", SINCE_0_6, ids=lambda path: path.name)
+def test_histories_keep_a_node_from_restarting_alone(release: Path, ending: str, refusal: str) -> None:
+    (error,) = histories.restart(release / "histories" / f"{ending}.json", 1, timeout_s=12.0)
+    assert refusal in error
 
 
 @pytest.mark.slow

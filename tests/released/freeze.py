@@ -1,8 +1,8 @@
 """`make freeze`, at a release: writes what the installed dance offers and saves, for all later ones to keep.
 
 tests/released/VERSION gets the documented names, arguments and flags, snapshots, pickles and checkpoints of
-two ranks, states of `dance.gan.attach`, short runs, the files that nodes exchange offline, patches, and
-invitations without their keys.
+two ranks, states of `dance.gan.attach` and of "lowrank", the histories of members, short runs, the files that
+nodes exchange offline, patches, and invitations without their keys.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ from released import (
     attached,
     attached_gans,
     generators,
+    histories,
     invitations,
+    low_rank,
     patches,
     policies,
     states,
@@ -54,6 +56,8 @@ def freeze() -> None:
     run_ranks(trainers.begin, 2, str(folder))
     run_ranks(attached.begin, 2, folder / "attached")
     run_ranks(attached_gans.begin, attached_gans.RANKS, folder / "attached_gans")
+    run_ranks(low_rank.begin, low_rank.RANKS, folder / "low_rank")
+    histories.write(folder / "histories")
     patches.write(folder / "patches")
     invitations.write(folder / "invitations")
     links = ["--mbps", "10", "100", "--deviation", "0"]
