@@ -62,6 +62,9 @@ pybind11_add_module(
   csrc/bindings/bind_patches.cpp)
 target_compile_definitions(_core PRIVATE DANCE_VERSION="${SKBUILD_PROJECT_VERSION}")
 set_target_properties(_core PROPERTIES CXX_VISIBILITY_PRESET hidden VISIBILITY_INLINES_HIDDEN ON)
+# The bindings are compiled as one file, since most of their time goes to pybind11's headers. They have no loops for -O3.
+set_target_properties(_core PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0)
+target_compile_options(_core PRIVATE $<$<CONFIG:Release>:-O2>)
 if(NOT APPLE)
   target_link_options(_core PRIVATE -Wl,--exclude-libs,ALL $<$<CONFIG:Release>:-s>)
 endif()
@@ -70,11 +73,11 @@ dance_link_for_manylinux(_core)
 
 install(TARGETS _core DESTINATION dance)
 
-# Seconds of one core, and of the file that takes longest: 180 and 35 for the CPU, 370 and 145 for each kind of GPU.
+# Seconds of one core of a 2 GHz Xeon, and of the file that takes longest: 190 and 40 for the CPU, 370 and 145 for each kind of GPU.
 cmake_host_system_information(RESULT cores QUERY NUMBER_OF_LOGICAL_CORES)
 list(LENGTH dance_gpus gpus)
-math(EXPR minutes "((180 + 370 * ${gpus}) / ${cores} + 59) / 60")
-math(EXPR longest "(35 + 145 * ${gpus} + 59) / 60")
+math(EXPR minutes "((190 + 370 * ${gpus}) / ${cores} + 59) / 60")
+math(EXPR longest "(40 + 145 * ${gpus} + 59) / 60")
 if(minutes LESS longest)
   set(minutes ${longest})
 endif()

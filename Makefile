@@ -31,7 +31,7 @@ help:  ## list the commands
 # clang-tidy finds pybind11's headers.
 .venv/installed: $(NATIVE) .venv/modules
 	$(BUILD_TOOLS)
-	@echo "building dance: a few minutes"
+	@echo "building dance: about three CPU minutes, and twelve more with nvcc, on all cores"
 	$(NVCC) $(PIP) --no-build-isolation -e '.[gan,dev]' --config-settings cmake.define.DANCE_CUDA=$(CUDA) \
 	  --config-settings cmake.define.DANCE_CUDA_ARCHITECTURES='$(GPUS)'
 	@touch $@
@@ -39,7 +39,7 @@ help:  ## list the commands
 # What the demo needs, and no more: no CUDA kernels and no tools.
 .venv/installed-for-demo: $(NATIVE) .venv/modules
 	$(BUILD_TOOLS)
-	@echo "building dance: a minute or two"
+	@echo "building dance: about three CPU minutes, on all cores"
 	$(PIP) --no-build-isolation -e '.[gan]' --config-settings cmake.define.DANCE_CUDA=OFF
 	@touch $@
 
@@ -117,7 +117,9 @@ lint: .venv/installed  ## check formats, types, layers and native code
 	$(BIN)/lint-imports
 	$(BIN)/clang-format --dry-run --Werror $$(git ls-files 'csrc/*' 'cuda/*' 'tests/*.h' 'tests/*.cpp')
 	git ls-files 'csrc/*.cpp' | xargs -r -P 2 -n 3 $(BIN)/clang-tidy --quiet -p $$(ls -d build/cp*/ | head -1) \
-	  --extra-arg=-isystem$$($(BIN)/python -c 'import pybind11; print(pybind11.get_include())')
+	  --extra-arg=-isystem$$($(BIN)/python -c 'import pybind11; print(pybind11.get_include())') \
+	  --extra-arg=-isystem$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("include"))') \
+	  --extra-arg=-DDANCE_VERSION='""' --extra-arg=-DDANCE_CUDA_VERSION='""'
 
 format:  ## rewrite sources in the project's format
 	$(BIN)/ruff check --fix . ; $(BIN)/ruff format .

@@ -72,9 +72,9 @@ build() {
   if [ ${#from[@]} -gt 0 ] || ! "$python" -c 'import scikit_build_core, pybind11, pytest, hypothesis, tyro, rich' 2>/dev/null; then
     stage tools 100 "$python" -m pip install --quiet --upgrade "${from[@]}" --target "$work/tools" "${needs[@]}"
   fi
-  # Three times the estimate of CMakeLists.txt: 550 s of one core, of which the longest file takes 180. Two cores may be one core's threads.
-  local seconds=$((550 / $(env -u OMP_NUM_THREADS nproc)))
-  stage build $((3 * (seconds > 180 ? seconds : 180))) env CUDAFLAGS=-lineinfo "$python" -m pip install --quiet --no-index --no-deps --no-build-isolation --upgrade \
+  # Three times the estimate of CMakeLists.txt: 560 s of one core, of which the longest file takes 185. Two cores may be one core's threads.
+  local seconds=$((560 / $(env -u OMP_NUM_THREADS nproc)))
+  stage build $((3 * (seconds > 185 ? seconds : 185))) env CUDAFLAGS=-lineinfo "$python" -m pip install --quiet --no-index --no-deps --no-build-isolation --upgrade \
     --target "$work/dance" "$root" --config-settings build-dir="$work/native" --config-settings cmake.define.DANCE_CUDA="$cuda"
   stage info 30 "$python" -m dance info
   if ! (cd "$work" && "$python" -c 'import dance, sys; sys.exit(not dance.__file__.startswith(sys.argv[1]))' "$work/dance"); then

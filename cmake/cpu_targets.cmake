@@ -11,6 +11,8 @@ function(dance_add_cpu_objects module name target flags)
   target_compile_definitions(${name} PRIVATE DANCE_TARGET=${target})
   # -O3 is what vectorises; no exceptions, so that no shared library code is pulled in per target.
   target_compile_options(${name} PRIVATE -O3 ${DANCE_MATH_FLAGS} -fno-exceptions -fno-rtti ${flags})
+  # GCC would copy the scalar loop after each vectorised one up to 16 times, for the last elements of an array.
+  target_compile_options(${name} PRIVATE $<$<CXX_COMPILER_ID:GNU>:--param=max-peel-branches=0>)
   set_target_properties(${name} PROPERTIES POSITION_INDEPENDENT_CODE ON CXX_VISIBILITY_PRESET hidden VISIBILITY_INLINES_HIDDEN ON)
   target_sources(${module} PRIVATE $<TARGET_OBJECTS:${name}>)
 endfunction()

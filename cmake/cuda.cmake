@@ -124,8 +124,7 @@ endif()
 
 function(dance_add_cuda module)
   # For `dance info`, which tells the driver that this runtime needs.
-  set_source_files_properties(${PROJECT_SOURCE_DIR}/csrc/bindings/bind_info.cpp
-                              PROPERTIES COMPILE_DEFINITIONS DANCE_CUDA_VERSION="${CMAKE_CUDA_COMPILER_VERSION}")
+  target_compile_definitions(${module} INTERFACE DANCE_CUDA_VERSION="${CMAKE_CUDA_COMPILER_VERSION}")
   if(NOT dance_has_cuda)
     target_sources(${module} PRIVATE ${PROJECT_SOURCE_DIR}/cuda/stub.cpp)
     return()

@@ -32,7 +32,7 @@ inline const CodeOf<Codec>* load_codes(const DecodeJob& job, uint64_t b, uint8_t
 template <class Codec, bool add, uint32_t kFixedSize>
 inline void decode_codes(const CodeOf<Codec>* __restrict codes, float scale, float weight, float* __restrict out,
                          uint32_t n) {
-  for (uint32_t i = 0; i < (kFixedSize ? kFixedSize : n); ++i) {
+  for (uint32_t i = 0; i < loop_length<kFixedSize>(n); ++i) {
     out[i] = accumulate<add>(add ? out[i] : 0.0f, weight, Codec::decode(codes[i], scale));
   }
 }

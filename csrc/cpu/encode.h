@@ -15,12 +15,6 @@
 namespace dance::cpu {
 namespace {
 
-// The length of a loop over a block, as a constant where possible.
-template <uint32_t kFixedSize>
-inline __attribute__((always_inline)) uint32_t loop_length(uint32_t n) {
-  return kFixedSize ? kFixedSize : n;
-}
-
 // Computes v of element i. The second pass over a block computes it again: both arrays are in L1, and storing it in a
 // buffer would cost more than the extra load.
 template <Operation op>
@@ -56,7 +50,7 @@ inline float striped_sum(uint32_t n, Term&& term) {
 
 // Returns the offset of the first element whose v is not finite, or -1.
 template <Operation op>
-int64_t find_nonfinite(const float* x, const float* state, uint32_t n) {
+DANCE_OUTLINE int64_t find_nonfinite(const float* x, const float* state, uint32_t n) {
   for (uint32_t i = 0; i < n; ++i) {
     if (!is_finite(load_input<op>(x, state, i))) return i;
   }
@@ -65,14 +59,14 @@ int64_t find_nonfinite(const float* x, const float* state, uint32_t n) {
 
 // Encodes n elements with a codec without scales. A non-finite element is sent as zero and keeps its state. With a
 // state, v is also written to `v`. Returns the largest magnitude as bits.
-template <class Codec, Operation op, uint32_t kFixedSize>
-inline uint32_t encode_unscaled(const float* __restrict x, float* __restrict state, float* __restrict v,
-                                uint8_t* __restrict codes, uint32_t n) {
+template <class Codec, Operation op>
+DANCE_OUTLINE uint32_t encode_unscaled(const float* __restrict x, float* __restrict state, float* __restrict v,
+                                       uint8_t* __restrict codes, uint32_t n) {
   using Code = typename CodeType<Codec::bits>::Type;
   auto* __restrict out = reinterpret_cast<Code*>(codes);
   const typename Codec::Coder coder = Codec::coder(0.0f, n, 0);
   uint32_t largest = 0;
-  for (uint32_t i = 0; i < loop_length<kFixedSize>(n); ++i) {
+  for (uint32_t i = 0; i < n; ++i) {
     const float old_state = op == Operation::encode ? 0.0f : state[i];
     const float value = combine<op>(x[i], old_state);
     if (op != Operation::encode) v[i] = value;
@@ -105,7 +99,7 @@ inline uint32_t encode_halves(const float* __restrict x, float* __restrict state
   alignas(64) float decoded[kChunk];
   // `decoded` first holds v, and after the round trip through float16 what receivers will decode.
   for (uint32_t i = 0; i < n; ++i) decoded[i] = load_input<op>(x, state, i);
-  if (!try_encode_16bit<Fp16>(decoded, codes, n)) return encode_unscaled<Fp16, op, kRuntimeSize>(x, state, v, codes, n);
+  if (!try_encode_16bit<Fp16>(decoded, codes, n)) return encode_unscaled<Fp16, op>(x, state, v, codes, n);
   widen_halves(reinterpret_cast<const uint16_t*>(codes), decoded, n, 1.0f);
   for (uint32_t i = 0; i < n; ++i) state[i] = next_state<op>(state[i], load_input<op>(x, state, i), decoded[i]);
   return 0;
@@ -161,16 +155,26 @@ struct Scratch {
 };
 
 // The statistic of a block; infinite or NaN where the block holds such a value.
-template <class Codec, Operation op, uint32_t kFixedSize>
+template <Statistic statistic, Operation op, uint32_t kFixedSize>
 inline float compute_statistic(const float* x, const float* state, uint32_t n) {
-  if constexpr (Codec::statistic == Statistic::sum_abs) {
+  if constexpr (statistic == Statistic::sum_abs) {
     return striped_sum<kFixedSize>(n, [&](uint32_t i) { return summand(load_input<op>(x, state, i)); });
   } else {
     const uint32_t largest = find_max_magnitude<op, kFixedSize>(x, state, n);
-    if (Codec::statistic == Statistic::max_abs || largest >= kInfinityBits) return bits_float(largest);
+    if (statistic == Statistic::max_abs || largest >= kInfinityBits) return bits_float(largest);
     const float factor = l2_factor(largest);
     const auto term = [&](uint32_t i) { return l2_summand(load_input<op>(x, state, i), factor); };
     return l2_norm(striped_sum<kFixedSize>(n, term), largest);
+  }
+}
+
+// Computes the statistics of `num_blocks` blocks of n elements each.
+template <Statistic statistic, Operation op, uint32_t kFixedSize>
+DANCE_OUTLINE void compute_statistics(const float* x, const float* state, uint32_t num_blocks, uint32_t n,
+                                      float* __restrict statistics) {
+  n = loop_length<kFixedSize>(n);
+  for (uint32_t i = 0; i < num_blocks; ++i) {
+    statistics[i] = compute_statistic<statistic, op, kFixedSize>(x + i * n, state + i * n, n);
   }
 }
 
@@ -187,29 +191,55 @@ inline void encode_block(const EncodeJob& job, Scratch& scratch, typename Codec:
   }
 }
 
+// Sums the squares of v over a full block of a rotating codec.
+template <Operation op>
+DANCE_OUTLINE float sum_squares(const float* x, const float* state) {
+  return striped_sum<kRotatedBlock>(kRotatedBlock,
+                                    [&](uint32_t i) { return l2_summand(load_input<op>(x, state, i), 1.0f); });
+}
+
+// Writes the n values v of a block `spacing` apart, and returns their largest magnitude as bits.
+template <Operation op>
+DANCE_OUTLINE uint32_t spread_inputs(const float* __restrict x, const float* __restrict state, uint32_t n,
+                                     uint32_t spacing, float* __restrict v) {
+  for (uint32_t i = 0; i < n; ++i) v[i * spacing] = load_input<op>(x, state, i);
+  return find_max_magnitude<op, kRuntimeSize>(x, state, n);
+}
+
+// Updates the state of n elements that were sent, with saturation.
+template <Operation op>
+DANCE_OUTLINE void update_state(const float* __restrict x, float* __restrict state, const float* __restrict decoded,
+                                uint32_t n) {
+  for (uint32_t i = 0; i < n; ++i) {
+    state[i] = saturate(next_state<op>(state[i], load_input<op>(x, state, i), decoded[i]));
+  }
+}
+
+// Updates the state of n elements that were sent as zeros, because one of them is not finite.
+template <Operation op>
+DANCE_OUTLINE void keep_state(float* state, uint32_t n) {
+  for (uint32_t i = 0; op == Operation::difference && i < n; ++i) state[i] = unsent_state<op>(state[i]);
+}
+
 // The general path of a rotating codec, for short blocks and for extreme or non-finite values. Encodes the n elements
 // at x and state as block b of the array, and returns whether all are finite.
 template <class Codec, Operation op>
-__attribute__((noinline)) bool encode_rotated_general(const EncodeJob& job, const Signs& signs, uint64_t b,
-                                                      const float* __restrict x, float* __restrict state, uint32_t n) {
+DANCE_OUTLINE bool encode_rotated_general(const EncodeJob& job, const Signs& signs, uint64_t b,
+                                          const float* __restrict x, float* __restrict state, uint32_t n) {
   constexpr int kExponentShift = 23;  // the position of the exponent in a float32
   const uint32_t block_codes = static_cast<uint32_t>(num_codes<Codec>(n));
   const uint32_t spacing = kRotatedBlock / block_codes;
-  const uint32_t largest = find_max_magnitude<op, kRuntimeSize>(x, state, n);
   // The elements of a short block are spread evenly over a full block of zeros.
   alignas(64) float v[kRotatedBlock] = {}, decoded[kRotatedBlock] = {};
-  for (uint32_t i = 0; i < n; ++i) v[i * spacing] = load_input<op>(x, state, i);
-  const auto sum_squares = [&](float factor) {
-    return striped_sum<kRotatedBlock>(kRotatedBlock, [&](uint32_t i) { return l2_summand(v[i], factor); });
-  };
+  const uint32_t largest = spread_inputs<op>(x, state, n, spacing, v);
   // If the squares overflow or vanish, the elements are divided by `unit`, a power of two near the largest of them.
   float unit = 1.0f;
-  float sum = sum_squares(1.0f);
+  float sum = sum_squares<Operation::encode>(v, nullptr);
   if (!Codec::is_in_safe_range(sum)) {
     const float normalizer = l2_factor(largest);
     unit = bits_float(l2_exponent(largest) << kExponentShift);
-    sum = sum_squares(normalizer);
     for (float& value : v) value *= normalizer;
+    sum = sum_squares<Operation::encode>(v, nullptr);
   }
   const bool finite = largest < kInfinityBits;
   const typename Codec::Coder coder = Codec::coder(sum, unit);
@@ -223,12 +253,15 @@ __attribute__((noinline)) bool encode_rotated_general(const EncodeJob& job, cons
   } else {
     uint32_t full_words[kRotatedBlock * Codec::bits / 32];
     encode_full<Codec, Operation::encode>(signs, coder.factor, v, nullptr, full_words);
-    resize_codes<Codec>(full_words, kRotatedBlock, words, block_codes);
+    resize_codes(full_words, Codec::bits, kRotatedBlock, words, block_codes);
     if (op != Operation::encode) decode_rotated_general<Codec>(signs, words, scale, decoded, n);
   }
-  for (uint32_t i = 0; op != Operation::encode && i < n; ++i) {
-    state[i] = finite ? saturate(next_state<op>(state[i], load_input<op>(x, state, i), decoded[i]))
-                      : unsent_state<op>(state[i]);
+  if constexpr (op != Operation::encode) {
+    if (finite) {
+      update_state<op>(x, state, decoded, n);
+    } else {
+      keep_state<op>(state, n);
+    }
   }
   return finite;
 }
@@ -256,11 +289,25 @@ inline bool encode_rotated(const EncodeJob& job, const Signs& signs, float sum, 
   }
   if constexpr (op == Operation::difference) {
     alignas(64) float decoded[kRotatedBlock];
-    decode_full<Codec>(signs, words, coder.scale,
-                       [target = decoded](uint32_t i, Words v) { std::memcpy(target + i, &v, sizeof v); });
+    decode_full_into<Codec>(signs, words, coder.scale, decoded);
     for (uint32_t i = 0; i < kRotatedBlock; ++i) state[i] = next_state<op>(state[i], 0.0f, decoded[i]);
   }
   return true;
+}
+
+// Counts the values before the first one that is not finite.
+inline uint32_t count_finite(const float* values, uint32_t n) {
+  return all_finite(values, n) ? n : static_cast<uint32_t>(find_nonfinite<Operation::encode>(values, nullptr, n));
+}
+
+// Makes the coders and scales of `num_blocks` blocks of n elements each.
+template <class Codec>
+DANCE_OUTLINE void make_coders(const float* __restrict statistics, uint32_t num_blocks, uint32_t n, uint32_t levels,
+                               typename Codec::Coder* __restrict coders, typename Codec::Scale* __restrict scales) {
+  for (uint32_t i = 0; i < num_blocks; ++i) {
+    coders[i] = Codec::coder(statistics[i], n, levels);
+    scales[i] = coders[i].scale;
+  }
 }
 
 // Encodes `num_blocks` blocks of n elements each, from block b of the array on. It computes all statistics, then all
@@ -271,7 +318,7 @@ inline bool encode_rotated(const EncodeJob& job, const Signs& signs, float sum, 
 template <class Codec, Operation op, uint32_t kFixedSize>
 inline int64_t encode_group(const EncodeJob& job, Scratch& scratch, uint64_t b, uint32_t num_blocks, const float* x,
                             float* state, uint32_t n) {
-  constexpr uint32_t kMaxBlocks = kGroupNumel / (kFixedSize ? kFixedSize : kGroupNumel);
+  constexpr uint32_t kMaxBlocks = kGroupNumel / (kFixedSize ? kFixedSize : kMinBlock);
   float statistic[kMaxBlocks];
   typename Codec::Coder coder[kMaxBlocks];
   auto* scales = static_cast<typename Codec::Scale*>(job.scales) + b;
@@ -279,49 +326,42 @@ inline int64_t encode_group(const EncodeJob& job, Scratch& scratch, uint64_t b, 
   uint8_t* codes = job.codes + b * codes_nbytes;
   const uint16_t* noise =
       Codec::kStochastic ? fill_noise(job.seed, b * job.block, scratch.noise, num_blocks * n) : scratch.noise;
-  uint32_t largest = 0;
+  compute_statistics<Codec::statistic, op, kFixedSize>(x, state, num_blocks, n, statistic);
+  make_coders<Codec>(statistic, num_blocks, n, job.levels, coder, scales);
+  int64_t nonfinite_offset = -1;
   for (uint32_t i = 0; i < num_blocks; ++i) {
-    statistic[i] = compute_statistic<Codec, op, kFixedSize>(x + i * n, state + i * n, n);
-  }
-  for (uint32_t i = 0; i < num_blocks; ++i) {
-    const uint32_t abs_bits = magnitude(statistic[i]);
-    largest = abs_bits > largest ? abs_bits : largest;
-    coder[i] = Codec::coder(statistic[i], n, job.levels);
-    scales[i] = coder[i].scale;
-  }
-  if (__builtin_expect(largest < kInfinityBits, 1)) {
-    for (uint32_t i = 0; i < num_blocks; ++i) {
+    // A test within this loop would make it up to 1.2 times as slow for blocks of 32.
+    for (const uint32_t end = i + count_finite(statistic + i, num_blocks - i); i < end; ++i) {
       encode_block<Codec, op, kFixedSize>(job, scratch, coder[i], x + i * n, state + i * n, noise + i * n,
                                           codes + i * codes_nbytes, n);
     }
-    return -1;
-  }
-  // The rare case: at least one block is not finite.
-  int64_t nonfinite_offset = -1;
-  for (uint32_t i = 0; i < num_blocks; ++i) {
-    if (is_finite(statistic[i])) {
-      encode_block<Codec, op, kRuntimeSize>(job, scratch, coder[i], x + i * n, state + i * n, noise + i * n,
-                                            codes + i * codes_nbytes, n);
-      continue;
-    }
+    if (__builtin_expect(i == num_blocks, 1)) break;
     scales[i] = 0;
     const uint64_t used_nbytes = packs_words<Codec> && job.bits < 8 ? 4 * count_code_words(n, job.bits) : n;
-    for (uint64_t byte = 0; byte < used_nbytes; ++byte) codes[i * codes_nbytes + byte] = 0;
+    std::memset(codes + i * codes_nbytes, 0, used_nbytes);
     if (nonfinite_offset < 0) nonfinite_offset = i * n + find_nonfinite<op>(x + i * n, state + i * n, n);
-    for (uint32_t e = i * n; op == Operation::difference && e < (i + 1) * n; ++e) state[e] = unsent_state<op>(state[e]);
+    keep_state<op>(state + i * n, n);
   }
   return nonfinite_offset;
 }
 
+// Encodes the short last block of a codec with one block size. It has too few elements for vectors.
+template <class Codec, Operation op>
+DANCE_OUTLINE __attribute__((cold)) int64_t encode_short_block(const EncodeJob& job, Scratch& scratch, uint64_t b,
+                                                               const float* x, float* state, uint32_t n) {
+  return encode_group<Codec, op, kRuntimeSize>(job, scratch, b, 1, x, state, n);
+}
+
 #if defined(DANCE_HAS_VECTORS)
-// Encodes `num_blocks` full blocks of 256 from block b on, with the loops of encode_vectors.h. Returns false if one
+// Encodes up to a batch of full blocks of 256 from block b on, with the loops of encode_vectors.h. Returns false if one
 // of them is not finite; then only scales have been written.
-template <class Codec, Operation op, uint32_t num_blocks>
-inline bool try_encode_vectors(const EncodeJob& job, Scratch& scratch, uint64_t b, const float* x, float* state) {
+template <class Codec, Operation op>
+inline bool try_encode_vectors(const EncodeJob& job, Scratch& scratch, uint64_t b, uint32_t num_blocks, const float* x,
+                               float* state) {
   constexpr uint32_t n = kDefaultBlock;
   const uint32_t bits = Codec::kVariableBits ? job.bits : Codec::bits;
   auto* scales = static_cast<typename Codec::Scale*>(job.scales) + b;
-  typename Codec::Coder coder[num_blocks];
+  typename Codec::Coder coder[kBlocksPerBatch<Codec>];
   uint32_t largest = 0;
   // Reducing the lanes of eight blocks together, by shuffles of pairs of vectors, is no faster from L2.
   for (uint32_t i = 0; i < num_blocks; ++i) {
@@ -355,8 +395,8 @@ inline bool try_encode_vectors(const EncodeJob& job, Scratch& scratch, uint64_t 
 }
 #endif
 
-// Encodes up to `num_blocks` full blocks from b on with vectors, and returns how many. It stops at a non-finite block.
-// It takes whole batches where it can, and single blocks at the end or where a batch is not finite.
+// Encodes up to `num_blocks` full blocks from b on with vectors, and returns how many. It stops at a batch that is not
+// finite.
 template <class Codec, Operation op>
 inline uint64_t encode_finite_prefix([[maybe_unused]] const EncodeJob& job, [[maybe_unused]] Scratch& scratch,
                                      [[maybe_unused]] uint64_t b, [[maybe_unused]] uint64_t num_blocks,
@@ -367,15 +407,9 @@ inline uint64_t encode_finite_prefix([[maybe_unused]] const EncodeJob& job, [[ma
     constexpr uint32_t kBatch = kBlocksPerBatch<Codec>;
     while (num_done < num_blocks) {
       const uint64_t offset = num_done * kDefaultBlock;
-      if (num_blocks - num_done >= kBatch &&
-          try_encode_vectors<Codec, op, kBatch>(job, scratch, b + num_done, x + offset, state + offset)) {
-        num_done += kBatch;
-      } else if (try_encode_vectors<Codec, op, /*num_blocks=*/1>(job, scratch, b + num_done, x + offset,
-                                                                 state + offset)) {
-        ++num_done;
-      } else {
-        break;
-      }
+      const uint32_t batch = num_blocks - num_done < kBatch ? static_cast<uint32_t>(num_blocks - num_done) : kBatch;
+      if (!try_encode_vectors<Codec, op>(job, scratch, b + num_done, batch, x + offset, state + offset)) break;
+      num_done += batch;
     }
   }
 #endif
@@ -393,15 +427,17 @@ int64_t encode_blocks(const EncodeJob& job, uint64_t first, uint64_t last) {
   Scratch scratch;
   int64_t nonfinite_index = -1;
   const Blocks blocks{job.numel, job.block};
+  const uint32_t blocks_per_group = job.block < kGroupNumel ? kGroupNumel / job.block : 1;
   for (uint64_t b = first, num_blocks; b < last; b += num_blocks) {
     const uint64_t start = b * job.block;
     const uint64_t array_offset = start - job.begin;
-    // Full blocks of the size that the loops are compiled for go in groups, and all others one by one.
-    const bool grouped = job.block == kBlock && b < blocks.num_full();
+    // Full blocks go in groups. Those of the default size have loops of constant length.
+    const bool is_full = b < blocks.num_full();
+    const bool is_fixed = is_full && job.block == kBlock;
     // Arrays that need no conversion are not limited by the size of the buffers.
-    const bool direct = takes_vectors<Codec> && job.dtype == Dtype::float32 &&
+    const bool direct = takes_vectors<Codec> && is_fixed && job.dtype == Dtype::float32 &&
                         (op == Operation::encode || job.state_dtype == Dtype::float32);
-    num_blocks = grouped ? blocks.count_in_group(b, last, direct ? kMaxDirectBlocks : kGroupNumel / kBlock) : 1;
+    num_blocks = is_full ? blocks.count_in_group(b, last, direct ? kMaxDirectBlocks : blocks_per_group) : 1;
     const uint32_t n = blocks.size(b);
     uint32_t group_numel = n * static_cast<uint32_t>(num_blocks);
     const float* x = load_elements(job.x, job.dtype, array_offset, scratch.x, group_numel);
@@ -411,34 +447,39 @@ int64_t encode_blocks(const EncodeJob& job, uint64_t first, uint64_t last) {
     }
     int64_t nonfinite_offset = -1;
     if constexpr (takes_vectors<Codec>) {
-      // The group ends before a block that is not finite. If the vectors take none, one block goes through the plain
-      // loops.
-      const uint64_t num_done = grouped ? encode_finite_prefix<Codec, op>(job, scratch, b, num_blocks, x, state) : 0;
-      num_blocks = num_done > 0 ? num_done : 1;
+      // The group ends before a batch that is not finite. If that is its first, one block goes through the plain loops.
+      const uint64_t num_done = is_fixed ? encode_finite_prefix<Codec, op>(job, scratch, b, num_blocks, x, state) : 0;
+      if (is_fixed) num_blocks = num_done > 0 ? num_done : 1;
       group_numel = n * static_cast<uint32_t>(num_blocks);
-      if (num_done == 0) nonfinite_offset = encode_group<Codec, op, kRuntimeSize>(job, scratch, b, 1, x, state, n);
+      if (num_done == 0) {
+        nonfinite_offset =
+            encode_group<Codec, op, kRuntimeSize>(job, scratch, b, static_cast<uint32_t>(num_blocks), x, state, n);
+      }
     } else if constexpr (Codec::kRotates) {
       // A rotating codec first draws the signs and sums the squares of all blocks of the group.
       const Signs signs = Signs::fill(job.seed, b, static_cast<uint32_t>(num_blocks), scratch.noise);
       float sum[kGroupNumel / kBlock];
-      for (uint32_t i = 0; grouped && i < num_blocks; ++i) {
-        sum[i] = striped_sum<kBlock>(kBlock, [&](uint32_t e) {
-          return l2_summand(load_input<op>(x + i * kBlock, state + i * kBlock, e), 1.0f);
-        });
+      for (uint32_t i = 0; is_fixed && i < num_blocks; ++i) {
+        sum[i] = sum_squares<op>(x + i * kBlock, state + i * kBlock);
       }
       for (uint32_t i = 0; i < num_blocks; ++i) {
         const uint32_t block_start = i * kBlock;
-        const bool finite = grouped ? encode_rotated<Codec, op>(job, signs.of_block(i), sum[i], b + i, x + block_start,
-                                                                state + block_start)
-                                    : encode_rotated_general<Codec, op>(job, signs, b, x, state, n);
+        const bool finite = is_fixed ? encode_rotated<Codec, op>(job, signs.of_block(i), sum[i], b + i, x + block_start,
+                                                                 state + block_start)
+                                     : encode_rotated_general<Codec, op>(job, signs, b, x, state, n);
         if (!finite && nonfinite_offset < 0) {
           nonfinite_offset = block_start + find_nonfinite<op>(x + block_start, state + block_start, n);
         }
       }
+    } else if constexpr (Codec::kFixedBlock > 0) {
+      nonfinite_offset = is_fixed ? encode_group<Codec, op, kBlock>(job, scratch, b, static_cast<uint32_t>(num_blocks),
+                                                                    x, state, kBlock)
+                                  : encode_short_block<Codec, op>(job, scratch, b, x, state, n);
     } else if constexpr (has_scales<Codec>) {
-      nonfinite_offset = grouped ? encode_group<Codec, op, kBlock>(job, scratch, b, static_cast<uint32_t>(num_blocks),
-                                                                   x, state, kBlock)
-                                 : encode_group<Codec, op, kRuntimeSize>(job, scratch, b, 1, x, state, n);
+      nonfinite_offset =
+          is_fixed
+              ? encode_group<Codec, op, kBlock>(job, scratch, b, static_cast<uint32_t>(num_blocks), x, state, kBlock)
+              : encode_group<Codec, op, kRuntimeSize>(job, scratch, b, static_cast<uint32_t>(num_blocks), x, state, n);
     } else {
       // A codec without scales. Its blocks are chunks of kChunk elements.
       for (uint32_t i = 0; i < num_blocks; ++i) {
@@ -451,9 +492,7 @@ int64_t encode_blocks(const EncodeJob& job, uint64_t first, uint64_t last) {
           if (op == Operation::encode && Codec::bits == 16 && try_encode_16bit<Codec>(x + block_start, codes, n)) {
             continue;
           }
-          largest = grouped ? encode_unscaled<Codec, op, kBlock>(x + block_start, state + block_start, scratch.v, codes,
-                                                                 kBlock)
-                            : encode_unscaled<Codec, op, kRuntimeSize>(x, state, scratch.v, codes, n);
+          largest = encode_unscaled<Codec, op>(x + block_start, state + block_start, scratch.v, codes, n);
         }
         // Any state has been updated by now, so v cannot be computed again. encode_unscaled has left a copy of it.
         if (__builtin_expect(largest >= kInfinityBits, 0) && nonfinite_offset < 0) {

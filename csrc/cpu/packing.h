@@ -2,15 +2,37 @@
 // Included by kernels.cpp alone, once for each CPU target.
 #pragma once
 
+#include <type_traits>
+
 #include "codecs/dense.h"
+#include "cpu/elements.h"
 
 namespace dance::cpu {
 namespace {
 
+// Calls loops(n), with n as a constant if it is a common block size.
+template <class Loops>
+inline void with_block_size(uint32_t n, const Loops& loops) {
+  switch (n) {
+    case 32:
+      return loops(std::integral_constant<uint32_t, 32>());
+    case 64:
+      return loops(std::integral_constant<uint32_t, 64>());
+    case 128:
+      return loops(std::integral_constant<uint32_t, 128>());
+    case 256:
+      return loops(std::integral_constant<uint32_t, 256>());
+    case 1024:
+      return loops(std::integral_constant<uint32_t, 1024>());
+    default:
+      return loops(n);
+  }
+}
+
 // Packs bits [shift, shift + width) of every code into words, and returns the end of those words. Each round of the
 // outer loop fills the same slot of all words, from consecutive codes.
-template <uint32_t width>
-inline uint32_t* pack_field(const uint8_t* __restrict codes, uint32_t shift, uint32_t* __restrict words, uint32_t n) {
+template <uint32_t width, class Size>
+inline uint32_t* pack_field(const uint8_t* __restrict codes, uint32_t shift, uint32_t* __restrict words, Size n) {
   constexpr uint32_t mask = (1u << width) - 1;
   const uint32_t num_words = static_cast<uint32_t>(divide_up(n * width, 32));
   for (uint32_t w = 0; w < num_words; ++w) words[w] = 0;
@@ -22,9 +44,9 @@ inline uint32_t* pack_field(const uint8_t* __restrict codes, uint32_t shift, uin
 }
 
 // The inverse of pack_field. It ORs the field into `codes`.
-template <uint32_t width>
+template <uint32_t width, class Size>
 inline const uint32_t* unpack_field(const uint32_t* __restrict words, uint32_t shift, uint8_t* __restrict codes,
-                                    uint32_t n) {
+                                    Size n) {
   constexpr uint32_t mask = (1u << width) - 1;
   const uint32_t num_words = static_cast<uint32_t>(divide_up(n * width, 32));
   for (uint32_t first_code = 0, slot_shift = 0; first_code < n; first_code += num_words, slot_shift += width) {
@@ -39,18 +61,22 @@ inline const uint32_t* unpack_field(const uint32_t* __restrict words, uint32_t s
 // Packs the n codes of a block, given one per byte, into words. `bits` is less than 8. A code is cut into
 // fields of 4, 2 and 1 bits, one for each bit that is set in `bits`. Wider fields take the higher bits of the code, so
 // the shift of a field is the total width of the narrower ones.
-inline void pack(const uint8_t* codes, uint32_t bits, uint32_t* words, uint32_t n) {
-  if (bits & 4) words = pack_field<4>(codes, bits & 3, words, n);
-  if (bits & 2) words = pack_field<2>(codes, bits & 1, words, n);
-  if (bits & 1) pack_field<1>(codes, 0, words, n);
+DANCE_OUTLINE void pack(const uint8_t* codes, uint32_t bits, uint32_t* words, uint32_t n) {
+  with_block_size(n, [&](auto size) {
+    if (bits & 4) words = pack_field<4>(codes, bits & 3, words, size);
+    if (bits & 2) words = pack_field<2>(codes, bits & 1, words, size);
+    if (bits & 1) pack_field<1>(codes, 0, words, size);
+  });
 }
 
 // The inverse of pack.
-inline void unpack(const uint32_t* words, uint32_t bits, uint8_t* codes, uint32_t n) {
-  for (uint32_t i = 0; i < n; ++i) codes[i] = 0;
-  if (bits & 4) words = unpack_field<4>(words, bits & 3, codes, n);
-  if (bits & 2) words = unpack_field<2>(words, bits & 1, codes, n);
-  if (bits & 1) unpack_field<1>(words, 0, codes, n);
+DANCE_OUTLINE void unpack(const uint32_t* words, uint32_t bits, uint8_t* codes, uint32_t n) {
+  with_block_size(n, [&](auto size) {
+    std::memset(codes, 0, size);
+    if (bits & 4) words = unpack_field<4>(words, bits & 3, codes, size);
+    if (bits & 2) words = unpack_field<2>(words, bits & 1, codes, size);
+    if (bits & 1) unpack_field<1>(words, 0, codes, size);
+  });
 }
 
 // Sign-extends codes of `bits` bits to whole bytes.

@@ -131,4 +131,4 @@ def test_gpu_check_fits_the_machine(tmp_path, cores, machine):
     assert f"manylinux_2_28_{machine}" in download
     assert all(word.endswith(machine) for word in download if word.startswith("manylinux"))
     [limit_s] = (int(each.split()[3]) for each in calls if "--no-build-isolation" in each)
-    assert limit_s >= 2 * max(550 / cores, 180)  # the estimates of CMakeLists.txt
+    assert limit_s >= 2 * max(560 / cores, 185)  # the estimates of CMakeLists.txt

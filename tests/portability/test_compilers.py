@@ -5,7 +5,6 @@ Nothing is optimised or run here, which would take minutes: `make check-compiler
 
 import json
 import os
-import re
 import shlex
 import shutil
 import subprocess
@@ -47,15 +46,12 @@ def compile_all(folder, configured):
     """Compiles the kernels of every CPU target without optimisation, and checks all other sources."""
     assert configured.returncode == 0, configured.stderr
     entries = json.loads((folder / "compile_commands.json").read_text())
-    assert {Path(entry["file"]) for entry in entries} >= set((ROOT / "csrc").rglob("*.cpp"))
-    # Bindings are checked together, since nearly all their time goes to pybind11's headers.
-    joined = {entry["file"] for entry in entries if re.search(r"/bind_(?!info)\w+\.cpp$", entry["file"])}
+    sources = {*(ROOT / "csrc").rglob("*.cpp")} - {
+        *(ROOT / "csrc" / "bindings").iterdir()
+    }  # those are joined
+    assert {Path(entry["file"]) for entry in entries} >= sources
     for entry in entries:
-        if entry["file"] in joined:
-            continue
         more = ["-O0"] if entry["file"].endswith("kernels.cpp") else ["-fsyntax-only"]
-        if entry["file"].endswith("bind_info.cpp"):  # it has definitions of its own
-            more += [word for file in sorted(joined) for word in ("-include", file)]
         command = [*shlex.split(entry["command"]), *more]
         done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr

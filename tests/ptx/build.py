@@ -88,7 +88,7 @@ def objects() -> list[Path]:
     found = [
         *newest.glob("dance_core.dir/csrc/**/*.o"),
         *newest.glob("dance_core.dir/cuda/*.o"),
-        *newest.glob("_core.dir/csrc/bindings/*.o"),
+        *newest.glob("_core.dir/Unity/*.o"),
         *newest.glob("dance_cpu_*.dir/csrc/**/*.o"),
         *newest.glob("dance_patches_*.dir/csrc/**/*.o"),
     ]
@@ -145,7 +145,7 @@ def comparison(architecture: str | None = None) -> tuple[Path, Path]:
     """Returns the program of tests/emulated_cuda that compares the backends, and the file with the PTX."""
     parts, device, ptx = objects(), interpreter(), core(architecture)[1]
     emulated = ROOT / "tests" / "emulated_cuda"
-    linked = [path for path in parts if "bindings" not in path.parts]
+    linked = [path for path in parts if "_core.dir" not in path.parts]
 
     def make(folder: Path) -> None:
         compile_all([emulated / "compare.cpp"], folder, f"-I{emulated}", f"-I{ROOT / 'csrc'}", f"-I{ROOT}")
