@@ -22,7 +22,7 @@ from dance.gan import attach
 from dance.gan.attached.continued_loader import ContinuedLoader
 from dance.gan.attached.modes import CallModes
 from dance.gan.attached.paces import Paces
-from dance.gan.attached.protocol import Call, Envelope, Gradients
+from dance.gan.attached.protocol import Call, Done, Envelope, Gradients
 from dance.gan.attached.schedule import Pause, Schedule, Turn
 
 pytestmark = pytest.mark.processes
@@ -119,6 +119,16 @@ def test_the_schedule_keeps_the_bound_and_lets_no_returning_site_step_alone():
     assert schedule.choose(heads, [], EXTRA, 99.0) == Turn([1, 2], EXTRA + 1)
     heads = {1: Envelope(0, EXTRA + 2, call), 2: Envelope(0, 1, gradients)}
     assert schedule.choose(heads, [], EXTRA + 1, 99.0) == Turn([2], EXTRA + 1, is_aside=True)
+
+
+@pytest.mark.parametrize(("done_step", "late_sites"), [(1, set()), (EXTRA, {2})], ids=["break", "skip"])
+def test_a_site_that_skips_the_last_steps_keeps_its_weight_however_early_it_says_so(done_step, late_sites):
+    call = Call(0, CallModes([True], [True], [], None, True), None, ([], {}))
+    schedule = Schedule(EXTRA)
+    assert schedule.choose(dict.fromkeys([1, 2], Envelope(0, 0, call)), [], 0, 0.0) == Turn([1, 2], 0)
+    heads = {1: Envelope(0, 1, call), 2: Envelope(0, done_step, Done(True))}
+    assert schedule.choose(heads, [], 0, 0.0).step == 1
+    assert schedule.late_sites == late_sites
 
 
 @pytest.mark.parametrize(("is_rebuilt", "length"), [(False, 5), (True, 5), (False, None)])

@@ -201,9 +201,14 @@ class Schedule:
     def _record_turn(self, turn: Turn, heads: Mapping[int, Envelope], silent_sites: Collection[int]) -> None:
         self._deadline_s = math.inf
         self.late_sites.update(silent_sites)
+        self.late_sites.update(site for site, head in heads.items() if self._skips_last_steps(site, head))
         self.late_sites.difference_update(turn.sites)
         for site in turn.sites:
             self._record_service(site, heads[site], turn.step)
+
+    def _skips_last_steps(self, site: int, head: Envelope) -> bool:
+        """Returns whether a site has moved to the epoch's end, as `find_next_step` lets a slow one do."""
+        return _is_finished(head) and head.step > self.get_step(site) + 1
 
     def _record_service(self, site: int, head: Envelope, step: int) -> None:
         batch = self._batches[site]
