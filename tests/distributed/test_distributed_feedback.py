@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_ranks
+from processes import HANGS_S, run_ranks
 from test_distributed import RULES, _input, _raw, _seeds, _small_rules, _tensor
 
 import dance
@@ -262,12 +262,12 @@ def test_reshard_refuses_what_it_cannot_do() -> None:
 
 def _direct_beside_encoding(rank: int, store: str) -> None:
     """Rank 1 begins when rank 0 has got through all its calls: none of them may wait for a peer."""
-    group = dist.new_group(timeout=timedelta(seconds=8))
+    group = dist.new_group(timeout=timedelta(seconds=HANGS_S))
     signs = dist.FileStore(store, 2)
     feedback = dance.ErrorFeedback("int8")
     feedback.put("residual", "b", torch.full((300,), 0.25))
     if rank == 1:
-        signs.wait(["rank 0 is through"], timedelta(seconds=20))
+        signs.wait(["rank 0 is through"], timedelta(seconds=HANGS_S))
     options = {"feedback": feedback, "group": group, "async_op": True}
     a, b, c = torch.ones(1000), torch.ones(300), torch.ones(300)
     works = [

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_ranks
+from processes import HANGS_S, run_ranks
 
 import dance
 import dance.distributed as dd
@@ -138,12 +138,12 @@ def _unobserved(rank: int, world: int) -> None:
             error: BaseException | None = None
             try:
                 work = dd.all_reduce(x, codec=policy, async_op=async_op)
-                work.wait(timedelta(seconds=10))
+                work.wait(timedelta(seconds=HANGS_S))
             except RuntimeError as raised:
                 error = raised
             assert "cannot observe" in str(error)
             assert torch.allclose(x, torch.full_like(x, world), rtol=1e-2)
-    dd.all_reduce(x, codec="int8", async_op=True).wait(timedelta(seconds=10))
+    dd.all_reduce(x, codec="int8", async_op=True).wait(timedelta(seconds=HANGS_S))
 
 
 def test_a_policy_that_fails_to_observe_is_reported_and_stops_nobody() -> None:

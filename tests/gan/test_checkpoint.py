@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from processes import HANGS_S
 
 import dance
 from dance.base import files
@@ -164,7 +165,7 @@ def test_killed_while_writing_leaves_a_whole_checkpoint(tmp_path: Path) -> None:
     context = multiprocessing.get_context("spawn")
     process = context.Process(target=_save_for_ever, args=(str(tmp_path),))
     process.start()
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANGS_S
     while checkpoint.latest(tmp_path) is None and time.monotonic() < deadline:
         time.sleep(0.01)
     time.sleep(0.2)
