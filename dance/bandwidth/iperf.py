@@ -30,13 +30,23 @@ class Interval:
 
 @dataclass(kw_only=True)
 class Log:
-    """What one end has reported of a test; ``received`` is the receiver's total, if it is known."""
+    """What one end has reported of a test.
+
+    Attributes:
+        received: The receiver's total, if it is known.
+        interruption: The line in which the test broke off, and the cause; empty if it has ended well.
+    """
 
     intervals: list[Interval] = field(default_factory=list)
     is_sender: bool = False
     is_udp: bool = False
     received: Interval | None = None
-    error: str = ""
+    interruption: str = ""
+
+
+def describe_early_end(last_line_number: int) -> str:
+    """Returns the interruption of a log that has neither totals nor an error."""
+    return f"the output ends early (line {last_line_number})"
 
 
 def find_arrivals(logs: Sequence[Log]) -> tuple[list[Interval], str]:
@@ -46,8 +56,8 @@ def find_arrivals(logs: Sequence[Log]) -> tuple[list[Interval], str]:
     """
     measured_logs = [log for log in logs if log.intervals]
     if not measured_logs:
-        if logs and logs[0].error:
-            raise ValueError(f"iperf3 has measured nothing: {logs[0].error}")
+        if logs and logs[0].interruption:
+            raise ValueError(f"iperf3 has measured nothing: {logs[0].interruption}; measure again")
         raise ValueError("iperf3's output has no intervals; measure again with -i 1")
     for log in measured_logs:
         if not log.is_sender:
@@ -60,6 +70,8 @@ def _estimate_arrivals(log: Log) -> tuple[list[Interval], str]:
     intervals = _drop_stub(log.intervals)
     if log.received is None or not log.received.mbps:  # a server, or an interrupted client, prints 0
         problem = "this is the output of iperf3's sender, which does not say what arrived"
+        if log.interruption:
+            problem = f"the test broke off: {log.interruption}, and {problem}"
         if log.is_udp:
             raise ValueError(f"{problem}; {_ASK_FOR_RECEIVER}")
         return intervals, f"{problem}, and its rates jump as its buffer fills; {_ASK_FOR_RECEIVER}"

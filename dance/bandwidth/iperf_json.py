@@ -6,7 +6,7 @@ import json
 import re
 from typing import Any, TypeAlias
 
-from dance.bandwidth.iperf import TWO_DIRECTIONS, Interval, Log
+from dance.bandwidth.iperf import TWO_DIRECTIONS, Interval, Log, describe_early_end
 from dance.bandwidth.iperf_text import parse_text
 
 _Object: TypeAlias = dict[str, Any]
@@ -29,7 +29,10 @@ def parse_json(text: str) -> list[Log]:
         tests = [report for report in reports if report["intervals"]]
         if len(tests) > 1:
             raise ValueError(f"iperf3's output has {len(tests)} tests; keep one of them")
-        return _parse_report((tests or reports)[0])
+        report = (tests or reports)[0]
+        logs = _parse_report(report)
+        logs[0].interruption = _describe_interruption(report, text)
+        return logs
     except json.JSONDecodeError as error:
         raise ValueError(f"the JSON is damaged or cut off in line {error.lineno}; measure again") from None
     except (LookupError, TypeError, AttributeError, RecursionError):
@@ -64,8 +67,18 @@ def _join_events(objects: list[_Object]) -> list[_Object]:
     return reports
 
 
+def _describe_interruption(report: _Object, text: str) -> str:
+    """Returns the cause and the line if a test broke off. A stream of events may simply end."""
+    error = report.get("error")
+    if error:
+        position = text.find(json.dumps(error, ensure_ascii=False))
+        number = text.count("\n", 0, position) + 1
+        return f"{error} (line {number})"
+    return "" if "end" in report else describe_early_end(text.rstrip().count("\n") + 1)
+
+
 def _parse_report(report: _Object) -> list[Log]:
-    log = Log(error=report.get("error", ""))
+    log = Log()
     if not report["intervals"]:
         return [log]
     settings = report["start"]["test_start"]
@@ -76,8 +89,11 @@ def _parse_report(report: _Object) -> list[Log]:
         if len({stream.get("sender") for stream in interval["streams"]}) > 1:
             raise ValueError(TWO_DIRECTIONS)
         total = interval["sum"]
-        if not total.get("omitted") and total["end"] > total["start"]:
-            log.intervals.append(_read_interval(total))
+        if total.get("omitted") or total["end"] <= total["start"]:
+            continue
+        new_interval = _read_interval(total)
+        if new_interval not in log.intervals[-1:]:  # When its peer goes away, iperf3 repeats the last one.
+            log.intervals.append(new_interval)
     if "sum_received" in report.get("end", {}):
         log.received = _read_interval(report["end"]["sum_received"])
 

@@ -43,7 +43,8 @@ def read_trace(path: str | Path, *, bin_s: float = _BIN_S) -> Trace:
     - Lines 'seconds mbps'. It warns if the numbers suggest other units, which a header must name.
     - The text or JSON that iperf3 prints for one test; parallel streams count together. Only the receiver
       knows the rates that arrived, so take its output, or the client's with ``--get-server-output``. Where a
-      sender's rates differ from the receiver's total, they are scaled to it, with a warning.
+      sender's rates differ from the receiver's total, they are scaled to it, with a warning. An interrupted
+      test gives the intervals up to its end.
     - Mahimahi (Netravali et al., USENIX ATC 2015): one number per line, the millisecond of an opportunity to
       deliver 1,500 bytes, in rising order; the trace repeats after the last one.
     - A table with a header: a column of times and one of rates, whose names end with their unit (seconds, ms,
@@ -83,7 +84,9 @@ def _read_any_format(path: str | Path, bin_s: float) -> Trace:
         if first_block.texts:
             break
     else:
-        raise FileError(f": found none; expected {EXPECTED_FORMATS}")
+        raise FileError(
+            f": found none; expected {EXPECTED_FORMATS}. If iperf3 was killed, it has not written its output"
+        )
     all_blocks = chain([first_block], blocks)
 
     first_texts = [text[:_MAX_HEADER_LENGTH] for text in first_block.texts[:_HEADER_LINES]]
