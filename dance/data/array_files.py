@@ -1,7 +1,6 @@
 """Opens files of arrays: NumPy, torch, safetensors, pickle, and tables of pixels.
 
 Every array is returned as a `StoredArray`, which knows its shape and dtype and is read in blocks on demand.
-A table of pixels has one image per line (label, pixel0, pixel1, ...), as MNIST has at Kaggle and OpenML.
 """
 
 from __future__ import annotations
@@ -18,22 +17,20 @@ from typing import IO, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dance.base.read_text import read_line_blocks
 from dance.data.arrays import collect_arrays
-from dance.data.key_names import find_label_key
 from dance.data.pickled import load_pickled
+from dance.data.pixel_lines import has_rows
+from dance.data.pixel_table import read_pixel_table
 from dance.data.pixels import StoredArray, wrap_array
 from dance.data.reading import reading
 from dance.errors import DanceError
 
 _ARRAY_SUFFIXES = (".npz", ".npy", ".pt", ".pth", ".safetensors", ".pkl", ".pickle")
 _TABLE_SUFFIXES = (".csv", ".tsv", ".txt")
-_DELIMITERS = ",;\t"
+# The reader of tables refuses these with their remedy.
+_PACKED_TABLE_SUFFIXES = (".csv.gz", ".tsv.gz", ".xlsx", ".xls", ".ods")
 # A dataset has fewer files than this, even with a file for the images and the labels of each split.
 _MAX_FILES = 20
-# The smallest image in a table has this many pixels.
-_MIN_PIXELS = 64
-_MAX_LINE_BYTES = 1 << 20
 _MAX_UNPACKED_BYTES = 2 * 10**9
 # Formats are recognized by their first bytes.
 _MAGIC_NBYTES = 8
@@ -88,9 +85,7 @@ def _has_arrays(file: Path) -> bool:
         return False
     if file.suffix.lower() != ".csv":
         return file.suffix.lower() in _ARRAY_SUFFIXES
-    with open(file, "rb") as table:
-        first_line = table.readline(_MAX_LINE_BYTES)
-    return any(first_line.count(delimiter.encode()) >= _MIN_PIXELS for delimiter in _DELIMITERS)
+    return has_rows(file)
 
 
 def _open_file(path: Path) -> dict[str, StoredArray]:
@@ -104,6 +99,8 @@ def _open_file(path: Path) -> dict[str, StoredArray]:
         return {"arr_0": _open_npy(path)}
     if suffix == ".safetensors":
         return _open_safetensors(path)
+    if path.name.lower().endswith(_PACKED_TABLE_SUFFIXES):
+        return read_pixel_table(path)
     if magic.startswith(_ZIP_MAGIC):
         return _open_zip(path)
     if suffix in (".pt", ".pth"):
@@ -111,7 +108,7 @@ def _open_file(path: Path) -> dict[str, StoredArray]:
     if magic.startswith(_GZIP_MAGIC):
         return collect_arrays(str(path), _load_gzip(path))
     if suffix in _TABLE_SUFFIXES:
-        return _open_table(path)
+        return read_pixel_table(path)
     if magic.startswith(_PICKLE_MAGIC) or suffix in (".pkl", ".pickle"):
         return collect_arrays(str(path), load_pickled(path, path.read_bytes()))
     for prefix, description in _UNSUPPORTED_FORMATS.items():
@@ -217,58 +214,3 @@ def _load_torch(path: Path) -> object:
             f"{path}: torch.load(weights_only=True) refuses it ({str(error).splitlines()[0]}); save tensors "
             "only, torch.save({'images': ..., 'labels': ...}, file)"
         ) from error
-
-
-def _open_table(path: Path) -> dict[str, StoredArray]:
-    """Returns the images, (n, pixels), and the labels of a table with commas, semicolons or tabs.
-
-    Labels are the column with a name like "label", else the first column if the number of the others is a
-    square. Raises DanceError for any other table.
-    """
-    try:
-        column_names, table = _read_table(path)
-    except ValueError as error:
-        reason = str(error).removeprefix(f"{path}: ")
-        raise DanceError(
-            f"{path}: no table of pixels ({reason}); a line must be a label and the pixels of an image"
-        ) from error
-    label_key = find_label_key(column_names)
-    num_pixels = table.shape[1] - 1
-    if label_key:
-        label_column = column_names.index(label_key)
-    elif math.isqrt(num_pixels) ** 2 == num_pixels:
-        label_column = 0
-    else:
-        return {"images": wrap_array(f"{path}: images", table)}
-    return {
-        "images": wrap_array(f"{path}: images", np.delete(table, label_column, axis=1)),
-        "labels": wrap_array(f"{path}: labels", table[:, label_column]),
-    }
-
-
-def _read_table(path: Path) -> tuple[list[str], NDArray[Any]]:
-    """Returns the cells of the first line, and all numbers: as uint8 if they fit, otherwise as float32."""
-    first_cells: list[str] = []
-    blocks: list[NDArray[Any]] = []
-    for lines in read_line_blocks(path):
-        rows = [line for line in lines if line.strip()]
-        if rows and not blocks:
-            delimiter = max(_DELIMITERS, key=rows[0].count)
-            first_cells = [cell.strip(' "').lower() for cell in rows[0].split(delimiter)]
-            has_header = not _is_number(first_cells[-1])
-            if has_header:
-                rows = rows[1:]
-        if rows:
-            floats = np.loadtxt(rows, np.float32, delimiter=delimiter, quotechar='"', ndmin=2)
-            with np.errstate(invalid="ignore"):
-                integers = floats.astype(np.uint8)
-            blocks.append(integers if np.array_equal(integers, floats) else floats)
-    return first_cells, np.concatenate(blocks)
-
-
-def _is_number(text: str) -> bool:
-    try:
-        float(text)
-    except ValueError:
-        return False
-    return True

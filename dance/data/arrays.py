@@ -100,7 +100,8 @@ def from_arrays(name: str, origin: str, arrays: Mapping[str, StoredArray], fit: 
     class_names_key = _find_class_names_key(unused_arrays)
     if class_names_key is not None:
         class_names = _read_labels(unused_arrays.pop(class_names_key)).tolist()
-    left_out = [f"array {key} {array.shape}" for key, array in unused_arrays.items() if array.shape]
+    left_out = [note for split in splits for note in arrays[split.images].left_out]
+    left_out += [f"array {key} {array.shape}" for key, array in unused_arrays.items() if array.shape]
     return collector.build_dataset(name, labels, class_names=class_names, left_out=left_out)
 
 

@@ -11,8 +11,9 @@ import re
 from collections.abc import Collection, Sequence
 
 from dance.base.read_text import MAX_TABLE_NBYTES, read_text
+from dance.data.images import shorten_name
 from dance.data.key_names import keep_letters
-from dance.data.split_lists import are_split_codes, are_split_names, is_split_heading
+from dance.data.split_lists import SplitRule, are_split_names, is_split_file, lists_splits
 from dance.data.table_files import LABEL_HEADINGS, Row
 from dance.data.tables import ROW_NUMBER_HEADINGS, Table, UnclearTableError
 from dance.errors import DanceError
@@ -20,7 +21,7 @@ from dance.errors import DanceError
 _NON_LABEL_HEADINGS = (*ROW_NUMBER_HEADINGS, "usage", "caption", "text")
 _LISTS_SPLITS = "it lists splits, not classes; if they are classes, name their column label"
 # From this many rows on, a column of mostly unique values is not taken for labels.
-_MIN_ROWS_TO_JUDGE = 20
+MIN_ROWS_TO_JUDGE = 20
 # Missing values of R, pandas, databases and spreadsheets. "None" is left alone: it is a common diagnosis.
 _MISSING = re.compile(r"|n/?a|n\.a\.|nan|null|<na>|\\n|[-?.\u2013\u2014]|#n/a|#nv|#[\w/]+[!?]", re.IGNORECASE)
 _INTEGER_AS_FLOAT = re.compile(r"^(-?\d+)[.,]0+$")  # 3.0 or 3,0
@@ -31,16 +32,19 @@ _ZEROS = ("0", "0.0", "0,0", "false")
 _ONES = ("1", "1.0", "1,0", "true")
 
 
-def read_labels(path: str, table: Table, *, needs_heading: bool) -> dict[str, str]:
+def read_labels(
+    path: str, table: Table, rule: SplitRule, notes: list[str], *, needs_heading: bool
+) -> dict[str, str]:
     """Returns the label of each image that has one. `path` is the table's file.
 
     Unless `needs_heading`, the only column besides the paths counts as labels even if it is not named so.
+    A choice between columns is appended to `notes`.
     """
     column = _find_column_by_heading(table)
     if column is None and not needs_heading:
-        column = _find_only_column(path, table)
+        column = _find_only_column(path, table, rule, notes)
     if column is None:
-        return _read_one_hot_labels(table)
+        return _read_one_hot_labels(table, rule)
     label_by_file = {}
     for file, rows in table.rows_by_path.items():
         labels = _list_distinct_labels(rows, column)
@@ -56,6 +60,10 @@ def read_labels(path: str, table: Table, *, needs_heading: bool) -> dict[str, st
     return label_by_file
 
 
+def is_missing(cell: str) -> bool:
+    return _MISSING.fullmatch(cell) is not None
+
+
 def has_label_heading(table: Table) -> bool:
     """Returns whether a column is named like labels, such as "class", "ClassId" or "true_label"."""
     return any(heading.endswith(LABEL_HEADINGS) for heading in _normalize_header(table))
@@ -69,7 +77,7 @@ def _list_distinct_labels(rows: Sequence[Row], column: int) -> list[str]:
     """Returns the labels in the rows of one image, without missing values, and with 3.0 written as 3."""
     cells = [row[column].strip() for row in rows if len(row) > column]
     labels = [_INTEGER_AS_FLOAT.sub(r"\1", cell) for cell in cells]
-    return [label for label in dict.fromkeys(labels) if not _MISSING.fullmatch(label)]
+    return [label for label in dict.fromkeys(labels) if not is_missing(label)]
 
 
 def _check_classes(path: str, labels: Collection[str]) -> None:
@@ -122,7 +130,7 @@ def is_one_to_one(combinations: Collection[tuple[str, ...]]) -> bool:
     return all(len(set(values)) == len(combinations) for values in zip(*combinations, strict=True))
 
 
-def _find_only_column(path: str, table: Table) -> int | None:
+def _find_only_column(path: str, table: Table, rule: SplitRule, notes: list[str]) -> int | None:
     """Returns the one column that may hold labels, if all others are empty or known to hold none."""
     rows = table.first_rows
     columns: set[int] = set()
@@ -132,30 +140,48 @@ def _find_only_column(path: str, table: Table) -> int | None:
     for column, heading in enumerate(table.header):
         if keep_letters(heading) in _NON_LABEL_HEADINGS:
             columns.discard(column)
-    split_columns = {column for column in columns if _is_split_column(table, column)}
+    split_columns = {column for column in columns if _is_split_column(table, column, rule)}
     if columns and columns == split_columns:
         raise UnclearTableError(_LISTS_SPLITS)
     columns -= split_columns
     if len(columns) != 1:
         return None
     column = columns.pop()
-    if not split_columns and are_split_codes(path, _list_distinct_labels(rows, column)):
+    heading = _get_heading(table, column)
+    if not split_columns and is_split_file(path, heading, _list_distinct_labels(rows, column), rule):
         raise UnclearTableError(_LISTS_SPLITS)
     cells = [row[column] for row in rows if len(row) > column]
-    is_mostly_unique = len(cells) >= _MIN_ROWS_TO_JUDGE and len(set(cells)) > len(cells) / 2
-    return None if is_mostly_unique else column
+    if len(cells) >= MIN_ROWS_TO_JUDGE and len(set(cells)) > len(cells) / 2:  # mostly unique
+        return None
+    doubtful_columns = [
+        other for other in split_columns if not _is_split_column(table, other, SplitRule.NONE)
+    ]
+    if doubtful_columns:
+        split_name = _name_column(table, min(doubtful_columns))
+        notes.append(
+            f"{split_name} of {os.path.basename(path)} (it is taken for splits, and "
+            f"{_name_column(table, column)} for the classes; to be sure, name the right one label)"
+        )
+    return column
 
 
-def _is_split_column(table: Table, column: int) -> bool:
+def _get_heading(table: Table, column: int) -> str:
+    return table.header[column].strip() if column < len(table.header) else ""
+
+
+def _name_column(table: Table, column: int) -> str:
+    return f"column {shorten_name(_get_heading(table, column)) or column + 1}"
+
+
+def _is_split_column(table: Table, column: int, rule: SplitRule) -> bool:
+    headings = []
     if column < len(table.header):
-        heading = table.header[column]
         headings = [name for index, name in enumerate(table.header) if index != table.path_column]
-        if is_split_heading(heading) or are_split_names(headings):
-            return True
-    return are_split_names(_list_distinct_labels(table.first_rows, column))
+    values = _list_distinct_labels(table.first_rows, column)
+    return lists_splits(_get_heading(table, column), headings, values, rule)
 
 
-def _read_one_hot_labels(table: Table) -> dict[str, str]:
+def _read_one_hot_labels(table: Table, rule: SplitRule) -> dict[str, str]:
     """Returns the heading of the one column of zeros and ones in which each image has a one."""
     columns = [column for column in range(len(table.header)) if _is_binary_column(table, column)]
     label_by_file = {}
@@ -165,7 +191,7 @@ def _read_one_hot_labels(table: Table) -> dict[str, str]:
             label_by_file[file] = table.header[hot_columns[0]].strip()
     if len(columns) < 2 or len(label_by_file) < len(table.rows_by_path):
         raise UnclearTableError("no label column found; name one label")
-    if are_split_names(set(label_by_file.values())):
+    if rule is not SplitRule.NONE and are_split_names(set(label_by_file.values())):
         raise UnclearTableError(_LISTS_SPLITS)
     return label_by_file
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 import csv
 import os
 import re
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -20,7 +20,8 @@ from dance.data.folder_layout import ImageFiles
 from dance.data.folder_tree import LEDGER
 from dance.data.images import format_count
 from dance.data.label_columns import has_label_heading, is_one_to_one, read_labels
-from dance.data.labels import index_classes
+from dance.data.labels import index_classes, unify_case
+from dance.data.split_lists import SplitRule
 from dance.data.table_files import PAIR_HEADER, UNSUPPORTED_SUFFIXES, Row, read_parsings
 from dance.data.tables import PathIndex, Table, UnclearTableError, match_table
 from dance.errors import DanceError
@@ -36,7 +37,6 @@ _STYLEGAN_PATH = re.compile(r".*/\d{5}/img\d{8}\.\w+")
 _HELD_OUT_NAME = re.compile(r"(?<![a-z])(val|test)", re.IGNORECASE)
 _CAMEL_CASE_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _NON_NUMERIC_CHARACTER = re.compile(r"[^\d\s.,]")
-_MAX_CASE_SENSITIVE_LENGTH = 2
 
 
 class _TableFile(NamedTuple):
@@ -48,17 +48,48 @@ class _TableFile(NamedTuple):
         return os.path.basename(self.path)
 
 
-def apply_label_tables(root: Path, files: ImageFiles) -> ImageFiles:
+def apply_label_tables(root: Path, files: ImageFiles, had_labels: bool | None) -> ImageFiles:
     """Returns the images with labels from the tables in `root`, unless their folders are classes.
 
     The tables must label at least half of the train split. Images without a label are then left out. Raises
     DanceError for a table that gives an image two labels, or has odd characters in them.
+
+    A column that may list splits has the classes only if nothing else gives any, and if it is not certain to.
+    A resumed run knows whether its images had labels, and gets the first rule that gives it the same.
     """
-    train_files = files.splits[0]
-    if _STYLEGAN_PATH.fullmatch(train_files[0]):  # StyleGAN's numbered sub-folders are shards.
+    if _STYLEGAN_PATH.fullmatch(files.splits[0][0]):  # StyleGAN's numbered sub-folders are shards.
         files = replace(files, labels=[None] * len(files.splits), class_names=())
-    reader = _LabelReader(_map_files_to_folders(files))
-    label_by_file = reader.read(root)
+    reader = _LabelReader(root, _map_files_to_folders(files))
+    strict_files = _apply_rule(files, reader, SplitRule.SUSPECTED)
+    wants_labels = had_labels is not False
+    if _has_labels(strict_files) == wants_labels:
+        return strict_files
+    for rule in [SplitRule.CERTAIN] if had_labels is None else [SplitRule.CERTAIN, SplitRule.NONE]:
+        with suppress(DanceError, ValueError):  # A faulty table then remains a list of splits.
+            new_files = _apply_rule(files, reader, rule)
+            if _has_labels(new_files) == wants_labels:
+                return replace(
+                    new_files, left_out=(*new_files.left_out, *_explain_choice(reader, had_labels))
+                )
+    return strict_files
+
+
+def _has_labels(files: ImageFiles) -> bool:
+    return files.labels[0] is not None
+
+
+def _explain_choice(reader: _LabelReader, had_labels: bool | None) -> list[str]:
+    """Returns the note on tables that are read against the suspicion that they list splits."""
+    if had_labels is False:
+        return ["the labels of a table (the resumed run has none)"]
+    reason = "as in the resumed run" if had_labels else "if it lists splits, name its column split"
+    return [f"{name} as a list of splits (it is taken for classes; {reason})" for name in reader.used_names]
+
+
+def _apply_rule(files: ImageFiles, reader: _LabelReader, rule: SplitRule) -> ImageFiles:
+    """Implements `apply_label_tables` for one rule."""
+    train_files = files.splits[0]
+    label_by_file = reader.read(rule)
     left_out = reader.left_out
 
     num_labelled = len([file for file in train_files if file in label_by_file])
@@ -114,18 +145,23 @@ def _label_splits(
 class _LabelReader:
     """Reads and merges the labels of all tables of one dataset, and notes in `left_out` what it skips."""
 
-    def __init__(self, folder_by_file: Mapping[str, str]) -> None:
+    def __init__(self, root: Path, folder_by_file: Mapping[str, str]) -> None:
         self.left_out: list[str] = []
+        self.used_names: list[str] = []  # of the tables that gave the labels
+        self._rule = SplitRule.SUSPECTED
         self._folder_by_file = folder_by_file
         folder_names = set(folder_by_file.values()) - {""}
         self._has_class_folders = any(not _SHARD_NAME.fullmatch(name) for name in folder_names)
+        self._table_files = self._open_tables(_find_table_paths(root, folder_by_file))
+        self._opening_notes = tuple(self.left_out)
 
-    def read(self, root: Path) -> dict[str, str]:
-        """Returns the label of each image that the tables below `root` have; nothing if they disagree."""
-        table_files = self._open_tables(_find_table_paths(root, self._folder_by_file))
+    def read(self, rule: SplitRule) -> dict[str, str]:
+        """Returns the label of each image that the tables have; nothing if they disagree."""
+        self.left_out = list(self._opening_notes)
+        self._rule = rule
         label_by_file: dict[str, str] = {}
         used_files: list[_TableFile] = []
-        for table_file in sorted(table_files, key=_score_table, reverse=True):
+        for table_file in sorted(self._table_files, key=_score_table, reverse=True):
             earlier_file = _find_overlap(table_file, used_files)
             if earlier_file is not None:
                 if self._contradicts(table_file, earlier_file, label_by_file):
@@ -137,7 +173,8 @@ class _LabelReader:
             if new_labels is not None:
                 label_by_file.update(new_labels)
                 used_files.append(table_file)
-        return _unify_case(label_by_file)
+        self.used_names = [table_file.name for table_file in used_files]
+        return dict(zip(label_by_file, unify_case(label_by_file.values()), strict=True))
 
     def _open_tables(self, paths: Sequence[str]) -> list[_TableFile]:
         """Returns those of the files that are tables which name images."""
@@ -178,8 +215,9 @@ class _LabelReader:
         A faulty table is an error, unless the sub-folders can serve as classes instead.
         """
         name = table_file.name
+        notes: list[str] = []
         try:
-            label_by_file = self._read_labels(table_file)
+            label_by_file = self._read_labels(table_file, notes)
         except (DanceError, ValueError) as error:
             if not self._has_class_folders and not isinstance(error, UnclearTableError):
                 raise
@@ -188,6 +226,7 @@ class _LabelReader:
             return None
         if label_by_file is None:
             return None
+        self.left_out += notes
         if self._has_class_folders:
             self.left_out.append(f"sub-folders as classes ({name} has the labels)")
         num_unmatched_rows = table_file.table.num_unmatched_rows
@@ -195,14 +234,14 @@ class _LabelReader:
             self.left_out.append(f"{format_count(num_unmatched_rows, 'line')} of {name} without an image")
         return label_by_file
 
-    def _read_labels(self, table_file: _TableFile) -> dict[str, str] | None:
+    def _read_labels(self, table_file: _TableFile, notes: list[str]) -> dict[str, str] | None:
         """Returns the labels of a table; None if they only repeat the classes of the sub-folders."""
         path, table = table_file
         if not self._has_class_folders:
-            return read_labels(path, table, needs_heading=False)
+            return read_labels(path, table, self._rule, notes, needs_heading=False)
         # To compete with the sub-folders, a column must be named as labels, or else a file without a header.
         is_named_as_labels = table.header in ([], PAIR_HEADER) and "label" in table_file.name.lower()
-        label_by_file = read_labels(path, table, needs_heading=not is_named_as_labels)
+        label_by_file = read_labels(path, table, self._rule, notes, needs_heading=not is_named_as_labels)
         return label_by_file if _overrides_folders(table, label_by_file, self._folder_by_file) else None
 
     def _contradicts(
@@ -214,7 +253,7 @@ class _LabelReader:
         if _HELD_OUT_NAME.search(table_file.name) and not _HELD_OUT_NAME.search(earlier_file.name):
             return False  # It describes other images of the same names, which are not read.
         try:
-            new_labels = self._read_labels(table_file)
+            new_labels = self._read_labels(table_file, [])
         except (DanceError, ValueError):
             return False
         return new_labels is not None and not _labels_agree(label_by_file, new_labels)
@@ -261,18 +300,6 @@ def _overrides_folders(
                 "its labels differ from the sub-folders; to use them, move all images into one"
             )
     return True
-
-
-def _unify_case(label_by_file: Mapping[str, str]) -> dict[str, str]:
-    """Gives labels that differ only in case their commonest spelling, except short ones such as A and a."""
-    spellings: dict[str, str] = {}
-    for label, _ in Counter(label_by_file.values()).most_common():
-        spellings.setdefault(label.casefold(), label)
-    new_labels = dict(label_by_file)
-    for file, label in label_by_file.items():
-        if len(label) > _MAX_CASE_SENSITIVE_LENGTH:
-            new_labels[file] = spellings[label.casefold()]
-    return new_labels
 
 
 def _find_table_paths(root: Path, image_files: Collection[str]) -> list[str]:

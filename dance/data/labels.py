@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,6 +12,7 @@ from numpy.typing import NDArray
 
 # Hugging Face datasets with named classes give this label to test images whose class is not published.
 _HIDDEN_LABEL = -1
+_MAX_CASE_SENSITIVE_LENGTH = 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,6 +71,16 @@ def index_classes(splits: Sequence[Any], names: Sequence[str] = ()) -> Classes:
 def decode_label(label: object) -> str:
     """Returns a label or class name as text; bytes are taken for UTF-8."""
     return label.decode("utf-8", "replace") if isinstance(label, bytes) else str(label)
+
+
+def unify_case(labels: Collection[str]) -> list[str]:
+    """Gives labels that differ only in case their commonest spelling, except short ones such as A and a."""
+    spellings: dict[str, str] = {}
+    for label, _ in Counter(labels).most_common():
+        spellings.setdefault(label.casefold(), label)
+    return [
+        spellings[label.casefold()] if len(label) > _MAX_CASE_SENSITIVE_LENGTH else label for label in labels
+    ]
 
 
 def _find_indices(labels: NDArray[Any], classes: NDArray[Any]) -> NDArray[np.int64]:

@@ -49,8 +49,11 @@ def load(name_or_path: str | Path, fit: Fit | None = None) -> ImageData:
         >>> dance.data.load("digits").shape
         (1, 8, 8)
     """
-    text = str(name_or_path)
-    fit = fit or Fit()
+    return load_as_before(str(name_or_path), fit or Fit(), None)
+
+
+def load_as_before(text: str, fit: Fit, had_labels: bool | None) -> ImageData:
+    """Like `load`, for a run that may know whether its images had labels (see `apply_label_tables`)."""
     if text in BUILT_IN:
         if fit != Fit():
             raise ValueError(
@@ -63,19 +66,19 @@ def load(name_or_path: str | Path, fit: Fit | None = None) -> ImageData:
         return source.read(text, folder) if fit == Fit() else source.read(text, folder, fit)
     path = Path(text).expanduser()
     if path.exists():
-        return load_path(path, fit)
+        return load_path(path, fit, had_labels)
     raise ValueError(
         f"unknown data {text!r}: no such path or dataset; known: {', '.join(list_dataset_names())}. Paths: "
         f"{FORMATS}"
     )
 
 
-def load_path(path: Path, fit: Fit) -> ImageData:
+def load_path(path: Path, fit: Fit, had_labels: bool | None = None) -> ImageData:
     """Reads a folder or a file of any form in `FORMATS`. Raises DanceError naming the file at fault."""
     source = path
     if path.is_file() and idx.is_idx(path):  # A file of labels stands for the images that it belongs to.
         source = idx.find_related_files(path).images
-    data = _load_directory(path, fit) if path.is_dir() else _load_file(path, fit)
+    data = _load_directory(path, fit, had_labels) if path.is_dir() else _load_file(path, fit)
     return replace(data, source=source.absolute())
 
 
@@ -89,7 +92,7 @@ def _load_file(path: Path, fit: Fit) -> ImageData:
     return from_arrays(name, str(path), open_arrays(path), fit)
 
 
-def _load_directory(path: Path, fit: Fit) -> ImageData:
+def _load_directory(path: Path, fit: Fit, had_labels: bool | None) -> ImageData:
     """Reads a folder of IDX files, CIFAR batches, images or, if it has none of these, files of arrays."""
     name = path.resolve().name
     idx_datasets = idx.find_idx(path)
@@ -106,7 +109,7 @@ def _load_directory(path: Path, fit: Fit) -> ImageData:
         arrays = open_arrays(path)
         if arrays:
             return from_arrays(name, str(path), arrays, fit)
-    return _load_images(tree, fit)
+    return _load_images(tree, fit, had_labels)
 
 
 def load_folder(path: Path, fit: Fit | None = None) -> ImageData:
@@ -125,14 +128,14 @@ def load_folder(path: Path, fit: Fit | None = None) -> ImageData:
     Example:
         >>> data = dance.data.load_folder(Path("photos"))
     """
-    data = _load_images(scan_folder(str(path)), fit or Fit())
+    data = _load_images(scan_folder(str(path)), fit or Fit(), None)
     return replace(data, source=Path(path).absolute())
 
 
-def _load_images(tree: Folder, fit: Fit) -> ImageData:
+def _load_images(tree: Folder, fit: Fit, had_labels: bool | None) -> ImageData:
     """Reads every image of a scanned folder, with labels from its sub-folders or from tables."""
     path = Path(tree.path)
-    files = apply_label_tables(path, list_image_files(tree))
+    files = apply_label_tables(path, list_image_files(tree), had_labels)
     pages: list[Page] = []
     split_sizes = []
     labels = []

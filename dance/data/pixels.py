@@ -34,12 +34,14 @@ class StoredArray:
 
     Attributes:
         read_blocks: Takes a number of items, and yields the array in blocks of that length.
+        left_out: Descriptions of what the reader of its file has skipped.
     """
 
     origin: str
     shape: tuple[int, ...]
     dtype: np.dtype[Any]
     read_blocks: Callable[[int], Iterator[NDArray[Any]]]
+    left_out: tuple[str, ...] = ()
 
     def read_all(self) -> NDArray[Any]:
         """Returns the whole array as one block."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
+from enum import Enum, auto
 from pathlib import Path
 
 from dance.data.key_names import keep_letters
@@ -20,6 +21,47 @@ _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+")
 _NUMBERED_DIVISION = re.compile(rf"{_DIVISION}[-_ ]?\d", re.IGNORECASE)
 _MAX_SPLITS = 3  # training, validation and test; only folds are more
 _CODE = re.compile(r"-?\d|10|true|false", re.IGNORECASE)
+_FLAG = re.compile(r"[01]|true|false|yes|no", re.IGNORECASE)
+_PLAIN_HEADINGS = ("split", "partition", "fold", "set", "subset")
+# These headings are as usual for the source or the kind of an image: dataset, set_name, fold_name.
+_SET_HEADING = re.compile(r"(data)?(sub)?sets?(id|idx|index|name|no|num|number)?")
+_FOLD_HEADING = re.compile(r"folds?(id|name)?")
+# These say nothing of their column, so the name of the file does.
+_VAGUE_HEADINGS = ("", "value", "code", "flag", "group", "part", "phase", "mode", "id", "k", "n", "cv")
+
+
+class SplitRule(Enum):
+    """Which columns count as lists of splits, besides those that are headed split, fold, set or the like."""
+
+    SUSPECTED = auto()  # all that the heading, the values or the file's name point to
+    CERTAIN = auto()  # those of them that nothing else contradicts
+    NONE = auto()
+
+
+def lists_splits(
+    heading: str, all_headings: Collection[str], values: Collection[str], rule: SplitRule
+) -> bool:
+    """Judges a column by its heading and distinct values. `all_headings` lacks that of the paths."""
+    letters = keep_letters(heading)
+    if letters in _PLAIN_HEADINGS:
+        return True
+    if rule is SplitRule.NONE:
+        return False
+    if are_split_names(values):
+        return True
+    if rule is SplitRule.SUSPECTED:
+        return is_split_heading(heading) or are_split_names(all_headings)
+    if _SET_HEADING.fullmatch(letters):
+        return False
+    if _FOLD_HEADING.fullmatch(letters):
+        return all(map(_CODE.fullmatch, values))
+    return is_split_heading(heading) or (are_split_names(all_headings) and all(map(_FLAG.fullmatch, values)))
+
+
+def is_split_file(path: str, heading: str, values: Collection[str], rule: SplitRule) -> bool:
+    """Judges the only column of a table by the file's name. A heading such as "grade" contradicts that."""
+    is_contradicted = rule is SplitRule.CERTAIN and keep_letters(heading) not in _VAGUE_HEADINGS
+    return rule is not SplitRule.NONE and not is_contradicted and _are_split_codes(path, values)
 
 
 def is_split_heading(heading: str) -> bool:
@@ -33,7 +75,7 @@ def are_split_names(values: Collection[str]) -> bool:
     return bool(names) and all(_SPLIT_NAME.fullmatch(name) or re.fullmatch(_DIVISION, name) for name in names)
 
 
-def are_split_codes(path: str, values: Collection[str]) -> bool:
+def _are_split_codes(path: str, values: Collection[str]) -> bool:
     """Returns whether the values are small numbers in a file such as train_test_split.txt or folds.csv.
 
     A file that names one split, such as train_split.txt or fold1.txt, has the labels of that split.

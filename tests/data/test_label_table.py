@@ -363,6 +363,10 @@ def test_tables_that_contradict_each_other_give_no_labels(tmp_path: Path) -> Non
         ("folds.txt", "", "0 1 2 3", ()),
         ("fold1.txt", "", "0 1", ("0", "1")),
         ("splits.csv", "image,label", "0 1", ("0", "1")),
+        ("a.csv", "image,dataset", "train val", ()),
+        ("a.csv", "image,fold_id", "0 1", ()),
+        ("a.csv", "image,valid", "True False", ()),
+        ("folds.csv", "image,k", "0 1 2", ()),
     ],
 )
 def test_splits_are_no_classes(
@@ -374,3 +378,45 @@ def test_splits_are_no_classes(
     dataset = data.load(tmp_path)
     assert dataset.class_names == classes
     assert ("lists splits" in str(dataset.left_out)) == (not classes)
+
+
+def write_column(path: Path, headings: str, cells: str) -> None:
+    lines = [f"{file},{cell}" for file, cell in zip(NAMES, 3 * cells.split(), strict=False)]
+    path.write_text("\n".join([f"file,{headings}", *lines]))
+
+
+@pytest.mark.parametrize(
+    ("name", "headings", "cells", "classes"),
+    [
+        ("meta.csv", "dataset", "mnist svhn usps", "mnist svhn usps"),
+        ("meta.csv", "dataset_id", "1 2", "1 2"),
+        ("cards.csv", "set_name", "base jungle", "base jungle"),
+        ("a.csv", "fold_name", "barrel helix", "barrel helix"),
+        ("a.csv", "test", "negative positive", "negative positive"),
+        ("skin_folds.csv", "grade", "0 1 2 3", "0 1 2 3"),
+        ("train_test.csv", "malignant", "0 1", "0 1"),
+        ("a.csv", "kind,is_train", "cat,0 dog,1 cat,1", "cat dog"),
+        ("a.csv", "kind,dataset", "cat,mnist dog,svhn cat,usps", "cat dog"),
+    ],
+)
+def test_a_doubtful_column_gives_classes_and_one_note(
+    tmp_path: Path, name: str, headings: str, cells: str, classes: str
+) -> None:
+    pictures(tmp_path)
+    write_column(tmp_path / name, headings, cells)
+    dataset = data.load(tmp_path)
+    assert dataset.class_names == tuple(classes.split())
+    (note,) = dataset.left_out
+    assert name in note
+    assert "is taken for" in note
+
+
+def test_a_doubtful_table_yields_to_another_and_is_never_an_error(tmp_path: Path) -> None:
+    pictures(tmp_path)
+    write_column(tmp_path / "meta.csv", "dataset", "mnist svhn")
+    (tmp_path / "kinds.csv").write_text(table("file,kind"))
+    check(data.load(tmp_path))
+    (tmp_path / "kinds.csv").unlink()
+    with open(tmp_path / "meta.csv", "a") as file:
+        file.write(f"\n{NAMES[0]},usps")
+    assert data.load(tmp_path).labels is None

@@ -20,10 +20,10 @@ from torch import Tensor
 
 from dance.base import slurm
 from dance.base.write_text import escape_invisible
-from dance.data import Fit, ImageData, load, node_folder
+from dance.data import Fit, ImageData, node_folder
 from dance.data.folder_layout import find_test_folder
 from dance.data.images import describe_dataset, format_shape, get_class_names, renumber_classes
-from dance.data.load import load_path
+from dance.data.load import load_as_before, load_path
 from dance.data.partitions import partition
 from dance.data.sources import list_dataset_names
 from dance.data.value_range import BYTES, UnclearRangeError
@@ -108,24 +108,29 @@ class RunData:
 
 
 def run_data(
-    config: RunConfig, data: ImageData | Folders | None = None, gather: Gather | None = None
+    config: RunConfig,
+    data: ImageData | Folders | None = None,
+    gather: Gather | None = None,
+    *,
+    had_labels: bool | None = None,
 ) -> RunData:
     """Reads and divides the data of a run: `data` if given, else the data that `config.data` names.
 
     `gather` all-gathers int64 vectors if each node is a process. It is None if all nodes are in this one.
+    `had_labels` is known for a resumed run, and decides whether a doubtful table has classes or splits.
     Raises ValueError or DanceError that names the problem and the remedy.
     """
     if config.partition == FOLDERS:
         assert not isinstance(data, ImageData)
         name = config.data
         if config.spec.pooled:
-            result = _pool_parts(_load_folders(config, None, data))
+            result = _pool_parts(_load_folders(config, None, data, had_labels))
         else:
-            result = _load_folders(config, gather, data)
+            result = _load_folders(config, gather, data, had_labels)
     else:
         assert not isinstance(data, Folders)
         if data is None:
-            data = load(config.data, make_image_fit(config))
+            data = load_as_before(config.data, make_image_fit(config), had_labels)
         name = data.name
         result = _divide_dataset(config, data, is_rank=gather is not None)
     _check_data_fits(config, result, name)
@@ -260,14 +265,16 @@ def _check_sizes(config: RunConfig, batch_size: int, counts: Sequence[int], data
         raise ValueError(f"batch_size: {batch_size} images per batch, but {problem}; {remedy}")
 
 
-def _load_folders(config: RunConfig, gather: Gather | None, folders: Folders | None) -> RunData:
+def _load_folders(
+    config: RunConfig, gather: Gather | None, folders: Folders | None, had_labels: bool | None
+) -> RunData:
     """Reads the folders of this process's nodes, unless they are given, and learns the others' sizes."""
     root = Path(config.data).expanduser()
     first_id = first_d_node(config)
     local_nodes = list(range(first_id + config.d_nodes)) if gather is None else [int(os.environ["RANK"])]
     read_error = None
     if folders is None:
-        folders, read_error = _read_folders(config, root, local_nodes)
+        folders, read_error = _read_folders(config, root, local_nodes, had_labels)
     classes: tuple[str, ...] = ()
     if config.conditional and not config.spec.private:
         folders, classes = _unify_classes(folders, gather)
@@ -383,7 +390,7 @@ def _unify_classes(folders: Folders, gather: Gather | None) -> tuple[Folders, tu
 
 
 def _read_folders(
-    config: RunConfig, root: Path, local_nodes: Container[int]
+    config: RunConfig, root: Path, local_nodes: Container[int], had_labels: bool | None
 ) -> tuple[Folders, DanceError | None]:
     """Reads the folders of this process's nodes. Returns those that it could read, and the error if any."""
     nodes = {}
@@ -395,7 +402,7 @@ def _read_folders(
                 continue
             folder = node_folder(root, number, alone=_is_only_d_node_on_machine(config))
             try:
-                nodes[number] = _read_folder(config, folder)
+                nodes[number] = _read_folder(config, folder, had_labels)
             except UnclearRangeError as error:
                 # Read on: the range of the other nodes' images is the remedy.
                 if read_error is None:
@@ -404,14 +411,14 @@ def _read_folders(
             # These are public images for evaluation at node 0; without them nothing is measured.
             test_path = find_test_folder(root)
             if test_path is not None:
-                test_data = _read_folder(config, test_path)
+                test_data = _read_folder(config, test_path, had_labels)
     except DanceError as error:
         read_error = error
     return Folders(nodes=nodes, public=test_data), read_error
 
 
-def _read_folder(config: RunConfig, folder: Path) -> ImageData:
-    return hide_private_metadata(config, load_path(folder, make_image_fit(config)))
+def _read_folder(config: RunConfig, folder: Path, had_labels: bool | None) -> ImageData:
+    return hide_private_metadata(config, load_path(folder, make_image_fit(config), had_labels))
 
 
 def _pool_parts(data: RunData) -> RunData:

@@ -47,6 +47,7 @@ from dance.gan.runner.resuming import Start, reword_errors_for_resume
 from dance.gan.runner.sharing import write_data_file, write_models_file
 from dance.gan.runner.starting import fit_config_to_data, train_nodes
 from dance.gan.runner.stopping import Stop
+from dance.gan.runner.stored_labels import recall_labels
 from dance.gan.runner.training import Result as Result
 from dance.gan.runner.training import Training
 
@@ -177,7 +178,7 @@ def _train(
         with lock_folder(config.folder, session, say):
             with reword_errors_for_resume(config):
                 if images is None:
-                    images = run_data(config, user_data)
+                    images = run_data(config, user_data, had_labels=recall_labels(config))
                 config = fit_config_to_data(config, images)
             if config.simulate or config.num_nodes == 1:
                 return _train_in_this_process(config, images, session, on_evaluation)

@@ -23,6 +23,7 @@ from dance.gan.output.trained import RELATIVE, describe_images
 from dance.gan.runner.ending import describe_nonfinite, make_divergence_error
 from dance.gan.runner.regrouping import State, rebuild_algorithm
 from dance.gan.runner.resuming import Start, load_own_state
+from dance.gan.runner.stored_labels import hash_labels
 
 
 class LocalNodes:
@@ -236,8 +237,7 @@ class LocalNodes:
     def _hash_labels(self, node: int) -> str:
         """Returns a digest of a D-Node's class names and labels."""
         part = self._parts[self.algorithm.network.all_d_ids.index(node)]
-        labels = None if part.labels is None else part.labels.tolist()
-        return hash_bytes(repr((part.class_names, labels)).encode())
+        return hash_labels(part.class_names, part.labels)
 
     @cached_property
     def _image_digests(self) -> dict[int, str]:

@@ -33,6 +33,7 @@ from dance.gan.runner.rendezvous import Rendezvous, RestartError
 from dance.gan.runner.resuming import Start, find_common_checkpoint, reword_errors_for_resume, strip_remedy
 from dance.gan.runner.starting import fit_config_to_data, train_nodes
 from dance.gan.runner.stopping import Stop
+from dance.gan.runner.stored_labels import recall_labels
 from dance.gan.runner.training import Result
 
 _MAX_FAILED_STARTS = 10  # consecutive restarts without progress after which a node gives up
@@ -131,7 +132,7 @@ class Rank:
         elif not rendezvous.is_late:  # The run that a late node would join may have been stopped.
             self.stop.join(session, node, config.num_nodes, rendezvous.notes)
         with lock_folder(config.folder, session, say), reword_errors_for_resume(config):
-            data = run_data(config, self.data, gather)
+            data = run_data(config, self.data, gather, had_labels=recall_labels(config, gather))
             if data.real is not None and config.partition != FOLDERS:
                 check_data(data.real, gather, private=is_private(config))
         config = fit_config_to_data(config, data)

@@ -1,0 +1,229 @@
+"""Tables of pixels in the forms that pandas, NumPy, R and spreadsheets save."""
+
+from __future__ import annotations
+
+import re
+
+import numpy as np
+import pytest
+
+from dance import data
+from dance.data import pixel_cells
+from dance.data.images import get_class_names
+from dance.errors import DanceError
+
+PIXELS = np.random.default_rng(0).integers(0, 256, (24, 64))
+PIXELS[:, 0] = 0  # the corner of a digit
+DIGITS = [str(row % 3) for row in range(24)]
+NAMES = [("cat", "St. Bernard", "dog, old")[row % 3] for row in range(24)]
+HEADINGS = [f"pixel{column}" for column in range(64)]
+NUMBERS = [str(column) for column in range(64)]
+COLUMNS = {
+    "digit": DIGITS,
+    "name": [f'"{name}"' for name in NAMES],
+    "index": range(24),
+    "shuffled": [row * 7919 % 1000 for row in range(24)],
+    "joined": [row % 12 for row in range(24)],
+    "long": [20240101000 + row for row in range(24)],
+    "file": [f"{row}.png" for row in range(24)],
+    "usage": ["Training", "PublicTest"] * 12,
+    "age": [30, 40] * 12,
+    "blank": [""] * 24,
+    **{f"is{digit}": [int(label == digit) for label in DIGITS] for digit in "012"},
+}
+
+
+@pytest.fixture(autouse=True)
+def small_blocks(monkeypatch):
+    monkeypatch.setattr(pixel_cells, "_BLOCK_CELLS", 5 * 64)
+
+
+def make_lines(header="label,P", layout="digit,P", delimiter=",", form=str):
+    """In `header`, P stands for pixel0, ... and N for 0, ...; in `layout`, P, L and R for all or half."""
+    lines = []
+    if header:
+        parts = {"P": HEADINGS, "N": NUMBERS, "L": HEADINGS[:32], "R": HEADINGS[32:]}
+        lines.append(delimiter.join(cell for name in header.split(",") for cell in parts.get(name, [name])))
+    for row, image in enumerate(PIXELS):
+        cells = [form(value) for value in image]
+        parts = {"P": cells, "L": cells[:32], "R": cells[32:]}
+        parts |= {name: [str(values[row])] for name, values in COLUMNS.items()}
+        lines.append(delimiter.join(cell for name in layout.split(",") for cell in parts[name]))
+    return lines
+
+
+def load(tmp_path, lines, encoding="utf-8"):
+    (tmp_path / "a.csv").write_text("\n".join(lines) + "\n", encoding)
+    return data.load(tmp_path / "a.csv")
+
+
+def check(found, labels=DIGITS, pixels=PIXELS):
+    # Fractions have six digits.
+    np.testing.assert_allclose(found.images.flatten(1), pixels / 127.5 - 1, atol=2e-6)
+    if labels is None:
+        assert found.labels is None
+    else:
+        assert [get_class_names(found)[label] for label in found.labels] == labels
+
+
+def replace_cell(lines, line_number, column, cell):
+    cells = lines[line_number - 1].split(",")
+    cells[column] = cell
+    return [*lines[: line_number - 1], ",".join(cells), *lines[line_number:]]
+
+
+@pytest.mark.parametrize(
+    ("header", "layout", "labels", "note"),
+    [
+        ("label,P", "digit,P", DIGITS, ""),
+        ("", "digit,P", DIGITS, ""),
+        ("P,digit", "P,digit", DIGITS, ""),
+        ("P,Ziffer", "P,digit", DIGITS, ""),
+        ("L,kind,R", "L,digit,R", DIGITS, ""),
+        ("", "P,digit", DIGITS, "column 65 .* taken for the labels"),
+        ("", "L,digit,R", DIGITS, "column 33 .* taken for the labels"),
+        ("N", "P", None, "line 1 .* numbers the columns"),
+        ("N,64", "P,digit", DIGITS, "numbers the columns.*column 65"),
+        ("0,N", "digit,P", DIGITS, "numbers the columns"),
+        ("label,N", "digit,P", DIGITS, ""),
+        (",N", "index,P", None, ""),
+        (",N,label", "shuffled,P,digit", DIGITS, ""),
+        (",N,64", "index,P,digit", DIGITS, "column 66"),
+        (",P", "joined,P", None, ""),
+        (",P", "digit,P", DIGITS, "taken for the labels"),
+        (",Unnamed: 0,label,P", "index,shuffled,digit,P", DIGITS, ""),
+        ("id,P", "long,P", None, "'id'.* tells the rows apart"),
+        ("", "index,P", None, "tells the rows apart"),
+        ("", "shuffled,digit,P", DIGITS, "tells the rows apart"),
+        ("", "index,P,digit", DIGITS, "column 66"),
+        ("label,P", "index,digit,P", DIGITS, ""),  # R's row names
+        ("P", "digit,P", DIGITS, "line 1 .* above the table"),
+        ("# label,P", "digit,P", DIGITS, ""),
+        ("#,label,P", "index,digit,P", DIGITS, ""),
+        ("label,P", "name,P", NAMES, ""),
+        ("", "P,name", NAMES, ""),
+        ("file,kind,P,Usage", "file,name,P,usage", NAMES, "'file'.*'Usage'"),
+        ("age,P,class", "age,P,digit", DIGITS, "'age'"),
+        ("P,label_0,label_1,label_2", "P,is0,is1,is2", DIGITS, ""),
+        ("label,P,,", "digit,P,blank,blank", DIGITS, ""),
+        ("label,P", "digit,P,blank", DIGITS, ""),
+        ("", "blank,digit,P,blank", DIGITS, ""),
+        ("label,P", "blank,P", None, "'label'.*it is empty"),
+    ],
+)
+def test_columns_in_any_order(tmp_path, header, layout, labels, note):
+    found = load(tmp_path, make_lines(header, layout))
+    check(found, labels)
+    assert re.search(note, str(found.left_out)) if note else not found.left_out
+
+
+@pytest.mark.parametrize(
+    ("delimiter", "form"),
+    [
+        (";", lambda value: f"{value / 255:g}".replace(".", ",")),
+        ("\t", lambda value: f"{value:.1f}".replace(".", ",")),
+        (",", lambda value: f'"{value / 255:g}"'.replace(".", ",")),
+        (",", lambda value: f'"{value}"'),
+        (", ", str),
+        ("|", str),
+        (" ", lambda value: f"{value:.18e}"),
+    ],
+)
+def test_delimiters_quotes_and_decimal_commas(tmp_path, delimiter, form):
+    check(load(tmp_path, make_lines("", "digit,P", delimiter, form)))
+    check(load(tmp_path, make_lines("P,label", "P,name", delimiter, form)), NAMES)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("header", ["", "label,P", "0,N"])
+def test_lines_around_the_rows(tmp_path, header, encoding):
+    lines = make_lines(header, delimiter=";")
+    repeated_header = lines[:1] if header else []
+    above = ["sep=;", "Digits, 2024" + 64 * ";", 64 * ";", "# a comment"]
+    between = ["", 64 * ";", "# another", *repeated_header]
+    found = load(tmp_path, [*above, *lines[:9], *between, *lines[9:-1], lines[-1] + " # last"], encoding)
+    check(found)
+    assert "line 2 of a.csv above the table" in found.left_out
+    check(data.load(tmp_path))
+
+
+@pytest.mark.parametrize("cell", ["#N/A", "#DIV/0!", "#NV", "Err:502", "", "nan", "NA"])
+@pytest.mark.parametrize(("header", "line_number"), [("", 1), ("label,P", 2), ("label,P", 20)])
+def test_an_image_without_a_label_is_counted(tmp_path, header, line_number, cell):
+    found = load(tmp_path, replace_cell(make_lines(header), line_number, 0, cell))
+    row = line_number - 1 - bool(header)
+    check(found, DIGITS[:row] + DIGITS[row + 1 :], np.delete(PIXELS, row, axis=0))
+    assert found.left_out == (f"1 image without a label (line {line_number} of a.csv)",)
+
+
+LINES = ["Digits", "", *make_lines()]
+
+
+@pytest.mark.parametrize(
+    ("lines", "message"),
+    [
+        (replace_cell(LINES, 20, 3, "#REF!"), r"line 20: column 4 \('pixel2'\) is '#REF!'"),
+        (replace_cell(LINES, 4, 64, ""), r"line 4: column 65 \('pixel63'\) is empty"),
+        (replace_cell(LINES, 9, 3, "inf"), "line 9: .* is 'inf'"),
+        (replace_cell(LINES, 9, 3, '"7'), "line 9: the table has 65 columns"),
+        (replace_cell(LINES, 9, 3, "7,5"), "line 9: the table has 65 columns, .* has 66"),
+        (replace_cell(LINES, 9, 0, "1x"), "line 9: the label '1x'"),
+        ([*LINES, "1,0,25"], "line 28: the table has 65 columns, but '1,0,25' has 3"),
+        ([*LINES, "Total," + ",".join(map(str, PIXELS.sum(0)))], "line 28: it is a total"),
+        ([*make_lines("", "P"), ",".join(map(str, PIXELS.sum(0)))], "line 25: it is a total"),
+        (make_lines("age,kind,P", "age,digit,P"), "line 2: .*'age'.* and .*'kind'.* may both be the labels"),
+        (make_lines("", "digit,P,L"), "line 1: 97 columns of numbers are not"),
+        (make_lines("label,P", "P"), "line 1: 65 headings for rows of 64 cells"),
+        (make_lines("N", "P")[:1], "line 1: a header without rows"),
+        (make_lines("", "P", ";", lambda value: f"{16 * value:,}"), "line 1: .* may be thousands"),
+        (["emotion,pixels", "0," + " ".join(NUMBERS)], "line 2 is '0,0 1 2 .* one in each cell"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_fault_is_refused_with_its_line(tmp_path, lines, message):
+    with pytest.raises(DanceError, match=message):
+        load(tmp_path, lines)
+
+
+def test_names_in_another_code_page_are_refused(tmp_path):
+    lines = replace_cell(make_lines(layout="name,P"), 2, 0, "Bär")
+    with pytest.raises(DanceError, match=r"line 2: .* save the file as UTF-8"):
+        load(tmp_path, lines, "cp1252")
+
+
+@pytest.mark.parametrize("labels", [[7] * 24, [0] * 24, [0] * 23 + [1], [10, 20, 300] * 8, list(range(10))])
+def test_unusual_labels_stay_in_the_first_column(tmp_path, labels):
+    pixels = PIXELS[: len(labels)]
+    np.savetxt(tmp_path / "a.csv", np.c_[labels, pixels], "%d", ",")
+    check(data.load(tmp_path / "a.csv"), list(map(str, labels)), pixels)
+
+
+def test_a_header_of_coordinates(tmp_path):
+    header = ["," + ",".join(map(str, numbers)) for numbers in np.divmod(np.arange(64), 8)]
+    check(load(tmp_path, [*header, "id" + 64 * ",", *make_lines("", "index,P")]), None)
+
+
+@pytest.mark.parametrize("prefix", ["", "pixel"])
+def test_columns_that_were_sorted_as_text(tmp_path, prefix):
+    order = sorted(range(64), key=str)
+    header = ",".join(f"{prefix}{column}" for column in order)
+    np.savetxt(tmp_path / "a.csv", PIXELS[:, order], "%d", ",", header=header, comments="")
+    check(data.load(tmp_path / "a.csv"), None)
+
+
+def test_labels_in_the_place_of_a_lost_pixel_are_noted(tmp_path):
+    found = load(tmp_path, [line.rpartition(",")[0] for line in make_lines("")])
+    assert "column 1 of a.csv looks like classes" in found.left_out[0]
+
+
+def test_gradients_are_no_header(tmp_path):
+    pixels = np.arange(64) + 8 * np.arange(24)[:, None]
+    np.savetxt(tmp_path / "a.csv", pixels, "%d", ",")
+    check(data.load(tmp_path / "a.csv"), None, pixels)
+
+
+def test_numpy_parses_the_usual_forms(tmp_path, monkeypatch):
+    monkeypatch.delattr(pixel_cells._Parser, "_parse_row")
+    check(load(tmp_path, make_lines("file,label,P", "file,name,P,blank", ";", "{},0".format)), NAMES)
+    check(load(tmp_path, make_lines("", "digit,P,blank", ", ")))
+    check(load(tmp_path, make_lines(form='"{},0"'.format)))
