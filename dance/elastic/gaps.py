@@ -16,7 +16,8 @@ def compute_priority(manifests: Sequence[Manifest]) -> tuple[bool, int, bool, in
     Interrupted saves rank last: `save` has not returned, and the checkpoint before resumes bit-exactly.
     """
     has_all_ranks = is_complete(manifests)
-    is_confirmed = not all(manifest.get("pending", False) for manifest in manifests)
+    # Before version 0.6 a save was never confirmed, and counted only if it was complete.
+    is_confirmed = not all(manifest.get("pending", True) for manifest in manifests)
     return has_all_ranks or is_confirmed, manifests[0]["step"], has_all_ranks, len(manifests)
 
 

@@ -15,6 +15,7 @@ from processes import run_ranks
 from torch import nn
 
 from dance.elastic import Checkpoints
+from dance.elastic.files import read_manifests, write_states
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -100,3 +101,23 @@ def test_members_learn_of_each_checkpoint_before_they_regroup(tmp_path: Path) ->
         saved.save(2)
     saved.resume()
     assert part.mock_calls == [call.members.record_checkpoint(1)] * 2 + [call.rejoin({})]
+
+
+def _resume_torn_save_without_marks(rank: int, root: Path) -> tuple[int, float]:
+    """Version 0.5 wrote each manifest once, without the key "pending"."""
+    model = nn.Linear(1, 1)
+    folder = root / str(rank)
+    saved = Checkpoints(folder, model=model)
+    for step in (1, 2):
+        nn.init.constant_(model.weight, 10 * step + rank)
+        saved.save(step)
+    for manifest in read_manifests(folder):
+        del manifest["pending"]
+        write_states(folder, manifest, {})
+    if rank == 1:
+        shutil.rmtree(folder / "step-00000002")
+    return saved.resume(), model.weight.item()
+
+
+def test_an_interrupted_save_of_version_0_5_does_not_count(tmp_path: Path) -> None:
+    assert run_ranks(_resume_torn_save_without_marks, 2, tmp_path) == [(1, 10.0), (1, 11.0)]
