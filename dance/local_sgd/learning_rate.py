@@ -9,12 +9,15 @@ their mean is DDP's step already.
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
 from torch.optim import Optimizer
+
+from dance.local_sgd.step_hooks import register_inner_post_hook, register_inner_pre_hook
 
 # These add weight decay to the gradient, unless a group says otherwise. Others subtract lr * decay.
 _COUPLED_OPTIMIZERS = {"Adadelta", "Adagrad", "Adam", "Adamax", "NAdam", "RAdam", "RMSprop"}
@@ -77,10 +80,34 @@ class _Hooks:
     def __init__(self, optimizer: Optimizer) -> None:
         self.scale: Callable[[], RateScale | None] = lambda: None  # a weak reference, set by `RateScale.add`
         self._settings: list[_ScaledSetting] = []
-        optimizer.register_step_pre_hook(self._scale_settings)
-        optimizer.register_step_post_hook(self.restore_settings)
+        register_inner_pre_hook(optimizer, self._before_step)
+        register_inner_post_hook(optimizer, self.restore_settings)
 
-    def _scale_settings(self, optimizer: Optimizer, *_: object) -> None:
+    def _before_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        """Scales the settings. Returns the arguments of the step with another closure, if it has one."""
+        self._scale_settings(optimizer)
+        if not self._settings:
+            return None
+        if callable(kwargs.get("closure")):
+            return args, {**kwargs, "closure": self._wrap_closure(optimizer, kwargs["closure"])}
+        if len(args) > 1 and callable(args[1]) and _takes_closure_first(optimizer):
+            return (args[0], self._wrap_closure(optimizer, args[1]), *args[2:]), kwargs
+        return None
+
+    def _wrap_closure(self, optimizer: Optimizer, closure: Callable[..., object]) -> Callable[..., object]:
+        """Returns a ``closure`` that runs with the script's settings, which it may read and change."""
+
+        def run_closure(*args: object, **kwargs: object) -> object:
+            self.restore_settings()
+            loss = closure(*args, **kwargs)
+            self._scale_settings(optimizer)
+            return loss
+
+        return run_closure
+
+    def _scale_settings(self, optimizer: Optimizer) -> None:
         """Multiplies the learning rates by the factor before a step, and divides decoupled weight decay."""
         # Settings are still scaled if the previous step has raised, or in a nested ``super().step()``.
         self.restore_settings()
@@ -104,9 +131,13 @@ class _Hooks:
     def restore_settings(self, *_: object) -> None:
         """Gives the scaled settings their original values back."""
         for group, key, original_value, scaled_value in self._settings:
-            if group[key] is scaled_value:  # unless a closure or a scheduler has set another
+            if group[key] is scaled_value:  # unless the step itself has set another
                 group[key] = original_value
         self._settings = []
+
+
+def _takes_closure_first(optimizer: Optimizer) -> bool:
+    return list(inspect.signature(type(optimizer).step).parameters)[1:2] == ["closure"]
 
 
 def _is_decoupled(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:

@@ -23,6 +23,7 @@ from dance.codecs import DENSE
 from dance.distributed.members import Members
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.learning_rate import RateScale
+from dance.local_sgd.step_hooks import register_inner_pre_hook
 
 RATE, DECAY, NUMEL = 2.0**-7, 2.0**-3, 20_000
 CASES: dict[str, dict[str, Any]] = {kind.examples[0]: {"codec": kind.examples[0]} for kind in DENSE}
@@ -189,7 +190,10 @@ class Wrapper(torch.optim.Optimizer):
 
 def _seen_in_a_step(optimizer: Any) -> tuple[float, float]:
     seen, group = [], optimizer.param_groups[0]
-    optimizer.step(lambda: seen.append((float(group["lr"]), group["weight_decay"])))
+    with register_inner_pre_hook(
+        optimizer, lambda *_: seen.append((float(group["lr"]), group["weight_decay"]))
+    ):
+        optimizer.step()
     assert (float(group["lr"]), group["weight_decay"]) == (RATE, DECAY)
     return seen[0]
 
@@ -212,8 +216,8 @@ def test_settings_change_only_within_a_step(kind: Any, rate: float, decay: float
     AdamW([torch.zeros(1)])  # gives the base class of Nested a step with hooks, too
     optimizer = kind([torch.zeros(1)], RATE, weight_decay=DECAY)
     scales = [RateScale(9, [optimizer]), RateScale(4, [optimizer, Wrapper(optimizer)])]  # the last one counts
-    with pytest.raises(ZeroDivisionError):
-        optimizer.step(lambda: 1 / 0)
+    with register_inner_pre_hook(optimizer, lambda *_: 1 / 0), pytest.raises(ZeroDivisionError):
+        optimizer.step()
     assert _seen_in_a_step(optimizer) == (rate * RATE, decay * DECAY)
     scales.clear()
     assert _seen_in_a_step(optimizer) == (RATE, DECAY)

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import AVERAGE_EVERY
+from dance.local_sgd.step_hooks import register_inner_post_hook
 
 _GAIN = 0.5  # the weight of the latest round in the correction
 
@@ -41,7 +42,8 @@ class DriftCorrection:
     def install(self, stack: ExitStack) -> None:
         """Corrects every step until ``stack`` closes."""
         for optimizer in self._optimizers:
-            stack.callback(optimizer.register_step_post_hook(self._correct).remove)
+            handle = register_inner_post_hook(optimizer, self._correct)
+            stack.callback(handle.remove)
 
     def _correct(self, optimizer: Optimizer, *_: object) -> None:
         """Adds the correction to the parameters that ``optimizer`` has just moved."""
