@@ -43,6 +43,7 @@ The data parallel layout, in which every site trains a whole GAN
     data_parallel                  decides when to average, and when an epoch ends
     averager, shared_state         one round of averaging, and the tensors that it sends
     local_training                 the steps between two rounds, with drift and padding
+    hidden_tensors                 finds the generators that must not be padded
     background_round               a round that runs while the site takes extra steps
     round_threads                  its thread, and its deadlocks with the script's collectives
 """

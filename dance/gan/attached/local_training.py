@@ -94,6 +94,6 @@ class LocalTraining:
             padding.has_failed = has_failed
         if any(state["failed_paddings"]):
             LOG.warning(
-                "dance.gan: the generator has refused a larger batch in the saved run, so its BatchNorm "
-                "still sees only this site's inputs; start a new run once it takes any batch size"
+                "dance.gan: the generator could not be padded in the saved run, so its BatchNorm still sees "
+                "only this site's inputs; start a new run once it takes any batch size and keeps no tensor"
             )

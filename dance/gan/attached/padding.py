@@ -5,7 +5,8 @@ common, which is just what tells this site from the others, and the running stat
 each training call gets further rows with plain noise and the others' labels, whose outputs are dropped.
 
 Layers over images average over positions as well, and keep most of what sets a sector apart. Padding is
-expensive there, so a generator with only such layers gets it for unequal labels alone.
+expensive there, so a generator with only such layers gets it for unequal labels alone. A generator whose
+hidden tensors the script can see gets none.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from torch import Tensor, nn
 
 from dance.gan.attached import trees
 from dance.gan.attached.forward_stub import ForwardStub
+from dance.gan.attached.hidden_tensors import Variables, find_hook
 from dance.gan.attached.label_counts import LabelCounts, holds_vectors, to_rows
 from dance.gan.attached.remote import override_attribute
 from dance.gan.noise.sectors import Sectors
@@ -73,6 +75,7 @@ class Padding:
         self._has_found_noise = False
         self._has_missed_noise = False
         self._has_warned_about_noise = False
+        self._has_warned_about_hook = False
         self.has_failed = False
 
     @property
@@ -124,28 +127,35 @@ class Padding:
             self._has_missed_noise |= needs_noise
             if not self.labels.is_skewed:  # the padding would be mere copies
                 return self._plain_forward(*args, **kwargs)
+        if hook := find_hook(self._generator):  # the script may remove it again
+            if not self._has_warned_about_hook:
+                self._has_warned_about_hook = True
+                _warn_without_padding(f"{hook} would see a larger batch; return what you need from forward")
+            return self._plain_forward(*args, **kwargs)
         return self._forward_padded(args, kwargs, noise_columns)
 
     def _forward_padded(
         self, args: tuple[object, ...], kwargs: dict[str, object], noise_columns: Sequence[Tensor]
     ) -> object:
-        """Runs a padded call. If only a plain one works, it warns and pads no more."""
+        """Runs a padded call. If that fails or keeps a tensor, it runs a plain one, and pads no more."""
         inputs = trees.list_tensors((args, kwargs))
         padded_inputs = map(self._pad, range(len(inputs)), inputs, noise_columns)
+        variables = None
         try:
             padded_args, padded_kwargs = _map_tensors(lambda _: next(padded_inputs), (args, kwargs))
+            variables = Variables(self._generator, (padded_args, padded_kwargs))
             outputs = self._plain_forward(*padded_args, **padded_kwargs)
-            return _map_tensors(lambda output: _drop_padding(output, len(inputs[0])), outputs)
+            name = variables.find_kept_tensor()
+            if name is None:
+                return _map_tensors(lambda output: _drop_padding(output, len(inputs[0])), outputs)
+            reason = f"{name} would keep a tensor of a larger batch; return it from forward instead"
         except Exception as error:  # the script's code may refuse another batch size in any way
-            reason = repr(error)
+            reason = f"a larger batch has failed with {error!r}; let the generator take any batch size"
+        if variables is not None:
+            variables.restore()
         outputs = self._plain_forward(*args, **kwargs)
         self.has_failed = True
-        warnings.warn(
-            "attach: the generator's BatchNorm sees only this site's noise and labels, which spoils its "
-            f"samples, because a larger batch has failed with {reason}; let the generator take any batch "
-            "size, or use torch.nn.GroupNorm",
-            stacklevel=6,
-        )
+        _warn_without_padding(reason)
         return outputs
 
     def _pad(self, index: int, batch: Tensor, is_noise: Tensor) -> Tensor:
@@ -156,6 +166,14 @@ class Padding:
             noise = torch.randn_like(padding) - rows.mean(0) / _FACTOR  # centres the whole batch
             padding = torch.where(is_noise, noise, padding)
         return torch.cat([batch, padding.view(-1, *batch.shape[1:])])
+
+
+def _warn_without_padding(reason: str) -> None:
+    warnings.warn(
+        "attach: the generator's BatchNorm sees only this site's noise and labels, which spoils its "
+        f"samples, because {reason}, or use torch.nn.GroupNorm",
+        stacklevel=2,
+    )
 
 
 def list_batch_norms(network: nn.Module) -> list[nn.Module]:
