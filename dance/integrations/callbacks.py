@@ -270,7 +270,12 @@ class MembersCallback(DanceCallback):
         self._has_ended = True
         self._run.end()
         state = self._trainer.state
-        self._run.leave(finished=state.global_step >= state.max_steps or self._run.done)
+        if state.global_step >= state.max_steps:
+            self._run.leave(finished=True)
+        elif self._run.done:  # as at a deadline, after which the run may be resumed
+            self._run.leave()
+        else:
+            self._run.leave(finished=False)
 
 
 def _stop_training(args: TrainingArguments, control: TrainerControl) -> None:

@@ -32,7 +32,7 @@ class Invariant(Enum):
     BOUNDED_WAIT = "a restart waits for a bounded time"
     LEADER = "the others wait for a silent leader"
     NEWER_WORK = "newer work never gives way to older work"
-    STAYS_ENDED = "an ended run stays ended"
+    STAYS_ENDED = "an ended run stays ended for nodes that lack its last work"
     TOLD = "late nodes, and no others, are told that the run has ended"
     EQUAL_STEPS = "all nodes have the same step"
     COMPLETES = "once all is healed, the run completes"
@@ -264,7 +264,8 @@ class Oracle:
         if not is_continued and self._holders.intersection(party.processes) and not self._has_rolled_back:
             self.fail(Invariant.ONE_GROUP, f"{detail} with {history} in place of {self.history}")
         self._has_rolled_back |= not is_continued
-        if end_news := self._find_end_news():
+        end_news = self._find_end_news()
+        if end_news and not self._may_resume(party):
             self._fail_if_known(party, end_news, Invariant.STAYS_ENDED, detail)
         for checkpoint in self._checkpoints:
             if checkpoint.step > len(history):
@@ -273,6 +274,11 @@ class Oracle:
                     self.fail(Invariant.NEWER_WORK, loss)
                 else:
                     self._fail_if_known(party, checkpoint.news, Invariant.NEWER_WORK, loss)
+
+    def _may_resume(self, party: Party) -> bool:
+        """Returns whether the run's end is resumable, and a node of ``party`` was there to that end."""
+        last_nodes = self._finishes[-1].party.nodes
+        return self._schedule.is_resumable and not set(last_nodes).isdisjoint(party.nodes)
 
     def _fail_if_known(self, party: Party, news: int, invariant: Invariant, detail: str) -> None:
         if party.decision.news & news:

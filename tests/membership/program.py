@@ -65,8 +65,8 @@ class Program:
             self.is_done = True
             self.oracle.record_finish(self.process, party, self.history)
             if self.process.node == self.schedule.leader:
-                members.end_run()
-            members.close()
+                members.end_run(resumable=self.schedule.is_resumable)
+            members.close(finished=True, resumable=self.schedule.is_resumable)
 
     def status(self) -> dict[str, int]:
         return {"round": len(self.history)}

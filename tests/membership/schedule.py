@@ -64,6 +64,7 @@ class Schedule:
     retries: bool  # whether a process tries again after that timeout, or exits and is restarted
     calm_steps: int  # before the first fault
     faults: tuple[Fault, ...]
+    is_resumable: bool  # whether the nodes finish without knowing that the run is complete
 
 
 def draw_schedule(seed: int) -> Schedule:
@@ -85,6 +86,7 @@ def draw_schedule(seed: int) -> Schedule:
         retries=rng.random() < 0.5,
         calm_steps=rng.choice((0, rng.randint(1, 3), rng.randrange(steps))),
         faults=tuple(_draw_fault(rng, rng.choice(kinds), nodes, wait_s) for _ in range(rng.randint(2, 6))),
+        is_resumable=rng.random() < 0.5,
     )
 
 

@@ -131,6 +131,8 @@ class Members:
         self._last_tried = 0  # the latest generation that this node has tried to connect
         self._is_new = True  # it has never been in a group
         self._is_resuming = False
+        self._num_rounds = 0
+        self._num_saved_rounds = 0
         self._generation = Generation()
         self._mesh: mesh.Mesh | None = None  # its watch outlasts its groups
         self._has_group = False
@@ -208,13 +210,23 @@ class Members:
                 _pause_polling(start_s, asked_s)
         return True
 
+    def record_round(self) -> None:
+        """Notes that a round is complete, so that this node's model is the run's, not just a checkpoint."""
+        self._num_rounds += 1
+        self.is_resuming = False
+
     def record_checkpoint(self, step: int) -> None:
         """Notes that this node has the model of ``step`` on disk. A restart needs a node with the newest."""
+        self._num_saved_rounds = self._num_rounds
         self._publish(replace(self._heartbeats.history, checkpoint=step))
 
-    def end_run(self) -> None:
-        """Declares the run complete: the current group stays usable, but `regroup` raises RunEndedError."""
-        self._publish(replace(self._heartbeats.history, ended_in=self._generation.number))
+    def end_run(self, *, resumable: bool = False) -> None:
+        """Declares the run complete: the current group stays usable, but `regroup` raises RunEndedError.
+
+        Pass ``resumable`` if it may only have been stopped. New processes can then restart it.
+        """
+        history = self._heartbeats.history
+        self._publish(replace(history, ended_in=self._generation.number, is_resumable=resumable))
 
     def alive(self) -> tuple[int, ...]:
         """Returns the live nodes, including this one and those that wait to join."""
@@ -335,17 +347,19 @@ class Members:
         """Aborts all operations of the current group, at all of its nodes."""
         self._end_group(keeps_unclaimed=False)
 
-    def close(self, *, finished: bool | None = None) -> None:
+    def close(self, *, finished: bool | None = None, resumable: bool = False) -> None:
         """Leaves the run, which has ended if this node has ``finished`` and no other member goes on.
 
-        By default it has finished unless an exception is being handled.
+        By default it has finished unless an exception is being handled. As it may only have been stopped,
+        the run is then ``resumable``: new processes with its newest work can restart it.
         """
         atexit.unregister(self._close_at_exit)
         if finished is None:
             finished = sys.exc_info()[1] is None
+            resumable = True
         with self._renewal_lock:
             if finished and not self._closed and not self._joins:
-                self._publish(replace(self._heartbeats.history, finished_in=self._generation.number))
+                self._record_finish(resumable=resumable)
             self._closed = True
         self.end_group()
         self._heartbeats.close()
@@ -354,7 +368,7 @@ class Members:
             self._mesh = None
 
     def _close_at_exit(self) -> None:
-        self.close(finished=not hasattr(sys, "last_value"))  # an uncaught exception sets it
+        self.close(finished=not hasattr(sys, "last_value"), resumable=True)  # an uncaught exception sets it
 
     def _end_group(self, *, keeps_unclaimed: bool) -> None:
         with self._lock:
@@ -376,6 +390,14 @@ class Members:
         history = self._heartbeats.history
         if self._has_running_model and self._generation.number not in (0, history.trained_in):
             self._publish(replace(history, trained_in=self._generation.number))
+
+    def _record_finish(self, *, resumable: bool) -> None:
+        history = self._heartbeats.history
+        number = self._generation.number
+        if history.ended_in != number:  # or else `end_run` has decided
+            history = replace(history, is_resumable=resumable)
+        is_saved = self._num_saved_rounds == self._num_rounds > 0
+        self._publish(replace(history, finished_in=number, is_saved=is_saved))
 
     def _publish(self, history: History) -> None:
         self._heartbeats.history = history

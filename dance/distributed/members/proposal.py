@@ -127,6 +127,8 @@ class Proposer:
             self.obstacle = f"nodes {sorted(quorum.members)} have not admitted this one"
         else:
             self.obstacle = "the nodes have not connected"
+            if quorum.may_resume and quorum.absent_nodes:
+                _LOG.warning("the run was stopped, and resumes without nodes %s", sorted(quorum.absent_nodes))
             return Generation(
                 number=latest.number + 1,
                 starts=starts,
@@ -152,6 +154,7 @@ class Proposer:
             members=frozenset(members),
             histories=ballot.histories,
             known_nodes=known_nodes.union(starts),
+            leader=self._leader,
         )
         if latest.added and quorum.has_ended:  # a new run needs only its initial nodes
             return replace(quorum, known_nodes=(known_nodes & self._initial_nodes).union(starts))
@@ -177,6 +180,7 @@ class Proposer:
 
     def _consult(self, quorum: Quorum, ballot: Ballot, liveness: Liveness, request: Ready) -> str:
         """Returns the obstacle that ``quorum`` sees after the time that this node has waited."""
+        latest = ballot.latest
         now_s = time.monotonic()
         stalled_s = now_s if quorum.continues else self._stalled_s.setdefault(ballot.text, now_s)
         waited_s = now_s - stalled_s
@@ -186,13 +190,15 @@ class Proposer:
         obstacle = quorum.find_obstacle(has_waited=waited_s >= restart_s)
         self.error_type = RunEndedError if obstacle and quorum.has_ended else PeerError
         is_lasting = bool(obstacle) and waited_s >= _ARRIVAL_TIMEOUTS * liveness.timeout_s
-        is_latecomer = not request.is_new or (is_lasting and not quorum.is_launched_again)
-        if quorum.has_ended and is_latecomer:
+        gives_up = is_lasting and not quorum.is_launched_again
+        if quorum.may_resume:  # nodes that were there to the end wait as in any restart
+            gives_up = gives_up and waited_s >= restart_s and quorum.requests.keys().isdisjoint(latest.nodes)
+        if quorum.has_ended and (gives_up or not request.is_new):
             raise RunEndedError(
                 f"members: the run has ended without node {liveness.node}; take its result from a node that "
-                "has finished, or start all nodes for a new run"
+                "has finished, or start such a node first to resume the run or begin a new one"
             )
-        if is_lasting and obstacle != self._logged_obstacle and ballot.latest.number > 0:
+        if is_lasting and obstacle != self._logged_obstacle and latest.number > 0:
             _LOG.warning("node %d waits: %s", liveness.node, obstacle)
             self._logged_obstacle = obstacle
         return obstacle

@@ -1,7 +1,10 @@
 """The rule that says which nodes are the run. It reads no store and no clock.
 
 Nodes *continue* the run if one of them has its running model. Otherwise they *restart* it, which needs
-its newest work. After its end they can only begin a new one. ARCHITECTURE.md lists the invariants.
+its newest work. ARCHITECTURE.md lists the invariants.
+
+A script that is preempted closes like one that has completed its work. So an end is *resumable* unless a node
+knows better: it ends the run for all running processes, but new ones may restart it like any other.
 
 torchft needs a majority of the live replicas. Here the store's compare_set already prevents two groups, so a
 single survivor may continue, and a majority matters only where the store knows nothing.
@@ -27,6 +30,7 @@ class Quorum:
         members: Those of them whose very process belongs to ``latest``.
         histories: By node, of all that the store has seen.
         known_nodes: The nodes that the run has or had, unless they were withdrawn.
+        leader: A node that the others cannot replace.
     """
 
     latest: Generation
@@ -34,6 +38,7 @@ class Quorum:
     members: frozenset[int]
     histories: Mapping[int, History]
     known_nodes: frozenset[int]
+    leader: int | None
 
     @cached_property
     def absent_nodes(self) -> frozenset[int]:
@@ -61,11 +66,8 @@ class Quorum:
     @cached_property
     def has_ended(self) -> bool:
         """Whether the run was ended, or a member has finished and no other one goes on."""
-        has_finished = any(
-            history.finished_in == self.latest.number > 0 for history in self.histories.values()
-        )
         goes_on = any(not self.requests[node].joins for node in self.members)
-        return self.was_ended or (has_finished and not goes_on)
+        return self.was_ended or (bool(self._final_histories) and not goes_on)
 
     @cached_property
     def is_launched_again(self) -> bool:
@@ -76,18 +78,31 @@ class Quorum:
         )
 
     @cached_property
+    def may_resume(self) -> bool:
+        """Whether the nodes may restart a run that has ended, because it may only have been stopped.
+
+        A node that has finished and comes back with its checkpoint wants to train longer.
+        """
+        if not self.has_ended or not all(request.is_new for request in self.requests.values()):
+            return False
+        has_checkpoint = any(self.histories[node].checkpoint for node in self.requests)
+        is_resumable = all(history.is_resumable for history in self._final_histories)
+        return is_resumable or (self.is_launched_again and has_checkpoint)
+
+    @cached_property
     def holders(self) -> frozenset[int]:
         """Those of the ready nodes that have the newest model, in memory or on disk."""
         if self.continues:
             return self.running_nodes
         holders = self._last_holders.intersection(self.requests)
-        return holders if holders and not self.has_ended else frozenset(self.requests)
+        is_new_run = self.has_ended and not self.absent_nodes
+        return holders if holders and not is_new_run else frozenset(self.requests)
 
     def find_obstacle(self, *, has_waited: bool) -> str:
         """Returns why the nodes must wait, or "". ``has_waited``: the time for a restart is up."""
         if self.continues:
             return ""
-        if self.has_ended:
+        if self.has_ended and not self.may_resume:
             return self._check_new_run()
         if not self.absent_nodes:
             return ""
@@ -116,6 +131,8 @@ class Quorum:
         has_majority = 2 * len(last_nodes - self.absent_nodes) > len(last_nodes)
         if last_nodes and not self.latest.is_certain and not has_majority:
             return _ask_for(last_nodes & self.absent_nodes, "may have gone on before the store was lost")
+        if self.has_ended and self.leader in self.absent_nodes:
+            return f"node {self.leader} leads the run, and has not come; start it"
         if self.running_nodes:
             return ""
         if self._last_holders and self._last_holders <= self.absent_nodes:
@@ -137,7 +154,25 @@ class Quorum:
 
     @cached_property
     def _last_holders(self) -> frozenset[int]:
-        return self._trained_nodes.union(self.latest.holders) & self.known_nodes
+        return self._trained_nodes.union(self.latest.holders, self._final_savers) & self.known_nodes
+
+    @cached_property
+    def _final_histories(self) -> list[History]:
+        """Those of the nodes that have finished the latest generation, or ended the run."""
+        histories = []
+        for history in self.histories.values():
+            has_finished = history.finished_in == self.latest.number > 0
+            if has_finished or history.ended_in >= self.latest.start_number > 0:
+                histories.append(history)
+        return histories
+
+    @cached_property
+    def _final_savers(self) -> frozenset[int]:
+        """The nodes that have saved the very step at which the run has ended, even if they were dropped."""
+        if not self.has_ended or not all(history.is_saved for history in self._final_histories):
+            return frozenset()
+        step = max(history.checkpoint for history in self._final_histories)
+        return frozenset(node for node, history in self.histories.items() if history.checkpoint == step > 0)
 
     @cached_property
     def _trained_nodes(self) -> frozenset[int]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from functools import lru_cache
 
 # Earlier releases connect differently. They expect a number here, and so fail with this text at once.
@@ -49,18 +49,31 @@ class History:
         finished_in: The generation that it has left with its work done.
         ended_in: The generation in which it has declared the run complete.
         checkpoint: The step of its newest checkpoint.
+        is_resumable: Whether it has finished or ended the run without knowing that the work is complete.
+        is_saved: Whether it has finished without a round after its checkpoint.
     """
 
     trained_in: int = 0
     finished_in: int = 0
     ended_in: int = 0
     checkpoint: int = 0
+    is_resumable: bool = False
+    is_saved: bool = False
 
     def to_text(self) -> str:
-        return json.dumps([self.trained_in, self.finished_in, self.ended_in, self.checkpoint])
+        return json.dumps(astuple(self))
 
 
 @lru_cache(maxsize=64)
 def parse_history(text: bytes) -> History:
-    trained_in, finished_in, ended_in, checkpoint = map(int, json.loads(text))
-    return History(trained_in=trained_in, finished_in=finished_in, ended_in=ended_in, checkpoint=checkpoint)
+    values = json.loads(text)
+    trained_in, finished_in, ended_in, checkpoint = map(int, values[:4])
+    is_resumable, is_saved = values[4:] or (True, False)  # the store may have outlived a run of version 0.6
+    return History(
+        trained_in=trained_in,
+        finished_in=finished_in,
+        ended_in=ended_in,
+        checkpoint=checkpoint,
+        is_resumable=bool(is_resumable),
+        is_saved=bool(is_saved),
+    )

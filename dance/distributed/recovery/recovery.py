@@ -156,7 +156,7 @@ class Recovery:
 
     def record_round(self) -> None:
         """Notes that a round is complete, so that this node's model is the run's, not just a checkpoint."""
-        self.members.is_resuming = False
+        self.members.record_round()
 
     def changed(self) -> bool:
         """Returns whether a node is lost, asks to join, or has asked for a new group."""

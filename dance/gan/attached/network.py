@@ -111,7 +111,7 @@ class Cluster:
         with suppress(PeerError):
             self.run(last_work)
         if recovery is not None:
-            recovery.members.end_run()
+            recovery.members.end_run(resumable=True)
 
     def record_checkpoint(self, step: int) -> None:
         """Notes that this rank has the generator of ``step`` on disk, so that a restart waits for it."""
@@ -129,8 +129,9 @@ class Cluster:
             raise PeerError("attach: the nodes have changed")
 
     def close(self, *, finished: bool) -> None:
+        """Leaves the group. The run stays resumable, since only the script knows its number of epochs."""
         if self.recovery is not None:
-            self.recovery.members.close(finished=finished)
+            self.recovery.members.close(finished=finished, resumable=True)
         elif self._fixed_group is not None:
             destroy_group(self._fixed_group.message_group)
             self._fixed_group = None
