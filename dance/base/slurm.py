@@ -18,7 +18,7 @@ TRAINS_ALONE = (
 )
 TASKS_TRAIN_APART = (
     "srun has started several tasks, and each trains alone; set WORLD_SIZE to their number to train "
-    "together, or WORLD_SIZE=1 if each should train a model of its own"
+    "together (MASTER_ADDR does not suffice), or WORLD_SIZE=1 if each should train a model of its own"
 )
 # Below the ports that Linux gives to outgoing connections.
 _FIRST_PORT = 15_000
@@ -97,8 +97,11 @@ def get_local_rank(rank: int, world_size: int) -> int:
 
 
 def may_be_sweep() -> bool:
-    """Returns whether this is one of several tasks, and no variable says whether they form one run."""
-    return read_task() is not None and "WORLD_SIZE" not in os.environ and "MASTER_ADDR" not in os.environ
+    """Returns whether this is one of several tasks, and WORLD_SIZE does not say whether they form one run.
+
+    MASTER_ADDR says nothing, because most templates of batch scripts export it.
+    """
+    return read_task() is not None and "WORLD_SIZE" not in os.environ
 
 
 def export_unless_sweep() -> None:

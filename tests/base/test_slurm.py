@@ -16,7 +16,10 @@ import dance.distributed as dd
 from dance.base import slurm
 from dance.distributed.hierarchy import get_hierarchy
 from dance.distributed.members import Members
+from dance.gan.attached.checkpoint_files import Checkpoint, CheckpointFiles
 from dance.gan.attached.network import connect_from_environment
+from dance.gan.attached.role import Position
+from dance.gan.noise.sectors import Sectors
 from dance.integrations.any_program.machines import find_local_peers
 from dance.integrations.patching import warn_if_launched
 
@@ -125,8 +128,10 @@ def test_a_process_that_srun_has_not_started_says_that_it_trains_alone(environme
     assert slurm.count_idle_machines() == 1
 
 
-def test_the_tasks_of_a_sweep_stay_apart_and_say_so(environment):
-    environment.update(make_step(1, BLOCK))
+@pytest.mark.parametrize("variables", [{}, {"MASTER_ADDR": "head", "MASTER_PORT": "9"}])
+def test_the_tasks_of_a_sweep_stay_apart_and_say_so(environment, variables, monkeypatch):
+    monkeypatch.setattr(Members, "from_env", lambda: "members")
+    environment.update(make_step(1, BLOCK) | variables)
     before = dict(environment)
     with pytest.warns(UserWarning, match="each trains alone; set WORLD_SIZE to their number"):
         assert connect_from_environment() is None
@@ -137,9 +142,22 @@ def test_the_tasks_of_a_sweep_stay_apart_and_say_so(environment):
         assert connect_from_environment() is None
 
 
-@pytest.mark.parametrize("variables", [{"WORLD_SIZE": "4"}, {"MASTER_ADDR": "head"}])
-def test_one_variable_joins_the_tasks(environment, variables):
-    environment.update(make_step(1, BLOCK) | variables)
+@pytest.mark.parametrize(
+    ("rank", "sites", "expected"), [(0, [], None), (0, [1, 2, 3], "members"), (1, [1, 2, 3], "members")]
+)
+@pytest.mark.filterwarnings("ignore:.*each trains alone")
+def test_tasks_resume_together_if_they_saved_together(
+    environment, monkeypatch, tmp_path, rank, sites, expected
+):
+    monkeypatch.setattr(Members, "from_env", lambda: "members")
+    environment.update(make_step(rank, BLOCK), MASTER_ADDR="head")
+    sectors = Sectors(rank, dict.fromkeys(sites, 1.0))
+    CheckpointFiles(tmp_path, rank).write(Checkpoint(Position(), {}, [], {}, sectors.state_dict()))
+    assert connect_from_environment(tmp_path) == expected
+
+
+def test_world_size_joins_the_tasks(environment):
+    environment.update(make_step(1, BLOCK), WORLD_SIZE="4")
     slurm.export_unless_sweep()
     assert (environment["RANK"], environment["WORLD_SIZE"]) == ("1", "4")
 

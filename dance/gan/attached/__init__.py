@@ -143,7 +143,7 @@ def attach(
     stages.end_earlier_stages(generators)
     if members is None:
         # The result stays None unless the run is fault-tolerant.
-        members = connect_from_environment()
+        members = connect_from_environment(checkpoints)
     is_alone = runs_alone(members)
     options = arguments.Options(
         layout=layout,

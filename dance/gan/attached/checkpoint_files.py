@@ -90,6 +90,14 @@ class CheckpointFiles:
             )
         return None
 
+    def has_several_ranks(self) -> bool:
+        """Returns whether the checkpoints are of a run with other ranks than this one."""
+        folders = _STORE.list_folders(self.root).values()
+        if any(_STORE.list_ranks(folder) - {self._rank} for folder in folders):
+            return True
+        checkpoint = self.read_newest()  # each rank may have a folder of its own
+        return checkpoint is not None and bool(checkpoint.sectors["weights"].keys() - {self._rank})
+
     def write(self, checkpoint: Checkpoint) -> None:
         """Writes ``checkpoint``, and deletes this rank's outdated ones.
 

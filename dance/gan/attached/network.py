@@ -29,8 +29,9 @@ from dance.distributed.torch_internals import (
 )
 from dance.errors import PeerError
 from dance.gan.attached.arguments import Options
+from dance.gan.attached.checkpoint_files import CheckpointFiles
 from dance.gan.attached.recovery import GanRecovery
-from dance.gan.attached.role import MAIN_RANK, Progress
+from dance.gan.attached.role import LOG, MAIN_RANK, Progress
 
 _HEARTBEAT_MARGIN = 2.0  # a heartbeat may take this many times as long as the last message
 _T = TypeVar("_T")
@@ -103,7 +104,7 @@ class Cluster:
         return self.recovery.run(work)
 
     def end_run(self, last_work: Callable[[], None]) -> None:
-        """Does ``last_work`` for the ranks that can still be reached, and declares the run complete."""
+        """Does ``last_work`` for the ranks that can still be reached, and ends the run."""
         recovery = self.recovery
         if recovery is not None:
             recovery.needs_site = False
@@ -142,14 +143,22 @@ def _check_contact(members: Members) -> None:
         raise AbortError("attach: no site is left")
 
 
-def connect_from_environment() -> Members | None:
+def connect_from_environment(checkpoints: str | os.PathLike[str] | None = None) -> Members | None:
     """Connects to the ranks that a launcher has named in the environment, unless the script has done so.
+
+    Tasks of srun that could be a sweep connect if the folder ``checkpoints`` shows that they were one run.
 
     Returns:
         The members of a fault-tolerant run, or None if this process uses the default group or runs alone.
     """
     if dist.is_initialized():
         return None
+    if _resumes_joint_run(checkpoints):
+        LOG.warning(
+            f"dance.gan: the tasks of srun train together, as they did for the checkpoints in {checkpoints}; "
+            "set WORLD_SIZE to their number to confirm that, or WORLD_SIZE=1 to keep them apart"
+        )
+        slurm.export_torchrun_variables()
     slurm.export_unless_sweep()
     if int(os.environ.get("WORLD_SIZE", "1")) <= 1:
         if slurm.count_idle_tasks():
@@ -161,6 +170,13 @@ def connect_from_environment() -> Members | None:
         init_default_group()
         return None
     return Members.from_env()
+
+
+def _resumes_joint_run(checkpoints: str | os.PathLike[str] | None) -> bool:
+    """Returns whether tasks that MASTER_ADDR has joined, as it did in version 0.6, resume their run."""
+    if checkpoints is None or not slurm.may_be_sweep() or "MASTER_ADDR" not in os.environ:
+        return False
+    return CheckpointFiles(checkpoints, MAIN_RANK).has_several_ranks()
 
 
 def runs_alone(members: Members | None) -> bool:
