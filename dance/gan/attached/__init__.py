@@ -23,6 +23,7 @@ Both layouts
     script_settings, schedules     what the script has changed before a resume, and its schedulers
     loaders, stages                the true length of a loader, and a second `attach` of the same networks
     resumption                     keeps the settings that a script has changed since its checkpoint
+    sector_marks                   keeps the sectors of a script that resumes by itself
     network, recovery, codecs      process groups, and the codec for each kind of tensor
     watch, habits, stalls          warnings about scripts that would go wrong in silence
     advice, report                 measurements and progress lines for the log
@@ -66,6 +67,7 @@ from dance.gan.attached.codecs import Codecs, Setting
 from dance.gan.attached.gan import AttachedGan
 from dance.gan.attached.network import connect_from_environment, runs_alone
 from dance.gan.attached.role import MAIN_RANK
+from dance.gan.attached.sector_marks import SectorKind
 
 __all__ = ["AttachedGan", "attach"]
 
@@ -85,6 +87,7 @@ def attach(
     main_has_data: bool = False,
     checkpoints: str | os.PathLike[str] | None = None,
     extra_steps: int = 0,
+    sectors: SectorKind | None = None,
 ) -> AttachedGan:
     """Trains a GAN over sites, in the script's own loop. Every rank calls it, just before that loop.
 
@@ -115,6 +118,9 @@ def attach(
             minutes, and when the script fails or is stopped. A run resumes from it, at `AttachedGan.epoch`.
         extra_steps: The most steps that the G-Node takes without a slow site. In the data parallel layout,
             the most batches that a site adds to the epoch's while a round waits. Results depend on timing.
+        sectors: The sectors of `AttachedGan.randn`, for a script that loads its own checkpoint: "halves" if
+            that was trained with version 0.5, and otherwise "directions". By default the optimizers tell, or
+            a warning says that they cannot. ``checkpoints`` and `AttachedGan.load_state_dict` keep their own.
 
     Returns:
         The object whose `AttachedGan.batches` wraps the loader.
@@ -136,6 +142,7 @@ def attach(
     discriminators = arguments.make_model_set("discriminator", discriminator, d_optimizer)
     arguments.check_arguments(layout, every, weight)
     arguments.check_extra_steps(extra_steps)
+    arguments.check_sectors(sectors)
     codecs = Codecs(codec)
     if layout == "model-parallel":
         arguments.check_one_generator(generators, discriminators)
@@ -152,6 +159,7 @@ def attach(
         noise_only=noise_only,
         main_has_data=bool(main_has_data) or layout == "data-parallel" or is_alone,
         extra_steps=extra_steps,
+        sectors=sectors,
     )
 
     builder = RoleBuilder(generators, discriminators, options, members)

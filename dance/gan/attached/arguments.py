@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from dance.gan.attached.codecs import Codecs
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import AVERAGE_EVERY, USE_DATA_PARALLEL
+from dance.gan.attached.sector_marks import SectorKind
 
 _ARGUMENT_ORDER = "the order is attach(generator, discriminator, g_optimizer, d_optimizer)"
 _T = TypeVar("_T")
@@ -30,6 +31,7 @@ class Options:
     noise_only: bool
     main_has_data: bool  # always True in the data parallel layout, and in a process that runs alone
     extra_steps: int
+    sectors: SectorKind | None = None
 
     @property
     def is_model_parallel(self) -> bool:
@@ -159,6 +161,12 @@ def check_arguments(layout: str, every: int | None, weight: float | str) -> None
         raise ValueError(f"attach: expected `every` to be a number of batches, at least 1, got {every!r}")
     if weight != "data" and (isinstance(weight, str) or not 0 < weight < math.inf):
         raise ValueError(f'attach: expected a weight above 0 or "data", got {weight!r}')
+
+
+def check_sectors(sectors: str | None) -> None:
+    """Raises ValueError unless ``sectors`` is a kind of sectors, or None."""
+    if sectors not in (None, "directions", "halves"):
+        raise ValueError(f'attach: expected sectors "directions", "halves" or None, got {sectors!r}')
 
 
 def check_extra_steps(extra_steps: int) -> None:

@@ -31,6 +31,7 @@ from dance.gan.attached.main_site import MainSite
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster, get_rank, runs_alone
 from dance.gan.attached.role import LOG, MAIN_RANK, Position, Progress, Role
+from dance.gan.attached.sector_marks import mark_optimizers, take_mark
 from dance.gan.attached.site import Site
 from dance.gan.attached.start import Start, Status, agree_on_start
 from dance.gan.attached.watch import ScriptWatch
@@ -55,6 +56,8 @@ class RoleBuilder:
         self._discriminators = discriminators
         self._all_models = generators + discriminators
         self._options = options
+        marked_sectors = take_mark(self._all_models.optimizers)
+        self._sectors = options.sectors or marked_sectors
         self._settings = describe_settings(options, self._all_models)
         self._discriminator_backup: ModelState | None = None
         self._progress = Progress()
@@ -121,6 +124,7 @@ class RoleBuilder:
             d_steps=d_steps,
             # Autograd counts the in-place writes to a tensor in `_version`.
             g_writes=sum(parameter._version for parameter in self._generators.trained_parameters()),
+            sectors=self._sectors,
         )
 
     def make_role(self) -> Role:
@@ -190,6 +194,10 @@ class RoleBuilder:
         if not role.has_joined:
             role.progress.epoch = start.position.epoch
             role.progress.step = start.position.step
+            role.sectors.is_halved = start.sectors == "halves"
+            role.sectors.is_guessed = start.sectors is None
+        if not self.is_alone:
+            mark_optimizers(self._all_models.optimizers, role.sectors)
         if self.checkpoints is not None:
             saved_step = self.checkpoints.position.step
             if role.has_joined:

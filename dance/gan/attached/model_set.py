@@ -10,6 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, StateDict
 
+from dance.gan.attached.sector_marks import drop_mark
+
 _T = TypeVar("_T")
 
 
@@ -74,7 +76,7 @@ class ModelSet:
         """Returns copies of the parameters and buffers, and the states of the optimizers."""
         return {
             "tensors": [tensor.detach().clone() for tensor in self.tensors()],
-            "optimizers": [optimizer.state_dict() for optimizer in self.optimizers],
+            "optimizers": [drop_mark(optimizer.state_dict()) for optimizer in self.optimizers],
         }
 
     def load_state_dict(self, state: ModelState, *, load_weights: bool = True) -> None:

@@ -22,6 +22,7 @@ from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster
 from dance.gan.attached.recovery import is_overtaken
 from dance.gan.attached.role import LOG, MAIN_RANK, Position
+from dance.gan.attached.sector_marks import SectorKind
 
 # These bound the size of the networks and optimizers that a rank accepts from a peer.
 _MAX_STATE_FACTOR = 8  # the bytes of a tensor with its optimizer state, relative to the tensor alone
@@ -49,6 +50,7 @@ class Status:
     g_steps: int
     d_steps: int
     g_writes: int  # to the generator's weights; `load_state_dict` adds to those of the initialization
+    sectors: SectorKind | None  # if the script or the mark of its optimizers tells
 
     @property
     def generator_age(self) -> _Age:
@@ -61,10 +63,14 @@ class Status:
 
 @dataclass(frozen=True)
 class Start:
-    """The position at which all ranks continue, and whether they resume there bit for bit."""
+    """The position at which all ranks continue, and whether they resume there bit for bit.
+
+    ``sectors`` is None if the networks were trained before, and no rank knows with which.
+    """
 
     position: Position
     is_exact: bool
+    sectors: SectorKind | None = "directions"
 
 
 def agree_on_start(
@@ -141,7 +147,18 @@ def _choose_start(statuses: Mapping[int, Status]) -> Start:
     positions = [status.position for status in statuses.values()]
     is_one_point = len({(position.epoch, position.step) for position in positions}) == 1
     has_same_nodes = all(status.exact_nodes == list(statuses) for status in statuses.values())
-    return Start(max(positions, key=Position.sort_key), is_exact=is_one_point and has_same_nodes)
+    position = max(positions, key=Position.sort_key)
+    return Start(position, is_exact=is_one_point and has_same_nodes, sectors=_choose_sectors(statuses))
+
+
+def _choose_sectors(statuses: Mapping[int, Status]) -> SectorKind | None:
+    """Returns the sectors of the most trained rank that knows its own."""
+    for status in sorted(statuses.values(), key=lambda status: status.generator_age, reverse=True):
+        if status.sectors is not None:
+            return status.sectors
+    has_checkpoint = any(status.position.step > 0 for status in statuses.values())  # which has the sectors
+    was_trained = any(status.g_steps > 0 for status in statuses.values())
+    return None if was_trained and not has_checkpoint else "directions"
 
 
 def _share_networks(
