@@ -53,6 +53,7 @@ class RankState(TypedDict, total=False):
 
     kind: str  # the method and the number of ranks
     steps: int
+    divides_data: bool  # as in `Division`; missing up to version 0.6
     states: list[dict[str, Any]]  # a snapshot of the compression for each model
     optimizers: list[dict[str, Any]]
     scaler: dict[str, Any] | None
@@ -65,7 +66,8 @@ def collect_rank_state(run: Run, parts: TrainerParts, *, timeout_s: float | None
 
     That message is an average of local SGD that is still in flight.
     """
-    rank_state = RankState(kind=_describe_kind(run), steps=run.steps)
+    divides_data = run.own_data is False or run.division.divides
+    rank_state = RankState(kind=_describe_kind(run), steps=run.steps, divides_data=divides_data)
     if run.is_local or not parts.trainer_saves_optimizers:
         rank_state["optimizers"] = [sharded.save_optimizer_state(optimizer) for optimizer in parts.optimizers]
     if not run.is_local:
@@ -102,6 +104,7 @@ def resume(run: Run, rank_state: RankState | None, path: str | Path, parts: Trai
             lacking_ranks.append(str(rank))
     if rank_state is not None and not lacking_ranks:
         _load(run, rank_state, parts)
+        run.division.note_resume(rank_state.get("divides_data"))
     else:
         subject = "every rank" if len(lacking_ranks) == len(positions) else f"rank {', '.join(lacking_ranks)}"
         fault = f"{subject} lacks its own state for {_describe_kind(run)} at this step (here: {path})"

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import math
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache, partial
 from importlib import import_module
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader, DistributedSampler
 
 from dance.integrations import report
-from dance.integrations.lightning_checkpoints import Checkpointing, find_scaler
+from dance.integrations.division import Division
+from dance.integrations.lightning_checkpoints import Checkpointing, find_scaler, read_saved_epoch
 from dance.integrations.lightning_metrics import StepMetrics
 from dance.integrations.lightning_steps import ExtraSteps
 from dance.integrations.own_data import compare_datasets
@@ -100,6 +101,11 @@ class _Hooks:
         )
         after(trainer.fit_loop, "on_run_end", self._end_run)
 
+    def on_load_checkpoint(self, trainer: Trainer, module: object, checkpoint: Mapping[str, Any]) -> None:
+        """Reads how long the checkpoint's epochs were, before Lightning prepares the loaders."""
+        if trainer.state.fn == "fit":
+            self._run.division = Division(self._run.notices, read_saved_epoch(trainer, checkpoint))
+
     def _resolve_sampler(
         self,
         rank: int,
@@ -116,7 +122,8 @@ class _Hooks:
         if sampler is loader.sampler or not isinstance(sampler, DistributedSampler):
             return sampler
         size = len(sampler.dataset)  # type: ignore[arg-type]
-        shares = compare_datasets(self._run, loader.dataset, size)
+        batch_size = (loader.batch_size or 1) if mode == "train" else None
+        shares = compare_datasets(self._run, loader.dataset, size, batch_size=batch_size)
         if not shares.has_own_data:
             return sampler
         sampler.rank, sampler.num_replicas = shares.locate(rank)  # among the ranks with this dataset

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from torch.amp.grad_scaler import GradScaler
 
 from dance.integrations import checkpoints
+from dance.integrations.division import SavedEpoch
 from dance.integrations.patching import Flag, around
 from dance.integrations.run import Run
 from dance.local_sgd.emergency import GRACE_S
@@ -21,6 +22,21 @@ if TYPE_CHECKING:
 def find_scaler(trainer: Trainer) -> GradScaler | None:
     """Returns the trainer's gradient scaler, which only float16 training has."""
     return getattr(trainer.precision_plugin, "scaler", None)
+
+
+def read_saved_epoch(trainer: Trainer, checkpoint: Mapping[str, Any]) -> SavedEpoch | None:
+    """Returns the epoch of the saved run; None if it has completed none, or has read only a part of each."""
+    loop = checkpoint.get("loops", {}).get("fit_loop")
+    reads_all = isinstance(trainer.limit_train_batches, float) and trainer.limit_train_batches == 1.0
+    if loop is None or not reads_all:
+        return None
+    batches = loop["epoch_loop.batch_progress"]
+    if batches["is_last_batch"]:
+        return SavedEpoch(batches["current"]["ready"])
+    num_earlier_epochs = loop["epoch_progress"]["current"]["started"] - 1
+    if num_earlier_epochs < 1:
+        return None
+    return SavedEpoch((batches["total"]["ready"] - batches["current"]["ready"]) / num_earlier_epochs)
 
 
 class Checkpointing:

@@ -78,7 +78,8 @@ class Loaders:
         """Prepares the loader of a stream, which by default rank 0 reads and *dispatches* to the others."""
         # A Trainer needs max_steps for a stream without a length.
         has_fixed_steps = self.purpose == "training" and not isinstance(stream, Sized)
-        shares = compare_streams(self._run, stream, has_fixed_steps=has_fixed_steps)
+        batch_size = None if self.purpose == "evaluation" else loader.batch_size or 1
+        shares = compare_streams(self._run, stream, has_fixed_steps=has_fixed_steps, batch_size=batch_size)
         would_dispatch = self._accelerator.dispatch_batches is None
         trains_locally = self._run.is_local and self.purpose != "evaluation"
         is_read_by_all = shares.has_own_data or (trains_locally and would_dispatch)
@@ -155,7 +156,9 @@ class Loaders:
             shard = getattr(base_loader, name, None)
             if not isinstance(shard, BatchSamplerShard):
                 continue
-            shares = compare_datasets(self._run, base_loader.dataset, _count_units(shard.batch_sampler))
+            size = _count_units(shard.batch_sampler)
+            batch_size = None if self.purpose == "evaluation" else _count_units_per_step(shard)
+            shares = compare_datasets(self._run, base_loader.dataset, size, batch_size=batch_size)
             if shares.has_own_data:
                 vars(base_loader)[name] = _OwnBatches(shard, shares)  # a DataLoader refuses setattr
                 loader._drop_last = True  # so that Accelerate does not cut the last gather
@@ -330,12 +333,7 @@ class _OwnBatches(BatchSamplerShard):  # type: ignore[misc]
         self.__dict__.update(vars(shard))
         self.shares = shares
         self.divides_examples = type(self.batch_sampler) is BatchSampler
-        if not self.divides_examples:
-            self.units_per_step = 1
-        elif self.split_batches:
-            self.units_per_step = self.batch_size // self.num_processes
-        else:
-            self.units_per_step = self.batch_size
+        self.units_per_step = _count_units_per_step(shard)
 
     def __len__(self) -> int:
         return self.shares.count_steps(self.units_per_step)
@@ -359,3 +357,10 @@ def _count_units(batch_sampler: Sized) -> int:
     if batch_sampler.drop_last:
         return len(batch_sampler) * batch_sampler.batch_size
     return len(batch_sampler.sampler)  # type: ignore[arg-type]
+
+
+def _count_units_per_step(shard: BatchSamplerShard) -> int:
+    """Returns how many of the units of `_count_units` a rank takes in a step."""
+    if type(shard.batch_sampler) is not BatchSampler:
+        return 1
+    return int(shard.batch_size // shard.num_processes if shard.split_batches else shard.batch_size)

@@ -66,11 +66,15 @@ class Shares:
         return rows
 
 
-def compare_datasets(run: Run, dataset: Dataset[object], size: int) -> Shares:
-    """Compares the ranks' datasets, of ``size`` examples or batches; all ranks call it."""
+def compare_datasets(run: Run, dataset: Dataset[object], size: int, *, batch_size: int | None) -> Shares:
+    """Compares the ranks' datasets, of ``size`` examples or batches; all ranks call it.
+
+    A rank trains on ``batch_size`` of those at a time; it is None for the data of an evaluation.
+    """
     sizes = run.gather(size)
     labels = _label_datasets(run, dataset, sizes) if run.own_data is None else _label_by_option(run.own_data)
-    shares = Shares(labels, sizes)
+    divided_shares = Shares([str(rank_size) for rank_size in sizes], sizes)
+    shares = _follow_checkpoint(run, Shares(labels, sizes), divided_shares, batch_size)
     if not shares.has_own_data:
         return shares
     if 0 in sizes:
@@ -82,10 +86,13 @@ def compare_datasets(run: Run, dataset: Dataset[object], size: int) -> Shares:
     return shares
 
 
-def compare_streams(run: Run, stream: Dataset[object], *, has_fixed_steps: bool) -> Shares:
+def compare_streams(
+    run: Run, stream: Dataset[object], *, has_fixed_steps: bool, batch_size: int | None
+) -> Shares:
     """Compares the ranks' streams; all ranks call it.
 
     If the run ``has_fixed_steps``, dividing would not shorten it, so another order counts as another stream.
+    ``batch_size`` is None for the stream of an evaluation.
     """
     sizes = run.gather(len(stream) if isinstance(stream, Sized) else None)
     if run.own_data is not None:
@@ -100,9 +107,23 @@ def compare_streams(run: Run, stream: Dataset[object], *, has_fixed_steps: bool)
                 sizes = [None if scan is None else scan["num_examples"] for scan in scans]
     known_sizes = [size for size in sizes if size is not None]
     shares = Shares(labels, () if None in sizes else known_sizes)
+    if batch_size is not None and not has_fixed_steps:
+        divided_shares = Shares(_label_by_option(own_data=False), shares.sizes)
+        shares = _follow_checkpoint(run, shares, divided_shares, batch_size)
     if shares.has_own_data:
         _announce(run, "different datasets")
     return shares
+
+
+def _follow_checkpoint(run: Run, shares: Shares, divided_shares: Shares, batch_size: int | None) -> Shares:
+    """Returns ``divided_shares`` if the run resumes one that had them, and otherwise ``shares``."""
+    if run.own_data is not None or len(set(shares.labels)) == len(set(divided_shares.labels)):
+        return shares
+    if batch_size is not None:
+        divided_batches = divided_shares.count_steps(batch_size)
+        has_divided = run.division.judge(divided_batches, shares.count_steps(batch_size))
+        run.division.decide(run.gather(has_divided)[0])
+    return divided_shares if run.division.divides else shares
 
 
 def _label_datasets(run: Run, dataset: Dataset[object], sizes: Sequence[int]) -> list[str]:

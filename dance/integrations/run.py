@@ -28,6 +28,7 @@ from dance.integrations import report, sharded
 from dance.integrations.agreement import Interruptions, Meetings
 from dance.integrations.attachment import Attachment
 from dance.integrations.averaging import Averaging
+from dance.integrations.division import Division
 from dance.integrations.options import check_gradient_options
 from dance.integrations.overheads import CollectiveWatch, SocketCounter, warn_of_broadcast_buffers
 from dance.integrations.patching import around
@@ -50,6 +51,7 @@ class Run(Attachment):
         steps: Optimizer steps in this process, without its ``extra_steps``.
         is_tuned: Whether the ranks choose their interval.
         has_extra_steps: Whether a rank trains on while its message is late.
+        division: Keeps the length of the epochs of a resumed run.
         averaging: Averages the models outside of their schedule.
     """
 
@@ -65,6 +67,7 @@ class Run(Attachment):
         self.is_tuned = every == "auto"
         self.has_extra_steps = bool(options.get("extra_steps"))
         self.notices = report.Notices(at_every_rank=self.members is not None)
+        self.division = Division(self.notices)
         self.averaging = Averaging(self.gather, self.notices, self.restart_watch)
         self._optimizers: list[torch.optim.Optimizer] = []  # for the look-ahead
         self._loss_scale: float | None = None
@@ -78,6 +81,11 @@ class Run(Attachment):
     def __getstate__(self) -> dict[str, object]:
         """Leaves out the listener for interruptions, whose thread cannot be pickled."""
         return vars(self) | {"_interruptions": None}
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        vars(self).update(state)
+        if "division" not in state:  # a pickle of version 0.6 or earlier
+            self.division = Division(self.notices)
 
     def gather(self, value: _Json) -> list[_Json]:
         """Returns the JSON ``value`` of each rank of the trainer; all of them call it."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -10,12 +11,14 @@ import torch
 import torch.distributed as dist
 from accelerate import Accelerator
 from transformers import Trainer
-from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
+from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 from transformers.training_args import ParallelMode
 
 from dance.distributed.bypass import bypass
 from dance.integrations import checkpoints, report, sharded
 from dance.integrations.callbacks import DanceCallback, MembersCallback, collect_parts, is_sharded_by_program
+from dance.integrations.division import Division, SavedEpoch
 from dance.integrations.gathers import Gathers
 from dance.integrations.loaders import Loaders
 from dance.integrations.patching import after, around, before, check_library
@@ -156,6 +159,13 @@ def _divide_data(trainer: Trainer, run: Run) -> None:
         accelerator.gather_for_metrics, use_gather_object=trainer.args.eval_use_gather_object
     )
 
+    @around(trainer, "train")
+    def train(original: Callable[..., object], *args: object, **kwargs: object) -> object:
+        """Reads how long the checkpoint's epochs were, before the trainer prepares its loader."""
+        checkpoint = args[0] if args else kwargs.get("resume_from_checkpoint")
+        run.division = Division(run.notices, _read_saved_epoch(trainer, checkpoint))
+        return original(*args, **kwargs)
+
     @around(trainer, "get_train_dataloader")
     def get_train_dataloader(original: Callable[[], object]) -> object:
         """Prepares the loader as one for training, and refuses epochs that may differ between ranks."""
@@ -171,6 +181,22 @@ def _divide_data(trainer: Trainer, run: Run) -> None:
                     f"{name}='steps'"
                 )
         return loader
+
+
+def _read_saved_epoch(trainer: Trainer, checkpoint: object) -> SavedEpoch | None:
+    """Returns the epoch of the run that ``resume_from_checkpoint=checkpoint`` resumes, if there is one."""
+    try:
+        if checkpoint is True:
+            checkpoint = get_last_checkpoint(trainer.args.output_dir)
+        if not checkpoint:
+            return None
+        state = json.loads(Path(str(checkpoint), TRAINER_STATE_NAME).read_text())
+    except (OSError, ValueError):  # the trainer reports it
+        return None
+    if not state.get("epoch"):
+        return None
+    batches_per_step = trainer.args.gradient_accumulation_steps  # an epoch's last step may have fewer
+    return SavedEpoch(batches_per_step * state["global_step"] / state["epoch"], tolerance=batches_per_step)
 
 
 def _keep_steps_local(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
