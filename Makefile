@@ -4,12 +4,15 @@
 PYTHON ?= python3
 BIN := .venv/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
+UV := $(BIN)/uv pip install --quiet --python $(BIN)/python
 # The CUDA half has to compile wherever there is an nvcc for it, also beside a torch without CUDA.
 CUDA = $(if $(shell nvcc --version 2>/dev/null | grep -E 'release (1[2-9]|[2-9][0-9])'),ON,OFF)
 # Instead of a newer nvcc, whose kernels need driver 580, that of the wheels if it can be had: the tests then run the code that is released.
 NVCC = $(if $(CUDACXX),,$(if $(shell nvcc --version 2>/dev/null | grep -E 'release (1[3-9]|[2-9][0-9])'),CUDACXX=$$(cmake/nvcc.sh || command -v nvcc)))
 # Without a GPU the tests interpret the PTX of compute capability 9.0, and that of a T4, which lacks some of its instructions.
-GPUS = $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),native,75-virtual;90)
+# The machine code of 9.0 shows the registers of each kernel.
+INTERPRETED_GPUS := 75-virtual;90
+GPUS = $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),native,$(INTERPRETED_GPUS))
 NATIVE := $(shell find csrc cuda cmake -type f 2>/dev/null) CMakeLists.txt pyproject.toml constraints.txt
 define BUILD_TOOLS
 @test -x $(BIN)/python || $(PYTHON) -m venv .venv
@@ -17,7 +20,7 @@ $(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: always help demo test test-fast test-slow test-flower test-all test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm check-compilers lint format docs bench wheels wheel gpu-check freeze clean
+.PHONY: always help demo test test-fast test-slow test-long test-shaped test-flower test-all durations test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm check-compilers lint format docs bench wheels wheel gpu-check freeze clean
 
 help:  ## list the commands
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -28,11 +31,13 @@ help:  ## list the commands
 	@find dance -name '*.py' | sort | cmp -s - $@ || find dance -name '*.py' | sort > $@
 
 # The package in .venv, rebuilt when a native source changed. Without build isolation, so that rebuilds are incremental and
-# clang-tidy finds pybind11's headers.
+# clang-tidy finds pybind11's headers. uv installs the tools, for which pip would take minutes.
 .venv/installed: $(NATIVE) .venv/modules
 	$(BUILD_TOOLS)
+	$(PIP) uv
+	$(UV) -c constraints.txt -r pyproject.toml --extra gan --extra dev
 	@echo "building dance: about three CPU minutes, and twelve more with nvcc, on all cores"
-	$(NVCC) $(PIP) --no-build-isolation -e '.[gan,dev]' --config-settings cmake.define.DANCE_CUDA=$(CUDA) \
+	$(NVCC) $(PIP) --no-build-isolation --no-deps -e . --config-settings cmake.define.DANCE_CUDA=$(CUDA) \
 	  --config-settings cmake.define.DANCE_CUDA_ARCHITECTURES='$(GPUS)'
 	@touch $@
 
@@ -57,23 +62,35 @@ PYTEST := env -u PYTHONDONTWRITEBYTECODE OMP_NUM_THREADS=1 $(BIN)/python -m pyte
 PARALLEL := -n auto --dist loadfile --no-loadscope-reorder
 
 test: $(TESTABLE)  ## the main tests of every feature: six minutes on two cores
-	$(PYTEST) $(PARALLEL) -m "not slow and not shaped"
+	$(PYTEST) $(PARALLEL) --measure -m "not slow and not shaped"
 
 test-fast: $(TESTABLE)  ## the quick tests that start no process, with four cases of each: 90 seconds
 	$(PYTEST) $(PARALLEL) -m "not (processes or medium or slow or shaped)" --cases 4
 
-test-slow: .venv/installed  ## long tests and matrices of scenarios; as root also those that measure shaped links, alone
-	$(PYTEST) $(PARALLEL) -m "slow and not shaped and not exhaustive"
-	$(PYTEST) -m "shaped and not exhaustive"
+test-slow: .venv/installed  ## test-long and test-shaped
+	$(MAKE) test-long
+	$(MAKE) test-shaped
+
+# With BUDGET=SECONDS, only the tests that fit and that the change concerns most (tests/ci).
+WITHIN_BUDGET = $(if $(BUDGET),--budget $(BUDGET))
+
+test-long: .venv/installed  ## long tests and matrices of scenarios; with BUDGET=SECONDS those that the change concerns most
+	$(PYTEST) $(PARALLEL) --measure $(WITHIN_BUDGET) -m "slow and not shaped and not exhaustive"
+
+test-shaped: .venv/installed  ## the tests that measure shaped links, alone; needs root, and takes BUDGET too
+	$(PYTEST) --measure $(WITHIN_BUDGET) -m "shaped and not exhaustive" $$(grep -rlF --include='test_*.py' mark.shaped tests)
 
 # Flower pins older versions of other packages, so it gets a folder of its own.
 test-flower: .venv/installed  ## the manual's recipe for Flower, with the real one
-	$(BIN)/uv pip install --quiet --python $(BIN)/python --target build/flwr 'flwr==1.42.*'
+	$(UV) --target build/flwr 'flwr==1.42.*'
 	PYTHONPATH=build/flwr $(PYTEST) tests/integrations/test_flower.py
 
 test-all: .venv/installed  ## all tests, also those that are too long for CI
 	$(MAKE) test test-slow test-flower
-	$(PYTEST) -m exhaustive
+	$(PYTEST) --measure -m exhaustive
+
+durations:  ## store the durations that the test commands have measured, in tests/durations.tsv
+	$(BIN)/python tests/ci/durations.py
 
 # The tests that reach the core, but for: memory, whose limits on it sanitizers exceed; fuzz and emulated_warp, which build the core with
 # sanitizers of their own; ptx, which checks kernels as they run; and those of collectives, gossip, DDP and training, whose many processes of torch make the same calls of the
@@ -111,12 +128,14 @@ check-arm: .venv/installed  ## aarch64 under qemu-user: its bits equal those of 
 check-compilers: .venv/installed  ## builds by g++-11 and clang++-14, the oldest that are supported, give this compiler's bits
 	$(TOOLS) tests/portability/bits.sh gcc-11 clang-14
 
+# The files for clang-tidy. The bindings are compiled as one file, so it needs to be told their settings.
+TIDY = $(shell git ls-files 'csrc/*.cpp')
 lint: .venv/installed  ## check formats, types, layers and native code
 	$(BIN)/ruff check . && $(BIN)/ruff format --check .
 	$(BIN)/mypy && $(BIN)/mypy tests/typed_use.py
 	$(BIN)/lint-imports
 	$(BIN)/clang-format --dry-run --Werror $$(git ls-files 'csrc/*' 'cuda/*' 'tests/*.h' 'tests/*.cpp')
-	git ls-files 'csrc/*.cpp' | xargs -r -P 2 -n 3 $(BIN)/clang-tidy --quiet -p $$(ls -d build/cp*/ | head -1) \
+	echo $(TIDY) | xargs -r -P 2 -n 1 $(BIN)/clang-tidy --quiet -p $$(ls -d build/cp*/ | head -1) \
 	  --extra-arg=-isystem$$($(BIN)/python -c 'import pybind11; print(pybind11.get_include())') \
 	  --extra-arg=-isystem$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("include"))') \
 	  --extra-arg=-DDANCE_VERSION='""' --extra-arg=-DDANCE_CUDA_VERSION='""'
@@ -143,6 +162,7 @@ gpu-check:  ## build, test, sanitize and measure on a machine with a GPU
 
 freeze: .venv/installed  ## at a release: keep its names, flags and files in tests/released, for `make test` to hold to
 	$(BIN)/python tests/released/freeze.py
+	git rev-parse HEAD > .ci/release
 
 clean:  ## remove everything that was built
 	rm -rf .venv build dist

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import gc
 import os
+import shlex
 import signal
 import sys
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -23,6 +24,7 @@ os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
 import processes  # noqa: E402
+from ci.sampling import draw_turns, get_seed  # noqa: E402
 
 # Examples are cheap here, machines are shared: no deadline, and the same examples every time.
 settings.register_profile(
@@ -72,6 +74,31 @@ def _curves_drawn_once(request: pytest.FixtureRequest) -> Iterator[None]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cases", type=int, metavar="N", help="run at most N cases of a parametrised test")
+    parser.addoption("--budget", type=int, metavar="SECONDS", help="run the most relevant tests that fit")
+    parser.addoption("--measure", action="store_true", help="record durations for `make durations`")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Imports the plugins on demand, because `make gpu-check` runs without their packages."""
+    if (budget_s := config.getoption("--budget")) is not None:
+        from ci.budget import Budget
+
+        config.pluginmanager.register(Budget(config.rootpath, budget_s))
+    if config.getoption("--measure"):
+        from ci.durations import Stopwatch
+
+        config.pluginmanager.register(Stopwatch())
+
+
+def pytest_report_header() -> str:
+    return f"sampling: DANCE_TEST_SEED={get_seed()}"
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    reports = [*terminalreporter.stats.get("failed", []), *terminalreporter.stats.get("error", [])]
+    if node_ids := sorted({report.nodeid for report in reports}):
+        terminalreporter.section("to repeat the failures")
+        terminalreporter.line(f"OMP_NUM_THREADS=1 .venv/bin/python -m pytest {shlex.join(node_ids)}")
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
@@ -85,23 +112,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     processes.unmarked = "" if item.get_closest_marker("processes") else item.nodeid
 
 
-def _sampled(items: list[pytest.Item], most: int) -> Iterator[pytest.Item]:
-    cases = defaultdict(list)
-    for item in items:
-        cases[item.nodeid.partition("[")[0]].append(item)
-    for matrix in cases.values():
-        yield from matrix[:: -(-len(matrix) // most)]
-
-
 def _mark_unsampled_cases(items: list[pytest.Item]) -> None:
     """Leaves all but N slow cases of a test with the marker ``sampled(N)`` to `make test-all`."""
-    cases_by_limit = defaultdict(list)
-    for item in items:
-        marker = item.get_closest_marker("sampled")
-        if marker and item.get_closest_marker("slow"):
-            cases_by_limit[marker.args[0]].append(item)
-    for limit, cases in cases_by_limit.items():
-        for item in set(cases).difference(_sampled(cases, limit)):
+    cases = [item for item in items if item.get_closest_marker("sampled") and item.get_closest_marker("slow")]
+    turns = draw_turns((item.nodeid for item in cases), get_seed())
+    for item in cases:
+        if turns[item.nodeid] >= item.get_closest_marker("sampled").args[0]:
             item.add_marker("exhaustive")
 
 
@@ -114,7 +130,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
     _mark_unsampled_cases(items)
     if most := config.getoption("--cases"):
-        items[:] = list(_sampled(items, most))
+        turns = draw_turns((item.nodeid for item in items), get_seed())
+        items[:] = [item for item in items if turns[item.nodeid] < most]
 
     # Files with few tests start processes and take longest: begun last, they would leave a core idle.
     cases = Counter(item.path for item in items)

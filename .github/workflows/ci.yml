@@ -1,29 +1,33 @@
-# Runs .ci/run (the checks, the tests and the manual), and `make test-torch` with the oldest and the newest torch.
+# Runs .ci/run (the checks, the manual, and the tests that a change concerns; at night all tests),
+# and `make test-torch` with the oldest and the newest torch.
 name: CI
 
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
   workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.ref }}
+  group: ci-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 60 || 360 }}
     # Tests of shaped links and NAT need root and network namespaces; the image has the nvcc of the wheels.
     container:
       image: nvidia/cuda:12.8.1-devel-ubuntu24.04
       options: --privileged --init --shm-size 2g
     env:
       DEBIAN_FRONTEND: noninteractive
+      DANCE_CI_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
       # The simulated GPU needs a build of torch without CUDA.
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
@@ -33,9 +37,13 @@ jobs:
           apt-get install -y -qq --no-install-recommends ca-certificates git python3-dev python3-venv
       - uses: actions/checkout@v6
         with:
+          fetch-depth: 0
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
+        if: github.event_name == 'push' || github.event_name == 'pull_request'
+      - run: .ci/run --all
+        if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
 
   torch:
     name: torch ${{ matrix.torch }}, Python ${{ matrix.python }}

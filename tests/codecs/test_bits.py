@@ -73,7 +73,6 @@ def run_target(target: str, *arguments: str) -> subprocess.CompletedProcess[str]
 
 @pytest.mark.slow
 @pytest.mark.native
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("target", TARGETS)
 def test_every_target_and_number_of_threads_equals_the_oracle(
     target: str, runs: dict[str, Future[subprocess.CompletedProcess[str]]], expected: dict[str, str]

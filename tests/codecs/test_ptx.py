@@ -112,7 +112,7 @@ def test_the_passes_of_lowrank_give_the_bits_of_the_cpu(architecture: str) -> No
 
 
 def test_recommended_codecs_are_cheap_and_their_sums_take_one_launch() -> None:
-    build.core()  # or skips
+    build.require_machine_code()
     counts = {(count.subject, count.quantity): count.value for count in kernels.measure()}
     budgets = [
         ("eden:bits=1, float32", "encode with feedback", 90),

@@ -68,7 +68,7 @@ def test_the_ptx_of_the_kernels_equals_the_cpu(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.native
 def test_packets_of_bfloat16_take_at_most_fifty_instructions_per_element() -> None:
-    build.core()  # skips without the tools
+    build.require_machine_code()
     encode, decode = (count.value for count in measure_kernels() if count.subject == "lossless, bfloat16")
     assert 0 < encode <= 50
     assert 0 < decode <= 50

@@ -141,6 +141,14 @@ def core(architecture: str | None = None) -> tuple[Path, Path]:
     return folder / "_core.so", find_ptx(folder, architecture)
 
 
+def require_machine_code() -> None:
+    """Skips unless the last build has machine code, which alone shows the registers of a kernel."""
+    if "REG:" not in run(cuobjdump(), "-res-usage", core()[0]):
+        pytest.skip(
+            "the last build has PTX alone: set DANCE_CUDA_ARCHITECTURES='75-virtual;90' in cmake.define"
+        )
+
+
 def comparison(architecture: str | None = None) -> tuple[Path, Path]:
     """Returns the program of tests/emulated_cuda that compares the backends, and the file with the PTX."""
     parts, device, ptx = objects(), interpreter(), core(architecture)[1]

@@ -1,0 +1,104 @@
+"""Runs the tests that a change concerns most, as many as fit into a time: `pytest --budget SECONDS`."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections import Counter
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+
+from ci import durations
+from ci.change import Priority, read_change
+from ci.sampling import draw_turns, get_seed
+
+LEFT_OUT = "left out"
+_PLANNED_SHARE = 0.85  # the rest is for collecting the tests, and for workers that finish early
+
+
+def choose(
+    costs_s: Mapping[str, float], priorities: Mapping[str, Priority], budget_s: float, seed: str
+) -> set[str]:
+    """Returns the required tests, and others by priority while they fit into the budget.
+
+    Within a priority, every function gets one case before any gets a second. The seed decides the rest.
+    """
+    turns = draw_turns(costs_s, seed)
+    node_ids = sorted(costs_s)
+    random.Random(seed).shuffle(node_ids)
+    node_ids.sort(key=lambda node_id: (priorities[node_id], turns[node_id]))
+    chosen = set()
+    for node_id in node_ids:
+        if priorities[node_id] == Priority.REQUIRED or costs_s[node_id] <= budget_s:
+            chosen.add(node_id)
+            budget_s -= costs_s[node_id]
+    return chosen
+
+
+class Budget:
+    """The plugin. Tests may be slower than estimated, so only required ones start after the end."""
+
+    def __init__(self, root: Path, budget_s: int) -> None:
+        self._root = root
+        self._budget_s = budget_s
+        self._end_s = time.monotonic() + budget_s
+        self._change = read_change(root)
+        self._chosen: set[str] = set()
+
+    def pytest_report_header(self) -> str:
+        return f"budget: {self._budget_s} s, DANCE_CI_BASE={self._change.base}"
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
+        costs_s = self._estimate_costs([item.nodeid for item in items])
+        priorities = {node_id: self._change.find_priority(node_id) for node_id in costs_s}
+        self._chosen = choose(costs_s, priorities, _PLANNED_SHARE * self._budget_s, get_seed())
+        # A worker takes a whole file. The most relevant files begin first, and of those the longest.
+        file_priorities: dict[Path, Priority] = {}
+        file_costs_s: Counter[Path] = Counter()
+        for item in items:
+            if item.nodeid in self._chosen:
+                known_priority = file_priorities.get(item.path, Priority.OTHER)
+                file_priorities[item.path] = min(known_priority, priorities[item.nodeid])
+                file_costs_s[item.path] += costs_s[item.nodeid]
+        items.sort(
+            key=lambda item: (file_priorities.get(item.path, Priority.OTHER), -file_costs_s[item.path])
+        )
+
+    def _estimate_costs(self, node_ids: list[str]) -> dict[str, float]:
+        """Returns the seconds by which each test lengthens the run: it takes either cores or a worker."""
+        stored = durations.read(self._root / durations.STORED)
+        num_cores = len(os.sched_getaffinity(0))
+        num_workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+        costs_s = {}
+        for node_id in node_ids:
+            duration = durations.estimate(node_id.partition("[")[0], stored)
+            costs_s[node_id] = max(duration.cpu_s / num_cores, duration.wall_s / num_workers)
+        return costs_s
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_setup(self, item: pytest.Item) -> None:
+        if self._change.find_priority(item.nodeid) == Priority.REQUIRED:
+            return
+        if item.nodeid not in self._chosen or time.monotonic() > self._end_s:
+            pytest.skip(LEFT_OUT)
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_report_teststatus(self, report: pytest.TestReport) -> tuple[str, str, str] | None:
+        if report.skipped and str(report.longrepr[-1] if report.when == "setup" else "").endswith(LEFT_OUT):
+            return LEFT_OUT, "-", LEFT_OUT.upper()
+        return None
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        node_ids = sorted(report.nodeid for report in terminalreporter.stats.get(LEFT_OUT, []))
+        if not node_ids:
+            return
+        terminalreporter.section(f"left out, to fit into {self._budget_s} s")
+        for path, count in Counter(node_id.partition("::")[0] for node_id in node_ids).items():
+            terminalreporter.line(f"{count:4} of {path}")
+        terminalreporter.line(
+            "`pytest FILE` runs all tests of a file, and `make test-slow` those of all files."
+        )

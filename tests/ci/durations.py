@@ -1,0 +1,136 @@
+"""Measures how long tests take, and stores that in tests/durations.tsv.
+
+`pytest --measure` appends to build/durations.tsv, and `make durations` merges that into the stored file.
+A slow test has a row for its function; all other tests of a file share one row.
+"""
+
+from __future__ import annotations
+
+import csv
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Collection, Generator, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+import pytest
+
+STORED = Path("tests/durations.tsv")
+MEASURED = Path("build/durations.tsv")
+COLUMNS = ("test", "cases", "cpu_s", "wall_s")
+
+
+class Duration(NamedTuple):
+    """The total time of some cases. ``cpu_s`` includes their processes, and hardly depends on the load."""
+
+    cases: int
+    cpu_s: float
+    wall_s: float
+
+
+def add(durations: Collection[Duration]) -> Duration:
+    return Duration(*map(sum, zip(*durations, strict=True)))
+
+
+def read(path: Path) -> dict[str, Duration]:
+    """Returns the rows of a file by their test; of several rows the last counts."""
+    with path.open(newline="") as file:
+        rows = [row for row in csv.reader(file, delimiter="\t") if tuple(row) != COLUMNS]
+    return {test: Duration(int(cases), float(cpu_s), float(wall_s)) for test, cases, cpu_s, wall_s in rows}
+
+
+def _write(path: Path, mode: str, rows: Iterable[Iterable[object]]) -> None:
+    with path.open(mode, newline="") as file:
+        csv.writer(file, delimiter="\t", lineterminator="\n").writerows(rows)
+
+
+def _format(durations: Mapping[str, Duration]) -> list[tuple[object, ...]]:
+    rows = sorted(durations.items())
+    return [(test, cases, f"{cpu_s:.1f}", f"{wall_s:.1f}") for test, (cases, cpu_s, wall_s) in rows]
+
+
+def merge(root: Path, measured_paths: Iterable[Path]) -> None:
+    """Updates the stored rows by the measured ones, and drops those of tests that no longer exist."""
+    durations = read(root / STORED)
+    for path in measured_paths:
+        durations.update(read(path))
+    existing = {test: duration for test, duration in durations.items() if _exists(root, test)}
+    _write(root / STORED, "w", [COLUMNS, *_format(existing)])
+
+
+def _exists(root: Path, test: str) -> bool:
+    path, *names = test.split("::")
+    return (root / path).exists() and (not names or f"def {names[-1]}(" in (root / path).read_text())
+
+
+def estimate(function: str, durations: Mapping[str, Duration]) -> Duration:
+    """Returns the time of one case of a slow test: as stored, or else the mean of its nearest neighbours."""
+    path = function.partition("::")[0]
+    slow_tests = [test for test in durations if "::" in test]
+    tests = [function] if function in durations else []
+    for start in (f"{path}::", f"{Path(path).parent}/", ""):
+        tests = tests or [test for test in slow_tests if test.startswith(start)]
+    cases, cpu_s, wall_s = add([durations[test] for test in tests])
+    return Duration(1, cpu_s / cases, wall_s / cases)
+
+
+def _read_tree_cpu_s() -> float:
+    """Returns the CPU time of this process and its descendants, also of those that have ended."""
+    worker = psutil.Process()
+    total_s = 0.0
+    for process in (worker, *worker.children(recursive=True)):
+        with suppress(psutil.Error):
+            times = process.cpu_times()
+            total_s += times.user + times.system + times.children_user + times.children_system
+    return total_s
+
+
+class Stopwatch:
+    """The plugin of `pytest --measure`. Workers time the tests, and the main process writes the file."""
+
+    def __init__(self) -> None:
+        self._cases: dict[str, list[Duration]] = defaultdict(list)
+        self._not_passed: set[str] = set()
+        self._read_cpu_s = time.process_time
+        self._start_cpu_s = 0.0
+        self._start_s = 0.0
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_protocol(self, item: pytest.Item) -> None:
+        # Finding the descendants takes longer than most tests without any.
+        self._read_cpu_s = _read_tree_cpu_s if item.get_closest_marker("processes") else time.process_time
+        self._start_cpu_s = self._read_cpu_s()
+        self._start_s = time.monotonic()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(
+        self, item: pytest.Item
+    ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        report = yield
+        if report.when == "teardown":
+            is_slow = item.get_closest_marker("slow") or item.get_closest_marker("shaped")
+            test = item.nodeid.partition("[" if is_slow else "::")[0]
+            cpu_s = max(0.0, self._read_cpu_s() - self._start_cpu_s)  # an orphan takes its time with it
+            report.measured = (test, cpu_s, time.monotonic() - self._start_s)
+        return report
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if not report.passed:
+            self._not_passed.add(report.nodeid)
+        if report.when == "teardown" and report.nodeid not in self._not_passed:
+            test, cpu_s, wall_s = report.measured
+            self._cases[test].append(Duration(1, cpu_s, wall_s))
+
+    def pytest_terminal_summary(self, config: pytest.Config) -> None:
+        if hasattr(config, "workerinput"):
+            return
+        path = config.rootpath / MEASURED
+        path.parent.mkdir(exist_ok=True)
+        _write(path, "a", _format({test: add(cases) for test, cases in self._cases.items()}))
+
+
+if __name__ == "__main__":
+    merge(Path.cwd(), map(Path, sys.argv[1:] or [MEASURED]))

@@ -1,0 +1,93 @@
+"""Which tests a change, a budget and a seed choose."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from ci import change, durations
+from ci.budget import choose
+from ci.change import Change, Priority
+from ci.durations import Duration
+from ci.sampling import draw_turns
+
+ROOT = Path(__file__).parents[2]
+ORACLE = "tests/codecs/test_bits.py::test_every_target_and_number_of_threads_equals_the_oracle[avx2]"
+
+
+@pytest.mark.parametrize(
+    ("path", "node_id", "priority"),
+    [
+        ("csrc/base/half.h", ORACLE, Priority.REQUIRED),
+        ("cuda/mix.cu", ORACLE, Priority.REQUIRED),
+        ("dance/plan.py", ORACLE, Priority.OTHER),
+        ("LICENSE", "tests/released/test_programs.py::test_a", Priority.REQUIRED),
+        ("tests/data/test_data.py", "tests/data/test_data.py::test_a[1]", Priority.CHANGED_FILE),
+        ("dance/data/tables.py", "tests/data/test_data.py::test_a", Priority.CHANGED_PACKAGE),
+        ("dance/topology.py", "tests/topology/test_topology.py::test_a", Priority.CHANGED_PACKAGE),
+        ("dance/gan/attached/loop.py", "tests/gan/test_attach_sites.py::test_a", Priority.CHANGED_PACKAGE),
+        ("dance/gan/attached/loop.py", "tests/gan/test_painter.py::test_a", Priority.OTHER),
+    ],
+)
+def test_a_changed_file_gives_its_tests_priority(path, node_id, priority):
+    assert Change("base", frozenset([path])).find_priority(node_id) == priority
+
+
+def test_the_tables_name_tests_and_sources_that_exist():
+    starts = [*change.ALWAYS_REQUIRED, *change.REQUIRED, *change.TESTS_OF]
+    starts += [source for sources in change.REQUIRED.values() for source in sources]
+    starts += [f"tests/{test}" for tests in change.TESTS_OF.values() for test in tests]
+    for start in starts:
+        path, _, function = start.partition("[")[0].partition("::")
+        assert any(ROOT.glob(f"{path}*")), start
+        assert not function or re.search(f"^def {function}", (ROOT / path).read_text(), re.MULTILINE), start
+
+
+def test_required_tests_exceed_the_budget_and_others_fill_it_by_priority():
+    priorities = {
+        "required": Priority.REQUIRED,
+        "new": Priority.NEW_TEST,
+        "long": Priority.CHANGED_FILE,
+        "near": Priority.CHANGED_PACKAGE,
+        "other": Priority.OTHER,
+    }
+    costs_s = {"required": 10, "new": 5, "long": 50, "near": 5, "other": 5}
+    assert choose(costs_s, priorities, 0, "seed") == {"required"}
+    assert choose(costs_s, priorities, 20, "seed") == {"required", "new", "near"}
+    assert choose(costs_s, priorities, 65, "seed") == {"required", "new", "long"}
+
+
+def test_every_function_gets_a_case_first_and_all_cases_have_their_turn():
+    costs_s = {f"test_{name}[{case}]": 1 for name in "abc" for case in range(6)}
+    priorities = dict.fromkeys(costs_s, Priority.OTHER)
+    choices = [choose(costs_s, priorities, 3, str(seed)) for seed in range(60)]
+    for chosen in choices:
+        assert sorted(node_id[:6] for node_id in chosen) == ["test_a", "test_b", "test_c"]
+    assert set().union(*choices) == set(costs_s)
+    assert choose(costs_s, priorities, 3, "0") == choices[0]
+
+
+def test_the_turns_of_a_matrix_do_not_depend_on_other_tests():
+    matrix = [f"test_a[{case}]" for case in range(18)]
+    turns = draw_turns(matrix, "seed")
+    assert sorted(turns.values()) == list(range(18))
+    assert turns.items() <= draw_turns(["test_b[0]", "test_b[1]", *matrix], "seed").items()
+
+
+@pytest.mark.parametrize(
+    ("function", "cpu_s"),
+    [("tests/a/x.py::f", 1), ("tests/a/x.py::new", 2), ("tests/a/new.py::f", 4), ("tests/new/x.py::f", 5)],
+)
+def test_an_unmeasured_test_is_estimated_by_its_nearest_slow_neighbours(function, cpu_s):
+    stored = {
+        "tests/a/x.py": Duration(100, 1, 2),
+        "tests/a/x.py::f": Duration(2, 2, 4),
+        "tests/a/x.py::g": Duration(1, 4, 8),
+        "tests/a/y.py::f": Duration(1, 10, 20),
+        "tests/b/x.py::f": Duration(1, 9, 18),
+    }
+    assert durations.estimate(function, stored) == (1, cpu_s, 2 * cpu_s)
+
+
+def test_the_stored_durations_give_an_estimate():
+    assert durations.estimate("tests/new/x.py::f", durations.read(ROOT / durations.STORED)).cpu_s > 0
