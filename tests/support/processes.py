@@ -21,8 +21,10 @@ from multiprocessing.context import ForkServerContext
 from pathlib import Path
 from typing import Any
 
-# Only a test that hangs takes so long. Set the variable on an overloaded machine, or for a debugger.
-HANGS_S = float(os.environ.get("DANCE_HANGS_S", "180"))
+# The tests alone keep about two processes for each core runnable. Other work slows them in proportion.
+_SLOWDOWN = max(1, round(os.getloadavg()[0] / (2 * (os.cpu_count() or 1))))
+# Only a test that hangs takes so long. Set the variable for a debugger.
+HANGS_S = float(os.environ.get("DANCE_HANGS_S", 180 * _SLOWDOWN))
 # Imported once for all ranks. DistributedDataParallel and optimizers import torch._dynamo: 2 s a process.
 _PRELOADED = ["pytest", "torch._dynamo", "dance.ddp", "dance.elastic", "dance.gossip", "dance.local_sgd"]
 _PRELOADED += ["dance.gan.attached"]
