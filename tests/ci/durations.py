@@ -21,6 +21,7 @@ import pytest
 STORED = Path("tests/durations.tsv")
 MEASURED = Path("build/durations.tsv")
 COLUMNS = ("test", "cases", "cpu_s", "wall_s")
+_OUTLIER_CPU_S = 60  # so long a case says nothing about its neighbours
 
 
 class Duration(NamedTuple):
@@ -69,7 +70,9 @@ def _exists(root: Path, test: str) -> bool:
 def estimate(function: str, durations: Mapping[str, Duration]) -> Duration:
     """Returns the time of one case of a slow test: as stored, or else the mean of its nearest neighbours."""
     path = function.partition("::")[0]
-    slow_tests = [test for test in durations if "::" in test]
+    slow_tests = [
+        test for test, row in durations.items() if "::" in test and row.cpu_s < _OUTLIER_CPU_S * row.cases
+    ]
     tests = [function] if function in durations else []
     for start in (f"{path}::", f"{Path(path).parent}/", ""):
         tests = tests or [test for test in slow_tests if test.startswith(start)]

@@ -83,6 +83,7 @@ def test_an_unmeasured_test_is_estimated_by_its_nearest_slow_neighbours(function
         "tests/a/x.py": Duration(100, 1, 2),
         "tests/a/x.py::f": Duration(2, 2, 4),
         "tests/a/x.py::g": Duration(1, 4, 8),
+        "tests/a/x.py::outlier": Duration(1, 300, 300),
         "tests/a/y.py::f": Duration(1, 10, 20),
         "tests/b/x.py::f": Duration(1, 9, 18),
     }
