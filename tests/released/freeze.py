@@ -2,7 +2,7 @@
 
 tests/released/VERSION gets the documented names, arguments and flags, snapshots, pickles and checkpoints of
 two ranks, states of `dance.gan.attach` and of "lowrank", the histories of members, short runs, the files that
-nodes exchange offline, patches, and invitations without their keys.
+nodes exchange offline, patches, invitations without their keys, and whole programs with their results.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from released import (
     surface,
     trainers,
 )
+from released.programs import catalogue, freezing
 
 import dance
 from dance.cli import main
@@ -58,6 +59,7 @@ def freeze() -> None:
     run_ranks(attached_gans.begin, attached_gans.RANKS, folder / "attached_gans")
     run_ranks(low_rank.begin, low_rank.RANKS, folder / "low_rank")
     histories.write(folder / "histories")
+    freezing.write(folder, Path(__file__).resolve().parents[2], catalogue.PROGRAMS)
     patches.write(folder / "patches")
     invitations.write(folder / "invitations")
     links = ["--mbps", "10", "100", "--deviation", "0"]

@@ -1,0 +1,135 @@
+"""Whole programs of earlier releases run to their recorded results."""
+
+from __future__ import annotations
+
+import math
+import re
+from pathlib import Path
+
+import pytest
+from released.programs import catalogue, changes, freezing, launching, records
+from released.programs.program import Launch, Program
+
+ROOT = Path(__file__).parents[2]
+RELEASES = ROOT / "tests" / "released"
+RECORDS = {
+    path.parent.name: records.read(path.parent) for path in sorted(RELEASES.glob(f"*/{records.RECORDS}"))
+}
+
+
+def list_cases(*, long_examples: bool) -> list[object]:
+    cases = []
+    for release, records_by_name in RECORDS.items():
+        for name, record in records_by_name.items():
+            if long_examples == (record.program.is_slow and name.startswith("example-")):
+                is_slow = record.program.is_slow or name.startswith(("example-", "page-"))
+                marks = [pytest.mark.slow] if is_slow else []
+                cases.append(pytest.param(release, name, marks=marks, id=f"{release}-{name}"))
+    return cases
+
+
+@pytest.fixture(scope="module")
+def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Has the archive of each release in a folder of its name."""
+    folder = tmp_path_factory.mktemp("releases")
+    for release in RECORDS:
+        records.unpack(RELEASES / release, folder / release)
+    return folder
+
+
+def assert_recorded_results(release: str, name: str, unpacked: Path) -> None:
+    record = RECORDS[release][name]
+    quantities = records.replay(name, record.program, unpacked / release)
+    changed = changes.find_changed_quantities(changes.read(), release, name)
+    faults = changes.find_faults(record, quantities, changed)
+    assert not faults, "\n".join([f"{name} of {release}; see tests/released/changes.toml", *faults])
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("release", "name"), list_cases(long_examples=False))
+def test_a_released_program_gives_its_recorded_results(release: str, name: str, unpacked: Path) -> None:
+    assert_recorded_results(release, name, unpacked)
+
+
+@pytest.mark.processes
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(("release", "name"), list_cases(long_examples=True))
+def test_a_long_released_example_takes_its_steps(release: str, name: str, unpacked: Path) -> None:
+    script = RECORDS[release][name].program.launches[0].command[0]
+    released_text = (unpacked / release / "sources" / script).read_text()
+    is_unchanged = (ROOT / script).exists() and (ROOT / script).read_text() == released_text
+    if is_unchanged and not RECORDS[release][name].quantities:
+        pytest.skip("test_examples.py runs the same text to its end")
+    assert_recorded_results(release, name, unpacked)
+
+
+def test_changes_name_recorded_programs_and_quantities() -> None:
+    for change in changes.read():
+        for name in change.programs:
+            assert set(change.quantities) <= RECORDS[change.release][name].quantities.keys(), name
+
+
+def test_the_next_freeze_finds_all_examples_and_its_scripts_of_the_manual() -> None:
+    examples = {path.stem for path in (ROOT / "examples").glob("*.py")} - {"demo_results"}
+    assert examples == catalogue.EXAMPLES.keys()
+    assert {f"page-{name}" for name in freezing.read_page_scripts(ROOT)} <= catalogue.PROGRAMS.keys()
+
+
+@pytest.mark.processes
+def test_a_frozen_program_resumes_from_its_archive(tmp_path: Path) -> None:
+    name = "local-sgd-resumed"
+    freezing.write(tmp_path, ROOT, {name: catalogue.PROGRAMS[name]})
+    record = records.read(tmp_path)[name]
+    assert record.program == catalogue.PROGRAMS[name]
+    assert record.quantities["steps"] == [12, 12]  # the last three of six rounds
+    records.unpack(tmp_path, tmp_path / "unpacked")
+    quantities = records.replay(name, record.program, tmp_path / "unpacked")
+    assert changes.find_faults(record, quantities, changed=[]) == []
+
+
+def test_archives_hold_no_folder_of_a_machine(unpacked: Path) -> None:
+    for path in filter(Path.is_file, unpacked.rglob("*")):
+        if "__pycache__" not in path.parts:
+            assert not re.search(rb"/(home|tmp|root|usr|work)/|site-packages", path.read_bytes()), path
+
+
+@pytest.mark.parametrize(
+    ("quantities", "changed", "fault"),
+    [
+        ({"losses": [3.0, 4.04]}, [], ""),
+        ({"losses": [3.0, 4.06]}, [], "losses: deviates by 0.012, above 0.01, without an entry"),
+        ({"losses": [3.0]}, [], "losses: deviates by inf, above 0.01, without an entry"),
+        ({"losses": [3.0, 4.06]}, ["losses"], ""),
+        ({"losses": [3.0, 4.04]}, ["losses"], ""),
+        ({"losses": [3.0, 4.004]}, ["losses"], "losses: is as recorded, so its entry is stale"),
+        ({"losses": [3.0, math.nan]}, ["losses"], "losses: not finite"),
+        ({"steps": [8, 9]}, ["steps"], "steps: [8, 9] instead of [8, 8]"),
+        ({"printed": ["2 classes"]}, [], "printed: deviates by inf, above 0, without an entry"),
+    ],
+)
+def test_only_an_entry_excuses_a_change(quantities: dict, changed: list[str], fault: str) -> None:
+    recorded = {"steps": [8, 8], "losses": [3.0, 4.0], "printed": ["3 classes"]}
+    record = records.Record(Program([]), recorded, {"steps": 0.0, "losses": 0.01, "printed": 0.0})
+    assert "".join(changes.find_faults(record, recorded | quantities, changed)) == fault
+
+
+@pytest.mark.parametrize("wrong", [{"quantities": ["steps"]}, {"kind": "refactoring"}, {"why": " "}])
+def test_an_entry_needs_a_kind_and_a_reason_and_excuses_no_steps(wrong: dict) -> None:
+    fields = {
+        "release": "0.6.0",
+        "programs": [],
+        "quantities": ["rates"],
+        "kind": "correction",
+        "why": "Text.",
+    }
+    changes.Change(**fields)
+    with pytest.raises(ValueError, match=r"needs a reason|never change"):
+        changes.Change(**fields | wrong)
+
+
+@pytest.mark.processes
+def test_an_error_at_one_rank_ends_the_others_and_fails(tmp_path: Path) -> None:
+    script = "import os, signal\nassert os.environ['RANK'] == '0', 'refused'\nsignal.pause()\n"
+    (tmp_path / "script.py").write_text(script)
+    with pytest.raises(launching.CrashError, match=r"(?s)rank 1 .* ends with 1.*refused"):
+        launching.run([Launch(["script.py"], 2)], tmp_path, tmp_path)
