@@ -22,7 +22,7 @@ from dance.codecs import DTYPES
 from dance.ddp.algorithm import Algorithm, warn_if_harmful
 from dance.ddp.buckets import Batch, Bucket, strides_in_bucket
 from dance.ddp.futures import run_after
-from dance.ddp.low_rank import announce_bucket, finish_low_rank_step, uses_low_rank
+from dance.ddp.low_rank import announce_bucket, uses_low_rank
 from dance.ddp.parameters import find_ddp_module
 from dance.ddp.reduction import reduce_batch
 from dance.ddp.state import CompressionState
@@ -51,8 +51,8 @@ def attach(
     Args:
         ddp: A DistributedDataParallel module, or a wrapper of one, such as the result of `torch.compile`.
         codec: "lowrank", "lowrank:bits=0.25", a codec or its string, a policy, "auto" or "powersgd:rank=4".
-        optimizer: The model's optimizer, or a list of them. Gradients are then taken a few updates ahead,
-            which makes up for the delay of error feedback. "lowrank" needs it.
+        optimizer: The model's optimizer, or a list of them. Its steps then keep the weights a few updates
+            ahead, which makes up for the delay of error feedback. "lowrank" needs it.
         state: An existing state to continue with, instead of ``codec`` and ``options``. The model must have
             the same parameter names.
         **options: Arguments of `CompressionState`.
@@ -165,8 +165,6 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
         else:
             future = _reduce_bucket(state, description, bucket.buffer())
     if bucket.is_last():
-        if state.look_ahead is not None:
-            state.look_ahead.go_back()  # while that bucket travels
         with group_state.use_side_stream(parameters[0].device):
             _finish_step(state)
     return future
@@ -194,7 +192,7 @@ def _finish_step(state: CompressionState) -> None:
     if state.has_factors():
         state.factors.finish()
     if uses_low_rank(state):
-        finish_low_rank_step(state)
+        state.low_rank.finish_step()
     state.end_step()
 
 

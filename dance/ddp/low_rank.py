@@ -54,11 +54,6 @@ def start_tiles(
     return run_after([future], partial(batch.put_back, part, [grads]), result=grads)
 
 
-def finish_low_rank_step(state: CompressionState) -> None:
-    assert state.look_ahead is not None
-    state.look_ahead.steer_by(state.low_rank.finish_step())
-
-
 def _make_peers(state: CompressionState) -> Peers:
     module = state.module
     return Peers(

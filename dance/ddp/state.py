@@ -44,6 +44,7 @@ from dance.distributed.settings_check import describe_codec
 from dance.distributed.totals import Totals
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
 from dance.lowrank.reducer import Reducer
+from dance.lowrank.rollback import RollbackWatch
 from dance.lowrank.settings import LowRankCodec
 from dance.policy import Auto, Policy
 
@@ -57,8 +58,8 @@ class CompressionState(HasRankState):
     Args:
         codec: The codec, policy, "lowrank" or `PowerSGD` of parameters without a rule. It may be changed
             between steps.
-        optimizer: The model's optimizer, or a list of them. Gradients are then taken a few updates ahead,
-            which makes up for the delay of error feedback. "lowrank" needs it.
+        optimizer: The model's optimizer, or a list of them. Its steps then keep the weights a few updates
+            ahead, which makes up for the delay of error feedback. "lowrank" needs it.
         look_ahead: That number of updates; 0 turns it off. By default it follows the optimizer's momentum.
         rules: Codecs by pattern of parameter names; the first match wins, and a pattern without one warns.
             Vectors without a rule use bf16, unless ``codec`` sends as many bytes.
@@ -95,6 +96,7 @@ class CompressionState(HasRankState):
     ) -> None:
         self.look_ahead = make_look_ahead(optimizer, look_ahead)
         self.low_rank = Reducer()
+        self._rollback: RollbackWatch | None = None
         self.hierarchical = hierarchical
         self.sites = parse_sites(group)
         if group is not None and self.sites is None:
@@ -227,7 +229,8 @@ class CompressionState(HasRankState):
         self.is_copy = False
         self.module.bind(ddp)
         if self.look_ahead is not None:
-            self.look_ahead.bind(ddp, ddp.module, named_parameters(ddp))
+            self.look_ahead.bind(named_parameters(ddp))
+            self._rollback = RollbackWatch(ddp.module, ddp.parameters())
         self._reorder_old_residuals(named_parameters(ddp))
         for pattern in self._rules.find_unused(self.module.sizes):
             example_name = next(iter(self.module.sizes), "")
@@ -306,6 +309,11 @@ class CompressionState(HasRankState):
             return
         self._in_step = True
         self._forget_nonfinite_step()
+        if self._rollback is not None and self._rollback.begin_pass():
+            for name in filter(self.residuals.has_residual, self.module.sizes):
+                self.residuals.residual(name).zero_()
+        if self.look_ahead is not None:
+            self.look_ahead.note_pass()
         # Backward passes that accumulate into the same gradients are forgotten together.
         if parameter is None or self._accumulation.starts_cleared(parameter):
             self.residuals.begin_step()
@@ -457,6 +465,8 @@ class CompressionState(HasRankState):
         self.low_rank = Reducer(*snapshot.get("low_rank", ()))
         if self.look_ahead is not None:
             self.look_ahead.load_state_dict(*snapshot.get("look_ahead", ()))
+        if self._rollback is not None:
+            self._rollback.trust_residuals()
 
         policy_state = snapshot["policy"]
         if policy_state is not None and hasattr(self._codec, "load_state_dict"):

@@ -29,6 +29,7 @@ from dance.fsdp.message import GradientMessage, find_gradient_messages
 from dance.fsdp.replicas import ReplicaGroup, get_replica_group
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
 from dance.lowrank.reducer import Reducer
+from dance.lowrank.rollback import RollbackWatch
 from dance.lowrank.settings import LowRankCodec, is_low_rank
 
 # Results of attach, by id of the FSDP module. Each keeps its modules alive, so that no id is reused.
@@ -36,7 +37,7 @@ _COMPRESSIONS: WeakValueDictionary[int, Compression] = WeakValueDictionary()
 _SAME_MODEL = "load it into the model that it was saved with"
 
 
-def name_sharded_parameters(messages: Sequence[GradientMessage]) -> dict[str, torch.Tensor]:
+def _name_sharded_parameters(messages: Sequence[GradientMessage]) -> dict[str, torch.Tensor]:
     """Returns the parameters that optimizers update; a module may be holding gathered ones instead."""
     params = {}
     for message in messages:
@@ -107,8 +108,12 @@ class Compression(HasRankState):
         self.raw_bytes = {"gradients": 0, "parameters": 0}
         if is_low_rank(codec):
             self._prepare_low_rank()
+        self._rollback: RollbackWatch | None = None
         if self.look_ahead is not None:
-            self.look_ahead.check_parameters(name_sharded_parameters(self.messages).values())
+            params = _name_sharded_parameters(self.messages)
+            self.look_ahead.check_parameters(params.values())
+            self.look_ahead.bind(params)
+            self._rollback = RollbackWatch(module, params.values())
         _COMPRESSIONS.update(dict.fromkeys(module_ids, self))
 
     def _prepare_low_rank(self) -> None:
@@ -141,7 +146,7 @@ class Compression(HasRankState):
             for group in self.replicas.values():
                 group.remove()
             if self.look_ahead is not None:
-                self.look_ahead.unbind()
+                self.look_ahead.bind({})
         self.attached = False
 
     def options(self) -> dict[str, Any]:
@@ -192,7 +197,7 @@ class Compression(HasRankState):
             )
             self.low_rank.wait()
         if not self._is_in_step:
-            self.look_ahead.steer_by(self.low_rank.finish_step())
+            self.low_rank.finish_step()
 
     def count(self, kind: str, work: dd.Work) -> None:
         """Adds the statistics of a completed collective; ``kind`` is "gradients" or "parameters"."""
@@ -230,6 +235,8 @@ class Compression(HasRankState):
         """
         if is_low_rank(self.codec):
             self._prepare_low_rank()  # the codec may have been set since the last step
+        if self.look_ahead is not None:
+            self.look_ahead.note_pass()
         if self.feedback is None:
             return
         if numel != message.numel:
@@ -250,6 +257,9 @@ class Compression(HasRankState):
         """Undoes the last step if it was not finite, and begins a new one unless gradients accumulate."""
         if self._nonfinite_calls:
             self.forget_step()
+        if self._rollback is not None and self._rollback.begin_pass():
+            for key in filter(feedback.has_residual, self._reduced_keys):
+                feedback.residual(key).zero_()
         last_messages = [message for message in self.messages if message.key in self._reduced_keys]
         # Any message counts: an optimizer may have some of the parameters only, and clear only these.
         if not last_messages or any(message.are_grads_cleared() for message in last_messages):
@@ -263,7 +273,8 @@ class Compression(HasRankState):
         `dance.codecs.feedback.reshard` for the snapshots of all ranks.
         """
         if self.feedback is None:
-            return {}
+            shards = self._save_shards()
+            return wrap_snapshot(shards) if shards else {}
         if self._nonfinite_calls:
             self.forget_step()
         state = unwrap_snapshot(self.feedback.state_dict())
@@ -278,14 +289,18 @@ class Compression(HasRankState):
             if message.key in self.replicas:
                 residual = self.replicas[message.key].unshard_residual(residual)
             residuals.update(message.split(residual))
-        if self.look_ahead is not None and residuals:  # a tuple keeps checkpoint libraries from flattening it
-            state["shards"] = (
-                self._describe_mesh(),
-                self.low_rank.state_dict(),
-                self.look_ahead.state_dict(),
-            )
+        state |= self._save_shards()
         # "owed" lists the residuals, so that loading notices if a checkpoint format has dropped any.
         return wrap_snapshot({**state, "residuals": residuals, "steps": steps, "owed": tuple(residuals)})
+
+    def _save_shards(self) -> dict[str, Any]:
+        """Returns the state that belongs to this rank's shard, in a tuple, which no library flattens."""
+        if self.look_ahead is None:
+            return {}
+        low_rank = self.low_rank.state_dict()
+        look_ahead = self.look_ahead.state_dict()
+        has_state = low_rank["step"] > 0 or look_ahead["updates"]
+        return {"shards": (self._describe_mesh(), low_rank, look_ahead)} if has_state else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot of this rank or of all ranks.
@@ -293,14 +308,16 @@ class Compression(HasRankState):
         Raises ValueError, with nothing changed, for other parameters, another rank and lost residuals.
         """
         if "ranks" in state:  # a result of `full_state_dict`
-            rank_states = [rank_state for rank_state in state["ranks"] if rank_state]
-            if not rank_states:  # saved without feedback
-                return
+            rank_states = state["ranks"]
             rank, world = rank_and_world()
-            state = error_feedback.reshard(rank_states, rank, world)
+            if any("residuals" in rank_state for rank_state in rank_states):
+                state = error_feedback.reshard([part for part in rank_states if part], rank, world)
+            else:  # saved without feedback
+                state = rank_states[rank] if len(rank_states) == world else {}
         check_snapshot_rank(state, "fsdp")
         state = unwrap_snapshot(state)
-        if not state:
+        if state.keys() <= {"shards"}:
+            self._load_shards(state)
             return
         if self.feedback is None:
             raise ValueError("fsdp: the state holds residuals; attach with feedback=True to use them")
@@ -318,14 +335,18 @@ class Compression(HasRankState):
         self.feedback.load_state_dict({**state, "residuals": local_residuals, "steps": steps, "owed": ()})
         for key, group in self.replicas.items():
             group.keep_foreign_rows(residuals.get(key))
+        if self._rollback is not None:
+            self._rollback.trust_residuals()
+        self._load_shards(state)
 
-        # Bases and offsets belong to a shard. On another mesh they start anew, which takes a few steps.
-        mesh, low_rank, offsets = state.get("shards", (None, None, None))
+    def _load_shards(self, state: Mapping[str, Any]) -> None:
+        """Loads bases and last updates. On another mesh they start anew, which takes a few steps."""
+        mesh, low_rank, look_ahead = state.get("shards", (None, None, None))
         has_same_mesh = mesh == self._describe_mesh()
         self._is_in_step = False
         self.low_rank = Reducer(low_rank if has_same_mesh else None)
         if self.look_ahead is not None:
-            self.look_ahead.load_state_dict(offsets if has_same_mesh else None)
+            self.look_ahead.load_state_dict(look_ahead if has_same_mesh else None)
 
     def _describe_mesh(self) -> str:
         return str(self.messages[0].param_group.mesh_info.mesh.mesh.tolist())

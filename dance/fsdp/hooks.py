@@ -16,7 +16,7 @@ from dance.distributed.direct import torch_all_gather, torch_reduce_scatter
 from dance.distributed.request import MIN_BYTES
 from dance.distributed.settings_check import check_same, common_seed, describe_codec
 from dance.errors import UnavailableError
-from dance.fsdp.compression import CompressedWork, Compression, name_sharded_parameters
+from dance.fsdp.compression import CompressedWork, Compression
 from dance.fsdp.message import GradientMessage
 from dance.fsdp.replicas import get_replica_group
 from dance.lowrank.look_ahead import Length, Optimizers
@@ -107,8 +107,6 @@ def attach(
             fsdp_module.set_custom_reduce_scatter(_ReduceScatter(compression, message))
             if gather_codec is not None:
                 fsdp_module.set_custom_all_gather(_AllGather(compression, gather_codec))
-    if compression.look_ahead is not None:
-        compression.look_ahead.bind(module, module, name_sharded_parameters(compression.messages))
     return compression
 
 

@@ -8,5 +8,6 @@ Nothing here is public. Start with ``algorithm.py``, which has the whole method.
 - A tile's *report* is the few numbers that travel uncompressed beside its factor.
 - The *rate* is the number of bits per parameter and step (``settings.py``, ``rate.py``).
 
-``reducer.py`` runs the all-reduces of a step and holds the state. ``look_ahead.py`` works with any codec.
+``reducer.py`` runs the all-reduces of a step and holds the state. ``look_ahead.py`` and ``rollback.py``
+work with any codec.
 """

@@ -1,65 +1,49 @@
-"""Takes gradients a few updates ahead of the optimizer's weights.
+"""Keeps the weights a few updates ahead of the optimizer's, as a part of ``optimizer.step()``.
 
 Error feedback delivers a gradient late, on top of the lag of the optimizer's momentum. A gradient from where
-the weights are heading makes up for that. The model is ahead only from a training forward pass to the end of
-the backward pass, so evaluations, checkpoints and the optimizer see the weights that they would expect.
-
-Where the weights are heading also depends on the residual, which the optimizer has yet to get. Without that
-knowledge a rank would find the same gradient again and again until it is delivered, and overshoot. So each
-rank steers its offset by the signs of its own residual::
-
-    offset = length * (update - steering * |update| * sign(residual))
-
-The last update gives the magnitude, so this needs neither the optimizer's state nor the loss scale.
+the weights are heading makes up for that. Nothing here depends on the rank, so the ranks keep equal weights.
+``moves.py`` has the arithmetic.
 """
 
 from __future__ import annotations
 
+import inspect
 import logging
 import math
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Literal, TypeAlias, TypedDict
 
 import torch
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils._pytree import tree_leaves
 from torch.utils.hooks import RemovableHandle
 
-from dance.lowrank.moves import Move, measure_and_steer, move_weights
+from dance.lowrank.hooks import WeakHook, move_hook
+from dance.lowrank.moves import BufferedStep, MixedStep
 
 Optimizers: TypeAlias = Optimizer | Sequence[Optimizer]
 Length: TypeAlias = float | Literal["auto"]
+_Step: TypeAlias = MixedStep | BufferedStep
 _Arguments: TypeAlias = tuple[tuple[object, ...], dict[str, object]]
 
+_LOG = logging.getLogger("dance.lowrank")
+_ADAM_STEPS = {inspect.unwrap(adam.step) for adam in (torch.optim.Adam, torch.optim.AdamW)}
 _MAX_AUTOMATIC_LENGTH = 3.0
 _SHARE_OF_LAG = 1 / 3
-_STEERING_PER_ROOT_OF_AGE = 0.25  # a residual grows like a random walk
-_FULLY_STEERED_RANKS = 4  # among more, a rank's residual says less about the sum of all
+_MAX_MIXED_SHARE = 0.75  # taking a larger share out of the momentum again would amplify its rounding
 _WATCHED_PASSES = 32
 _MAX_DISCARDED_PASSES = 4  # of those; a GradScaler that has found its scale skips fewer
 
 
-class LookAheadSnapshot(TypedDict):
-    offsets: dict[str, torch.Tensor]  # by parameter name
-    trains_in_eval_mode: bool
+class LookAheadSnapshot(TypedDict, total=False):
+    """Version 0.6 stored offsets instead. They were no part of its weights, and are ignored."""
 
-
-@dataclass(frozen=True)
-class Backlog:
-    """What one of ``world`` ranks has not sent: residuals by parameter name, and their mean age in steps."""
-
-    residuals: dict[str, torch.Tensor] = field(default_factory=dict)
-    age: float = 0.0
-    world: int = 1
-
-    @property
-    def steering(self) -> float:
-        steering = min(_STEERING_PER_ROOT_OF_AGE * math.sqrt(self.age), 1.0)
-        return steering * min(_FULLY_STEERED_RANKS / self.world, 1.0)
+    updates: dict[str, torch.Tensor]  # by parameter name
 
 
 def make_look_ahead(optimizers: Optimizers | None, length: Length | None) -> LookAhead | None:
@@ -93,17 +77,27 @@ def choose_length(group: Mapping[str, Any]) -> float:
     return min(_SHARE_OF_LAG * lag, _MAX_AUTOMATIC_LENGTH)
 
 
-def is_muon(group: Mapping[str, Any]) -> bool:
-    """Returns whether a parameter group's updates are orthogonalized, which mixes a matrix's elements."""
-    return bool(group.get("use_muon", "ns_steps" in group))
+def _list_inner_optimizers(optimizer: object) -> list[Optimizer]:
+    """Returns the optimizers that a wrapper holds, such as ZeRO, SAM or that of a trainer."""
+    attributes = tree_leaves(getattr(optimizer, "__dict__", {}))
+    return [value for value in attributes if isinstance(value, Optimizer)]
+
+
+@dataclass(kw_only=True)
+class _Follower:
+    """What the look-ahead keeps of one optimizer."""
+
+    pre_hook: RemovableHandle | None = None  # None for a wrapper: its inner optimizers are followed
+    updates: dict[str, torch.Tensor] = field(default_factory=dict)  # see `BufferedStep`
+    steps: list[_Step] = field(default_factory=list)  # of its groups, while it steps
+    call: dict[str, object] | None = None  # the keywords of that step, which differ from a nested one's
+    opened_at: int = 0  # the latest backward pass at that time; after a newer one, that step has raised
+    last_pass: int = 0  # the backward pass that its last step has used
+    is_announced: bool = False
 
 
 class LookAhead:
-    """Moves a model's weights ahead and back, with one buffer per parameter.
-
-    Between steps a buffer holds the offset: ``length`` times the last update. While the model is ahead, and
-    during an optimizer's step, it holds the weights instead, so these come back exactly in any dtype.
-    """
+    """Follows every optimizer that steps a model's parameters, in the steps that use reduced gradients."""
 
     def __init__(self, length: Length) -> None:
         is_number = isinstance(length, (int, float)) and not isinstance(length, bool)
@@ -112,130 +106,79 @@ class LookAhead:
                 f'attach: expected look_ahead to be "auto" or a number of updates such as 3, got {length!r}'
             )
         self.length = length
-        self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        self._params: dict[str, torch.Tensor] = {}
-        self._names: dict[int, str] = {}  # by id of the parameter
-        self._offsets: dict[str, torch.Tensor] = {}
-        self._old_weights: dict[str, torch.Tensor] = {}  # the buffers of an optimizer that is in its step
-        self._backlog = Backlog()
-        self._module_hooks: list[RemovableHandle] = []
-        self._is_ahead = False
-        self._is_in_eval_mode = False  # in the latest forward pass with gradients
-        self._trains_in_eval_mode = False
-        self._num_passes = 0
-        self._num_updates = 0
+        self.follows_muon = False  # whose updates are orthogonalized
+        self._followers: weakref.WeakKeyDictionary[Optimizer, _Follower] = weakref.WeakKeyDictionary()
+        self._names: dict[torch.Tensor, str] = {}
+        self._loaded_updates: dict[str, torch.Tensor] = {}  # until an optimizer steps their parameters
+        self._last_pass = 0
+        self._num_fresh_passes = 0
+        self._num_steps = 0
 
     @property
     def lacks_optimizer(self) -> bool:
-        return self.length != 0 and not self._optimizers
-
-    @property
-    def follows_muon(self) -> bool:
-        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
-        return any(map(is_muon, groups))
+        return self.length != 0 and not self._followers
 
     def add_optimizers(self, optimizers: Optimizers) -> None:
         for optimizer in optimizers if isinstance(optimizers, (list, tuple)) else [optimizers]:
-            while isinstance(getattr(optimizer, "optimizer", None), Optimizer):  # a trainer's wrapper
-                optimizer = optimizer.optimizer  # type: ignore[union-attr]
-            if not isinstance(optimizer, Optimizer):
+            inner_optimizers = _list_inner_optimizers(optimizer)
+            if isinstance(optimizer, Optimizer):
+                self._follow(optimizer, is_wrapper=bool(inner_optimizers))
+            elif not inner_optimizers:
                 raise ValueError(
                     "attach: expected as optimizer a torch.optim.Optimizer or a list of them, "
                     f"got {type(optimizer).__name__}"
                 )
-            if optimizer not in self._optimizers and self.length != 0:
-                self._optimizers.add(optimizer)
-                optimizer.register_step_pre_hook(_WeakHook(self._before_step))
-                optimizer.register_step_post_hook(_WeakHook(self._after_step))
+            self.add_optimizers([inner for inner in inner_optimizers if inner not in self._followers])
+
+    def _follow(self, optimizer: Optimizer, *, is_wrapper: bool) -> None:
+        if optimizer in self._followers or self.length == 0:
+            return
+        follower = _Follower()
+        self._followers[optimizer] = follower
+        self.follows_muon |= any(
+            group.get("use_muon", "ns_steps" in group) for group in optimizer.param_groups
+        )
+        with suppress(AttributeError):  # many wrappers do not initialize their base class
+            optimizer.register_load_state_dict_post_hook(WeakHook(self._drop_updates))
+        if not is_wrapper:
+            follower.pre_hook = optimizer.register_step_pre_hook(WeakHook(self._before_step))
+            move_hook(optimizer.register_step_post_hook(WeakHook(self._after_step)), last=False)
+
+    def notice_optimizer(self, optimizer: Optimizer) -> None:
+        """Follows ``optimizer`` if it is new, and lets its other hooks finish the gradients first."""
+        if optimizer not in self._followers and not _list_params([optimizer]).isdisjoint(self._names):
+            self.add_optimizers(optimizer)
+        follower = self._followers.get(optimizer)
+        if follower is not None and follower.pre_hook is not None:
+            move_hook(follower.pre_hook, last=True)
 
     def check_parameters(self, params: Iterable[torch.Tensor]) -> None:
         """Raises ValueError if there are optimizers, but none for any of ``params``."""
-        trained_ids: set[int] = set()
-        for optimizer in self._optimizers:
-            for group in optimizer.param_groups:
-                trained_ids.update(map(id, group["params"]))
-        if trained_ids and trained_ids.isdisjoint(map(id, params)):
+        if self._followers and _list_params(self._followers).isdisjoint(params):
             raise ValueError(
                 "attach: the optimizer has none of this model's parameters; pass the one that trains them, "
                 "or look_ahead=0 if it works on copies"
             )
 
-    def bind(
-        self, wrapper: torch.nn.Module, model: torch.nn.Module, params: Mapping[str, torch.Tensor]
-    ) -> None:
-        """Follows the forward passes of ``wrapper``, which is or contains ``model``."""
-        self.unbind()
-        self._params = dict(params)
-        self._names = {id(param): name for name, param in params.items()}
-        self._module_hooks = [
-            wrapper.register_forward_pre_hook(_WeakHook(self._before_forward), prepend=True),
-            wrapper.register_forward_hook(_WeakHook(self._after_forward)),
-            # For a forward pass that no backward pass has followed, as after Ctrl-C.
-            model.register_state_dict_pre_hook(_WeakHook(self.go_back)),  # type: ignore[no-untyped-call]
-            model.register_load_state_dict_pre_hook(_WeakHook(self._before_load)),  # type: ignore[no-untyped-call]
-        ]
+    def bind(self, params: Mapping[str, torch.Tensor]) -> None:
+        """Takes the model's parameters by name; without any, it leaves the optimizers alone."""
+        self._names = {param: name for name, param in params.items()}
+        if self.length != 0:
+            _watch_all_optimizers(self)
 
-    def unbind(self) -> None:
-        self.go_back()
-        for hook in self._module_hooks:
-            hook.remove()
-        self._params = {}
-        self._names = {}
-        self._backlog = Backlog()
-
-    def steer_by(self, backlog: Backlog) -> None:
-        """Keeps the ``backlog`` of a backward pass for the next step of the optimizers."""
-        self._backlog = backlog
-
-    def go_back(self, *_: object) -> None:
-        """Gives the model the optimizer's weights again."""
-        if self._is_ahead:
-            self._is_ahead = False
-            move_weights(Move.BACK, self._pair(self._offsets))
-
-    def _go_ahead(self) -> None:
-        if not self._is_ahead:
-            self._fit_offsets()
-            move_weights(Move.AHEAD, self._pair(self._offsets))
-            self._is_ahead = True
-
-    def _before_forward(self, module: torch.nn.Module, _: object) -> None:
-        is_in_eval_mode = not (module.training and getattr(module, "module", module).training)
-        may_train = self._trains_in_eval_mode or not is_in_eval_mode
-        if not may_train:
-            self.go_back()
-        if torch.is_grad_enabled():
-            self._is_in_eval_mode = is_in_eval_mode
-            if may_train:
-                self._go_ahead()
-
-    def _after_forward(self, _module: torch.nn.Module, _inputs: object, outputs: object) -> None:
-        if self._is_ahead:
-            for output in tree_leaves(outputs):
-                if isinstance(output, torch.Tensor) and output.grad_fn is not None:
-                    output.grad_fn.register_prehook(self._before_backward)
-
-    def _before_backward(self, _grads: object) -> None:
-        """Gives the backward pass the weights of its forward pass, whatever has happened in between."""
-        self._go_ahead()
-        if not torch.is_grad_enabled():  # with create_graph, as for a gradient penalty, another pass follows
-            torch.autograd.Variable._execution_engine.queue_callback(self.go_back)
-
-    def _before_load(self, *_: object) -> None:
-        """Lets a script that has diverged return to an earlier checkpoint."""
-        self.go_back()
-        for offset in self._offsets.values():
-            offset.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
+    def note_pass(self) -> None:
+        """Notes a backward pass whose gradients are reduced."""
+        self._last_pass += 1
 
     def count_fresh_gradients(self) -> None:
         """Notes a backward pass after ``zero_grad``, and warns if the optimizer often does not get one."""
-        self._num_passes += 1
-        if self._num_passes == _WATCHED_PASSES:
-            self._num_updates = 0
-        is_due = self._num_passes == 2 * _WATCHED_PASSES
-        if is_due and 0 < self._num_updates < _WATCHED_PASSES - _MAX_DISCARDED_PASSES:
+        self._num_fresh_passes += 1
+        if self._num_fresh_passes == _WATCHED_PASSES:
+            self._num_steps = 0
+        is_due = self._num_fresh_passes == 2 * _WATCHED_PASSES
+        if is_due and 0 < self._num_steps < _WATCHED_PASSES - _MAX_DISCARDED_PASSES:
             warnings.warn(
-                f"attach: only {self._num_updates} of {_WATCHED_PASSES} backward passes led to an optimizer "
+                f"attach: only {self._num_steps} of {_WATCHED_PASSES} backward passes led to an optimizer "
                 "step, but error feedback delivers parts of the others later. Run such passes, like a "
                 "generator's through its discriminator, under this module's no_sync()",
                 stacklevel=2,
@@ -244,109 +187,128 @@ class LookAhead:
     def _before_step(
         self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]
     ) -> _Arguments | None:
-        """Keeps the old weights; if a closure computes the gradients, as under Lightning, only after it."""
+        follower = self._followers.get(optimizer)
+        if follower is None or (follower.steps and follower.opened_at == self._last_pass):
+            return None  # a wrapper that shares its hooks, or a subclass that calls its parent
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        if not callable(closure):
-            self._keep_old_weights(optimizer)
+        if not callable(closure) and not self._claim_pass(optimizer):
             return None
-
-        def run_closure() -> object:
-            loss = closure()
-            self._keep_old_weights(optimizer)
-            return loss
-
+        steps = self._plan_steps(optimizer, has_grads=not callable(closure))
+        follower.steps = steps
+        follower.call = kwargs
+        follower.opened_at = self._last_pass
+        for step in steps:
+            step.shift(-1)
+        if not callable(closure):
+            for step in steps:
+                step.begin()
+            return None
+        run_closure = self._wrap_closure(optimizer, closure)
         if len(args) > 1:
             return (args[0], run_closure, *args[2:]), kwargs
-        return args, kwargs | {"closure": run_closure}
+        kwargs["closure"] = run_closure
+        return args, kwargs
 
-    def _keep_old_weights(self, optimizer: Optimizer) -> None:
-        self.go_back()
-        self._fit_offsets()
-        self._trains_in_eval_mode = self._is_in_eval_mode
+    def _wrap_closure(self, optimizer: Optimizer, closure: Callable[[], object]) -> Callable[[], object]:
+        """Gives ``closure``, which is all of a training step under Lightning, the weights that are ahead."""
+        follower = self._followers[optimizer]
+        steps = follower.steps
+
+        def run_closure() -> object:
+            for step in steps:
+                step.shift(1)
+            follower.steps = []  # in case it raises
+            loss = closure()
+            follower.steps = steps
+            follower.opened_at = self._last_pass
+            has_new_grads = self._claim_pass(optimizer)
+            for step in steps:
+                step.shift(-1)
+                if has_new_grads:
+                    step.begin()
+            return loss
+
+        return run_closure
+
+    def _claim_pass(self, optimizer: Optimizer) -> bool:
+        """Returns whether this step will apply reduced gradients that the optimizer has not had yet."""
+        follower = self._followers[optimizer]
+        is_new = follower.last_pass != self._last_pass
+        follower.last_pass = self._last_pass
+        self._num_steps += is_new
+        return is_new and not getattr(optimizer, "found_inf", False)  # a fused step then skips itself
+
+    def _plan_steps(self, optimizer: Optimizer, *, has_grads: bool) -> list[_Step]:
+        follower = self._followers[optimizer]
+        is_adam = inspect.unwrap(type(optimizer).step) in _ADAM_STEPS
+        steps: list[_Step] = []
         for group in optimizer.param_groups:
-            length = self._get_length(group)
-            buffers = {}
-            for name in self._list_names(group):
-                buffer = self._offsets.pop(name, None)
-                if length > 0 and self._params[name].requires_grad:
-                    buffers[name] = torch.empty_like(self._get_weights(name)) if buffer is None else buffer
-            if buffers:
-                torch._foreach_copy_(list(buffers.values()), [self._get_weights(name) for name in buffers])
-            self._old_weights |= buffers
+            params = {self._names[param]: param for param in group["params"] if param in self._names}
+            if has_grads:
+                params = {name: param for name, param in params.items() if param.grad is not None}
+            length = choose_length(group) if self.length == "auto" else self.length
+            if length == 0 or not params:
+                continue
+            beta1 = float(group["betas"][0]) if is_adam and not group["maximize"] else 0.0
+            if length * (1.0 - beta1) <= _MAX_MIXED_SHARE * beta1:
+                steps.append(MixedStep(optimizer, params.values(), length * (1.0 - beta1) / beta1, beta1))
+            elif group.get("lr") != 0:
+                for name in self._loaded_updates.keys() & params.keys():
+                    follower.updates[name] = self._loaded_updates.pop(name)
+                steps.append(BufferedStep(follower.updates, params, length, float(group.get("lr") or 1.0)))
+            if steps and not follower.is_announced:
+                follower.is_announced = True
+                means = (
+                    "by its momentum" if isinstance(steps[0], MixedStep) else "with a copy of the last one"
+                )
+                name = type(optimizer).__name__
+                _LOG.info("dance: %s.step() keeps the weights %.2g updates ahead, %s", name, length, means)
+        return steps
 
-    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
-        self._num_updates += 1
-        for group in optimizer.param_groups:
-            names = self._list_names(group)
-            buffers = {name: self._old_weights.pop(name) for name in names if name in self._old_weights}
-            backlog = Backlog() if is_muon(group) else self._backlog
-            self._measure_offsets(buffers, self._get_length(group), backlog)
-            self._offsets |= buffers
+    def _after_step(self, optimizer: Optimizer, _args: object, kwargs: object) -> None:
+        follower = self._followers.get(optimizer)
+        if follower is not None and follower.call is kwargs:
+            follower.call = None  # its closure refers to the optimizer
+            while follower.steps:
+                follower.steps.pop().finish()
 
-    def _measure_offsets(self, buffers: Mapping[str, torch.Tensor], length: float, backlog: Backlog) -> None:
-        """Replaces the old weights in ``buffers`` by the offsets for the next forward pass."""
-        steered = {name: buffer for name, buffer in buffers.items() if name in backlog.residuals}
-        straight = {name: buffer for name, buffer in buffers.items() if name not in steered}
-        residuals = [backlog.residuals.pop(name) for name in steered]
-        measure_and_steer(self._pair(steered), residuals, length, backlog.steering)
-        move_weights(Move.MEASURE, self._pair(straight), length)
-
-    def _get_length(self, group: Mapping[str, Any]) -> float:
-        return choose_length(group) if self.length == "auto" else self.length
-
-    def _list_names(self, group: Mapping[str, Any]) -> list[str]:
-        """Returns the names of those parameters of an optimizer's ``group`` that are in this model."""
-        return [self._names[id(param)] for param in group["params"] if id(param) in self._names]
-
-    def _get_weights(self, name: str) -> torch.Tensor:
-        """Returns this rank's elements of a parameter, as a tensor whose changes autograd does not see."""
-        param = self._params[name]
-        local: torch.Tensor = param.detach().to_local() if hasattr(param, "to_local") else param  # type: ignore[attr-defined]
-        return local.data
-
-    def _fit_offsets(self) -> None:
-        """Moves offsets to their parameters, which may have moved, and drops those that fit none."""
-        for name, offset in list(self._offsets.items()):
-            weights = self._get_weights(name) if name in self._params else None
-            if weights is None or weights.shape != offset.shape:
-                del self._offsets[name]
-            else:
-                self._offsets[name] = offset.to(weights)
-
-    def _pair(self, buffers: Mapping[str, torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        return [(self._get_weights(name), buffer) for name, buffer in buffers.items()]
+    def _drop_updates(self, optimizer: Optimizer) -> None:
+        """Forgets the last updates when the optimizer's momentum is replaced."""
+        for loaded_optimizer in (optimizer, *_list_inner_optimizers(optimizer)):
+            self._followers.get(loaded_optimizer, _Follower()).updates.clear()
 
     def state_dict(self) -> LookAheadSnapshot:
-        """Returns a snapshot with copies of the offsets, on the CPU."""
-        self.go_back()
-        offsets = {name: offset.to("cpu", copy=True) for name, offset in self._offsets.items()}
-        return {"offsets": offsets, "trains_in_eval_mode": self._trains_in_eval_mode}
+        """Returns a snapshot with copies of the last updates, on the CPU. Adam has none."""
+        updates: dict[str, torch.Tensor] = {}
+        for follower in self._followers.values():
+            updates |= follower.updates
+        updates |= self._loaded_updates
+        return {"updates": {name: update.to("cpu", copy=True) for name, update in updates.items()}}
 
     def load_state_dict(self, snapshot: LookAheadSnapshot | None = None) -> None:
-        """Continues from ``snapshot``; without one, the next gradient is taken at the weights themselves."""
-        self.go_back()
-        self._offsets = {}
-        self._backlog = Backlog()
-        if snapshot is not None and self.length != 0:
-            self._offsets = {name: offset.clone() for name, offset in snapshot["offsets"].items()}
-            self._trains_in_eval_mode = snapshot["trains_in_eval_mode"]
+        """Continues from ``snapshot``; without one, the weights count as the optimizer's own."""
+        for follower in self._followers.values():
+            follower.updates.clear()
+        updates = {} if snapshot is None or self.length == 0 else snapshot.get("updates", {})
+        self._loaded_updates = {name: update.clone() for name, update in updates.items()}
 
 
-class _WeakHook:
-    """Calls a method while its object lives, outside of `torch.compile`. Copies and pickles do nothing."""
+def _list_params(optimizers: Iterable[Optimizer]) -> set[torch.Tensor]:
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    return {param for group in groups for param in group["params"]}
 
-    def __init__(self, method: Callable[..., object]) -> None:
-        method_ref = weakref.WeakMethod(method)
 
-        def call(*args: object) -> object:
-            live_method = method_ref()
-            return None if live_method is None else live_method(*args)
+_LOOK_AHEADS: weakref.WeakSet[LookAhead] = weakref.WeakSet()
+_GLOBAL_HOOKS: list[RemovableHandle] = []
 
-        self._call = torch.compiler.disable(call)  # type: ignore[no-untyped-call]
 
-    def __call__(self, *args: object) -> Any:
-        return self._call(*args)
+def _watch_all_optimizers(look_ahead: LookAhead) -> None:
+    _LOOK_AHEADS.add(look_ahead)
+    if not _GLOBAL_HOOKS:
+        _GLOBAL_HOOKS.append(register_optimizer_step_pre_hook(_notice_optimizer))
 
-    def __reduce__(self) -> tuple[object, ...]:
-        # A saved model must load without dance. This call takes any arguments, and its level is never logged.
-        return partial, (logging.getLogger("dance").log, logging.NOTSET, "")
+
+def _notice_optimizer(optimizer: Optimizer, *_: object) -> None:
+    if not torch.compiler.is_compiling():  # the steps of other models' optimizers stay one graph
+        for look_ahead in _LOOK_AHEADS:
+            look_ahead.notice_optimizer(optimizer)

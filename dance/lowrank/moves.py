@@ -1,110 +1,114 @@
-"""The arithmetic of the look-ahead: one fused pass for float32 on the CPU, else torch's operations."""
+"""The two ways in which one step of an optimizer leaves the weights ``length`` updates ahead.
+
+If x are the optimizer's own weights and u is their last update, the model holds y = x + length * u.
+So a step moves y by (1 + length) * u, minus length times the u before it.
+Both classes take one parameter group: `begin` once its gradients exist, and `finish` after the step.
+"""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Iterator, Sequence
-from enum import IntEnum
-from typing import TypeAlias
+from collections.abc import Iterable, Mapping
 
 import torch
+from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
 
-from dance.codecs import _native
-
-_Pair: TypeAlias = tuple[torch.Tensor, torch.Tensor]  # weights and their buffer
-
-_CPU_BATCH_NUMEL = 1 << 18
-_GPU_BATCH_NUMEL = 1 << 24
+_NEGLIGIBLE_BIAS = 1e-3
+_WARM_COUNTERS = WeakIdKeyDictionary()  # of Adam's steps, which need not be read from a GPU again
 
 
-class Move(IntEnum):
-    """What becomes of weights and their buffer."""
-
-    AHEAD = 0  # (w, offset) -> (w + offset, w)
-    BACK = 1  # the reverse
-    MEASURE = 2  # (w, old w) -> (w, length * (w - old w))
+def get_local_weights(param: torch.Tensor) -> torch.Tensor:
+    """Returns this rank's elements of a parameter, as a tensor whose changes autograd does not see."""
+    local: torch.Tensor = param.detach().to_local() if hasattr(param, "to_local") else param  # type: ignore[attr-defined]
+    return local.data
 
 
-def move_weights(move: Move, pairs: Iterable[_Pair], length: float = 0.0) -> None:
-    """Changes each pair of tensors, which have one shape, in place."""
-    arrays = []
-    other_pairs = []
-    for weights, buffer in pairs:
-        if _suits_core(weights) and _suits_core(buffer) and weights.shape == buffer.shape:
-            arrays.append((weights.data_ptr(), buffer.data_ptr(), weights.numel()))
-        else:
-            other_pairs.append((weights, buffer))
-    if arrays:
-        _native.sync_threads_with_torch()
-        _native.move_weights(move, arrays, length)
-    for batch in _divide_into_batches(other_pairs):
-        _move_in_torch(move, [weights for weights, _ in batch], [buffer for _, buffer in batch], length)
+class MixedStep:
+    """A step of Adam, of which ``share = length * (1 - beta1) / beta1`` has no momentum.
 
-
-def measure_and_steer(
-    pairs: Iterable[_Pair], residuals: Iterable[torch.Tensor], length: float, steering: float
-) -> None:
-    """`Move.MEASURE`, and then ``offset -= steering * |offset| * sign(residual)``.
-
-    A residual is flat, and may end with padding.
+    That is the same move (quasi-hyperbolic Adam, Ma and Yarats 2019). The gradient is mixed into the momentum
+    before the step, and taken out after it. So only Adam's own kernel rounds the weights.
     """
-    arrays = []
-    other_pairs = []
-    offsets_and_residuals = []
-    for (weights, buffer), padded_residual in zip(pairs, residuals, strict=True):
-        residual = padded_residual.view(-1)[: weights.numel()].view(weights.shape).to(weights.device)
-        if _suits_core(weights) and _suits_core(buffer) and _suits_core(residual):
-            arrays.append((weights.data_ptr(), buffer.data_ptr(), residual.data_ptr(), weights.numel()))
+
+    def __init__(self, adam: Optimizer, params: Iterable[torch.Tensor], share: float, beta1: float) -> None:
+        self._adam = adam
+        self._params = params
+        self._share = share
+        self._beta1 = beta1
+        self._momenta: list[torch.Tensor] = []
+        self._grads: list[torch.Tensor] = []
+
+    def shift(self, sign: int) -> None:
+        """Does nothing: Adam's step does not depend on where the weights are."""
+
+    def begin(self) -> None:
+        for param in self._params:
+            state = self._adam.state.get(param)
+            if state and param.grad is not None:
+                self._momenta.append(state["exp_avg"])
+                self._grads.append(param.grad)
+                counter = state["step"]
+        if not self._momenta:
+            return
+        self._share *= _compute_bias_correction(counter, self._beta1)  # Adam will divide by it
+        grad_scale = getattr(self._adam, "grad_scale", None)  # a fused step unscales the gradients itself
+        if grad_scale is None:
+            torch._foreach_lerp_(self._momenta, self._grads, self._share)
         else:
-            other_pairs.append((weights, buffer))
-            offsets_and_residuals.append((buffer, residual))
-    if arrays:
-        _native.sync_threads_with_torch()
-        _native.measure_and_steer(arrays, length, steering)
-    move_weights(Move.MEASURE, other_pairs, length)
-    for batch in _divide_into_batches(offsets_and_residuals):
-        offsets = [offset for offset, _ in batch]
-        signs = torch._foreach_sign([residual for _, residual in batch])
-        torch._foreach_addcmul_(offsets, torch._foreach_abs(offsets), signs, value=-steering)
+            torch._foreach_mul_(self._momenta, 1.0 - self._share)
+            torch._foreach_add_(self._momenta, self._grads, alpha=self._share / float(grad_scale))
+
+    def finish(self) -> None:
+        if self._momenta:
+            torch._foreach_lerp_(self._momenta, self._grads, self._share / (self._share - 1.0))
 
 
-def _suits_core(tensor: torch.Tensor) -> bool:
-    is_plain = type(tensor) is torch.Tensor and tensor.is_contiguous()
-    return is_plain and tensor.is_cpu and tensor.dtype == torch.float32
+def _compute_bias_correction(counter: torch.Tensor, beta1: float) -> float:
+    bias = 0.0 if counter in _WARM_COUNTERS else beta1 ** (float(counter) + 1.0)
+    if bias >= _NEGLIGIBLE_BIAS:
+        return float(1.0 - bias)
+    _WARM_COUNTERS[counter] = True
+    return 1.0
 
 
-def _move_in_torch(
-    move: Move, weights: list[torch.Tensor], buffers: list[torch.Tensor], length: float
-) -> None:
-    if move == Move.AHEAD:
-        weights_ahead = torch._foreach_add(weights, buffers)
-        torch._foreach_copy_(buffers, weights)
-        torch._foreach_copy_(weights, weights_ahead)
-    elif move == Move.BACK:
-        offsets = torch._foreach_sub(weights, buffers)
-        torch._foreach_copy_(weights, buffers)
-        torch._foreach_copy_(buffers, offsets)
-    else:
-        torch._foreach_sub_(buffers, weights)
-        torch._foreach_mul_(buffers, -length)
+class BufferedStep:
+    """A step of any optimizer, which is shown its own weights x, in case it keeps a copy of them.
 
+    ``updates`` has each parameter's last update, divided by the learning rate. Like a momentum, it counts for
+    less after the rate has fallen. During the step the same buffer holds the old weights.
+    """
 
-def _divide_into_batches(pairs: Sequence[_Pair]) -> Iterator[list[_Pair]]:
-    """Joins small pairs and cuts large ones, so that there are few calls and small temporary results."""
-    batch: list[_Pair] = []
-    batch_numel = 0
-    for weights, buffer in pairs:
-        max_numel = _CPU_BATCH_NUMEL if buffer.is_cpu else _GPU_BATCH_NUMEL
-        count = math.ceil(buffer.numel() / max_numel)
-        pieces = (
-            zip(weights.chunk(count), buffer.chunk(count), strict=True) if count > 1 else [(weights, buffer)]
-        )
-        for piece in pieces:
-            if batch and batch_numel + piece[0].numel() > max_numel:
-                yield batch
-                batch = []
-                batch_numel = 0
-            batch.append(piece)
-            batch_numel += piece[0].numel()
-    if batch:
-        yield batch
+    def __init__(
+        self, updates: dict[str, torch.Tensor], params: Mapping[str, torch.Tensor], length: float, lr: float
+    ) -> None:
+        self._updates = updates
+        self._params = params
+        self._length = length
+        self._lr = lr
+        self._weights = {name: get_local_weights(param) for name, param in params.items()}
+        self._old_weights: dict[str, torch.Tensor] = {}
+        for name, weights in self._weights.items():  # the model may have moved, or a file was loaded
+            update = updates.pop(name, None)
+            if update is not None and update.shape == weights.shape:
+                updates[name] = update.to(weights)
+
+    def shift(self, sign: int) -> None:
+        """Moves the weights ahead for a ``sign`` of 1, and back for -1."""
+        weights = [tensor for name, tensor in self._weights.items() if name in self._updates]
+        updates = [self._updates[name] for name in self._weights if name in self._updates]
+        if weights:
+            torch._foreach_add_(weights, updates, alpha=sign * self._length * self._lr)
+
+    def begin(self) -> None:
+        for name, weights in self._weights.items():
+            if self._params[name].grad is not None and name not in self._old_weights:
+                buffer = self._updates.pop(name, None)
+                self._old_weights[name] = weights.clone() if buffer is None else buffer.copy_(weights)
+
+    def finish(self) -> None:
+        if self._old_weights:
+            buffers = list(self._old_weights.values())
+            torch._foreach_sub_(buffers, [self._weights[name] for name in self._old_weights])
+            torch._foreach_div_(buffers, -self._lr)
+            self._updates.update(self._old_weights)
+        self.shift(1)

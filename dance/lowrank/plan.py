@@ -53,7 +53,6 @@ class Plan:
 
     Attributes:
         tile_numbers: For each parameter that is no vector, the numbers of its tiles.
-        residuals: Those of the parameters that are sent as factors.
     """
 
     def __init__(self, matrices: Sequence[Matrix], *, parity: int, world: int) -> None:
@@ -64,7 +63,6 @@ class Plan:
         self._factors_numel = 0
         self._reports_numel = 0
         self.tile_numbers: dict[str, list[int]] = {}
-        self.residuals = {matrix.name: matrix.residual for matrix in matrices if matrix.ranks[0].by_row > 0}
         table: list[list[int]] = []
         for kind, members in _group_tiles(matrices, parity).items():
             self._add_stacks(kind, range(len(table), len(table) + len(members)), device)

@@ -21,7 +21,7 @@ from dance.distributed.streams import Download
 from dance.distributed.work import Work
 from dance.errors import PeerError
 from dance.lowrank.algorithm import expand, project
-from dance.lowrank.look_ahead import Backlog
+from dance.lowrank.masks import MaskWatch
 from dance.lowrank.peers import Peers
 from dance.lowrank.plan import Message, Plan
 from dance.lowrank.planner import Gradients, Planner
@@ -75,7 +75,7 @@ class Reducer:
         self._planner = Planner(states)
         self._step = snapshot["step"]  # chooses sides and seeds
         self._transfers: deque[_Transfer] = deque()
-        self._backlog = Backlog()
+        self._masks = MaskWatch()
         # What the last step has found. It is read in the next one, so that the host need not wait for a GPU.
         self._nonfinite = NonFiniteCalls()
         self._verdicts: list[tuple[Plan, Download]] = []
@@ -90,7 +90,6 @@ class Reducer:
     ) -> None:
         self._read_last_step()
         self.rate.begin_step(settings.bits, floor_bits, peers, working_device(device))
-        self._backlog = Backlog(age=1.0 / self.encoding.density - 1.0, world=peers.world)
         if self.encoding.is_plain:
             self._planner.drop_all_plans()
 
@@ -100,7 +99,7 @@ class Reducer:
         _native.sync_threads_with_torch(grads.numel() if grads.is_cpu else 0)
         density = self.encoding.density
         plan = self._planner.get_plan(gradients, density=density, step=self._step, world=peers.world)
-        self._backlog.residuals.update(plan.residuals)
+        self._masks.watch(gradients, self._step)
         shared_seed = self._derive_seed(0)  # over gloo, the ranks' own seeds may differ
         with self.rate.time_arithmetic():
             message = plan.allocate(grads.to(gradients.residuals[0].device), weight=weight, seed=shared_seed)
@@ -139,12 +138,10 @@ class Reducer:
         while self._transfers:
             self._complete(self._transfers.popleft())
 
-    def finish_step(self) -> Backlog:
-        """Completes the step, and returns what its factors have left out."""
+    def finish_step(self) -> None:
         self.wait()
         self.rate.finish_step()
         self._step += 1
-        return self._backlog
 
     def abandon_step(self) -> None:
         """Drops the buckets of a step that will not end."""

@@ -1,130 +1,240 @@
-"""Where the look-ahead takes gradients, and that nothing else sees its weights."""
+"""The look-ahead against plain formulas, for the ways in which scripts step their optimizers."""
 
 import copy
-import pickle
+import logging
 from functools import partial
 
 import pytest
 import torch
 
-from dance.lowrank.look_ahead import Backlog, choose_length, make_look_ahead
+from dance.lowrank.look_ahead import choose_length, make_look_ahead
+
+LR = 0.01
+STEPS = 12
+ROUNDING = {"rtol": 0, "atol": 1e-12}  # of float64 weights below 1, over 12 steps that are amplified 4 times
+SGD = partial(torch.optim.SGD, lr=LR, momentum=0.9)
+ADAM = partial(torch.optim.Adam, lr=LR)
 
 
-class Probe(torch.nn.Module):
-    def __init__(self, dtype):
-        super().__init__()
-        self.weight = torch.nn.Parameter(torch.linspace(-1, 1, 300_000).view(300, 1000).to(dtype))
+class MasterWeights(torch.optim.SGD):
+    """Steps a copy of the weights, and overwrites the model's."""
 
-    def forward(self):
-        self.seen = self.weight.detach().clone()
-        return self.weight.square().sum() / 2  # whose gradient is the weight
-
-
-def follow(dtype=torch.float32):
-    model = Probe(dtype)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-    look_ahead = make_look_ahead(optimizer, None)
-    look_ahead.bind(model, model, dict(model.named_parameters()))
-    return model, optimizer, look_ahead
+    def step(self, closure=None):
+        if closure is not None:
+            closure()
+        [weight] = self.param_groups[0]["params"]
+        weight.data.copy_(getattr(self, "master", weight.data))
+        super().step()
+        self.master = weight.data.clone()
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
-@pytest.mark.parametrize("habit", ["plain", "closure", "named closure", "eval mode"])
-def test_gradients_are_taken_three_updates_ahead(dtype, habit):
-    model, optimizer, _look_ahead = follow(dtype)
-    model.train(habit != "eval mode")
-    weight = model.weight.detach().clone()
-    last_weight = weight.clone()
-    plain_optimizer = torch.optim.SGD([weight], lr=0.05, momentum=0.9)
-    for _ in range(4):
-        weight.grad = weight + 3 * (weight - last_weight)
-        last_weight = weight.clone()
-        plain_optimizer.step()
-        optimizer.zero_grad()
-        if habit == "closure":
-            optimizer.step(lambda: model().backward())
-        elif habit == "named closure":
-            optimizer.step(closure=lambda: model().backward())
-        else:
-            model().backward()
-            optimizer.step()
-        assert torch.equal(model.weight, weight)
+class Restoring(torch.optim.SGD):
+    """Restores the weights after its closure, as optimizers that perturb them do."""
+
+    def step(self, closure):
+        [weight] = self.param_groups[0]["params"]
+        saved = weight.data.clone()
+        closure()
+        weight.data.copy_(saved)
+        super().step()
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+class Wrapper(torch.optim.Optimizer):
+    def __init__(self, params, make_inner):
+        self.parts = {"only": make_inner(params)}
+        super().__init__(self.parts["only"].param_groups, {})
+
+    def step(self, closure=None):
+        self.parts["only"].step(closure)
+
+
+class Script:
+    def __init__(self, make_optimizer, length=None, dtype=torch.float64):
+        self.weight = torch.nn.Parameter(torch.linspace(-1, 1, 64).view(8, 8).to(dtype))
+        self.optimizer = make_optimizer([self.weight])
+        self.look_ahead = make_look_ahead(self.optimizer, length)
+        self.look_ahead.bind({"weight": self.weight})
+
+    def backward(self):
+        self.weight.grad = compute_grad(self.weight)
+        self.look_ahead.note_pass()
+
+    def train(self, steps=STEPS, habit="plain"):
+        for _ in range(steps):
+            if habit == "closure":
+                self.optimizer.step(self.backward)
+            elif habit == "named closure":
+                self.optimizer.step(closure=self.backward)
+            else:
+                self.backward()
+                self.optimizer.step()
+        return self.weight.detach().clone()
+
+
+def compute_grad(weight):
+    return (9 * weight.detach()).sin()
+
+
+def extrapolate(make_optimizer, length=3):
+    """Returns the weights of a plain optimizer plus ``length`` updates, where it also takes its gradients."""
+    weight = torch.linspace(-1, 1, 64).view(8, 8).double()
+    optimizer = make_optimizer([weight])
+    ahead = weight.clone()
+    for _ in range(STEPS):
+        weight.grad = compute_grad(ahead)
+        old_weight = weight.clone()
+        optimizer.step()
+        ahead = weight + length * (weight - old_weight)
+    return ahead
+
+
+def run_quasi_hyperbolic_adam(steps=STEPS, decay=0.0, amsgrad=False):
+    weight = torch.linspace(-1, 1, 64).view(8, 8).double()
+    momentum, square, peak = torch.zeros(3, 8, 8, dtype=torch.float64)
+    for step in range(1, steps + 1):
+        grad = compute_grad(weight)
+        momentum = 0.9 * momentum + 0.1 * grad
+        square = 0.999 * square + 0.001 * grad**2
+        peak = torch.maximum(peak, square)
+        correction = 1 - 0.9**step
+        share = 0 if step == 1 else correction / 3
+        direction = ((1 - share) * momentum + share * grad) / correction
+        root = ((peak if amsgrad else square) / (1 - 0.999**step)).sqrt() + 1e-8
+        weight = weight * (1 - LR * decay) - LR * direction / root
+    return weight, momentum
+
+
+@pytest.mark.parametrize("habit", ["plain", "closure", "named closure"])
 @pytest.mark.parametrize(
-    ("age", "world", "steering"), [(0, 2, 0.0), (4, 2, 0.5), (100, 4, 1.0), (4, 16, 0.125)]
+    ("make_optimizer", "options"),
+    [
+        (ADAM, {}),
+        (partial(ADAM, fused=True), {}),
+        (partial(ADAM, foreach=True, amsgrad=True), {"amsgrad": True}),
+        (partial(torch.optim.AdamW, lr=LR, weight_decay=0.1), {"decay": 0.1}),
+        (partial(Wrapper, make_inner=ADAM), {}),
+    ],
 )
-def test_the_residual_steers_the_offset(dtype, age, world, steering):
-    model, optimizer, look_ahead = follow(dtype)
-    residual = torch.randint(-1, 2, (300_007,), generator=torch.Generator().manual_seed(0)) * 1e-9  # padded
-    old_weight = model.weight.detach().clone()
-    model().backward()
-    look_ahead.steer_by(Backlog({"weight": residual}, age, world))
-    optimizer.step()
-    weight = model.weight.detach().clone()
-    update = weight - old_weight
-    agreement = (-residual[:300_000].view(300, 1000) * update).sign()  # 1: descending it goes the same way
-    model().backward()
-    torch.testing.assert_close(model.seen, weight + 3 * update * (1 + steering * agreement))
-    assert torch.equal(model.weight, weight)
+def test_adam_mixes_in_a_step_without_momentum_and_keeps_no_buffer(make_optimizer, options, habit):
+    script = Script(make_optimizer)
+    expected, _ = run_quasi_hyperbolic_adam(**options)
+    torch.testing.assert_close(script.train(habit=habit), expected, **ROUNDING)
+    assert script.look_ahead.state_dict() == {"updates": {}}
+
+
+def test_adam_gets_its_own_momentum_back():
+    script = Script(ADAM)
+    script.train()
+    _, momentum = run_quasi_hyperbolic_adam()
+    torch.testing.assert_close(script.optimizer.state[script.weight]["exp_avg"], momentum, **ROUNDING)
+
+
+@pytest.mark.parametrize("habit", ["plain", "closure"])
+@pytest.mark.parametrize(
+    ("make_optimizer", "length"),
+    [
+        (SGD, 3),
+        (partial(torch.optim.SGD, lr=LR), 2),
+        (partial(torch.optim.NAdam, lr=LR), 3),
+        (partial(ADAM, maximize=True), 3),
+        (partial(ADAM, betas=(0.0, 0.99)), 1),
+        (partial(MasterWeights, lr=LR, momentum=0.9), 3),
+        (partial(Wrapper, make_inner=SGD), 3),
+    ],
+)
+def test_other_optimizers_stay_ahead_by_their_last_update(make_optimizer, length, habit):
+    weight = Script(make_optimizer, length).train(habit=habit)
+    torch.testing.assert_close(weight, extrapolate(make_optimizer, length), **ROUNDING)
+
+
+def test_an_optimizer_may_restore_the_weights_after_its_closure():
+    weight = Script(partial(Restoring, lr=LR, momentum=0.9)).train(habit="closure")
+    torch.testing.assert_close(weight, extrapolate(SGD), **ROUNDING)
+
+
+@pytest.mark.parametrize("make_optimizer", [ADAM, SGD])
+def test_the_scripts_hooks_see_the_whole_step(make_optimizer):
+    def make_hooked(params):
+        optimizer = make_optimizer(params)
+        optimizer.register_step_post_hook(lambda *_: seen.append(params[0].detach().clone()))
+        return optimizer
+
+    seen = []
+    script = Script(make_hooked)
+    script.optimizer.register_step_pre_hook(lambda *_: setattr(script.weight, "grad", script.weight.grad / 8))
+    script.backward = lambda: (Script.backward(script), script.weight.grad.mul_(8))
+    assert torch.equal(script.train(), Script(make_optimizer).train())
+    assert torch.equal(seen[-1], script.weight)
+
+
+@pytest.mark.parametrize("unscales", [False, True])
+@pytest.mark.parametrize("make_optimizer", [ADAM, SGD])
+def test_a_fused_step_may_be_scaled_or_skipped(make_optimizer, unscales):
+    script = Script(partial(make_optimizer, fused=True), dtype=torch.float32)
+    scaler = torch.amp.GradScaler("cpu")
+    for step in range(STEPS + 1):
+        script.backward()
+        script.weight.grad *= scaler.scale(torch.tensor(torch.inf if step == 5 else 1.0))
+        if unscales:
+            scaler.unscale_(script.optimizer)
+        scaler.step(script.optimizer)
+        scaler.update()
+    torch.testing.assert_close(script.weight.detach(), Script(make_optimizer, dtype=torch.float32).train())
+
+
+def test_a_new_optimizer_is_followed_and_named(caplog):
+    script = Script(SGD)
+    script.train()
+    script.optimizer = torch.optim.NAdam([script.weight], LR)
+    script.weight.data = torch.linspace(-1, 1, 64).view(8, 8).double()
+    with caplog.at_level(logging.INFO, "dance.lowrank"):
+        weight = script.train()
+    torch.testing.assert_close(weight, extrapolate(partial(torch.optim.NAdam, lr=LR)), **ROUNDING)
+    assert ["NAdam.step()" in message for message in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize("make_optimizer", [ADAM, SGD])
+def test_steps_on_local_gradients_are_left_alone(make_optimizer):
+    script = Script(make_optimizer)
+    script.look_ahead.note_pass = lambda: None
+    torch.testing.assert_close(script.train(), extrapolate(make_optimizer, 0), **ROUNDING)
+
+
+@pytest.mark.parametrize("make_optimizer", [ADAM, SGD])
+def test_a_diverged_run_returns_to_its_checkpoint(make_optimizer):
+    script = Script(make_optimizer)
+    weight, optimizer_state = copy.deepcopy((script.weight.data, script.optimizer.state_dict()))
+    script.optimizer.param_groups[0]["lr"] = torch.inf
+    assert not script.train().isfinite().any()
+    script.weight.data.copy_(weight)
+    script.optimizer.load_state_dict(optimizer_state)
+    assert torch.equal(script.train(), Script(make_optimizer).train())
+
+
+@pytest.mark.parametrize("make_optimizer", [ADAM, SGD])
+def test_a_closure_that_raises_leaves_no_trace(make_optimizer):
+    script = Script(make_optimizer)
+    script.train(5)
+    with pytest.raises(ZeroDivisionError):
+        script.optimizer.step(lambda: 1 / 0)
+    torch.testing.assert_close(script.train(STEPS - 5), Script(make_optimizer).train(), **ROUNDING)
+
+
+@pytest.mark.parametrize("make_optimizer", [ADAM, SGD])
+def test_weights_rest_at_a_rate_of_zero_and_without_a_gradient(make_optimizer):
+    script = Script(make_optimizer)
+    weight = script.train()
+    script.look_ahead.note_pass()
+    script.weight.grad = None
+    script.optimizer.step()
+    script.optimizer.param_groups[0]["lr"] = 0.0
+    assert torch.equal(script.train(1), weight)
 
 
 @pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
-def test_muon_is_not_steered():
-    model = torch.nn.Linear(8, 8, bias=False)
-    optimizer = torch.optim.Muon(model.parameters())
-    look_ahead = make_look_ahead(optimizer, None)
-    look_ahead.bind(model, model, dict(model.named_parameters()))
-    assert look_ahead.follows_muon
-    old_weight = model.weight.detach().clone()
-    model(torch.eye(8)).square().sum().backward()
-    look_ahead.steer_by(Backlog({"weight": torch.ones(64)}, 16))
-    optimizer.step()
-    torch.testing.assert_close(look_ahead.state_dict()["offsets"]["weight"], 3 * (model.weight - old_weight))
-
-
-def test_evaluations_files_and_copies_have_the_optimizers_weights():
-    model, optimizer, _look_ahead = follow()
-    optimizer.step(lambda: model().backward())
-    weight = model.weight.detach().clone()
-    for twin in (copy.deepcopy(model), pickle.loads(pickle.dumps(model))):
-        twin()
-        assert torch.equal(twin.seen, weight)
-    with torch.no_grad():
-        model()
-    assert torch.equal(model.seen, weight)
-    model()  # and no backward pass
-    assert not torch.equal(model.seen, weight)
-    assert torch.equal(model.state_dict()["weight"], weight)
-    model()
-    model.eval()()
-    assert torch.equal(model.seen, weight)
-    model.train()()
-    model.load_state_dict({"weight": 2 * weight})
-    assert torch.equal(model.state_dict()["weight"], 2 * weight)
-
-
-def test_an_evaluation_before_the_backward_pass_changes_no_gradient():
-    model, optimizer, _look_ahead = follow()
-    optimizer.step(lambda: model().backward())
-    optimizer.zero_grad()
-    weight = model.weight.detach().clone()
-    loss = model()
-    weight_ahead = model.seen
-    model.eval()()
-    loss.backward()
-    assert torch.equal(model.weight.grad, weight_ahead)
-    assert torch.equal(model.weight, weight)
-
-
-def test_a_diverged_model_can_return_to_a_checkpoint():
-    model, optimizer, _look_ahead = follow()
-    checkpoint = copy.deepcopy(model.state_dict())
-    optimizer.step(lambda: (torch.nan * model()).backward())
-    model.load_state_dict(checkpoint)
-    assert model().isfinite()
-    assert b"dance.lowrank" not in pickle.dumps(model)
+def test_muon_is_recognized_in_a_wrapper():
+    assert Script(partial(Wrapper, make_inner=torch.optim.Muon)).look_ahead.follows_muon
+    assert not Script(ADAM).look_ahead.follows_muon
 
 
 @pytest.mark.parametrize(

@@ -147,22 +147,6 @@ def measure_lost_gradient(habit, codec=CODEC):
     return max(errors)
 
 
-def is_steered():
-    """Returns whether the offsets of matrices follow this rank's residuals, and those of vectors do not."""
-    script = Script()
-    script.train(range(3))
-    old_weights = copy.deepcopy(script.model.state_dict())
-    script.train([3])
-    offsets = script.state.look_ahead.state_dict()["offsets"]
-    for name, param in script.model.named_parameters():
-        update = (param.detach() - old_weights[name]).cpu()
-        signs = script.state.residuals.residual(name).view_as(param).sign().cpu()
-        steering = 0.25 * 5**0.5 if param.dim() == 2 else 0.0  # a sixth of the values is sent
-        if not torch.allclose(offsets[name], 3 * (update - steering * update.abs() * signs), atol=1e-6):
-            return False
-    return True
-
-
 def skip_a_step():
     script = Script(rules={"*.bias": "none"})
     script.train(range(3))
@@ -285,7 +269,6 @@ def run_scripts(rank, world):
     results["skips"] = skip_a_step()
     results["pair"] = resume_on_two_ranks()
     results["bits"] = {bits: count_bits(bits) for bits in (0.25, 1, 4)}
-    results["steered"] = is_steered()
     results["warned"] = follow_remedies()
     results["sign"] = [Script(codec="sign", look_ahead=length).train(range(3)) for length in (0, 3, None)]
     return results
@@ -314,10 +297,6 @@ def test_ranks_learn_stay_equal_and_resume_exactly(habit):
 @pytest.mark.parametrize("habit", ["unused", "sites", "changing rate", "automatic"])
 def test_no_gradient_is_lost(habit):
     assert collect("lost")[0][habit] < 36 * 2**-23  # 36 updates of float32 values below 1
-
-
-def test_each_rank_steers_by_its_own_residual():
-    assert all(collect("steered"))
 
 
 def test_a_step_that_is_not_finite_leaves_no_trace():
@@ -356,18 +335,16 @@ def lose_a_peer(rank):
     weights = script.train([])
     with pytest.raises((RuntimeError, dance.errors.PeerError), match="rank 1"):
         script.train([3])
-    script.model.state_dict()
     return torch.equal(script.train([]), weights)
 
 
-def test_a_lost_peer_raises_and_leaves_the_optimizers_weights():
+def test_a_lost_peer_raises_and_leaves_the_weights():
     assert run_ranks(lose_a_peer, 2)[0]
 
 
 def run_gpu_scripts(rank):
     assert measure_lost_gradient("plain", "lowrank") < 36 * 2**-23
     assert skip_a_step()
-    assert is_steered()
     return [train_and_resume(habit) for habit in GPU_HABITS]
 
 

@@ -60,21 +60,32 @@ def check_that_nothing_is_lost(rank):
         )
 
 
-def check_that_replicas_steer(rank):
+def check_that_a_rollback_drops_the_residuals(rank):
     script = Script()
-    script.train(range(3), rank)
-    offsets = script.state.look_ahead.state_dict()["offsets"]
-    for name, is_steered in (("0.weight", True), ("2.weight", True), ("0.bias", False)):
-        sums = [None] * 4
-        torch.distributed.all_gather_object(sums, offsets[name].sum().item())
-        assert (sums[rank] != sums[rank ^ 2]) == is_steered  # the same shard at the other replica
+    script.train(range(2), rank)
+    checkpoint = copy.deepcopy(script.model.state_dict())
+    script.train(range(2, 4), rank)
+    script.model.load_state_dict(checkpoint)
+    (0 * script.model(torch.ones(1, 64))).sum().backward()
+    assert not any(residual.any() for residual in script.state.state_dict()["residuals"].values())
+
+
+def check_that_the_look_ahead_resumes_without_residuals(rank):
+    for feedback in (True, False):
+        script, resumed = (Script(codec="none", feedback=feedback) for _ in range(2))
+        script.train(range(3), rank)
+        resumed.state.load_state_dict(script.state.full_state_dict())
+        resumed.model.load_state_dict(script.model.state_dict())
+        resumed.optimizer.load_state_dict(copy.deepcopy(script.optimizer.state_dict()))
+        assert torch.equal(resumed.train(range(3, 5), rank), script.train(range(3, 5), rank))
 
 
 def train_and_resume(rank):
     with pytest.raises(ValueError, match="2-D mesh"):
         Script((1, 4))
     check_that_nothing_is_lost(rank)
-    check_that_replicas_steer(rank)
+    check_that_a_rollback_drops_the_residuals(rank)
+    check_that_the_look_ahead_resumes_without_residuals(rank)
     script = Script()
     assert not torch.equal(script.train(range(3), rank), Script(look_ahead=0).train(range(3), rank))
     assert script.state.bytes_sent["gradients"] < script.state.raw_bytes["gradients"] / 10
