@@ -1,6 +1,6 @@
 """What "lowrank" and local SGD keep of DDP's gain under transformers.Trainer, at DDP's best learning rate.
 
-    python -m benchmarks.trainer_quality     90 minutes; downloads all-MiniLM-L6-v2 and distilgpt2
+    python -m benchmarks.trainer_quality     two hours; downloads all-MiniLM-L6-v2 and distilgpt2
 
 It needs peft and Debian's wordnet-base and dataset-fashion-mnist. tasks.py describes the tasks.
 
@@ -25,19 +25,20 @@ from benchmarks.testbed.trial import Parent, at_rank, trial
 from benchmarks.trainer_quality.ways import (
     ALONE,
     DDP,
+    FLOOR,
     LINE,
     LOCAL_SGD_TASKS,
-    LONG_TASKS,
     LOOK_AHEAD,
-    LOW_RANK_WAYS,
-    MUON_WAYS,
     ONCE,
     OPTIONS,
     RATES,
+    SHORT,
+    SHORT_SHARE,
 )
 
 MODULE = "benchmarks.trainer_quality"
 _COLUMNS = ("task", "way", "ranks", "rate", "loss", "% of DDP's gain (least..most)", "MB", "of DDP's bytes")
+_STEP_COLUMNS = ("task", "seeds", f"loss: {FLOOR}", LOOK_AHEAD, SHORT, "more steps for the same loss")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,17 +64,13 @@ class Config:
 
 
 def list_default_ways(task: str, ranks: int, *, is_first_seed: bool) -> list[str]:
-    if task in LONG_TASKS and not is_first_seed:
-        return []
     ways = [ALONE, DDP]
     if task in LOCAL_SGD_TASKS:
         ways.append(LINE)
     if ranks == 4:
-        ways.extend(LOW_RANK_WAYS)
+        ways.append(FLOOR)
         if is_first_seed:
-            ways.append(LOOK_AHEAD)
-        if is_first_seed and task == "Muon":
-            ways.extend(MUON_WAYS)
+            ways.extend([LOOK_AHEAD, SHORT])
     return ways
 
 
@@ -108,6 +105,27 @@ def rows(found: Findings) -> list[list[str]]:
     return lines
 
 
+def estimate_more_steps(results: Findings) -> list[list[str]]:
+    """Returns for each task how many more steps the floor needs than DDP with the same look-ahead.
+
+    DDP's loss is taken as linear in the logarithm of its steps, through its whole and its short run.
+    """
+    lines = []
+    for task in RATES:
+        losses = [
+            {run["seed"]: run["loss"] for run in results.of(task=task, way=way, ranks=4, rate=RATES[task][4])}
+            for way in (FLOOR, LOOK_AHEAD, SHORT)
+        ]
+        seeds = set.intersection(*map(set, losses))
+        if not seeds:
+            continue
+        floor, whole, short = (fmean(by_seed[seed] for seed in seeds) for by_seed in losses)
+        factor = SHORT_SHARE ** ((whole - floor) / (short - whole))
+        figures = [f"{loss:.3f}" for loss in (floor, whole, short)]
+        lines.append([task, str(len(seeds)), *figures, f"{100 * (factor - 1):.0f} %"])
+    return lines
+
+
 def describe_ways(results: Findings) -> str:
     """Returns a list with the call of each way that was measured."""
     lines = []
@@ -115,7 +133,11 @@ def describe_ways(results: Findings) -> str:
         if results.of(way=way):
             arguments = ", ".join(f"{name}={value!r}" for name, value in options.items())
             lines.append(f"- {way}: `attach(trainer, {arguments})`".replace("'", '"'))
-    return "\n".join(lines)
+    notes = (
+        f"The way {FLOOR!r} is held at the lowest rate that it would choose. "
+        f"{SHORT!r} takes {100 * SHORT_SHARE:.0f} % of the steps."
+    )
+    return "\n".join([*lines, "", notes.replace("'", '"')])
 
 
 def main() -> int:
@@ -143,7 +165,8 @@ def main() -> int:
     if earlier is not None:
         found.seconds += earlier.seconds
         save(found, config.out)
-    parts = heading(found), describe_ways(found), table(_COLUMNS, rows(found), left=2)
+    parts = [heading(found), describe_ways(found), table(_COLUMNS, rows(found), left=2)]
+    parts.append(table(_STEP_COLUMNS, estimate_more_steps(found), left=1))
     print(*parts, sep="\n\n")
     write_page(config.out, "Quality under transformers.Trainer", *parts)
     return 0 if found.complete else 1

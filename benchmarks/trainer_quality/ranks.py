@@ -14,9 +14,10 @@ import transformers
 
 import dance
 from benchmarks.outside import tcp_bytes
-from benchmarks.trainer_quality.tasks import TASKS, Task, Top
-from benchmarks.trainer_quality.ways import ALONE, DDP, ONCE, OPTIONS
+from benchmarks.trainer_quality.tasks import TASKS, Task, Top, UnderMuon
+from benchmarks.trainer_quality.ways import ALONE, DDP, FLOOR, ONCE, OPTIONS, SHORT, SHORT_SHARE
 from dance.local_sgd import OuterSGD
+from dance.lowrank.budget import Budget
 
 _PARTS = 8  # of the held-out examples
 
@@ -45,8 +46,9 @@ def run(task: Task, way: str, rate: float, seed: int) -> Iterator[dict[str, Any]
     """Trains, and yields the held-out loss and the bytes; ranks that were alone are then averaged once."""
     torch.manual_seed(seed)
     model, start = task.model(), _Start()
+    steps = round(SHORT_SHARE * task.steps) if way == SHORT else task.steps
     # Accelerate deals out consecutive batches to the ranks in turn.
-    data = [{"rows": row} for row in task.batches(seed)[:, : dist.get_world_size()].flatten().tolist()]
+    data = [{"rows": row} for row in task.batches(seed)[:steps, : dist.get_world_size()].flatten().tolist()]
     with tempfile.TemporaryDirectory() as folder:
         args = transformers.TrainingArguments(
             folder,
@@ -76,10 +78,14 @@ def run(task: Task, way: str, rate: float, seed: int) -> Iterator[dict[str, Any]
             options = dict(OPTIONS[way])
             if "outer_optimizer" in options:
                 options["outer_optimizer"] = partial(OuterSGD, **options["outer_optimizer"])
+            if way == FLOOR:
+                budget = Budget(param.shape for param in model.parameters() if param.requires_grad)
+                bits = budget.choose_floor_bits(under_muon=isinstance(task, UnderMuon))
+                options["codec"] = f"lowrank:bits={bits}"
             dance.integrations.attach(trainer, **options)
         before = tcp_bytes()
         trainer.train()
-    assert trainer.state.global_step == task.steps
+    assert trainer.state.global_step == steps
     nbytes = 0 if way == ALONE else _sent_since(start.nbytes if way == DDP else before)
     yield {"way": way, "nbytes": nbytes, "loss": _held_out_loss(task, model, is_shared=way != ALONE)}
     if way == ALONE:

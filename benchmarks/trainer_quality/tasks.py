@@ -185,6 +185,7 @@ class FromScratch(Task):
 
     steps, batch = 300, 4
     characters_per_file = 8000
+    width, inner_width = 96, 256
     _CONTEXT = 32
 
     def __init__(self, _folder: Path) -> None:
@@ -199,8 +200,8 @@ class FromScratch(Task):
     def model(self) -> Top:
         config = LlamaConfig(
             vocab_size=128,
-            hidden_size=96,
-            intermediate_size=256,
+            hidden_size=self.width,
+            intermediate_size=self.inner_width,
             num_hidden_layers=2,
             num_attention_heads=4,
             use_cache=False,
@@ -220,14 +221,21 @@ class LargeBatch(FromScratch):
     characters_per_file = 100_000
 
 
+class WideModel(LargeBatch):
+    """A Llama of width 512, with 4.6 million weights, on 2,048 characters per step."""
+
+    steps, batch = 150, 16
+    width, inner_width = 512, 768
+
+
 class LongRun(FromScratch):
-    """The same with five times the steps."""
+    """The small Llama with five times the steps."""
 
     steps = 1500
 
 
 class UnderMuon(FromScratch):
-    """The same with Muon for the matrices of the blocks."""
+    """The small Llama with Muon for the matrices of the blocks."""
 
     def make_optimizer(self, model: Top, rate: float) -> torch.optim.Optimizer:
         blocks = model.layers["llama"].model.layers
@@ -328,4 +336,5 @@ TASKS: dict[str, Callable[[Path], Task]] = {
     "large batch": LargeBatch,
     "long run": LongRun,
     "whole model": WholeModel,
+    "wide model": WideModel,
 }

@@ -1,4 +1,4 @@
-"""The ways of training that are compared, and their learning rates. All were chosen on seed 0."""
+"""The ways of training that are compared, and their learning rates. Those were chosen on seed 0."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ DDP = "DDP"
 ALONE = "alone"
 ONCE = "averaged once"
 LINE = "line"
-LOW_RANK_WAYS = ("0.25 bits", "1 bit")
-MUON_WAYS = ("1.2 bits", "2 bits")  # 1/25 of the bytes, and whole gradients
+FLOOR = "floor"  # plain "lowrank" on a link so slow that it never leaves its lowest rate
 LOOK_AHEAD = "look-ahead"  # without compression
+SHORT = "look-ahead, short"  # the same with a schedule of fewer steps
+SHORT_SHARE = 0.7
 
 LOCAL_SGD_TASKS = ("classification", "two texts", "LoRA", "from scratch")
-LONG_TASKS = ("large batch", "long run", "whole model")  # by default they get one seed
 
 _RECOMMENDED = {"every": 5, "delay": 1, "codec": "eden:bits=1", "scale_lr": True}
 OPTIONS: dict[str, dict[str, Any]] = {
@@ -26,14 +26,16 @@ OPTIONS: dict[str, dict[str, Any]] = {
     # A momentum of 0.5 doubles the steps, as scale_lr does on four ranks.
     "momentum": _RECOMMENDED | {"scale_lr": False, "outer_optimizer": {"lr": 1.0, "momentum": 0.5}},
     "sparse": _RECOMMENDED | {"every": 2, "codec": "topk:ratio=0.08,values=sign"},
+    FLOOR: {"codec": "lowrank"},
     "0.25 bits": {"codec": "lowrank:bits=0.25"},
+    "0.5 bits": {"codec": "lowrank:bits=0.5"},
     "1 bit": {"codec": "lowrank:bits=1"},
-    "1.2 bits": {"codec": "lowrank:bits=1.2"},
     "2 bits": {"codec": "lowrank:bits=2"},
     "0.25 bits, no look-ahead": {"codec": "lowrank:bits=0.25", "look_ahead": 0},
     "sign": {"codec": "sign", "look_ahead": 0},
     "sign, look-ahead": {"codec": "sign", "look_ahead": "auto"},
     LOOK_AHEAD: {"codec": "none", "look_ahead": "auto"},
+    SHORT: {"codec": "none", "look_ahead": "auto"},
 }
 """The arguments of `dance.integrations.attach`; ``outer_optimizer`` holds those of `OuterSGD`."""
 
@@ -47,6 +49,7 @@ RATES = {
     "large batch": {1: 2e-3, 4: 3e-3},
     "long run": {1: 1.2e-3, 4: 2e-3},
     "whole model": {1: 4e-4, 4: 6e-4},
+    "wide model": {1: 7e-4, 4: 1e-3},  # not tuned: a third of the large batch's
 }
 """By task and number of ranks, the best rate for DDP, which all ways take too; at 1, for training alone.
 
