@@ -17,7 +17,13 @@ struct RowWarp {
   static constexpr uint32_t kAllLanes = 0xffffffffu;
 
   __device__ uint32_t first() const { return threadIdx.x % kSize; }
-  __device__ bool any(bool condition) const { return __ballot_sync(kAllLanes, condition) != 0; }
+  __device__ uint32_t maximum(uint32_t bits) const {
+    for (uint32_t distance = kSize / 2; distance > 0; distance /= 2) {
+      const uint32_t other_bits = __shfl_xor_sync(kAllLanes, bits, distance);
+      bits = other_bits > bits ? other_bits : bits;
+    }
+    return bits;
+  }
 };
 
 struct TileBlock {

@@ -37,7 +37,7 @@ void run_pass(uint8_t pass_number, const Numbers& numbers, const Addresses& addr
   std::tie(stack.num_tiles, stack.rows, stack.columns, stack.rank, stack.next_rank, stack.sends_rows, stack.count_bits,
            stack.seed, dtype, stack.weight, stack.share) = numbers;
   stack.dtype = dtype_of(dtype);
-  assign(addresses, stack.tiles, stack.grads, stack.reports, stack.verdicts, stack.scales, stack.used_rows, stack.basis,
+  assign(addresses, stack.tiles, stack.grads, stack.reports, stack.verdicts, stack.scales, stack.row_peaks, stack.basis,
          stack.local_factor, stack.mean_factor, stack.gram, stack.errors, stack.local_matrix, stack.mean_matrix);
   const bool counts_fit = stack.count_bits >= 1 && stack.count_bits <= lowrank::kExactBits;
   if (pass_number >= lowrank::kNumPasses || !is_side(stack.rows) || !is_side(stack.columns) || !counts_fit) {

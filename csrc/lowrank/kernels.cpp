@@ -14,7 +14,7 @@ struct OneThread {
   float* energies;
 
   uint32_t first() const { return 0; }
-  bool any(bool condition) const { return condition; }
+  uint32_t maximum(uint32_t bits) const { return bits; }
   void sync() const {}
 };
 

@@ -21,22 +21,22 @@ DANCE_HD void gather(const Team& team, const Stack& stack, uint64_t item) {
   const float row_scale = stack.scales_of(tile_index)[row];
   const float weight = stack.weight;
 
-  uint32_t grad_bits = 0;  // stays 0 only if all of this thread's gradients are zero
+  uint32_t peak_bits = 0;  // magnitudes have the order of their bits
   for (uint32_t j = team.first(); j < columns; j += Team::kSize) {
     const float value = Format::load(grad[j]);
-    grad_bits |= magnitude(value);
+    peak_bits = magnitude(value) > peak_bits ? magnitude(value) : peak_bits;
     balanced[j] = (weight * value + residual[j]) * row_scale * column_scales[j];
   }
-  const bool is_used = team.any(grad_bits != 0);
-  if (team.first() == 0) stack.used_rows[item] = is_used ? 1.0f : 0.0f;
+  peak_bits = team.maximum(peak_bits);
+  if (team.first() == 0) stack.row_peaks[item] = bits_float(peak_bits);
 
   // The residual of a resting row waits for its next gradient, and must not attract the basis meanwhile.
-  if (!is_used && tile.lifetimes != nullptr && tile.lifetimes[row] == 0.0f) {
+  if (peak_bits == 0 && tile.lifetimes != nullptr && tile.lifetimes[row] == 0.0f) {
     for (uint32_t j = team.first(); j < columns; j += Team::kSize) balanced[j] = 0.0f;
   }
 }
 
-// residual += weight * gradient - local_matrix * scales, and then gradient = mean_matrix * scales.
+// residual += residual_share * (weight * gradient - local_matrix * scales), and then gradient = mean_matrix * scales.
 template <Dtype dtype, class Team>
 DANCE_HD void scatter(const Team& team, const Stack& stack, uint64_t item) {
   using Format = Element<dtype>;
@@ -52,7 +52,7 @@ DANCE_HD void scatter(const Team& team, const Stack& stack, uint64_t item) {
   const float row_scale = stack.scales_of(tile_index)[row];
   const float weight = stack.weight;
   const float share = stack.share;
-  const bool updates_residual = stack.verdicts[tile_index].updates_residual != 0.0f;
+  const float residual_share = stack.verdicts[tile_index].residual_share;
 
   for (uint32_t j = team.first(); j < columns; j += Team::kSize) {
     const float scale = row_scale * column_scales[j];
@@ -62,8 +62,8 @@ DANCE_HD void scatter(const Team& team, const Stack& stack, uint64_t item) {
     // What rounding the result to 16 bits loses goes into the residuals, of which each rank takes its share.
     if constexpr (dtype != Dtype::float32) input += share * (result - Format::load(stored));
     const float old_residual = residual[j];
-    const float new_residual = old_residual + (input - sent[j] * scale);
-    residual[j] = updates_residual & is_finite(new_residual) ? new_residual : old_residual;
+    const float new_residual = old_residual + residual_share * (input - sent[j] * scale);
+    residual[j] = is_finite(new_residual) ? new_residual : old_residual;
     grad[j] = stored;
   }
 }

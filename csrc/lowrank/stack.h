@@ -2,8 +2,8 @@
 // between them; dance/lowrank/kernels.py fills these structs.
 //
 // The passes are templates over a Team, the threads that share an item. It has kSize threads, and first() is the index
-// of the calling one. For rows it has any(condition), a vote; for tiles it has sync(), a barrier, and the shared arrays
-// `terms` and `energies`.
+// of the calling one. For rows it has maximum(bits), over its threads; for tiles it has sync(), a barrier, and the
+// shared arrays `terms` and `energies`.
 #pragma once
 
 #include <cstdint>
@@ -23,8 +23,9 @@ struct History {
   // Of its factors by column and by row, added up over the ranks. Values are sent relative to these, so that tiles of
   // any magnitude can share a packet. A thin tile's two factors differ too much to share one.
   float norms[2];
-  float usual_norm;  // a slowly decaying maximum of both, which shows spikes
-  float steps;       // how many steps have updated the norms
+  // A decaying maximum of the size of its gradient: the norm of the peaks of its rows at all ranks. It shows outliers.
+  float usual_size;
+  float steps;  // how many steps have updated the norms
 };
 
 // A rectangle of one gradient. Arrays by position have the tile's rows first, and then its columns.
@@ -42,13 +43,14 @@ struct Tile {
 
 // The numbers in a tile's report, which the all-reduce adds up exactly. Row counts exist only with lifetimes: each
 // float holds several, of Stack::count_bits each, and each says how many ranks have a gradient in its row.
-enum ReportField : uint32_t { kNorm, kRanksWithGradient, kRowCounts };
+enum ReportField : uint32_t { kNorm, kGradientSize, kRowCounts };
 constexpr uint32_t kExactBits = 24;  // of an integer in a float32
 
-// What `accept` has found out about a tile, as 0 or 1.
+// What `accept` has found out about a tile.
 struct Verdict {
-  float updates_residual;
-  float has_unused_rows;
+  float residual_share;   // of what was not sent; 0 without a finite gradient, and less than 1 for an outlier
+  float is_outlier;       // 0 or 1
+  float has_unused_rows;  // likewise
 };
 
 // Tiles of one shape and rank that send the same side. Arrays are contiguous, with the tile as their first index.
@@ -67,7 +69,7 @@ struct Stack {
   float* reports;
   Verdict* verdicts;
   float* scales;        // [position]: what multiplies the tile on its way in, and after `accept` on its way out
-  float* used_rows;     // [row]: 1 if this rank has a gradient there
+  float* row_peaks;     // [row]: the largest magnitude in this rank's gradient
   float* basis;         // [direction][basis position]
   float* local_factor;  // [direction][factor position]
   float* mean_factor;   // likewise; the all-reduce works on it in place

@@ -13,8 +13,10 @@ constexpr float kPowerRate = 0.04f;      // the weight of a step in the running 
 constexpr float kRidge = 0x1p-12f;       // shortens nearly dependent basis vectors, which rounding would spoil
 constexpr float kRowLifetime = 16.0f;    // steps in which a row's residual is delivered after its last gradient
 constexpr float kMaxNormFall = 0.5f;     // the norm of a few values is often small by chance
-constexpr float kSpikeGrowth = 30.0f;    // as in dance/distributed/spikes.py
-constexpr float kUsualDecay = 0.999f;    // likewise
+constexpr float kOutlierGrowth = 3.0f;   // a gradient is an outlier beyond this multiple of the usual size
+constexpr float kUsualDecay = 0.98f;     // of the usual size, per step
+constexpr float kCollapse = 256.0f;      // a tile starts anew when its gradient and residual have fallen so far
+constexpr float kMaxReport = 0x1p100f;   // bounds a reported size, so that the sum over the ranks stays finite
 constexpr float kNegligible = 0x1p-80f;  // the least norm; its reciprocal leaves room for products
 constexpr uint32_t kNanBits = 0x7fc00000u;
 
@@ -28,10 +30,10 @@ DANCE_HD float last_norm_of(const Stack& stack, const History& history) {
   return stack.sends_rows ? history.norms[1] : history.norms[0];
 }
 
-// The expected magnitude of a value in this step's factor.
+// The expected magnitude of a value in this step's factor. The other side stands in for one that was never sent.
 DANCE_HD float unit_of(const Stack& stack, const History& history) {
   const float last_norm = last_norm_of(stack, history);
-  const float norm = last_norm > 0.0f ? last_norm : history.usual_norm;
+  const float norm = last_norm > 0.0f ? last_norm : larger(history.norms[0], history.norms[1]);
   return norm > 0.0f ? norm / square_root(static_cast<float>(stack.directions() * stack.factor_length())) : 1.0f;
 }
 
@@ -89,6 +91,15 @@ DANCE_HD void add_squares(const Team& team, const float* factor, float scale, ui
       sums[i] += value * value;
     }
   }
+}
+
+// Returns the norm of a factor to all threads. It divides by the peak first, so that the squares neither overflow nor
+// all vanish.
+template <class Team>
+DANCE_HD float find_norm(const Team& team, const float* factor, uint32_t directions, uint32_t length) {
+  const float peak = larger(find_peak(team, factor, directions, length), kNegligible);
+  add_squares(team, factor, 1.0f / peak, directions, length, team.terms);
+  return peak * square_root(fold<Fold::sum>(team, length));
 }
 
 // Writes the scales that balance rows and columns, and as the raw basis the latest mean factor of that side. Random
@@ -167,24 +178,37 @@ DANCE_HD void orthonormalize(const Team& team, const Stack& stack, uint64_t tile
   }
 }
 
-// Writes this rank's report: the norm of its factor, and where it has a gradient.
+// False before a tile's first step, and after a divergence that has overflowed the size.
+DANCE_HD bool knows_size(const History& history) { return history.usual_size > 0.0f && is_finite(history.usual_size); }
+
+// Returns what a rank reports of the size of its gradient, which is never 0. Squares are added up, as the noise of
+// different batches is. They are relative to the usual size, since float32 lacks the range for them otherwise.
+DANCE_HD float encode_size(float size, const History& history) {
+  const float growth = size / history.usual_size;
+  return smaller(larger(knows_size(history) ? growth * growth : size, 1.0f / kMaxReport), kMaxReport);
+}
+
+// Returns the size of the gradients of all ranks, from the sum of their reports.
+DANCE_HD float decode_size(float sum, const Stack& stack, const History& history) {
+  return knows_size(history) ? square_root(sum) * history.usual_size : sum * square_root(stack.share);
+}
+
+// Writes this rank's report: the norm of its factor, the size of its gradient, and the rows that have one.
 template <class Team>
 DANCE_HD void report(const Team& team, const Stack& stack, uint64_t tile_index) {
   const Tile tile = stack.tiles[tile_index];
   const uint32_t rows = stack.rows;
   const uint32_t length = stack.factor_length();
   const float* factor = stack.local_factor + tile_index * stack.factor_numel();
-  const float* used_rows = stack.used_rows + tile_index * rows;
+  const float* row_peaks = stack.row_peaks + tile_index * rows;
   float* report_fields = stack.reports + tile.report_offset;
 
-  // The factor is divided by its peak before it is squared, so that the squares neither overflow nor all vanish.
-  const float peak = larger(find_peak(team, factor, stack.directions(), length), kNegligible);
-  add_squares(team, factor, 1.0f / peak, stack.directions(), length, team.terms);
-  const float norm = peak * square_root(fold<Fold::sum>(team, length));
-  const float has_gradient = find_peak(team, used_rows, 1, rows);
+  const float norm = find_norm(team, factor, stack.directions(), length);
+  const float size = stack.weight * find_norm(team, row_peaks, 1, rows);
+  const bool has_gradient = find_peak(team, row_peaks, 1, rows) > 0.0f;
   if (team.first() == 0) {
     report_fields[kNorm] = norm;
-    report_fields[kRanksWithGradient] = has_gradient;
+    report_fields[kGradientSize] = has_gradient ? encode_size(size, *tile.history) : 0.0f;
   }
   if (tile.lifetimes == nullptr) return;
   // Packs a count of 0 or 1 for each row into floats, in which the all-reduce adds them up as integers.
@@ -193,7 +217,7 @@ DANCE_HD void report(const Team& team, const Stack& stack, uint64_t tile_index) 
     uint32_t counts = 0;
     for (uint32_t slot = 0; slot < rows_per_word; ++slot) {
       const uint32_t row = word * rows_per_word + slot;
-      if (row < rows && used_rows[row] != 0.0f) counts |= 1u << (slot * stack.count_bits);
+      if (row < rows && row_peaks[row] != 0.0f) counts |= 1u << (slot * stack.count_bits);
     }
     report_fields[kRowCounts + word] = static_cast<float>(counts);
   }
@@ -285,6 +309,31 @@ DANCE_HD void store_factor(const Team& team, const Stack& stack, uint64_t tile_i
   }
 }
 
+// Updates the history, the powers and the basis from a step whose factors have the `norm`, and whose gradients `size`.
+template <class Team>
+DANCE_HD void learn(const Team& team, const Stack& stack, uint64_t tile_index, History history, float norm,
+                    float size) {
+  const Tile tile = stack.tiles[tile_index];
+  // After a divergence and a return to a checkpoint, all that the tile remembers is wrong. A batch with a tiny gradient
+  // does not look like that, because the residual keeps up the norm.
+  const bool has_collapsed = kCollapse * larger(norm, size) < larger(last_norm_of(stack, history), history.usual_size);
+  if (has_collapsed) {
+    for (uint32_t i = team.first(); i < stack.rows + stack.columns; i += Team::kSize) tile.powers[i] = 1.0f;
+    history = {};
+  } else {
+    update_powers(team, stack, tile_index, history.steps);
+    history.usual_size = larger(size, kUsualDecay * history.usual_size);
+  }
+  store_factor(team, stack, tile_index);
+  if (norm > 0.0f) {
+    const float remembered_norm = larger(larger(norm, kNegligible), kMaxNormFall * last_norm_of(stack, history));
+    history.norms[0] = stack.sends_rows ? history.norms[0] : remembered_norm;
+    history.norms[1] = stack.sends_rows ? remembered_norm : history.norms[1];
+    history.steps += 1.0f;
+  }
+  if (team.first() == 0) *tile.history = history;
+}
+
 // Takes the results of the all-reduce: rounds the mean factor to 8 bits, learns from it, and writes the scales that
 // undo the balancing. A tile that is not finite becomes NaN, and one that no rank has used 0; both keep their state.
 template <class Team>
@@ -298,10 +347,11 @@ DANCE_HD void accept(const Team& team, const Stack& stack, uint64_t tile_index) 
   const float* mean = stack.mean_factor + tile_index * stack.factor_numel();
   float* scales = stack.scales_of(tile_index);
   const float norm_bound = report_fields[kNorm];  // the sum of the ranks' norms
-  if (!is_finite(norm_bound) || report_fields[kRanksWithGradient] == 0.0f) {
+  if (!is_finite(norm_bound) || report_fields[kGradientSize] == 0.0f) {
     const float scale = is_finite(norm_bound) ? 0.0f : bits_float(kNanBits);
     for (uint32_t row = team.first(); row < rows; row += Team::kSize) scales[row] = scale;
-    if (team.first() == 0) stack.verdicts[tile_index] = {/*updates_residual=*/0.0f, /*has_unused_rows=*/1.0f};
+    if (team.first() == 0)
+      stack.verdicts[tile_index] = {/*residual_share=*/0.0f, /*is_outlier=*/0.0f, /*has_unused_rows=*/1.0f};
     return;
   }
 
@@ -313,25 +363,20 @@ DANCE_HD void accept(const Team& team, const Stack& stack, uint64_t tile_index) 
   for (uint32_t i = team.first(); i < length; i += Team::kSize) team.terms[i] = team.energies[i];
   const float code_norm = square_root(fold<Fold::sum>(team, length));
 
-  // Learns from the step, unless its norm is a spike. A spike raises the usual norm instead, and stays out of the
-  // residual.
-  const float norm = larger(unit_of(stack, history) * norm_bound, kNegligible);
-  const bool is_spike = history.usual_norm > 0.0f && norm > kSpikeGrowth * history.usual_norm;
-  if (!is_spike) {
-    update_powers(team, stack, tile_index, history.steps);
-    store_factor(team, stack, tile_index);
+  // The script's clipping sees only what is sent. So the residual takes no more of an outlier than of a gradient at the
+  // limit. The tile learns nothing from it but to expect larger ones, in case they persist.
+  const float reported_size = report_fields[kGradientSize];
+  const bool is_outlier = knows_size(history) && reported_size > kOutlierGrowth * kOutlierGrowth;
+  float residual_share = 1.0f;
+  if (is_outlier) {
+    residual_share = reported_size < kMaxReport ? kOutlierGrowth / square_root(reported_size) : 0.0f;
+    if (team.first() == 0) tile.history->usual_size = kOutlierGrowth * history.usual_size;
+  } else {
+    const float norm = norm_bound > 0.0f ? unit_of(stack, history) * norm_bound : 0.0f;
+    learn(team, stack, tile_index, history, norm, decode_size(reported_size, stack, history));
   }
   team.sync();
-  if (team.first() == 0) {
-    stack.verdicts[tile_index] = {is_spike ? 0.0f : 1.0f, has_unused_rows};
-    if (is_spike) {
-      tile.history->usual_norm = kSpikeGrowth * history.usual_norm;
-    } else if (norm_bound > 0.0f) {
-      tile.history->norms[stack.sends_rows ? 1 : 0] = larger(norm, kMaxNormFall * last_norm_of(stack, history));
-      tile.history->usual_norm = larger(norm, kUsualDecay * history.usual_norm);
-      tile.history->steps = history.steps + 1.0f;
-    }
-  }
+  if (team.first() == 0) stack.verdicts[tile_index] = {residual_share, is_outlier ? 1.0f : 0.0f, has_unused_rows};
 
   // A mean that exceeds the bound is mostly noise from larger tiles in the same packet, as in the first step. It is
   // damped as by a Wiener filter, so that the noise cannot build up in the residual.

@@ -388,7 +388,8 @@ class CompressionState(HasRankState):
     def stats(self) -> dict[str, Any]:
         """Returns the totals of this rank, as `dance.distributed.stats` does, and the number of steps.
 
-        With "lowrank", ``bits`` is the present number of bits per parameter.
+        With "lowrank", ``bits`` is the present number of bits per parameter, and ``outliers`` counts the
+        earlier steps whose gradient was too large to enter the residuals in full.
         """
         totals = {"steps": self.step, **self._totals.read()}
         totals["raw_bytes"] += self._projected_nbytes
@@ -396,6 +397,7 @@ class CompressionState(HasRankState):
             totals[name] += value
         if isinstance(self._codec, LowRankCodec):
             totals["bits"] = self._codec.bits or self.low_rank.rate.bits
+            totals["outliers"] = self.low_rank.num_outliers
         return totals | link_stats(group=None)  # rate, round trip and loss of the links to other machines
 
     def rescale(self, factor: float) -> None:

@@ -14,6 +14,9 @@ A rank subtracts its own part and not the mean; otherwise the residuals would dr
 factors could not cancel that. Balancing divides rows and columns by their running root mean squares, so that
 weak ones, which Adam amplifies, get their share of the bits. A vector is its own factor.
 
+A gradient of more than three times the tile's usual size is an *outlier*. Clipping sees only what is sent, so
+the residual takes only as much of the rest as a gradient at that limit would leave.
+
 Matrix products differ between processors, except those of small integers. So ``mean`` and Q are rounded to 8
 bits, which makes the gradient and the Gram matrix exact in any order of summation, also in TF32. All other
 shared arithmetic is in the core. Factors and bases are stored transposed, with a direction in each row.
@@ -41,7 +44,7 @@ def project(message: Message) -> None:
             balanced = _view_as_tiles(scratch, stack)
             stack.run(Pass.GATHER, local_matrix=balanced)
             torch.bmm(stack.basis, balanced.mT if stack.kind.sends_rows else balanced, out=stack.local_factor)
-        stack.run(Pass.REPORT)  # the factor's norm, and which rows have a gradient
+        stack.run(Pass.REPORT)  # the factor's norm, the gradient's size, and which rows have one
         stack.mean_factor.copy_(stack.local_factor)
 
 
@@ -83,4 +86,4 @@ def _view_as_tiles(scratch: torch.Tensor, stack: Stack) -> torch.Tensor:
 
 
 def _count_elements(stack: Stack) -> int:
-    return stack.used_rows.numel() * stack.kind.columns
+    return stack.row_peaks.numel() * stack.kind.columns

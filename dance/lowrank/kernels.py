@@ -14,7 +14,7 @@ from dance.lowrank.tiles import Tile, TileState
 _DTYPE_NUMBERS = {getattr(torch, name): number for number, name in enumerate(DTYPES)}
 _FIXED_REPORT_FIELDS = 2
 _EXACT_BITS = 24
-VERDICT_FIELDS = 2
+VERDICT_FIELDS = 3
 
 
 class Pass(IntEnum):
@@ -58,7 +58,7 @@ class Stack:
     reports: torch.Tensor
     verdicts: torch.Tensor
     scales: torch.Tensor
-    used_rows: torch.Tensor
+    row_peaks: torch.Tensor
     basis: torch.Tensor
     local_factor: torch.Tensor
     mean_factor: torch.Tensor
@@ -68,7 +68,7 @@ class Stack:
         shape = (len(self.tiles), kind.rows, kind.columns, kind.rank, kind.next_rank, kind.sends_rows)
         dtype = _DTYPE_NUMBERS[self.grads.dtype]
         self._numbers = (*shape, self.world.bit_length(), self.seed, dtype, self.weight, 1.0 / self.world)
-        arrays = [self.tiles, self.grads, self.reports, self.verdicts, self.scales, self.used_rows]
+        arrays = [self.tiles, self.grads, self.reports, self.verdicts, self.scales, self.row_peaks]
         arrays += [self.basis, self.local_factor, self.mean_factor]
         self._addresses = [array.data_ptr() for array in arrays]
 

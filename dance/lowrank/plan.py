@@ -105,7 +105,7 @@ class Plan:
                 reports=reports,
                 verdicts=verdicts[place.tiles],
                 scales=factors.new_empty(num_tiles, kind.rows + kind.columns),
-                used_rows=factors.new_empty(num_tiles, kind.rows),
+                row_peaks=factors.new_empty(num_tiles, kind.rows),
                 basis=factors.new_empty(num_tiles, *kind.basis_shape),
                 local_factor=factors.new_empty(num_tiles, *kind.factor_shape),
                 mean_factor=factors[place.factors].view(num_tiles, *kind.factor_shape),

@@ -28,6 +28,15 @@ class Gradients:
 
 
 @dataclass(kw_only=True)
+class Findings:
+    """What the verdicts of a step's tiles say."""
+
+    num_tiles: int = 0
+    num_outliers: int = 0
+    has_unused_matrix: bool = False
+
+
+@dataclass(kw_only=True)
 class _Bucket:
     """The plans of one bucket, which hold as long as its ``conditions`` do."""
 
@@ -55,20 +64,20 @@ class Planner:
             bucket.plans[parity] = Plan(bucket.matrices, parity=parity, world=world)
         return bucket.plans[parity]
 
-    def read_verdicts(self, plan: Plan, verdicts: torch.Tensor) -> bool:
-        """Stops reporting the rows of fully used matrices; returns whether any matrix was not used at all."""
-        was_updated, has_unused_rows = verdicts.T.tolist()
-        has_unused_matrix = False
+    def read_verdicts(self, plan: Plan, verdicts: torch.Tensor, findings: Findings) -> None:
+        """Adds a step's verdicts to ``findings``, and stops reporting the rows of fully used matrices."""
+        residual_shares, are_outliers, has_unused_rows = verdicts.T.tolist()
+        findings.num_tiles += len(residual_shares)
+        findings.num_outliers += round(sum(are_outliers))
         dense_names = set()
         for name, numbers in plan.tile_numbers.items():
-            has_unused_matrix |= not any(was_updated[number] for number in numbers)
+            findings.has_unused_matrix |= not any(map(residual_shares.__getitem__, numbers))
             state = self.states[name]
-            if state.lifetimes is not None and not any(has_unused_rows[number] for number in numbers):
+            if state.lifetimes is not None and not any(map(has_unused_rows.__getitem__, numbers)):
                 state.lifetimes = None
                 dense_names.add(name)
         if dense_names:
             self._drop_plans(dense_names)
-        return has_unused_matrix
 
     def drop_all_plans(self) -> None:
         """Lets go of the residuals, which another codec may move."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,15 +25,17 @@ from dance.lowrank.algorithm import expand, project
 from dance.lowrank.masks import MaskWatch
 from dance.lowrank.peers import Peers
 from dance.lowrank.plan import Message, Plan
-from dance.lowrank.planner import Gradients, Planner
+from dance.lowrank.planner import Findings, Gradients, Planner
 from dance.lowrank.rate import Rate
 from dance.lowrank.settings import MIN_AUTOMATIC_BITS, Encoding, LowRankCodec, choose_encoding
 from dance.lowrank.tiles import TileState
 
+_LOG = logging.getLogger("dance.lowrank")
 _CPU = torch.device("cpu")
 _WINDOW_NBYTES = 1 << 23
 _FACTORS = "low-rank factors"
 _STEPS_PER_SLIP = 4
+_MIN_OUTLIER_SHARE = 0.25  # of the tiles, for a step to count; single ones are outliers by chance
 
 
 class ReducerSnapshot(TypedDict):
@@ -65,6 +68,9 @@ class Reducer:
 
     Args:
         snapshot: A result of `state_dict` to continue from. The link is measured anew.
+
+    Attributes:
+        num_outliers: The steps whose gradient was an outlier in many tiles; each counts when the next begins.
     """
 
     def __init__(self, snapshot: ReducerSnapshot | None = None) -> None:
@@ -72,6 +78,7 @@ class Reducer:
             snapshot = {"step": 0, "bits": MIN_AUTOMATIC_BITS, "tiles": {}}
         states = {name: TileState(**fields).copy_to(_CPU) for name, fields in snapshot["tiles"].items()}
         self.rate = Rate(snapshot["bits"])
+        self.num_outliers = 0
         self._planner = Planner(states)
         self._step = snapshot["step"]  # chooses sides and seeds
         self._transfers: deque[_Transfer] = deque()
@@ -174,14 +181,21 @@ class Reducer:
         transfer.future.set_result(transfer.grads)
 
     def _read_last_step(self) -> None:
-        has_unused_matrix = False
+        findings = Findings()
         while self._verdicts:  # the latest first: after it, none has to be waited for
             plan, verdicts = self._verdicts.pop()
-            has_unused_matrix |= self._planner.read_verdicts(plan, verdicts.wait())
+            self._planner.read_verdicts(plan, verdicts.wait(), findings)
+        if findings.num_outliers > _MIN_OUTLIER_SHARE * findings.num_tiles:
+            self.num_outliers += 1
+            _LOG.info(
+                "dance: the last gradient was an outlier in %d of %d tiles; lowrank sends only a part of it",
+                findings.num_outliers,
+                findings.num_tiles,
+            )
         if self._nonfinite:
             self._step -= 1  # the next step takes its place
             self._nonfinite.clear()
-        elif has_unused_matrix and self._derive_seed(0) % _STEPS_PER_SLIP == 0:
+        elif findings.has_unused_matrix and self._derive_seed(0) % _STEPS_PER_SLIP == 0:
             self._step += 1  # or a matrix that is used in every second step would always send one side
 
     def _derive_seed(self, run_seed: int) -> int:

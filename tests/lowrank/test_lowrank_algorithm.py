@@ -49,7 +49,7 @@ class Ranks:
             message.reports.copy_(reports)
             expand(message, errors)
         self.steps += 1
-        assert all(torch.equal(grad, grads[0]) for grad in grads)
+        torch.testing.assert_close(grads, grads[0].expand_as(grads), rtol=0, atol=0, equal_nan=True)
         return grads[0]
 
 
@@ -62,7 +62,8 @@ def seed():
     torch.manual_seed(0)
 
 
-def test_steps_are_those_of_the_plain_version():
+@pytest.mark.parametrize("outlier", [1, 20])
+def test_steps_are_those_of_the_plain_version(outlier):
     """Rounding a basis of n = 64 values to 1/127 costs sqrt(n / 12) / 127 = 1.8 %. A step uses it twice, and
     rounds and dithers its factor about as much; independent errors add up over the steps."""
     ranks = Ranks(3, (48, 64), lose=0.2)
@@ -70,6 +71,7 @@ def test_steps_are_those_of_the_plain_version():
     plain = None
     for step in range(1, 6):
         grads = torch.randn(3, 48, 64) * sizes
+        grads[0] *= outlier if step == 3 else 1
         result = ranks.step(grads)
         plain = plain or PlainLowRank(3, 48, ranks.messages[0].stacks[0].basis[0].T)
         expected = plain.step(grads, lambda factors: (0.8 * factors.sum(0), 0.2 * factors))
@@ -98,12 +100,43 @@ def test_a_gradient_of_low_rank_arrives_at_any_magnitude(magnitude):
     assert distance(total, 10 * grad) < 0.05  # less than half a step is outstanding
 
 
-def test_a_spike_does_not_enter_the_residual():
+@pytest.mark.parametrize("growth", [20, 1e6, 1e20])
+def test_an_outlier_leaves_no_more_than_three_usual_gradients(growth):
     ranks = Ranks(2, (40, 40))
     ranks.step(torch.randn(2, 40, 40))
     residuals = ranks.residuals.clone()
-    assert ranks.step(1e6 * torch.randn(2, 40, 40)).norm() > 1e6
-    assert torch.equal(ranks.residuals, residuals)
+    grads = torch.randn(2, 40, 40)
+    assert (ranks.step(growth * grads) / growth).norm() > 1
+    assert (ranks.residuals - residuals).norm() < 3 * (grads / 2).norm()
+
+
+@pytest.mark.parametrize(
+    "magnitudes",
+    [[2.0**power for power in range(40)], [2.0**power for power in range(126)], [1e9] * 15, [1e3, math.nan]],
+    ids=["slowly", "to the limit", "at once", "to NaN"],
+)
+@pytest.mark.parametrize("shape", [(100, 120), (300,)], ids=str)
+def test_a_tile_recovers_from_a_divergence(shape, magnitudes):
+    """Only the residuals are dropped. Four steps later it remembers what a tile without that past does."""
+    diverged, fresh = Ranks(2, shape), Ranks(2, shape)
+    for magnitude in [1.0, *magnitudes]:
+        diverged.step(magnitude * torch.randn(2, *shape) * torch.logspace(-2, 0, shape[-1]))
+    diverged.residuals.zero_()
+    for grads in torch.randn(4, 2, *shape):
+        diverged.step(grads)
+        fresh.step(grads)
+    found, expected = (ranks.planners[0].states["w"].histories[0, :3] for ranks in (diverged, fresh))
+    assert (found <= 3 * expected).all()
+    assert (found >= expected / 3).all()
+
+
+def test_a_tiny_gradient_makes_no_outlier_of_the_next():
+    ranks = Ranks(2, (40, 40))
+    unsent = 0.0
+    for magnitude in (1, 1, 1e-9, 1e-9, 1, 1):
+        grads = magnitude * torch.randn(2, 40, 40)
+        unsent += grads.mean(0) - ranks.step(grads)
+    assert distance(ranks.residuals.sum(0), unsent) < 1e-5
 
 
 @pytest.mark.parametrize("density", [0.125, 1.0])

@@ -155,6 +155,15 @@ def skip_a_step():
     return is_nan and torch.equal(script.train(range(3, 6)), Script(rules={"*.bias": "none"}).train(range(6)))
 
 
+def count_outliers():
+    script = Script()
+    for step in range(8):
+        script.model.zero_grad()
+        is_bad = step == 4 and dist.get_rank() == 1
+        (script.compute_loss(script.ddp, step, dist.get_rank()) * (20 if is_bad else 1)).backward()
+    return script.state.stats()["outliers"]
+
+
 def resume_on_two_ranks():
     script = Script()
     script.train(range(5))
@@ -267,6 +276,7 @@ def run_scripts(rank, world):
     results["lost"]["automatic"] = measure_lost_gradient("plain", "lowrank")
     results["residual"] = measure_largest_residual()
     results["skips"] = skip_a_step()
+    results["outliers"] = count_outliers()
     results["pair"] = resume_on_two_ranks()
     results["bits"] = {bits: count_bits(bits) for bits in (0.25, 1, 4)}
     results["warned"] = follow_remedies()
@@ -301,6 +311,10 @@ def test_no_gradient_is_lost(habit):
 
 def test_a_step_that_is_not_finite_leaves_no_trace():
     assert all(collect("skips"))
+
+
+def test_all_ranks_count_a_bad_batch_of_one():
+    assert collect("outliers") == [1, 1, 1]
 
 
 def test_the_noise_of_shared_packets_does_not_build_up():

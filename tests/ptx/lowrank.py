@@ -36,10 +36,12 @@ def main():
         residuals = [torch.zeros(shape) for shape in SHAPES]
         ends = list(accumulate(residual.numel() for residual in residuals))
         results = []
-        for step, magnitude in enumerate([1.0, 1.0, 1000.0, 1.0, 1.0]):
+        for step, magnitude in enumerate([1.0, 1.0, 1000.0, 1.0, 1e-4]):
             grads = (magnitude * torch.randn(ends[-1])).to(dtype)
             grads[:99] = 0  # unused rows
             grads[ends[-2] :] *= step % 2  # an unused tile
+            if magnitude < 1.0:  # a return to a checkpoint
+                torch._foreach_zero_(residuals)
             shapes = [residual.shape for residual in residuals]
             gradients = Gradients(
                 names=tuple("abcdef"), shapes=shapes, values=grads, residuals=residuals, budget=Budget([])

@@ -16,25 +16,36 @@ class PlainLowRank:
         columns = len(first_factor)
         self.residuals = torch.zeros(world, rows, columns, dtype=torch.float64)
         self.powers = [torch.ones(length, dtype=torch.float64) for length in (rows, columns)]
-        self.factor = first_factor.double()  # (position, direction)
+        self.factors = [None, first_factor.double()]  # of each side, by position and direction
+        self.updates = 0
         self.steps = 0
+        self.usual_size = 0.0
 
     def step(self, grads, all_reduce=exact_all_reduce):
         """Returns the compressed mean of ``grads``, which has a matrix for each rank."""
         side = self.steps % 2
+        self.steps += 1
 
         def turn(matrix):
             return matrix.mT if side else matrix
 
         scales = [(power + 1e-4) ** 0.5 for power in self.powers]
         balance = torch.outer(*scales)
-        self.residuals += grads / len(grads)
-        basis = torch.linalg.qr(self.factor).Q
-        factors = turn(self.residuals / balance) @ basis
-        self.factor, errors = all_reduce(factors)
-        self.residuals -= turn((factors - errors) @ basis.T) * balance
+        inputs = grads.double() / len(grads)
+        basis = torch.linalg.qr(self.factors[1 - side]).Q
+        factors = turn((self.residuals + inputs) / balance) @ basis
+        mean, errors = all_reduce(factors)
+        unsent = inputs - turn((factors - errors) @ basis.T) * balance
 
-        energies = self.factor.square().sum(1) * scales[side] ** 2
-        self.powers[side].lerp_(energies / energies.mean(), max(0.04, 2 / (self.steps + 6)))
-        self.steps += 1
-        return turn(self.factor @ basis.T) * balance
+        size = inputs.abs().amax(2).norm()
+        if 0 < 3 * self.usual_size < size:  # an outlier
+            self.usual_size *= 3
+            self.residuals += self.usual_size / size * unsent
+        else:
+            self.usual_size = max(size, 0.98 * self.usual_size)
+            self.residuals += unsent
+            self.factors[side] = mean
+            energies = mean.square().sum(1) * scales[side] ** 2
+            self.powers[side].lerp_(energies / energies.mean(), max(0.04, 2 / (self.updates + 6)))
+            self.updates += 1
+        return turn(mean @ basis.T) * balance
