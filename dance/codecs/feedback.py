@@ -8,7 +8,7 @@ were when the training step began, so that a skipped step can be taken back.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import is_
 from typing import Any
 
@@ -243,6 +243,13 @@ class ErrorFeedback(HasRankState):
         """Name of the residuals' dtype."""
         return DTYPES[self._dtype]
 
+    def rescale(self, factor: float) -> None:
+        """Multiplies all residuals by ``factor`` in place. `forget_step` does not go back before that."""
+        for residual in self._residuals.values():
+            residual *= factor
+        if self._before is not None:
+            self._before.begin()
+
     def get_or_create(self, key: str | None, like: Array) -> Array:
         """Returns the residual of ``key``, not a copy; a new one is zeros like ``like``.
 
@@ -363,7 +370,13 @@ class ErrorFeedback(HasRankState):
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot: the codec, and copies of residuals, velocities and numbers of steps by key."""
-        state = FeedbackState(_copy_arrays(self._residuals), _copy_arrays(self._velocities), self._steps)
+        return self.make_snapshot(_copy_array)
+
+    def make_snapshot(self, copy: Callable[[Array], Array]) -> dict[str, Any]:
+        """Returns `state_dict`, with arrays that ``copy`` has made, for example on another device."""
+        state = FeedbackState(
+            _copy_arrays(self._residuals, copy), _copy_arrays(self._velocities, copy), self._steps
+        )
         snapshot = state.to_snapshot(str(self.codec))
         snapshot["owed"] = tuple(snapshot["residuals"])  # to detect residuals that were lost while saving
         return wrap_snapshot(dict(snapshot))  # packed for torch.distributed.checkpoint
@@ -401,9 +414,15 @@ def _derive_step_seed(key: str | None, step: int) -> int:
     return derive_seed(run_seed=0, step=step, sender=0, key="" if key is None else key, phase="feedback")
 
 
-def _copy_arrays(slots: Mapping[str | None, Array]) -> dict[str | None, Array]:
+def _copy_array(array: Array) -> Array:
+    return kind_of(array, "ErrorFeedback").copy(array)
+
+
+def _copy_arrays(
+    slots: Mapping[str | None, Array], copy: Callable[[Array], Array] = _copy_array
+) -> dict[str | None, Array]:
     """Returns a dictionary of copies, each with memory of its own."""
-    return {key: kind_of(array, "ErrorFeedback").copy(array) for key, array in slots.items()}
+    return {key: copy(array) for key, array in slots.items()}
 
 
 def _describe_residual(key: str | None) -> str:

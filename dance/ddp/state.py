@@ -41,6 +41,7 @@ from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.connections import link_stats
 from dance.distributed.hierarchy import GroupLike, parse_sites
 from dance.distributed.settings_check import describe_codec
+from dance.distributed.staging import copy_to_host
 from dance.distributed.totals import Totals
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
 from dance.lowrank.reducer import Reducer
@@ -165,12 +166,7 @@ class CompressionState(HasRankState):
         }
         if self.look_ahead is not None:  # the copy follows no optimizer until it is attached
             options |= {"optimizer": (), "look_ahead": self.look_ahead.length}
-        snapshot = unpack_snapshot(self.state_dict())
-        # The residuals go to the CPU, because a copy of a model for weight averaging never uses them.
-        feedback_snapshot = snapshot["residuals"]
-        residuals = feedback_snapshot["residuals"]
-        feedback_snapshot["residuals"] = {name: residual.cpu() for name, residual in residuals.items()}
-        return _copied, (type(self), options, snapshot)
+        return _copied, (type(self), options, unpack_snapshot(self.state_dict()))
 
     @cached_property
     def factors(self) -> LowRank:
@@ -406,14 +402,11 @@ class CompressionState(HasRankState):
         if factor == 1.0 and isinstance(self._codec, LowRankCodec):
             return
         self.low_rank.rescale(factor)
-        snapshot = self.residuals.state_dict()
-        for residual in snapshot["residuals"].values():
-            residual.mul_(factor)
-        self.residuals.load_state_dict(snapshot)
+        self.residuals.rescale(factor)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns a snapshot of this rank, with copies of the tensors. Every rank saves its own, or all call
-        `full_state_dict`.
+        """Returns a snapshot of this rank, with copies of the residuals on the CPU. Every rank saves its own,
+        or all call `full_state_dict`.
 
         It holds the state of a policy, including that of "auto", but not the codec: residuals fit any.
         """
@@ -425,7 +418,7 @@ class CompressionState(HasRankState):
             "step": self.step,
             "rank": self._rank,
             "world": self._world,
-            "residuals": cast(FeedbackSnapshot, unwrap_snapshot(self.residuals.state_dict())),
+            "residuals": cast(FeedbackSnapshot, unwrap_snapshot(self.residuals.make_snapshot(copy_to_host))),
             "by_shape": self._by_shape,
             "factors": cast(LowRankSnapshot, self.factors.state_dict()),
             "layout": self.layout.buckets,

@@ -26,6 +26,12 @@ def working_device(device: torch.device) -> torch.device:
     return _CPU if is_staged(device) else device
 
 
+def copy_to_host(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a contiguous copy on the CPU, which takes no further memory of the tensor's device."""
+    with torch.inference_mode(False):  # tensors made in inference mode cannot be changed outside it
+        return tensor.detach().to(_CPU, memory_format=torch.contiguous_format, copy=True)
+
+
 def lock_if_staged(device: torch.device) -> AbstractContextManager[object]:
     """Returns a context that admits one thread at a time if ``device`` is staged."""
     return _TURN if is_staged(device) else nullcontext()

@@ -24,6 +24,7 @@ from dance.codecs import feedback as error_feedback
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.feedback_snapshot import check_residuals
 from dance.distributed.call_stats import NonFiniteCalls
+from dance.distributed.staging import copy_to_host
 from dance.fsdp.low_rank import describe_shards, make_budget, make_peers
 from dance.fsdp.message import GradientMessage, find_gradient_messages
 from dance.fsdp.replicas import ReplicaGroup, get_replica_group
@@ -223,10 +224,7 @@ class Compression(HasRankState):
         if self.feedback is not None:
             if self._nonfinite_calls:
                 self.forget_step()
-            snapshot = self.feedback.state_dict()
-            for residual in snapshot["residuals"].values():
-                residual.mul_(factor)
-            self.feedback.load_state_dict(snapshot)
+            self.feedback.rescale(factor)
 
     def check(self, message: GradientMessage, numel: int) -> None:
         """Prepares the residual of ``message`` before it is reduced.
@@ -267,7 +265,7 @@ class Compression(HasRankState):
         self._reduced_keys.clear()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns a snapshot of this rank: residuals by parameter, unsharded; empty without feedback.
+        """Returns a snapshot of this rank: residuals by parameter, unsharded, on the CPU.
 
         Any sharding can load it. For another number of ranks save `full_state_dict`, or load the result of
         `dance.codecs.feedback.reshard` for the snapshots of all ranks.
@@ -277,7 +275,7 @@ class Compression(HasRankState):
             return wrap_snapshot(shards) if shards else {}
         if self._nonfinite_calls:
             self.forget_step()
-        state = unwrap_snapshot(self.feedback.state_dict())
+        state = unwrap_snapshot(self.feedback.make_snapshot(copy_to_host))
         residuals: dict[str, torch.Tensor] = {}
         steps: dict[str, int] = {}
         for message in self.messages:
