@@ -8,8 +8,10 @@
 namespace dance::cuda {
 namespace {
 
-using lowrank::Pass;
+using lowrank::Message;
+using lowrank::RowPass;
 using lowrank::Stack;
+using lowrank::TilePass;
 
 // Each thread of a team takes every kSize-th position, from first() on.
 struct RowWarp {
@@ -38,33 +40,35 @@ struct TileBlock {
 constexpr uint32_t kRowsPerBlock = kThreads / RowWarp::kSize;
 
 // Each warp runs the pass on one row of a tile.
-__global__ void __launch_bounds__(kThreads) lowrank_rows(Pass pass, Stack stack, uint64_t num_rows) {
+__global__ void __launch_bounds__(kThreads)
+    lowrank_rows(RowPass pass, Message message, Stack stack, uint64_t num_rows) {
   const uint64_t first = uint64_t{blockIdx.x} * kRowsPerBlock + threadIdx.x / RowWarp::kSize;
   for (uint64_t row = first; row < num_rows; row += uint64_t{gridDim.x} * kRowsPerBlock) {
-    lowrank::run_on_row(pass, RowWarp{}, stack, row);
+    lowrank::run_on_row(pass, RowWarp{}, message, stack, row);
   }
 }
 
 // Each thread block runs the pass on one tile.
-__global__ void __launch_bounds__(TileBlock::kSize) lowrank_tiles(Pass pass, Stack stack) {
+__global__ void __launch_bounds__(TileBlock::kSize) lowrank_tiles(TilePass pass, Message message) {
   __shared__ float terms[lowrank::kMaxSide];
   __shared__ float energies[lowrank::kMaxSide];
-  for (uint64_t tile = blockIdx.x; tile < stack.num_tiles; tile += gridDim.x) {
-    lowrank::run_on_tile(pass, TileBlock{terms, energies}, stack, tile);
+  for (uint64_t tile = blockIdx.x; tile < message.num_tiles; tile += gridDim.x) {
+    lowrank::run_on_tile(pass, TileBlock{terms, energies}, message, tile);
   }
 }
 
 }  // namespace
 
-void run_lowrank(Pass pass, const Stack& stack, Device device) {
+void run_lowrank(TilePass pass, const Message& message, Device device) {
   const DeviceGuard guard(device.ordinal);
-  const uint64_t num_items = lowrank::count_items(pass, stack);
-  if (lowrank::works_on_rows(pass)) {
-    const uint64_t num_blocks = (num_items + kRowsPerBlock - 1) / kRowsPerBlock;
-    launch("dance lowrank rows", lowrank_rows, {num_blocks, kThreads, stream_of(device)}, pass, stack, num_items);
-  } else {
-    launch("dance lowrank tiles", lowrank_tiles, {num_items, TileBlock::kSize, stream_of(device)}, pass, stack);
-  }
+  launch("dance lowrank tiles", lowrank_tiles, {message.num_tiles, TileBlock::kSize, stream_of(device)}, pass, message);
+}
+
+void run_lowrank(RowPass pass, const Message& message, const Stack& stack, Device device) {
+  const DeviceGuard guard(device.ordinal);
+  const uint64_t num_rows = uint64_t{stack.num_tiles} * stack.rows;
+  const uint64_t num_blocks = (num_rows + kRowsPerBlock - 1) / kRowsPerBlock;
+  launch("dance lowrank rows", lowrank_rows, {num_blocks, kThreads, stream_of(device)}, pass, message, stack, num_rows);
 }
 
 }  // namespace dance::cuda

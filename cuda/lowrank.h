@@ -2,11 +2,12 @@
 #pragma once
 
 #include "codec_api.h"
-#include "lowrank/stack.h"
+#include "lowrank/message.h"
 
 namespace dance::cuda {
 
-// Enqueues one kernel. All addresses in the stack and in its tiles are of the device.
-void run_lowrank(lowrank::Pass pass, const lowrank::Stack& stack, Device device);
+// Each enqueues one kernel. All addresses in the message, in its tiles and in the stack are of the device.
+void run_lowrank(lowrank::TilePass pass, const lowrank::Message& message, Device device);
+void run_lowrank(lowrank::RowPass pass, const lowrank::Message& message, const lowrank::Stack& stack, Device device);
 
 }  // namespace dance::cuda

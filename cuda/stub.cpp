@@ -24,7 +24,8 @@ void encode(const EncodeRequest&) { throw_unavailable(); }
 void decode(const DecodeRequest&) { throw_unavailable(); }
 void reduce(const ReduceRequest&) { throw_unavailable(); }
 void mix(void*, const void*, const void*, Dtype, float, uint64_t, Device) { throw_unavailable(); }
-void run_lowrank(lowrank::Pass, const lowrank::Stack&, Device) { throw_unavailable(); }
+void run_lowrank(lowrank::TilePass, const lowrank::Message&, Device) { throw_unavailable(); }
+void run_lowrank(lowrank::RowPass, const lowrank::Message&, const lowrank::Stack&, Device) { throw_unavailable(); }
 void encode_patch(const patches::Job&, uint8_t*, ChunkReport*, void*, Device) { throw_unavailable(); }
 void decode_patch(const patches::Job&, ChunkReport*, void*, Device) { throw_unavailable(); }
 uint64_t packet_scratch_nbytes(const patches::Job&, uint32_t) { throw_unavailable(); }

@@ -216,13 +216,36 @@ def lossless_cuda_decode_packet(job: Sequence[int], scratch: int, device: int, s
 
 lossless_cuda_scratch_nbytes: int
 
-def lowrank_pass(
-    kernel: int, numbers: tuple[float, ...], addresses: Sequence[int], device: int, stream: int, /
-) -> None: ...
-def measure_and_steer(
-    arrays: Sequence[tuple[int, int, int, int]], length: float, steering: float, /
-) -> None: ...
-def move_weights(move: int, arrays: Sequence[tuple[int, int, int]], length: float, /) -> None: ...
+class LowRankPasses:
+    def __init__(
+        self,
+        *,
+        num_tiles: int,
+        numel: int,
+        count_bits: int,
+        seed: int,
+        weight: float,
+        share: float,
+        tiles: int,
+        grads: int,
+        verdicts: int,
+        reports: int,
+        scales: int,
+        row_peaks: int,
+        bases: int,
+        local_factors: int,
+        mean_factors: int,
+        errors: int,
+        device: int,
+        stream: int,
+    ) -> None: ...
+    def prepare(self) -> None: ...
+    def orthonormalize(self) -> None: ...
+    def report(self) -> None: ...
+    def accept(self) -> None: ...
+    def gather(self, first_tile: int, shape: Sequence[int], local_matrix: int) -> None: ...
+    def scatter(self, first_tile: int, shape: Sequence[int], local_matrix: int, mean_matrix: int) -> None: ...
+
 def cpu_target() -> str: ...
 def cpu_targets() -> list[str]: ...
 def get_num_threads() -> int: ...

@@ -18,18 +18,17 @@ struct OneThread {
   void sync() const {}
 };
 
+void run_on_tiles(TilePass pass, const Message& message, uint64_t first, uint64_t last) {
+  alignas(64) float terms[kMaxSide] = {}, energies[kMaxSide] = {};
+  for (uint64_t index = first; index < last; ++index) run_on_tile(pass, OneThread{terms, energies}, message, index);
+}
+
+void run_on_rows(RowPass pass, const Message& message, const Stack& stack, uint64_t first, uint64_t last) {
+  for (uint64_t index = first; index < last; ++index) run_on_row(pass, OneThread{}, message, stack, index);
+}
+
 }  // namespace
 
-void DANCE_TARGET_FUNCTION(run_items_)(Pass pass, const Stack& stack, uint64_t first, uint64_t last) {
-  alignas(64) float terms[kMaxSide] = {}, energies[kMaxSide] = {};
-  const OneThread team{terms, energies};
-  for (uint64_t item = first; item < last; ++item) {
-    if (works_on_rows(pass)) {
-      run_on_row(pass, team, stack, item);
-    } else {
-      run_on_tile(pass, team, stack, item);
-    }
-  }
-}
+Kernels DANCE_TARGET_FUNCTION(kernels_)() { return {run_on_tiles, run_on_rows}; }
 
 }  // namespace dance::lowrank

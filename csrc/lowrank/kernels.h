@@ -1,17 +1,23 @@
 // The passes of low-rank gradients on the CPU.
 #pragma once
 
-#include "lowrank/stack.h"
+#include "lowrank/message.h"
 
 namespace dance::lowrank {
 
-// Runs a pass with the threads and the CPU target in use.
-void run(Pass pass, const Stack& stack);
+// Run a pass with the threads and the CPU target in use.
+void run(TilePass pass, const Message& message);
+void run(RowPass pass, const Message& message, const Stack& stack);
 
-// Its items [first, last), for each target.
-void run_items_baseline(Pass pass, const Stack& stack, uint64_t first, uint64_t last);
-void run_items_avx2(Pass pass, const Stack& stack, uint64_t first, uint64_t last);
-void run_items_avx512(Pass pass, const Stack& stack, uint64_t first, uint64_t last);
-void run_items_neon(Pass pass, const Stack& stack, uint64_t first, uint64_t last);
+// The passes of one CPU target, on the tiles or rows [first, last).
+struct Kernels {
+  void (*run_on_tiles)(TilePass pass, const Message& message, uint64_t first, uint64_t last);
+  void (*run_on_rows)(RowPass pass, const Message& message, const Stack& stack, uint64_t first, uint64_t last);
+};
+
+Kernels kernels_baseline();
+Kernels kernels_avx2();
+Kernels kernels_avx512();
+Kernels kernels_neon();
 
 }  // namespace dance::lowrank

@@ -2,24 +2,26 @@
 // whose lanes take every 32nd column.
 #pragma once
 
-#include "lowrank/stack.h"
+#include "lowrank/message.h"
 
 namespace dance::lowrank {
 
-// local_matrix = (weight * gradient + residual) * scales. It changes neither input, so a step can still be dropped.
+template <Dtype dtype>
+DANCE_HD auto* find_gradient(const Tile& tile, uint64_t row) {
+  auto* bucket = static_cast<typename Element<dtype>::Type*>(tile.message.grads[tile.record.bucket]);
+  return bucket + tile.record.grad_offset + row * tile.record.stride;
+}
+
+// balanced = (weight * gradient + residual) * scales. It changes neither input, so a step can still be dropped.
 template <Dtype dtype, class Team>
-DANCE_HD void gather(const Team& team, const Stack& stack, uint64_t item) {
+DANCE_HD void gather(const Team& team, const Tile& tile, uint64_t row, float* __restrict balanced) {
   using Format = Element<dtype>;
-  const uint64_t tile_index = item / stack.rows;
-  const uint64_t row = item % stack.rows;
-  const Tile& tile = stack.tiles[tile_index];
-  const uint32_t columns = stack.columns;
-  const auto* __restrict grad = static_cast<typename Format::Type*>(stack.grads) + tile.grad_offset + row * tile.stride;
-  const float* __restrict residual = tile.residual + row * tile.stride;
-  const float* __restrict column_scales = stack.scales_of(tile_index) + stack.rows;
-  float* __restrict balanced = stack.local_matrix + item * columns;
-  const float row_scale = stack.scales_of(tile_index)[row];
-  const float weight = stack.weight;
+  const uint32_t columns = tile.columns;
+  const auto* __restrict grad = find_gradient<dtype>(tile, row);
+  const float* __restrict residual = tile.record.residual + row * tile.record.stride;
+  const float* __restrict column_scales = tile.scales() + tile.rows;
+  const float row_scale = tile.scales()[row];
+  const float weight = tile.message.weight;
 
   uint32_t peak_bits = 0;  // magnitudes have the order of their bits
   for (uint32_t j = team.first(); j < columns; j += Team::kSize) {
@@ -28,31 +30,28 @@ DANCE_HD void gather(const Team& team, const Stack& stack, uint64_t item) {
     balanced[j] = (weight * value + residual[j]) * row_scale * column_scales[j];
   }
   peak_bits = team.maximum(peak_bits);
-  if (team.first() == 0) stack.row_peaks[item] = bits_float(peak_bits);
+  if (team.first() == 0) tile.row_peaks()[row] = bits_float(peak_bits);
 
   // The residual of a resting row waits for its next gradient, and must not attract the basis meanwhile.
-  if (peak_bits == 0 && tile.lifetimes != nullptr && tile.lifetimes[row] == 0.0f) {
+  const float* lifetimes = tile.record.lifetimes;
+  if (peak_bits == 0 && lifetimes != nullptr && lifetimes[row] == 0.0f) {
     for (uint32_t j = team.first(); j < columns; j += Team::kSize) balanced[j] = 0.0f;
   }
 }
 
-// residual += residual_share * (weight * gradient - local_matrix * scales), and then gradient = mean_matrix * scales.
+// residual += residual_share * (weight * gradient - sent * scales), and then gradient = mean * scales.
 template <Dtype dtype, class Team>
-DANCE_HD void scatter(const Team& team, const Stack& stack, uint64_t item) {
+DANCE_HD void scatter(const Team& team, const Tile& tile, uint64_t row, const float* __restrict sent,
+                      const float* __restrict mean) {
   using Format = Element<dtype>;
-  const uint64_t tile_index = item / stack.rows;
-  const uint64_t row = item % stack.rows;
-  const Tile& tile = stack.tiles[tile_index];
-  const uint32_t columns = stack.columns;
-  auto* __restrict grad = static_cast<typename Format::Type*>(stack.grads) + tile.grad_offset + row * tile.stride;
-  float* __restrict residual = tile.residual + row * tile.stride;
-  const float* __restrict column_scales = stack.scales_of(tile_index) + stack.rows;
-  const float* __restrict sent = stack.local_matrix + item * columns;
-  const float* __restrict mean = stack.mean_matrix + item * columns;
-  const float row_scale = stack.scales_of(tile_index)[row];
-  const float weight = stack.weight;
-  const float share = stack.share;
-  const float residual_share = stack.verdicts[tile_index].residual_share;
+  const uint32_t columns = tile.columns;
+  auto* __restrict grad = find_gradient<dtype>(tile, row);
+  float* __restrict residual = tile.record.residual + row * tile.record.stride;
+  const float* __restrict column_scales = tile.scales() + tile.rows;
+  const float row_scale = tile.scales()[row];
+  const float weight = tile.message.weight;
+  const float share = tile.message.share;
+  const float residual_share = tile.verdict->residual_share;
 
   for (uint32_t j = team.first(); j < columns; j += Team::kSize) {
     const float scale = row_scale * column_scales[j];
@@ -69,22 +68,27 @@ DANCE_HD void scatter(const Team& team, const Stack& stack, uint64_t item) {
 }
 
 template <Dtype dtype, class Team>
-DANCE_HD void run_on_row_as(Pass pass, const Team& team, const Stack& stack, uint64_t item) {
-  if (pass == Pass::gather) {
-    gather<dtype>(team, stack, item);
+DANCE_HD void run_on_row_as(RowPass pass, const Team& team, const Tile& tile, const Stack& stack, uint64_t index) {
+  const uint64_t row = index % stack.rows;
+  const uint64_t offset = index * stack.columns;
+  if (pass == RowPass::gather) {
+    gather<dtype>(team, tile, row, stack.local_matrix + offset);
   } else {
-    scatter<dtype>(team, stack, item);
+    scatter<dtype>(team, tile, row, stack.local_matrix + offset, stack.mean_matrix + offset);
   }
 }
 
+// Runs a pass on the row `index` of a stack, counted through all of its tiles.
 template <class Team>
-DANCE_HD void run_on_row(Pass pass, const Team& team, const Stack& stack, uint64_t item) {
-  if (stack.dtype == Dtype::float32) {
-    run_on_row_as<Dtype::float32>(pass, team, stack, item);
-  } else if (stack.dtype == Dtype::float16) {
-    run_on_row_as<Dtype::float16>(pass, team, stack, item);
+DANCE_HD void run_on_row(RowPass pass, const Team& team, const Message& message, const Stack& stack, uint64_t index) {
+  const Tile tile(message, stack.first_tile + index / stack.rows);
+  const auto dtype = static_cast<Dtype>(tile.record.dtype);
+  if (dtype == Dtype::float32) {
+    run_on_row_as<Dtype::float32>(pass, team, tile, stack, index);
+  } else if (dtype == Dtype::float16) {
+    run_on_row_as<Dtype::float16>(pass, team, tile, stack, index);
   } else {
-    run_on_row_as<Dtype::bfloat16>(pass, team, stack, item);
+    run_on_row_as<Dtype::bfloat16>(pass, team, tile, stack, index);
   }
 }
 

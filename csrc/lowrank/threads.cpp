@@ -9,30 +9,40 @@
 namespace dance::lowrank {
 namespace {
 
-// Returns the run_items function of the CPU target that the codecs use.
-auto choose_target() {
+// Returns the passes of the CPU target that the codecs use.
+Kernels choose_target() {
 #if defined(DANCE_HAS_AVX2)
   const std::string_view target = cpu::kernels().target;
-  if (target == "avx512") return run_items_avx512;
-  if (target == "avx2") return run_items_avx2;
+  if (target == "avx512") return kernels_avx512();
+  if (target == "avx2") return kernels_avx2();
 #endif
 #if defined(DANCE_HAS_NEON)
-  return run_items_neon;
+  return kernels_neon();
 #else
-  return run_items_baseline;
+  return kernels_baseline();
 #endif
 }
 
+// Returns the number of tiles or rows of `item_numel` elements that are worth a thread.
+uint64_t find_grain(uint64_t item_numel) { return (cpu::kGrain + item_numel - 1) / item_numel; }
+
 }  // namespace
 
-void run(Pass pass, const Stack& stack) {
-  const auto run_items = choose_target();
-  const uint64_t item_numel = works_on_rows(pass) ? stack.columns : uint64_t{stack.rows} * stack.columns;
-  // The number of items that hold cpu::kGrain elements of the tiles.
-  const uint64_t grain = (cpu::kGrain + item_numel - 1) / item_numel;
-  cpu::parallel_for(count_items(pass, stack), grain, [&](uint32_t, uint64_t first, uint64_t last) {
+void run(TilePass pass, const Message& message) {
+  const Kernels kernels = choose_target();
+  const uint64_t grain = find_grain(message.numel / message.num_tiles);
+  cpu::parallel_for(message.num_tiles, grain, [&](uint32_t, uint64_t first, uint64_t last) {
     const cpu::FloatMode mode;
-    run_items(pass, stack, first, last);
+    kernels.run_on_tiles(pass, message, first, last);
+  });
+}
+
+void run(RowPass pass, const Message& message, const Stack& stack) {
+  const Kernels kernels = choose_target();
+  const uint64_t num_rows = uint64_t{stack.num_tiles} * stack.rows;
+  cpu::parallel_for(num_rows, find_grain(stack.columns), [&](uint32_t, uint64_t first, uint64_t last) {
+    const cpu::FloatMode mode;
+    kernels.run_on_rows(pass, message, stack, first, last);
   });
 }
 

@@ -3,7 +3,7 @@
 // has kMaxSide floats, so teams of any size get the same bits.
 #pragma once
 
-#include "lowrank/stack.h"
+#include "lowrank/message.h"
 
 namespace dance::lowrank {
 
@@ -26,15 +26,15 @@ DANCE_HD float smaller(float a, float b) { return a < b ? a : b; }
 DANCE_HD float round_to_integer(float value) { return (value + 0x1.8p23f) - 0x1.8p23f; }
 
 // The remembered norm of the side that this step sends.
-DANCE_HD float last_norm_of(const Stack& stack, const History& history) {
-  return stack.sends_rows ? history.norms[1] : history.norms[0];
+DANCE_HD float last_norm_of(const Tile& tile, const History& history) {
+  return tile.sends_rows() ? history.norms[1] : history.norms[0];
 }
 
 // The expected magnitude of a value in this step's factor. The other side stands in for one that was never sent.
-DANCE_HD float unit_of(const Stack& stack, const History& history) {
-  const float last_norm = last_norm_of(stack, history);
+DANCE_HD float unit_of(const Tile& tile, const History& history) {
+  const float last_norm = last_norm_of(tile, history);
   const float norm = last_norm > 0.0f ? last_norm : larger(history.norms[0], history.norms[1]);
-  return norm > 0.0f ? norm / square_root(static_cast<float>(stack.directions() * stack.factor_length())) : 1.0f;
+  return norm > 0.0f ? norm / square_root(static_cast<float>(tile.directions() * tile.factor_length())) : 1.0f;
 }
 
 // Returns -1 or 1: the top bit of a multiplicative hash becomes the sign of 1.0f.
@@ -105,22 +105,21 @@ DANCE_HD float find_norm(const Team& team, const float* factor, uint32_t directi
 // Writes the scales that balance rows and columns, and as the raw basis the latest mean factor of that side. Random
 // signs are added to it, so that new directions, and those that have become zero, start from noise.
 template <class Team>
-DANCE_HD void prepare(const Team& team, const Stack& stack, uint64_t tile_index) {
-  const Tile tile = stack.tiles[tile_index];
-  const uint32_t rows = stack.rows;
-  const uint32_t positions = rows + stack.columns;
+DANCE_HD void prepare(const Team& team, const Tile& tile) {
+  const uint32_t rows = tile.rows;
+  const uint32_t positions = rows + tile.columns;
   // The row scales also divide by the factor's expected magnitude, and by the norm of a basis vector if there is one.
-  const float unit = unit_of(stack, *tile.history) * (stack.rank == 0 ? 1.0f : kMaxCode);
-  float* scales = stack.scales_of(tile_index);
+  const float unit = unit_of(tile, *tile.record.history) * (tile.rank == 0 ? 1.0f : kMaxCode);
+  float* scales = tile.scales();
   for (uint32_t i = team.first(); i < positions; i += Team::kSize) {
-    scales[i] = 1.0f / (square_root(tile.powers[i] + kMinPower) * (i < rows ? unit : 1.0f));
+    scales[i] = 1.0f / (square_root(tile.record.powers[i] + kMinPower) * (i < rows ? unit : 1.0f));
   }
 
-  const uint32_t length = stack.basis_length();
-  const uint32_t seed = stack.seed;
-  for (uint32_t k = 0; k < stack.rank; ++k) {
-    const int8_t* __restrict codes = tile.factors + k * tile.factor_stride + stack.first_basis_position();
-    float* __restrict vector = stack.basis_of(tile_index) + uint64_t{k} * length;
+  const uint32_t length = tile.basis_length();
+  const uint32_t seed = tile.message.seed;
+  for (uint32_t k = 0; k < tile.rank; ++k) {
+    const int8_t* __restrict codes = tile.record.codes + k * tile.record.code_stride + tile.first_basis_position();
+    float* __restrict vector = tile.basis() + uint64_t{k} * length;
     for (uint32_t i = team.first(); i < length; i += Team::kSize) {
       vector[i] = static_cast<float>(codes[i]) + random_sign(seed, k * kMaxSide + i);
     }
@@ -154,11 +153,11 @@ DANCE_HD void subtract_earlier(const Team& team, const float* cholesky, uint64_t
 
 // Cholesky QR: factors the Gram matrix into U'U in place, solves U' Q = basis, and rounds kMaxCode * Q to integers.
 template <class Team>
-DANCE_HD void orthonormalize(const Team& team, const Stack& stack, uint64_t tile_index) {
-  const uint64_t rank = stack.rank;
-  const uint64_t length = stack.basis_length();
-  float* gram = stack.gram + tile_index * rank * rank;
-  float* basis = stack.basis_of(tile_index);
+DANCE_HD void orthonormalize(const Team& team, const Tile& tile) {
+  const uint64_t rank = tile.rank;
+  const uint64_t length = tile.basis_length();
+  float* gram = tile.gram();
+  float* basis = tile.basis();
   // Step k completes row k of U, to the right of its diagonal, and vector k of Q: it subtracts the earlier rows from
   // both, and divides them by the diagonal element.
   for (uint64_t k = 0; k < rank; ++k) {
@@ -189,35 +188,34 @@ DANCE_HD float encode_size(float size, const History& history) {
 }
 
 // Returns the size of the gradients of all ranks, from the sum of their reports.
-DANCE_HD float decode_size(float sum, const Stack& stack, const History& history) {
-  return knows_size(history) ? square_root(sum) * history.usual_size : sum * square_root(stack.share);
+DANCE_HD float decode_size(float sum, const Tile& tile, const History& history) {
+  return knows_size(history) ? square_root(sum) * history.usual_size : sum * square_root(tile.message.share);
 }
 
 // Writes this rank's report: the norm of its factor, the size of its gradient, and the rows that have one.
 template <class Team>
-DANCE_HD void report(const Team& team, const Stack& stack, uint64_t tile_index) {
-  const Tile tile = stack.tiles[tile_index];
-  const uint32_t rows = stack.rows;
-  const uint32_t length = stack.factor_length();
-  const float* factor = stack.local_factor + tile_index * stack.factor_numel();
-  const float* row_peaks = stack.row_peaks + tile_index * rows;
-  float* report_fields = stack.reports + tile.report_offset;
+DANCE_HD void report(const Team& team, const Tile& tile) {
+  const uint32_t rows = tile.rows;
+  const uint32_t length = tile.factor_length();
+  const float* factor = tile.local_factor();
+  const float* row_peaks = tile.row_peaks();
+  float* report_fields = tile.report();
 
-  const float norm = find_norm(team, factor, stack.directions(), length);
-  const float size = stack.weight * find_norm(team, row_peaks, 1, rows);
+  const float norm = find_norm(team, factor, tile.directions(), length);
+  const float size = tile.message.weight * find_norm(team, row_peaks, 1, rows);
   const bool has_gradient = find_peak(team, row_peaks, 1, rows) > 0.0f;
   if (team.first() == 0) {
     report_fields[kNorm] = norm;
-    report_fields[kGradientSize] = has_gradient ? encode_size(size, *tile.history) : 0.0f;
+    report_fields[kGradientSize] = has_gradient ? encode_size(size, *tile.record.history) : 0.0f;
   }
-  if (tile.lifetimes == nullptr) return;
+  if (tile.record.lifetimes == nullptr) return;
   // Packs a count of 0 or 1 for each row into floats, in which the all-reduce adds them up as integers.
-  const uint32_t rows_per_word = kExactBits / stack.count_bits;
+  const uint32_t rows_per_word = kExactBits / tile.message.count_bits;
   for (uint32_t word = team.first(); word * rows_per_word < rows; word += Team::kSize) {
     uint32_t counts = 0;
     for (uint32_t slot = 0; slot < rows_per_word; ++slot) {
       const uint32_t row = word * rows_per_word + slot;
-      if (row < rows && row_peaks[row] != 0.0f) counts |= 1u << (slot * stack.count_bits);
+      if (row < rows && row_peaks[row] != 0.0f) counts |= 1u << (slot * tile.message.count_bits);
     }
     report_fields[kRowCounts + word] = static_cast<float>(counts);
   }
@@ -226,36 +224,37 @@ DANCE_HD void report(const Team& team, const Stack& stack, uint64_t tile_index) 
 // Renews the lifetimes of the rows that some rank has used, and shortens the others. Rows whose time is up get the
 // scale 0. Returns 1 if any row was unused.
 template <class Team>
-DANCE_HD float age_rows(const Team& team, const Stack& stack, const Tile& tile, float* scales) {
-  const float* words = stack.reports + tile.report_offset + kRowCounts;
-  const uint32_t rows_per_word = kExactBits / stack.count_bits;
-  const uint32_t count_mask = (1u << stack.count_bits) - 1;
-  for (uint32_t row = team.first(); row < stack.rows; row += Team::kSize) {
+DANCE_HD float age_rows(const Team& team, const Tile& tile) {
+  float* scales = tile.scales();
+  const float* words = tile.report() + kRowCounts;
+  const uint32_t rows_per_word = kExactBits / tile.message.count_bits;
+  const uint32_t count_mask = (1u << tile.message.count_bits) - 1;
+  for (uint32_t row = team.first(); row < tile.rows; row += Team::kSize) {
     // The clamp keeps the conversion defined for any float, including NaN.
     const auto counts = static_cast<uint32_t>(smaller(larger(words[row / rows_per_word], 0.0f), 0x1p24f));
-    const bool is_used = (counts >> (row % rows_per_word * stack.count_bits) & count_mask) != 0;
-    const float lifetime = is_used ? kRowLifetime : tile.lifetimes[row];
+    const bool is_used = (counts >> (row % rows_per_word * tile.message.count_bits) & count_mask) != 0;
+    const float lifetime = is_used ? kRowLifetime : tile.record.lifetimes[row];
     if (lifetime == 0.0f) scales[row] = 0.0f;
-    tile.lifetimes[row] = larger(lifetime - 1.0f, 0.0f);
+    tile.record.lifetimes[row] = larger(lifetime - 1.0f, 0.0f);
     team.terms[row] = is_used ? 0.0f : 1.0f;
   }
-  return fold<Fold::maximum>(team, stack.rows);
+  return fold<Fold::maximum>(team, tile.rows);
 }
 
 // Divides the mean factor by `code_size` and rounds it, and turns the local factor into this rank's part of that. The
 // parts of all ranks add up to the rounded mean. Positions with the scale 0 are cleared.
 template <class Team>
-DANCE_HD void round_factors(const Team& team, const Stack& stack, uint64_t tile_index, float code_size) {
-  const uint32_t length = stack.factor_length();
-  const float* __restrict scales = stack.scales_of(tile_index) + stack.first_factor_position();
+DANCE_HD void round_factors(const Team& team, const Tile& tile, float code_size) {
+  const uint32_t length = tile.factor_length();
+  const float* __restrict scales = tile.scales() + tile.first_factor_position();
   const float inverse_size = 1.0f / code_size;
-  const float share = stack.share;
-  const bool is_whole = stack.rank == 0;
-  for (uint64_t k = 0; k < stack.directions(); ++k) {
-    const uint64_t start = tile_index * stack.factor_numel() + k * length;
-    float* __restrict mean = stack.mean_factor + start;
-    float* __restrict local = stack.local_factor + start;
-    const float* __restrict errors = stack.errors + start;
+  const float share = tile.message.share;
+  const bool is_whole = tile.rank == 0;
+  for (uint64_t k = 0; k < tile.directions(); ++k) {
+    const uint64_t start = k * length;
+    float* __restrict mean = tile.mean_factor() + start;
+    float* __restrict local = tile.local_factor() + start;
+    const float* __restrict errors = tile.errors() + start;
     for (uint32_t i = team.first(); i < length; i += Team::kSize) {
       const float exact = mean[i] * (scales[i] == 0.0f ? 0.0f : inverse_size);
       const float code = is_whole ? exact : round_to_integer(exact);
@@ -269,10 +268,10 @@ DANCE_HD void round_factors(const Team& team, const Stack& stack, uint64_t tile_
 // Moves the powers of the side that was sent towards those of this step. `team.energies` holds the mean factor's sum of
 // squares at each position, which is still balanced. Positions with the scale 0 keep their powers.
 template <class Team>
-DANCE_HD void update_powers(const Team& team, const Stack& stack, uint64_t tile_index, float steps) {
-  const uint32_t length = stack.factor_length();
-  const float* scales = stack.scales_of(tile_index) + stack.first_factor_position();
-  float* powers = stack.tiles[tile_index].powers + stack.first_factor_position();
+DANCE_HD void update_powers(const Team& team, const Tile& tile, float steps) {
+  const uint32_t length = tile.factor_length();
+  const float* scales = tile.scales() + tile.first_factor_position();
+  float* powers = tile.record.powers + tile.first_factor_position();
   for (uint32_t i = team.first(); i < length; i += Team::kSize) team.terms[i] = scales[i] == 0.0f ? 0.0f : 1.0f;
   const float num_live = fold<Fold::sum>(team, length);
   // Undoes the balancing. The energies are then taken relative to their mean over the live positions.
@@ -291,18 +290,17 @@ DANCE_HD void update_powers(const Team& team, const Stack& stack, uint64_t tile_
 
 // Puts the mean factor in front of the earlier ones, of which a larger next rank keeps some.
 template <class Team>
-DANCE_HD void store_factor(const Team& team, const Stack& stack, uint64_t tile_index) {
-  const Tile tile = stack.tiles[tile_index];
-  const uint32_t length = stack.factor_length();
+DANCE_HD void store_factor(const Team& team, const Tile& tile) {
+  const uint32_t length = tile.factor_length();
   // Moves the earlier directions back by `rank` places, the last one first.
-  for (uint64_t k = stack.next_rank; k > stack.rank; --k) {
-    int8_t* __restrict codes = tile.factors + (k - 1) * tile.factor_stride + stack.first_factor_position();
-    const int8_t* __restrict newer_codes = codes - stack.rank * tile.factor_stride;
+  for (uint64_t k = tile.record.next_rank; k > tile.rank; --k) {
+    int8_t* __restrict codes = tile.record.codes + (k - 1) * tile.record.code_stride + tile.first_factor_position();
+    const int8_t* __restrict newer_codes = codes - tile.rank * tile.record.code_stride;
     for (uint32_t i = team.first(); i < length; i += Team::kSize) codes[i] = newer_codes[i];
   }
-  for (uint64_t k = 0; k < stack.rank; ++k) {
-    const float* __restrict mean = stack.mean_factor + tile_index * stack.factor_numel() + k * length;
-    int8_t* __restrict codes = tile.factors + k * tile.factor_stride + stack.first_factor_position();
+  for (uint64_t k = 0; k < tile.rank; ++k) {
+    const float* __restrict mean = tile.mean_factor() + k * length;
+    int8_t* __restrict codes = tile.record.codes + k * tile.record.code_stride + tile.first_factor_position();
     for (uint32_t i = team.first(); i < length; i += Team::kSize) {
       codes[i] = static_cast<int8_t>(static_cast<int32_t>(mean[i]));
     }
@@ -311,55 +309,51 @@ DANCE_HD void store_factor(const Team& team, const Stack& stack, uint64_t tile_i
 
 // Updates the history, the powers and the basis from a step whose factors have the `norm`, and whose gradients `size`.
 template <class Team>
-DANCE_HD void learn(const Team& team, const Stack& stack, uint64_t tile_index, History history, float norm,
-                    float size) {
-  const Tile tile = stack.tiles[tile_index];
+DANCE_HD void learn(const Team& team, const Tile& tile, History history, float norm, float size) {
   // After a divergence and a return to a checkpoint, all that the tile remembers is wrong. A batch with a tiny gradient
   // does not look like that, because the residual keeps up the norm.
-  const bool has_collapsed = kCollapse * larger(norm, size) < larger(last_norm_of(stack, history), history.usual_size);
+  const bool has_collapsed = kCollapse * larger(norm, size) < larger(last_norm_of(tile, history), history.usual_size);
   if (has_collapsed) {
-    for (uint32_t i = team.first(); i < stack.rows + stack.columns; i += Team::kSize) tile.powers[i] = 1.0f;
+    for (uint32_t i = team.first(); i < tile.rows + tile.columns; i += Team::kSize) tile.record.powers[i] = 1.0f;
     history = {};
   } else {
-    update_powers(team, stack, tile_index, history.steps);
+    update_powers(team, tile, history.steps);
     history.usual_size = larger(size, kUsualDecay * history.usual_size);
   }
-  store_factor(team, stack, tile_index);
+  store_factor(team, tile);
   if (norm > 0.0f) {
-    const float remembered_norm = larger(larger(norm, kNegligible), kMaxNormFall * last_norm_of(stack, history));
-    history.norms[0] = stack.sends_rows ? history.norms[0] : remembered_norm;
-    history.norms[1] = stack.sends_rows ? remembered_norm : history.norms[1];
+    const float remembered_norm = larger(larger(norm, kNegligible), kMaxNormFall * last_norm_of(tile, history));
+    history.norms[0] = tile.sends_rows() ? history.norms[0] : remembered_norm;
+    history.norms[1] = tile.sends_rows() ? remembered_norm : history.norms[1];
     history.steps += 1.0f;
   }
-  if (team.first() == 0) *tile.history = history;
+  if (team.first() == 0) *tile.record.history = history;
 }
 
 // Takes the results of the all-reduce: rounds the mean factor to 8 bits, learns from it, and writes the scales that
 // undo the balancing. A tile that is not finite becomes NaN, and one that no rank has used 0; both keep their state.
 template <class Team>
-DANCE_HD void accept(const Team& team, const Stack& stack, uint64_t tile_index) {
-  const Tile tile = stack.tiles[tile_index];
-  const History history = *tile.history;
-  const uint32_t rows = stack.rows;
-  const uint32_t positions = rows + stack.columns;
-  const uint32_t length = stack.factor_length();
-  const float* report_fields = stack.reports + tile.report_offset;
-  const float* mean = stack.mean_factor + tile_index * stack.factor_numel();
-  float* scales = stack.scales_of(tile_index);
+DANCE_HD void accept(const Team& team, const Tile& tile) {
+  const History history = *tile.record.history;
+  const uint32_t rows = tile.rows;
+  const uint32_t positions = rows + tile.columns;
+  const uint32_t length = tile.factor_length();
+  const float* report_fields = tile.report();
+  const float* mean = tile.mean_factor();
+  float* scales = tile.scales();
   const float norm_bound = report_fields[kNorm];  // the sum of the ranks' norms
   if (!is_finite(norm_bound) || report_fields[kGradientSize] == 0.0f) {
     const float scale = is_finite(norm_bound) ? 0.0f : bits_float(kNanBits);
     for (uint32_t row = team.first(); row < rows; row += Team::kSize) scales[row] = scale;
-    if (team.first() == 0)
-      stack.verdicts[tile_index] = {/*residual_share=*/0.0f, /*is_outlier=*/0.0f, /*has_unused_rows=*/1.0f};
+    if (team.first() == 0) *tile.verdict = {/*residual_share=*/0.0f, /*is_outlier=*/0.0f, /*has_unused_rows=*/1.0f};
     return;
   }
 
   // Rounds the mean factor to codes. `code_size` is the value of one unit, such that the peak becomes kMaxCode.
-  const float has_unused_rows = tile.lifetimes == nullptr ? 0.0f : age_rows(team, stack, tile, scales);
-  const float code_size = larger(find_peak(team, mean, stack.directions(), length), kNegligible) / kMaxCode;
-  round_factors(team, stack, tile_index, code_size);
-  add_squares(team, mean, 1.0f, stack.directions(), length, team.energies);
+  const float has_unused_rows = tile.record.lifetimes == nullptr ? 0.0f : age_rows(team, tile);
+  const float code_size = larger(find_peak(team, mean, tile.directions(), length), kNegligible) / kMaxCode;
+  round_factors(team, tile, code_size);
+  add_squares(team, mean, 1.0f, tile.directions(), length, team.energies);
   for (uint32_t i = team.first(); i < length; i += Team::kSize) team.terms[i] = team.energies[i];
   const float code_norm = square_root(fold<Fold::sum>(team, length));
 
@@ -370,13 +364,13 @@ DANCE_HD void accept(const Team& team, const Stack& stack, uint64_t tile_index) 
   float residual_share = 1.0f;
   if (is_outlier) {
     residual_share = reported_size < kMaxReport ? kOutlierGrowth / square_root(reported_size) : 0.0f;
-    if (team.first() == 0) tile.history->usual_size = kOutlierGrowth * history.usual_size;
+    if (team.first() == 0) tile.record.history->usual_size = kOutlierGrowth * history.usual_size;
   } else {
-    const float norm = norm_bound > 0.0f ? unit_of(stack, history) * norm_bound : 0.0f;
-    learn(team, stack, tile_index, history, norm, decode_size(reported_size, stack, history));
+    const float norm = norm_bound > 0.0f ? unit_of(tile, history) * norm_bound : 0.0f;
+    learn(team, tile, history, norm, decode_size(reported_size, tile, history));
   }
   team.sync();
-  if (team.first() == 0) stack.verdicts[tile_index] = {residual_share, is_outlier ? 1.0f : 0.0f, has_unused_rows};
+  if (team.first() == 0) *tile.verdict = {residual_share, is_outlier ? 1.0f : 0.0f, has_unused_rows};
 
   // A mean that exceeds the bound is mostly noise from larger tiles in the same packet, as in the first step. It is
   // damped as by a Wiener filter, so that the noise cannot build up in the residual.
@@ -384,22 +378,23 @@ DANCE_HD void accept(const Team& team, const Stack& stack, uint64_t tile_index) 
   const float damped_code_size = code_size * signal_share * signal_share;
   // Inverts the scales. Those of the rows also turn codes back into values, and divide by the norm of a basis vector
   // twice: the tile is multiplied by the basis on its way in and again on its way out.
-  const float row_factor = stack.rank == 0 ? damped_code_size : damped_code_size / (kMaxCode * kMaxCode);
+  const float row_factor = tile.rank == 0 ? damped_code_size : damped_code_size / (kMaxCode * kMaxCode);
   for (uint32_t i = team.first(); i < positions; i += Team::kSize) {
     scales[i] = scales[i] == 0.0f ? 0.0f : (i < rows ? row_factor : 1.0f) / scales[i];
   }
 }
 
 template <class Team>
-DANCE_HD void run_on_tile(Pass pass, const Team& team, const Stack& stack, uint64_t tile_index) {
-  if (pass == Pass::prepare) {
-    prepare(team, stack, tile_index);
-  } else if (pass == Pass::orthonormalize) {
-    orthonormalize(team, stack, tile_index);
-  } else if (pass == Pass::report) {
-    report(team, stack, tile_index);
+DANCE_HD void run_on_tile(TilePass pass, const Team& team, const Message& message, uint64_t index) {
+  const Tile tile(message, index);
+  if (pass == TilePass::prepare) {
+    prepare(team, tile);
+  } else if (pass == TilePass::orthonormalize) {
+    orthonormalize(team, tile);
+  } else if (pass == TilePass::report) {
+    report(team, tile);
   } else {
-    accept(team, stack, tile_index);
+    accept(team, tile);
   }
 }
 

@@ -22,6 +22,7 @@ except ImportError as error:
     ) from error
 
 Spec = _core.Spec
+LowRankPasses = _core.LowRankPasses
 Reduction = _core.Reduction
 Meter = _core.Meter
 codecs = _core.codecs
@@ -58,9 +59,6 @@ lossless_cuda_encode_packet = _core.lossless_cuda_encode_packet
 lossless_cuda_decode_packet = _core.lossless_cuda_decode_packet
 lossless_cuda_packet_scratch_nbytes = _core.lossless_cuda_packet_scratch_nbytes
 lossless_cuda_scratch_nbytes = _core.lossless_cuda_scratch_nbytes
-lowrank_pass = _core.lowrank_pass
-measure_and_steer = _core.measure_and_steer
-move_weights = _core.move_weights
 version = _core.version
 
 # With fewer elements (in a reduce: times packets) the core uses one thread, however many are allowed.

@@ -154,18 +154,21 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
     """
     parameters = bucket.parameters()
     description = _describe_bucket(state, bucket, parameters)
+    device = parameters[0].device
     _, group_state = get_group_and_state(state.module.group)
+    use_stream = group_state.use_side_stream  # on a GPU, the backward pass does not wait for the hook's work
     if uses_low_rank(state):
         announce_bucket(state, bucket.buffer(), is_first=bucket.index() == 0)
-    with group_state.use_side_stream(parameters[0].device):  # on a GPU, in the group's side stream
+        if device.type == "cuda":  # nor does the link wait for the arithmetic of the next message
+            use_stream = state.low_rank.stream.run_after_current
+    with use_stream(device):
         # The first bucket begins the step. The parameter tells whether gradients are being accumulated.
         state.begin(parameters[0])
         if description is None:
             future = _reduce_uncompressed(state.module.group, bucket)
         else:
             future = _reduce_bucket(state, description, bucket.buffer())
-    if bucket.is_last():
-        with group_state.use_side_stream(parameters[0].device):
+        if bucket.is_last():
             _finish_step(state)
     return future
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from functools import partial
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -13,10 +15,20 @@ from dance.ddp.buckets import Batch, BucketPart
 from dance.ddp.futures import run_after
 from dance.ddp.overlap import submit_bucket
 from dance.ddp.state import CompressionState
+from dance.distributed.buffers import make_placeholder
 from dance.distributed.device_packets import coding_device
+from dance.distributed.gloo.distance import agree_on_distance
+from dance.distributed.group import get_group_and_state
+from dance.lowrank.budget import Budget
 from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
 from dance.lowrank.settings import LowRankCodec
+
+# Messages of a step. More of them overlap better with the backward pass, and fewer fill a GPU better.
+MAX_MESSAGES = 6
+_MAX_DISTANT_MESSAGES = 4  # over NCCL, where each waits for the link's delay after the one before it
+_BUCKET_NUMEL = 1 << 23  # holds one of DDP's usual buckets
+_IS_DISTANT: WeakKeyDictionary[dist.ProcessGroup, bool] = WeakKeyDictionary()
 
 
 def uses_low_rank(state: CompressionState) -> bool:
@@ -31,8 +43,32 @@ def announce_bucket(state: CompressionState, buffer: torch.Tensor, *, is_first: 
     if is_first:
         assert state.look_ahead is not None
         floor_bits = state.module.budget.choose_floor_bits(under_muon=state.look_ahead.follows_muon)
-        state.low_rank.begin_step(state.codec, floor_bits, _make_peers(state), buffer.device)
+        ends = list_message_ends(state.module.budget, _count_messages(state, buffer.device))
+        state.low_rank.begin_step(state.codec, floor_bits, _make_peers(state), buffer.device, ends)
     state.low_rank.rate.add_bucket(buffer.numel())
+
+
+def list_message_ends(budget: Budget, num_messages: int) -> list[int]:
+    """Returns after how many elements of a step each message but the last is full.
+
+    The largest tensor is usually the embedding, whose gradient comes last. Nothing hides its time on the
+    wire, so a message ends before its bucket.
+    """
+    ends = [budget.numel * number // num_messages for number in range(1, num_messages)]
+    before_largest = budget.numel - budget.max_numel - min(_BUCKET_NUMEL, budget.numel // 16)
+    index = bisect(ends, before_largest)
+    if index < len(ends):
+        ends[index] = before_largest
+    return ends
+
+
+def _count_messages(state: CompressionState, device: torch.device) -> int:
+    group, group_state = get_group_and_state(state.module.group)
+    if group_state.choose_backend(device).is_gloo:  # there distant messages travel together
+        return MAX_MESSAGES
+    if group not in _IS_DISTANT:
+        _IS_DISTANT[group] = agree_on_distance(group)
+    return _MAX_DISTANT_MESSAGES if _IS_DISTANT[group] else MAX_MESSAGES
 
 
 def start_tiles(
@@ -40,18 +76,36 @@ def start_tiles(
 ) -> Future[torch.Tensor]:
     """Starts to average ``part``; the future completes with the step, if not earlier."""
     [grads] = batch.take(part, whole=True)
-    template = torch.empty(1, dtype=torch.float32, device=coding_device(grads.device))
-    names_and_sizes = zip(part.names, part.shapes, strict=True)
     gradients = Gradients(
         names=part.names,
         shapes=[batch.bucket.shapes[position] for position in part.positions],
         values=grads,
-        residuals=[state.residual(name, template.expand(size)) for name, size in names_and_sizes],
+        residuals=_get_residuals(state, part, coding_device(grads.device)),
         budget=state.module.budget,
     )
     peers = _make_peers(state)
     future = state.low_rank.start(gradients, peers, weight=1.0 / peers.world)
+    if batch.buffer is not None and len(part.runs) == 1:  # `take` has returned a view
+        return future
     return run_after([future], partial(batch.put_back, part, [grads]), result=grads)
+
+
+def _get_residuals(
+    state: CompressionState, part: BucketPart[Codec | None], device: torch.device
+) -> list[torch.Tensor]:
+    """Returns the residuals of ``part`` on ``device``; those of the last step with few calls for each."""
+    feedback = state.residuals
+    has_no_copies = feedback.drops
+    residuals = []
+    for name, size in zip(part.names, part.shapes, strict=True):
+        residual = feedback.residual(name) if has_no_copies else None
+        if residual is None or residual.device != device or residual.shape != size:
+            residual = state.residual(name, make_placeholder(size.numel(), torch.float32, device))
+        residuals.append(residual)
+    if has_no_copies:
+        feedback.touch(part.names)
+        feedback.save(part.names, None)  # `forget_step` must know the names
+    return residuals
 
 
 def _make_peers(state: CompressionState) -> Peers:

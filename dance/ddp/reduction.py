@@ -71,13 +71,17 @@ def _reduce_low_rank(state: CompressionState, batch: Batch) -> Futures:
     encoding = state.low_rank.encoding
     plain_codec = encoding.choose_plain_codec(batch.get_grad(0).element_size())
     parts = batch.bucket.parts("lowrank", encoding, lambda name, shape: state.find_rule(name) or plain_codec)
-    futures = _reduce_encoded(
-        state, batch, [cast(CodecPart, part) for part in parts if part.codec is not None]
-    )
-    tile_parts = [
-        part for part in parts if part.codec is None and any(shape.numel() for shape in part.shapes)
-    ]
-    return futures + [start_tiles(state, batch, part) for part in tile_parts]
+    codec_parts = []
+    tile_parts = []
+    for part in parts:
+        if part.codec is not None:
+            codec_parts.append(cast(CodecPart, part))
+        elif any(map(torch.Size.numel, part.shapes)):
+            tile_parts.append(part)
+    futures = _reduce_encoded(state, batch, codec_parts) if codec_parts else []
+    for part in tile_parts:
+        futures.append(start_tiles(state, batch, part))
+    return futures
 
 
 def _reduce_encoded(state: CompressionState, batch: Batch, parts: Sequence[CodecPart]) -> Futures:

@@ -26,64 +26,46 @@ tests/support/lowrank_oracle.py has the same method in plain PyTorch.
 
 from __future__ import annotations
 
+import math
+
 import torch
 
-from dance.lowrank.kernels import Pass, Stack
-from dance.lowrank.plan import Message
+from dance.lowrank.message import Message, Stack
 
 
 def project(message: Message) -> None:
     """Fills ``message`` with this rank's factors and reports. No gradient and no state changes yet."""
-    scratch = _allocate_scratch(message)
+    passes = message.passes
+    passes.prepare()  # the scales that balance, and the last mean factors as raw bases
+    for bases, grams in message.grams:
+        torch.bmm(bases, bases.mT, out=grams)  # autocast leaves calls with `out` alone
+    passes.orthonormalize()
+    scratch = message.factors.new_empty(message.scratch_numel)
     for stack in message.stacks:
-        stack.run(Pass.PREPARE)  # the scales that balance, and the last mean factor as a raw basis
         if stack.kind.rank == 0:
-            stack.run(Pass.GATHER, local_matrix=stack.local_factor)
+            passes.gather(stack.first_tile, stack.shape, stack.local_factor.data_ptr())
         else:
-            _orthonormalize(stack)
-            balanced = _view_as_tiles(scratch, stack)
-            stack.run(Pass.GATHER, local_matrix=balanced)
+            balanced = scratch[: math.prod(stack.shape)].view(stack.shape)
+            passes.gather(stack.first_tile, stack.shape, balanced.data_ptr())
             torch.bmm(stack.basis, balanced.mT if stack.kind.sends_rows else balanced, out=stack.local_factor)
-        stack.run(Pass.REPORT)  # the factor's norm, the gradient's size, and which rows have one
-        stack.mean_factor.copy_(stack.local_factor)
+    passes.report()  # the factor's norm, the gradient's size, and which rows have one
+    message.factors.copy_(message.local_factors)
 
 
-def expand(message: Message, errors: torch.Tensor) -> None:
-    """Writes gradients, residuals and states, after an all-reduce of ``message`` that has left ``errors``."""
-    local_scratch = _allocate_scratch(message)
-    mean_scratch = _allocate_scratch(message)
-    errors_by_stack = torch.split(errors, [stack.mean_factor.numel() for stack in message.stacks])
-    for stack, stack_errors in zip(message.stacks, errors_by_stack, strict=True):
-        stack.run(Pass.ACCEPT, errors=stack_errors)  # subtracts them, rounds the mean and learns from it
+def expand(message: Message) -> None:
+    """Writes gradients, residuals and states, after the all-reduce of ``message``."""
+    message.passes.accept()  # subtracts its errors, rounds the mean factors and learns from them
+    local_scratch, mean_scratch = message.factors.new_empty(2, message.scratch_numel)
+    for stack in message.stacks:
         local_matrix = _multiply_by_basis(stack.local_factor, stack, local_scratch)
         mean_matrix = _multiply_by_basis(stack.mean_factor, stack, mean_scratch)
-        stack.run(Pass.SCATTER, local_matrix=local_matrix, mean_matrix=mean_matrix)
-
-
-def _orthonormalize(stack: Stack) -> None:
-    basis = stack.basis
-    gram = basis.new_empty(len(basis), stack.kind.rank, stack.kind.rank)
-    torch.bmm(basis, basis.mT, out=gram)  # autocast leaves calls with `out` alone
-    stack.run(Pass.ORTHONORMALIZE, gram=gram)
+        message.passes.scatter(stack.first_tile, stack.shape, local_matrix.data_ptr(), mean_matrix.data_ptr())
 
 
 def _multiply_by_basis(factor: torch.Tensor, stack: Stack, scratch: torch.Tensor) -> torch.Tensor:
     if stack.kind.rank == 0:
         return factor
+    matrix = scratch[: math.prod(stack.shape)].view(stack.shape)
     if stack.kind.sends_rows:
-        return torch.bmm(factor.mT, stack.basis, out=_view_as_tiles(scratch, stack))
-    return torch.bmm(stack.basis.mT, factor, out=_view_as_tiles(scratch, stack))
-
-
-def _allocate_scratch(message: Message) -> torch.Tensor:
-    """Returns memory for the largest stack that has a basis; the stacks use it in turn."""
-    sizes = [_count_elements(stack) for stack in message.stacks if stack.kind.rank > 0]
-    return message.factors.new_empty(max(sizes, default=0))
-
-
-def _view_as_tiles(scratch: torch.Tensor, stack: Stack) -> torch.Tensor:
-    return scratch[: _count_elements(stack)].view(-1, stack.kind.rows, stack.kind.columns)
-
-
-def _count_elements(stack: Stack) -> int:
-    return stack.row_peaks.numel() * stack.kind.columns
+        return torch.bmm(factor.mT, stack.basis, out=matrix)
+    return torch.bmm(stack.basis.mT, factor, out=matrix)

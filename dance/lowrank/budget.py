@@ -29,6 +29,8 @@ class Budget:
 
     def __init__(self, shapes: Iterable[torch.Size]) -> None:
         self._shapes = Counter(shape for shape in shapes if shape.numel())
+        self.numel = sum(count * shape.numel() for shape, count in self._shapes.items())
+        self.max_numel = max((shape.numel() for shape in self._shapes), default=0)  # of one tensor
         self._levels: dict[float, float] = {}  # by mean density: the density of a tensor of weight 1
 
     def choose_density(self, shape: torch.Size, mean_density: float) -> float:

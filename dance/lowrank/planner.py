@@ -1,4 +1,4 @@
-"""`Planner`: the states of a model's tiles by parameter name, and the plans of its buckets."""
+"""`Planner`: the states of a model's tiles by parameter name, and the plans of its messages."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ class Findings:
 
 
 @dataclass(kw_only=True)
-class _Bucket:
-    """The plans of one bucket, which hold as long as its ``conditions`` do."""
+class _Plans:
+    """The plans of one message, which hold as long as its ``conditions`` do."""
 
-    conditions: tuple[float, int, list[int]]  # density, world size and addresses of the residuals
+    conditions: tuple[object, ...]
     matrices: list[Matrix]
-    plans: dict[int, Plan] = field(default_factory=dict)  # by parity of the step
+    by_parity: dict[int, Plan] = field(default_factory=dict)  # of the step
 
 
 class Planner:
@@ -50,19 +50,26 @@ class Planner:
 
     def __init__(self, states: Mapping[str, TileState]) -> None:
         self.states = dict(states)
-        self._buckets: dict[tuple[str, ...], _Bucket] = {}
+        self._plans: dict[tuple[str, ...], _Plans] = {}  # by the names of a message's parameters
 
-    def get_plan(self, gradients: Gradients, *, density: float, step: int, world: int) -> Plan:
-        conditions = (density, world, [residual.data_ptr() for residual in gradients.residuals])
-        bucket = self._buckets.get(gradients.names)
-        if bucket is None or bucket.conditions != conditions:
-            self._drop_plans(set(gradients.names))
-            bucket = _Bucket(conditions=conditions, matrices=self._describe_matrices(gradients, density))
-            self._buckets[gradients.names] = bucket
+    def get_plan(self, buckets: Sequence[Gradients], *, density: float, step: int, world: int) -> Plan:
+        """Returns the plan of a message of ``buckets``."""
+        names = tuple([name for bucket in buckets for name in bucket.names])
+        layout = [(len(bucket.names), bucket.values.dtype) for bucket in buckets]
+        addresses = [residual.data_ptr() for bucket in buckets for residual in bucket.residuals]
+        conditions = (density, world, layout, addresses)
+        plans = self._plans.get(names)
+        if plans is None or plans.conditions != conditions:
+            self._drop_plans(set(names))
+            matrices = []
+            for number, bucket in enumerate(buckets):
+                matrices += self._describe_matrices(bucket, number, density)
+            plans = _Plans(conditions=conditions, matrices=matrices)
+            self._plans[names] = plans
         parity = step % 2
-        if parity not in bucket.plans:
-            bucket.plans[parity] = Plan(bucket.matrices, parity=parity, world=world)
-        return bucket.plans[parity]
+        if parity not in plans.by_parity:
+            plans.by_parity[parity] = Plan(plans.matrices, parity=parity, world=world)
+        return plans.by_parity[parity]
 
     def read_verdicts(self, plan: Plan, verdicts: torch.Tensor, findings: Findings) -> None:
         """Adds a step's verdicts to ``findings``, and stops reporting the rows of fully used matrices."""
@@ -81,12 +88,12 @@ class Planner:
 
     def drop_all_plans(self) -> None:
         """Lets go of the residuals, which another codec may move."""
-        self._buckets.clear()
+        self._plans.clear()
 
     def _drop_plans(self, names: set[str]) -> None:
-        self._buckets = {key: bucket for key, bucket in self._buckets.items() if names.isdisjoint(key)}
+        self._plans = {key: plans for key, plans in self._plans.items() if names.isdisjoint(key)}
 
-    def _describe_matrices(self, gradients: Gradients, density: float) -> list[Matrix]:
+    def _describe_matrices(self, gradients: Gradients, bucket: int, density: float) -> list[Matrix]:
         matrices = []
         offset = 0
         for name, shape, residual in zip(gradients.names, gradients.shapes, gradients.residuals, strict=True):
@@ -103,7 +110,16 @@ class Planner:
             ranks = [tile.choose_ranks(tensor_density) for tile in tiles]
             state.set_rank(max(map(max, ranks)))
             matrices.append(
-                Matrix(name=name, offset=offset, tiles=tiles, ranks=ranks, state=state, residual=residual)
+                Matrix(
+                    name=name,
+                    bucket=bucket,
+                    dtype=gradients.values.dtype,
+                    offset=offset,
+                    tiles=tiles,
+                    ranks=ranks,
+                    state=state,
+                    residual=residual,
+                )
             )
             offset += shape.numel()
         return matrices

@@ -172,6 +172,8 @@ class _Vote:
         self._peers.count(self._work, 0)
         self._peers = None  # it would keep the process group alive
         self._download = Download(self._counts)
+        if self._counts.is_cuda:  # it was made in the stream of the backward pass
+            self._counts.record_stream(torch.cuda.current_stream(self._counts.device))
 
     def read(self) -> float:
         """Returns the rate that suits the slowest link.

@@ -1,9 +1,11 @@
-"""`Reducer`: sends the buckets of a step as low-rank factors, each in one all-reduce."""
+"""`Reducer`: joins the buckets of a step into a few messages of low-rank factors, each an all-reduce."""
 
 from __future__ import annotations
 
 import logging
+from bisect import bisect
 from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypedDict
@@ -18,13 +20,14 @@ from dance.codecs.packet import derive_seed
 from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.request import NONE, Request, make_bundle
 from dance.distributed.staging import working_device
-from dance.distributed.streams import Download
+from dance.distributed.streams import Download, SideStream, refuse_capture
 from dance.distributed.work import Work
 from dance.errors import PeerError
 from dance.lowrank.algorithm import expand, project
 from dance.lowrank.masks import MaskWatch
+from dance.lowrank.message import Message
 from dance.lowrank.peers import Peers
-from dance.lowrank.plan import Message, Plan
+from dance.lowrank.plan import Plan
 from dance.lowrank.planner import Findings, Gradients, Planner
 from dance.lowrank.rate import Rate
 from dance.lowrank.settings import MIN_AUTOMATIC_BITS, Encoding, LowRankCodec, choose_encoding
@@ -47,29 +50,38 @@ class ReducerSnapshot(TypedDict):
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Transfer:
-    """A bucket on its way. ``feedback`` gets the rounding errors of its all-reduce."""
+class _Bucket:
+    """Gradients that enter the sum over ``peers`` times ``weight``. Their caller waits for ``future``."""
 
+    gradients: Gradients
+    weight: float
+    peers: Peers
+    future: Future[torch.Tensor]
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Transfer:
+    """A message on its way. ``feedback`` gets the rounding errors of its all-reduce."""
+
+    buckets: Sequence[_Bucket]
     plan: Plan
     message: Message
     feedback: ErrorFeedback
     work: Work
-    peers: Peers
-    grads: torch.Tensor
-    future: Future[torch.Tensor]
 
 
 class Reducer:
     """Reduces gradients in place, to the same bits at all ranks.
 
     A step is `begin_step`, a `start` for each bucket, and `finish_step`. All arithmetic runs within these
-    calls, in the current stream. A bucket that is not finite at some rank becomes NaN at all ranks and keeps
+    calls, in the current stream. A message that is not finite at some rank becomes NaN at all ranks and keeps
     its state, so no copy of the residuals is needed for a skipped step.
 
     Args:
         snapshot: A result of `state_dict` to continue from. The link is measured anew.
 
     Attributes:
+        stream: For the caller to compute in on a GPU, beside the backward pass and the group's collectives.
         num_outliers: The steps whose gradient was an outlier in many tiles; each counts when the next begins.
     """
 
@@ -78,9 +90,13 @@ class Reducer:
             snapshot = {"step": 0, "bits": MIN_AUTOMATIC_BITS, "tiles": {}}
         states = {name: TileState(**fields).copy_to(_CPU) for name, fields in snapshot["tiles"].items()}
         self.rate = Rate(snapshot["bits"])
+        self.stream = SideStream()
         self.num_outliers = 0
         self._planner = Planner(states)
         self._step = snapshot["step"]  # chooses sides and seeds
+        self._message_ends: Sequence[int] = ()
+        self._numel = 0  # of the buckets of this step so far
+        self._waiting: list[_Bucket] = []  # for the rest of their message
         self._transfers: deque[_Transfer] = deque()
         self._masks = MaskWatch()
         # What the last step has found. It is read in the next one, so that the host need not wait for a GPU.
@@ -93,27 +109,56 @@ class Reducer:
         return choose_encoding(self.rate.bits)
 
     def begin_step(
-        self, settings: LowRankCodec, floor_bits: float, peers: Peers, device: torch.device
+        self,
+        settings: LowRankCodec,
+        floor_bits: float,
+        peers: Peers,
+        device: torch.device,
+        message_ends: Sequence[int] = (),
     ) -> None:
+        """Chooses the rate. A message leaves when the step's elements reach one of ``message_ends``."""
+        refuse_capture(device)
+        self._message_ends = message_ends
+        self._numel = 0
         self._read_last_step()
         self.rate.begin_step(settings.bits, floor_bits, peers, working_device(device))
         if self.encoding.is_plain:
             self._planner.drop_all_plans()
 
     def start(self, gradients: Gradients, peers: Peers, *, weight: float) -> Future[torch.Tensor]:
-        """Starts the sum of ``weight * gradients``, and completes the earlier buckets that have arrived."""
+        """Adds ``weight * gradients`` to the next message, and sends that if it is full."""
         grads = gradients.values
-        _native.sync_threads_with_torch(grads.numel() if grads.is_cpu else 0)
-        density = self.encoding.density
-        plan = self._planner.get_plan(gradients, density=density, step=self._step, world=peers.world)
         self._masks.watch(gradients, self._step)
+        if self._waiting and self._waiting[0].gradients.values.device != grads.device:
+            self._send()
+        future: Future[torch.Tensor] = Future(devices=[grads.device] if grads.is_cuda else None)
+        self._waiting.append(_Bucket(gradients=gradients, weight=weight, peers=peers, future=future))
+        num_sent = bisect(self._message_ends, self._numel)
+        self._numel += grads.numel()
+        if bisect(self._message_ends, self._numel) > num_sent:
+            self._send()
+        return future
+
+    def _send(self) -> None:
+        """Starts the all-reduce of the waiting buckets, and completes earlier messages while that travels."""
+        buckets = self._waiting
+        self._waiting = []
+        peers = buckets[0].peers
+        gradients = [bucket.gradients for bucket in buckets]
+        plan = self._planner.get_plan(
+            gradients, density=self.encoding.density, step=self._step, world=peers.world
+        )
+        _native.sync_threads_with_torch(self._numel if gradients[0].values.is_cpu else 0)
         shared_seed = self._derive_seed(0)  # over gloo, the ranks' own seeds may differ
         with self.rate.time_arithmetic():
-            message = plan.allocate(grads.to(gradients.residuals[0].device), weight=weight, seed=shared_seed)
+            grads = [bucket.values.to(bucket.residuals[0].device) for bucket in gradients]
+            message = plan.allocate(grads, weight=buckets[0].weight, seed=shared_seed)
             project(message)
 
         feedback = ErrorFeedback(self.encoding.codec)
-        device = working_device(grads.device)  # NCCL takes no CPU tensors, even if the CPU has to compute
+        feedback.put("residual", _FACTORS, message.errors)
+        # NCCL takes no CPU tensors, even if the CPU has to compute.
+        device = working_device(gradients[0].values.device)
         request = Request(
             collective="all_reduce",
             inputs=[
@@ -131,17 +176,17 @@ class Reducer:
             window_nbytes=_WINDOW_NBYTES if self.rate.follows_link else None,  # such calls are always timed
         )
         work = peers.submit(request)
-        future: Future[torch.Tensor] = Future(devices=[grads.device] if grads.is_cuda else None)
-        transfer = _Transfer(
-            plan=plan, message=message, feedback=feedback, work=work, peers=peers, grads=grads, future=future
+        self._transfers.append(
+            _Transfer(buckets=buckets, plan=plan, message=message, feedback=feedback, work=work)
         )
-        self._transfers.append(transfer)
-        while self._transfers and self._transfers[0].work.get_future().done():
+        # A call that NCCL has only enqueued counts as done. Waiting for the newest would leave the link idle.
+        while len(self._transfers) > 1 and self._transfers[0].work.get_future().done():
             self._complete(self._transfers.popleft())
-        return future
 
     def wait(self) -> None:
         """Completes all buckets that were started."""
+        if self._waiting:
+            self._send()
         while self._transfers:
             self._complete(self._transfers.popleft())
 
@@ -152,6 +197,7 @@ class Reducer:
 
     def abandon_step(self) -> None:
         """Drops the buckets of a step that will not end."""
+        self._waiting = []
         while self._transfers:
             with suppress(RuntimeError, PeerError):  # the error that ended the step
                 self._transfers.popleft().work.wait()
@@ -165,20 +211,22 @@ class Reducer:
         factors, reports = transfer.work.result()
         with self.rate.time_arithmetic():
             stats.fill_nan_if_nonfinite(reports)
-            message.factors.copy_(factors)  # these copies do nothing if the gradients' own device computes
+            # These copies do nothing if the gradients' own device computes.
+            message.factors.copy_(factors)
             message.reports.copy_(reports)
-            errors = transfer.feedback.residual(_FACTORS).to(message.factors.device)
-            if errors.is_cuda:  # it was made in a stream of the collective
-                errors.record_stream(torch.cuda.current_stream(errors.device))
-            expand(message, errors)
-            transfer.grads.copy_(message.stacks[0].grads)
+            message.errors.copy_(transfer.feedback.residual(_FACTORS))
+            expand(message)
+            for bucket, grads in zip(transfer.buckets, message.grads, strict=True):
+                bucket.gradients.values.copy_(grads)
         self._verdicts.append((transfer.plan, Download(message.verdicts)))
         self._nonfinite.add(stats)
         self.rate.add_call(stats)
         # Without compression the gradients would have been sent, and not their factors.
-        raw_bytes = stats.raw_bytes * transfer.grads.nbytes // (factors.nbytes + reports.nbytes)
-        transfer.peers.count(transfer.work, raw_bytes)
-        transfer.future.set_result(transfer.grads)
+        grads_nbytes = sum([grads.nbytes for grads in message.grads])
+        raw_bytes = stats.raw_bytes * grads_nbytes // (factors.nbytes + reports.nbytes)
+        transfer.buckets[0].peers.count(transfer.work, raw_bytes)
+        for bucket in transfer.buckets:
+            bucket.future.set_result(bucket.gradients.values)
 
     def _read_last_step(self) -> None:
         findings = Findings()

@@ -10,14 +10,14 @@ from typing import NamedTuple
 
 import torch
 
-_MAX_SIDE = 1024  # kMaxSide in csrc/lowrank/stack.h
+_MAX_SIDE = 1024  # kMaxSide in csrc/lowrank/message.h
 # At a given rate, a tile's rank and the arithmetic per element follow the harmonic mean of its sides.
 _MAX_MEAN_SIDE = 512
 _SIDE_ALIGNMENT = 16
 _MAX_WHOLE_NUMEL = 512  # factors would save only a few bytes of such a tile
 _THIN_ASPECT = 4
 _MAX_KEPT_FACTORS = 4
-_HISTORY_FIELDS = 4  # History in csrc/lowrank/stack.h; all but the last are magnitudes
+_HISTORY_FIELDS = 4  # History in csrc/lowrank/message.h; all but the last are magnitudes
 
 
 class Ranks(NamedTuple):
@@ -98,7 +98,7 @@ def _divide_side(length: int, limit: int) -> int:
 
 @dataclass(kw_only=True)
 class TileState:
-    """The state of one parameter's tiles, equal at all ranks; `Tile` in csrc/lowrank/stack.h explains it.
+    """The state of one parameter's tiles, equal at all ranks; `Tile` in csrc/lowrank/message.h explains it.
 
     ``lifetimes`` becomes None after a step in which every row had a gradient. Reports then leave the rows
     out, so only embeddings and the like pay for them.

@@ -39,15 +39,16 @@ class Ranks:
                 residuals=[residual],
                 budget=Budget([]),
             )
-            plan = planner.get_plan(gradients, density=density, step=self.steps, world=world)
-            self.messages.append(plan.allocate(grad, weight=1 / world, seed=self.steps))
+            plan = planner.get_plan([gradients], density=density, step=self.steps, world=world)
+            self.messages.append(plan.allocate([grad], weight=1 / world, seed=self.steps))
             project(self.messages[-1])
         factors = torch.stack([message.factors for message in self.messages])
         reports = sum(message.reports for message in self.messages)
         for message, errors in zip(self.messages, self.lose * factors, strict=True):
             message.factors.copy_((1 - self.lose) * factors.sum(0))
             message.reports.copy_(reports)
-            expand(message, errors)
+            message.errors.copy_(errors)
+            expand(message)
         self.steps += 1
         torch.testing.assert_close(grads, grads[0].expand_as(grads), rtol=0, atol=0, equal_nan=True)
         return grads[0]
@@ -187,8 +188,8 @@ def test_the_budget_is_spent_but_not_exceeded(density):
     for shape, step in product(shapes, (0, 1)):
         grad = torch.zeros(shape).view(-1)
         gradients = Gradients(names=("w",), shapes=[shape], values=grad, residuals=[grad], budget=budget)
-        plan = Planner({}).get_plan(gradients, density=density, step=step, world=2)
-        sizes.append(len(plan.allocate(grad, weight=1.0, seed=0).factors))
+        plan = Planner({}).get_plan([gradients], density=density, step=step, world=2)
+        sizes.append(len(plan.allocate([grad], weight=1.0, seed=0).factors))
     assert 0.9 * density < sum(sizes) / 2 / sum(shape.numel() for shape in shapes) <= density
 
 

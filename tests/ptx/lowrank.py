@@ -14,23 +14,26 @@ def main():
     from dance.codecs import _native
     from dance.lowrank.algorithm import expand, project
     from dance.lowrank.budget import Budget
-    from dance.lowrank.kernels import Stack
     from dance.lowrank.planner import Gradients, Planner
 
-    run_stack = Stack.run
-    run_pass = _native.lowrank_pass
+    make_passes = _native.LowRankPasses
+    new_empty = torch.Tensor.new_empty
 
     def as_bytes(values):
         tensors = [value for value in values if torch.is_tensor(value) and value.numel()]
         return [tensor.view(-1).view(torch.uint8).numpy() for tensor in tensors]
 
-    def run_on_open_arrays(stack, kernel, **arrays):
-        for array in as_bytes([*vars(stack).values(), *arrays.values()]):
+    def open_arrays(values):
+        for array in as_bytes(values):
             device.open(array)
-        run_stack(stack, kernel, **arrays)
+
+    def open_new_array(*args, **options):  # scratch and bases
+        array = new_empty(*args, **options)
+        open_arrays([array])
+        return array
 
     def train(dtype, ordinal):
-        _native.lowrank_pass = lambda *args: run_pass(*args[:3], ordinal, 0)
+        _native.LowRankPasses = lambda **fields: make_passes(**fields | {"device": ordinal})
         torch.manual_seed(0)
         planner = Planner({})
         residuals = [torch.zeros(shape) for shape in SHAPES]
@@ -42,22 +45,27 @@ def main():
             grads[ends[-2] :] *= step % 2  # an unused tile
             if magnitude < 1.0:  # a return to a checkpoint
                 torch._foreach_zero_(residuals)
-            shapes = [residual.shape for residual in residuals]
-            gradients = Gradients(
-                names=tuple("abcdef"), shapes=shapes, values=grads, residuals=residuals, budget=Budget([])
-            )
-            message = planner.get_plan(gradients, density=0.2, step=step, world=3).allocate(
-                grads, weight=0.3, seed=step
-            )
+            buckets = [
+                Gradients(
+                    names=tuple("abcdef"[part]),
+                    shapes=[residual.shape for residual in residuals[part]],
+                    values=values,
+                    residuals=residuals[part],
+                    budget=Budget([]),
+                )
+                for part, values in ((slice(1), grads[: ends[0]]), (slice(1, None), grads[ends[0] :]))
+            ]
+            plan = planner.get_plan(buckets, density=0.2, step=step, world=3)
+            message = plan.allocate([bucket.values for bucket in buckets], weight=0.3, seed=step)
             states = [tensor for state in planner.states.values() for tensor in vars(state).values()]
-            for array in as_bytes([*residuals, *states]):
-                device.open(array)
+            open_arrays([grads, *residuals, *states, *vars(message).values(), *message.held])
             project(message)
-            expand(message, 0.1 * message.factors)
+            message.errors.copy_(0.1 * message.factors)
+            expand(message)
             results += [array.tobytes() for array in as_bytes([grads, message.verdicts, *residuals, *states])]
         return results
 
-    Stack.run = run_on_open_arrays
+    torch.Tensor.new_empty = open_new_array
     for dtype in (torch.float32, torch.float16, torch.bfloat16):
         assert train(dtype, 0) == train(dtype, -1), dtype
     *_, launches = device.take_counts()

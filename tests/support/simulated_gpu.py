@@ -15,6 +15,7 @@ import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -31,6 +32,17 @@ OTHER = "-DSIMULATED_OTHER"
 _SIZES = (4, 2, 2)  # bytes of an element, by number of dtype
 _SCRATCH = 64
 _POLLS = 64
+_TILE_FIELDS = 20  # TileRecord in csrc/lowrank/message.h
+_MESSAGE_ARRAYS = (
+    "verdicts",
+    "reports",
+    "scales",
+    "row_peaks",
+    "bases",
+    "local_factors",
+    "mean_factors",
+    "errors",
+)
 L2_NBYTES = 1 << 16
 MEMORY_NBYTES = 1 << 34
 WAITS_FOR_EVENTS = {"asleep": 0, "spinning": 0}
@@ -55,13 +67,13 @@ def build(*flags: str) -> Path:
         if made.exists():
             return made
         home = Path(torch.__file__).parent
-        partial = made.with_suffix(f".{os.getpid()}")
+        unfinished = made.with_suffix(f".{os.getpid()}")
         includes = [f"-I{home / 'include'}", f"-I{home / 'include/torch/csrc/api/include'}"]
         command = ["c++", "-std=c++20", "-O0", "-fPIC", "-shared", *includes, str(SOURCES / "device.cpp")]
-        command += [*flags, f"-L{home / 'lib'}", "-lc10", "-ltorch_cpu", "-o", str(partial)]
+        command += [*flags, f"-L{home / 'lib'}", "-lc10", "-ltorch_cpu", "-o", str(unfinished)]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
         assert result.returncode == 0, result.stderr
-        partial.replace(made)
+        unfinished.replace(made)
     return made
 
 
@@ -375,17 +387,8 @@ def _replace_kernels() -> None:
             _launch("mix", device, stream, [(neighbours, size), (reference, size)], [(x, size)])
         core.mix(*given[:6], -1, 0)
 
-    def lowrank_pass(kernel: int, numbers: Any, addresses: Any, device: int, stream: int) -> None:
-        if device >= 0:
-            table, *arrays = addresses
-            fields = (ctypes.c_uint64 * (9 * numbers[0])).from_address(table)
-            arrays += fields[2::9] + fields[3::9]  # the residual and the history of each tile
-            _launch("lowrank", device, stream, [(table, 8)], [(array, 2) for array in arrays if array])
-        core.lowrank_pass(kernel, numbers, addresses, -1, 0)
-
     native: Any = _native
-    core.lowrank_pass = native.lowrank_pass
-    native.lowrank_pass = lowrank_pass
+    native.LowRankPasses = _low_rank_passes(native.LowRankPasses)
     there = {"cuda_available": lambda: True, "cuda_built": lambda: True, "cuda_problem": lambda: ""}
     there["cuda_launch_problem"] = lambda: ""
     native._core = SimpleNamespace(**{**vars(native._core), **there})  # for dance.info
@@ -399,6 +402,36 @@ def _replace_kernels() -> None:
     native.cuda_problem = lambda: ""
     simulated_patches.replace_kernels(_launch)
     native.cuda_scratch_nbytes = lambda *_: _SCRATCH
+
+
+def _low_rank_passes(kind: Any) -> Any:
+    class LowRankPasses:
+        """Each pass counts as a write to all arrays that any pass uses."""
+
+        def __init__(self, *, device: int, stream: int, **fields: Any) -> None:
+            self._core = kind(device=-1, stream=0, **fields)
+            self._place, self._fields = (device, stream), fields
+
+        def __getattr__(self, name: str) -> Any:
+            return partial(self._run, name)
+
+        def _run(self, name: str, *given: Any) -> None:
+            fields = self._fields
+            if self._place[0] >= 0:
+                table = (ctypes.c_uint64 * (_TILE_FIELDS * fields["num_tiles"])).from_address(fields["tiles"])
+                buckets, residuals, histories = (table[column::_TILE_FIELDS] for column in (5, 9, 10))
+                grads = (ctypes.c_uint64 * (max(buckets) + 1)).from_address(fields["grads"])
+                arrays = [fields[array] for array in _MESSAGE_ARRAYS] + [
+                    *grads,
+                    *residuals,
+                    *histories,
+                    *given[2:],
+                ]
+                reads = [(fields["tiles"], 8), (fields["grads"], 8)]
+                _launch("lowrank", *self._place, reads, [(array, 2) for array in arrays if array])
+            getattr(self._core, name)(*given)
+
+    return LowRankPasses
 
 
 def _reduction(kind: Any) -> Any:

@@ -18,9 +18,14 @@ from dance.lowrank.settings import MIN_AUTOMATIC_BITS, LowRankCodec, choose_enco
 
 
 class LowRankStep:
-    """Compresses a copy of the flat array ``values``, which holds ``shapes`` or else one square matrix."""
+    """Compresses a copy of the flat array ``values``, which holds ``shapes`` or else one square matrix.
 
-    def __init__(self, codec: str, values: object, shapes: Sequence[torch.Size] = ()) -> None:
+    ``budget`` is that of the whole model, if ``shapes`` are only a part of it.
+    """
+
+    def __init__(
+        self, codec: str, values: object, shapes: Sequence[torch.Size] = (), budget: Budget | None = None
+    ) -> None:
         self._input = torch.as_tensor(values)
         shapes = shapes or _fill_square(len(self._input))
         sizes = [shape.numel() for shape in shapes]
@@ -29,7 +34,7 @@ class LowRankStep:
             shapes=shapes,
             values=self._input.clone(),
             residuals=[self._input.new_zeros(size, dtype=torch.float32) for size in sizes],
-            budget=Budget(shapes),
+            budget=budget or Budget(shapes),
         )
         self._encoding = choose_encoding(LowRankCodec.parse(codec).bits or MIN_AUTOMATIC_BITS)
         self._planner = Planner({})
@@ -43,14 +48,15 @@ class LowRankStep:
         """Takes a step, and returns the bytes of its packet."""
         self._step += 1
         plan = self._planner.get_plan(
-            self._gradients, density=self._encoding.density, step=self._step, world=1
+            [self._gradients], density=self._encoding.density, step=self._step, world=1
         )
-        message = plan.allocate(self._gradients.values, weight=1.0, seed=self._step)
+        message = plan.allocate([self._gradients.values], weight=1.0, seed=self._step)
         project(message)
-        errors = torch.zeros_like(message.factors)
-        packet = coding.encode_feedback(message.factors, errors, self._encoding.codec, nonfinite="zero")
+        packet = coding.encode_feedback(
+            message.factors, message.errors, self._encoding.codec, nonfinite="zero"
+        )
         coding.decode(packet, out=message.factors)
-        expand(message, errors)
+        expand(message)
         return packet.nbytes
 
     def run_with_threads(self, num_threads: int) -> None:
