@@ -13,7 +13,7 @@ from importlib import import_module
 
 import simulated_gpu
 
-PARTS = ("collectives", "lowrank", "local_sgd", "gans", "kernels", "lossless")
+PARTS = ("collectives", "lowrank", "llama", "local_sgd", "gans", "kernels", "lossless")
 
 
 def main() -> None:

@@ -1,10 +1,11 @@
 """Arithmetic and memory of "lowrank" on the matrices of GPT-2's blocks, at two ranks of one thread each.
 
-    python -m benchmarks.lowrank.costs        two minutes; needs two idle cores and 14 GB
+    python -m benchmarks.lowrank.costs [PART...]        two minutes; `memory` needs 14 GB
 
 Arithmetic is given in tokens: three matrix products per layer on so many tokens take as long. It is measured
 in turn with those products, as `dance bench` times it, and as the CPU time that the whole hook adds to a step
 without communication. Memory is the kernel's peak resident size, beyond that of plain DDP.
+The part `small` gives the CPU time of a step of an MLP with 100,000 weights, at its floor of 1 bit.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ _SHAPES = [torch.Size(shape) for shape in ((2304, 768), (768, 768), (3072, 768),
 _BLOCK_NUMEL = sum(shape.numel() for shape in _SHAPES)
 _TOKENS = 1024
 _MEMORY_BLOCKS = (12, 30)
+_SMALL_STEPS = 20  # timed together
+_PARTS = ("tokens", "small", "memory")
 _Result = TypeVar("_Result")
 
 
@@ -44,8 +47,20 @@ class _Blocks(torch.nn.Module):
         )
 
 
-def _prepare_step(num_blocks: int, codec: str | None, **options: float) -> Callable[[], None]:
-    ddp = torch.nn.parallel.DistributedDataParallel(_Blocks(num_blocks), gradient_as_bucket_view=True)
+class _SmallNetwork(torch.nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.hidden = torch.nn.Linear(128, 256)
+        self.middle = torch.nn.Linear(256, 256)
+        self.output = torch.nn.Linear(256, 10)
+
+    def forward(self, tokens: int) -> torch.Tensor:
+        features = self.hidden(torch.randn(tokens, 128)).relu()
+        return self.output(self.middle(features).relu()).square().mean()
+
+
+def _prepare_step(model: torch.nn.Module, codec: str | None, **options: float) -> Callable[[], None]:
+    ddp = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
     optimizer = torch.optim.AdamW(ddp.parameters(), fused=True)
     if codec == "nothing":
         ddp.register_comm_hook(None, debugging_hooks.noop_hook)
@@ -60,22 +75,22 @@ def _prepare_step(num_blocks: int, codec: str | None, **options: float) -> Calla
     return step
 
 
-def _measure_cpu_s(work: Callable[[], object]) -> float:
-    """Returns the mean of two calls, because even and odd steps differ."""
+def _measure_cpu_s(work: Callable[[], object], num_calls: int = 2) -> float:
+    """Returns the mean of an even number of calls, because even and odd steps differ."""
     start_s = time.process_time()
-    work()
-    work()
-    return (time.process_time() - start_s) / 2
+    for _ in range(num_calls):
+        work()
+    return (time.process_time() - start_s) / num_calls
 
 
 def _measure_tokens(codec: str) -> dict[str, float]:
     operands = [(torch.randn(_TOKENS, shape[1]), torch.randn(shape)) for shape in _SHAPES]
     works = {
         "arithmetic": LowRankStep(codec, torch.randn(_BLOCK_NUMEL), _SHAPES).run,
-        "no communication": _prepare_step(1, "nothing"),
-        "plain DDP": _prepare_step(1, None),
-        "the hook without look-ahead": _prepare_step(1, codec, look_ahead=0),
-        "the hook": _prepare_step(1, codec),
+        "no communication": _prepare_step(_Blocks(1), "nothing"),
+        "plain DDP": _prepare_step(_Blocks(1), None),
+        "the hook without look-ahead": _prepare_step(_Blocks(1), codec, look_ahead=0),
+        "the hook": _prepare_step(_Blocks(1), codec),
     }
     tokens: dict[str, list[float]] = {name: [] for name in works}
     for _ in range(7):
@@ -85,8 +100,15 @@ def _measure_tokens(codec: str) -> dict[str, float]:
     return {name: statistics.median(values) for name, values in tokens.items()}
 
 
+def _measure_small_steps_s() -> list[float]:
+    """Returns the CPU time of a step without communication, with plain DDP, and with the hook."""
+    steps = [_prepare_step(_SmallNetwork(), codec) for codec in ("nothing", None, "lowrank:bits=1")]
+    rounds = [[_measure_cpu_s(step, _SMALL_STEPS) for step in steps] for _ in range(7)]
+    return [statistics.median(times_s) for times_s in zip(*rounds, strict=True)]
+
+
 def _measure_peak(num_blocks: int, codec: str | None) -> int:
-    step = _prepare_step(num_blocks, codec)
+    step = _prepare_step(_Blocks(num_blocks), codec)
     for _ in range(4):
         step()
     return peak_nbytes()
@@ -101,22 +123,46 @@ def _run_at_ranks(function: Callable[[], _Result]) -> _Result:
         return side_by_side([partial(run_at, rank) for rank in range(2)])[0]
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--bits", type=float, default=0.25, help="bits per parameter (default: 0.25)")
-    codec = f"lowrank:bits={parser.parse_args().bits}"
-    torch.set_num_threads(1)
+def _print_tokens(codec: str) -> None:
     tokens = _run_at_ranks(partial(_measure_tokens, codec))
     print(f"arithmetic: {tokens.pop('arithmetic'):.0f} tokens")
     base_tokens = tokens.pop("no communication")
     for name, step_tokens in tokens.items():
         print(f"{name} adds {step_tokens - base_tokens:.0f} tokens to a step without communication")
+
+
+def _print_small_steps() -> None:
+    base_s, plain_s, hook_s = _run_at_ranks(_measure_small_steps_s)
+    plain_ms = 1e3 * (plain_s - base_s)
+    hook_ms = 1e3 * (hook_s - base_s)
+    print(
+        f"100,000 weights: to a step of {1e3 * base_s:.2f} ms plain DDP adds {plain_ms:.2f} ms, "
+        f"and the hook {hook_ms:.2f} ms, {hook_ms / plain_ms:.1f} times as much"
+    )
+
+
+def _print_memory(codec: str) -> None:
     for num_blocks in _MEMORY_BLOCKS:
         peak, plain_peak = (_run_at_ranks(partial(_measure_peak, num_blocks, name)) for name in (codec, None))
         numel = num_blocks * _BLOCK_NUMEL
         print(
             f"memory with {numel / 1e6:.0f} million parameters: {(peak - plain_peak) / numel:.2f} bytes each"
         )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(_PARTS)}; by default all")
+    parser.add_argument("--bits", type=float, default=0.25, help="bits per parameter (default: 0.25)")
+    options = parser.parse_args()
+    codec = f"lowrank:bits={options.bits}"
+    printers = [partial(_print_tokens, codec), _print_small_steps, partial(_print_memory, codec)]
+    for part in options.parts:
+        if part not in _PARTS:
+            parser.error(f"there is no part {part!r}; choose from {', '.join(_PARTS)}")
+    torch.set_num_threads(1)
+    for part in options.parts or _PARTS:
+        printers[_PARTS.index(part)]()
 
 
 if __name__ == "__main__":

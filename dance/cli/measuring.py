@@ -9,8 +9,9 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import dance
 from dance.base.files import write_atomic
@@ -18,6 +19,10 @@ from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.tcp.system import describe_tcp
 from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.cli.parsing import merge_repeats, parse
+from dance.errors import UnavailableError
+
+if TYPE_CHECKING:
+    from dance.cli.bench import BenchConfig
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +71,8 @@ columns (medians over rounds):
   error        ||decoded - x|| / ||x|| on Gaussian data
 
 On a GPU the calls cycle through arrays of four times its L2 cache, and the output names the GPU, its driver
-and its clocks (docs/kernels.md).
+and its clocks (docs/kernels.md). A step of lowrank on the shapes of a Llama follows, for comparison with the
+estimate in docs/lowrank.md.
 
 Below 64Ki elements, Python's call overhead takes most of the time. `dance codecs --data FILE` measures sizes
 and errors on your own tensors.
@@ -75,22 +81,43 @@ examples:
   dance bench
   dance bench --codec int8 topk:ratio=0.01 --operation encode encode_feedback --numel 64Ki 16Mi
   dance bench --peers --codec int8    # with torch, fbgemm, piquant, bitsandbytes ... if installed
-  dance bench --device cuda --numel 64Mi --json > bench.json"""
+  dance bench --device cuda --numel 64Mi --json > bench.json
+  dance bench --device cuda --llama   # only that step"""
     arguments = merge_repeats(arguments, ("--codec", "--operation", "--numel"))
     config = parse(bench.BenchConfig, "dance bench", description, arguments)
 
     if config.json:
-        measurements = bench.measure(config)
-        print(json.dumps(bench.report(config, measurements), indent=1))
+        report = {} if config.llama else bench.report(config, bench.measure(config))
+        print(json.dumps(report | _report_llama(config), indent=1))
         return 0
+    if not config.llama:
+        _print_codecs(config)
+    if config.includes_llama:
+        print(bench.measure_llama(config).describe())
+    return 0
+
+
+def _report_llama(config: BenchConfig) -> dict[str, object]:
+    from dance.cli import bench
+
+    try:
+        return {"llama": asdict(bench.measure_llama(config))} if config.includes_llama else {}
+    except UnavailableError as error:
+        if config.llama:
+            raise
+        return {"llama": {"failed": str(error)}}  # the results of the codecs must not get lost
+
+
+def _print_codecs(config: BenchConfig) -> None:
     from rich.console import Console
+
+    from dance.cli import bench
 
     with Console(stderr=True).status("measuring") as status:
         measurements = bench.measure(
             config, lambda case: status.update(f"measuring {case.codec} {case.operation}")
         )
     bench.print_table(config, measurements)
-    return 0
 
 
 def compare_codecs(arguments: list[str]) -> int:

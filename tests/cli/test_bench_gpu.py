@@ -194,6 +194,41 @@ def test_cycles_fit_the_free_memory_and_a_failed_row_leaves_the_others():
     assert "smaller --numel" in failed["reason"]
 
 
+def time_a_small_llama(_):
+    """Returns the outputs with much memory, with too little for the whole model, and with none to spare."""
+    from dance.cli.bench import llama
+
+    simulated_gpu.start(simulated_gpu.build())
+    dance.cli.roofline._WARM_UP_S = 0.0
+    llama.LLAMA_1B = llama.Llama(width=64, key_width=16, hidden_width=256, vocabulary=4096)
+    llama.TOKENS = 8
+    words = "bench --device cuda --repetitions 1 --llama"
+    outputs = [dance_command(f"{words} --json")]
+    for simulated_gpu.MEMORY_NBYTES in (1 << 22, 1 << 10):
+        outputs.append(dance_command(words))
+    return outputs, simulated_gpu.faults()
+
+
+def test_a_llama_step_is_timed_on_the_part_that_fits():
+    simulated_gpu.require()
+    [([(_, whole), (_, part), (status, none)], faults)] = run_ranks(time_a_small_llama, 1)
+    times = json.loads(whole)["llama"]
+    assert times["numel"] == 4096 * 64 + 16 * 64 * (2 + 2 * 64 + 2 * 16 + 3 * 256) + 64
+    assert times["divisor"] == 1
+    assert 8 * times["packet_nbytes"] / times["numel"] == pytest.approx(0.25, rel=0.2)  # few directions
+    assert "held 1/4 of the model" in part  # 11 bytes for each of 304,000 weights
+    assert status != 0
+    assert "end other programs" in none
+    assert faults == []
+
+
+def test_only_a_gpu_without_chosen_cases_gets_the_llama_unasked():
+    assert bench.BenchConfig(device="cuda").includes_llama
+    assert not bench.BenchConfig(device="cuda", codec=("int8",)).includes_llama
+    assert not bench.BenchConfig().includes_llama
+    assert "pass --device cuda" in dance_command("bench --llama")[1]
+
+
 def test_info_and_bench_launch_a_kernel_first():
     assert "CUDA available       yes" in observed()["info"][1]
     (table, as_json, measured), without_launch = observed()["no code"]

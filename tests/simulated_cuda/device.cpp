@@ -177,9 +177,11 @@ namespace {
 
 // ------------------------------------------------------------------------------------------------------ memory
 
+bool fills_new_memory = true;  // otherwise large arrays that nothing touches take only addresses
+
 void* allocate_filled(size_t num_bytes) {
   void* memory = std::aligned_alloc(512, (num_bytes + 1023) / 512 * 512);
-  return std::memset(memory, 0xff, num_bytes);
+  return fills_new_memory ? std::memset(memory, 0xff, num_bytes) : memory;
 }
 
 void free_device(void* memory) {
@@ -520,6 +522,7 @@ TORCH_LIBRARY(simulated, m) {
   m.def("use(Tensor[] reads, Tensor[] writes, int device, str name) -> ()", &use_memory);
   m.def("use_addresses(int[] spans, int num_reads, int device, int stream, str name) -> ()", &use_addresses);
   m.def("resize_storage(Tensor of, int num_bytes) -> ()", &resize_storage);
+  m.def("fill_new_memory(bool fills) -> ()", [](bool fills) { fills_new_memory = fills; });
   m.def("take_faults() -> str[]", &take_faults);
   m.def("host_waits() -> int", [] { return host_waits; });
   m.def("current_stream(int device) -> int", [](int64_t device) { return current_streams[device]; });

@@ -20,7 +20,7 @@ from dance.cli.bench.config import (
 )
 from dance.cli.bench.output import print_table, report
 from dance.cli.bench.results import Measurement, Measurements
-from dance.cli.bench.timing import load_peers, measure
+from dance.cli.bench.timing import load_peers, measure, measure_llama
 from dance.cli.roofline import CpuMachine, CudaMachine, TimedCall
 
 __all__ = [
@@ -39,6 +39,7 @@ __all__ = [
     "elements",
     "load_peers",
     "measure",
+    "measure_llama",
     "print_table",
     "report",
     "sized",

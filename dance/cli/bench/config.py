@@ -44,6 +44,16 @@ class BenchConfig:
     """Also measure other installed libraries, in the same rounds (needs the source tree)."""
     json: bool = False
     """Print JSON instead of a table."""
+    llama: bool = False
+    """Time only a step of lowrank on the shapes of a Llama of 1.24 billion weights; it needs --device cuda.
+    A GPU gets that step after the codecs, unless you name codecs, operations or sizes."""
+
+    @property
+    def includes_llama(self) -> bool:
+        has_default_cases = (
+            not self.codec and self.operation == OPERATIONS and self.numel == BenchConfig.numel
+        )
+        return self.llama or (self.device == "cuda" and has_default_cases)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,6 +75,8 @@ def cases(config: BenchConfig) -> list[Case]:
     for name in ("threads", "repetitions"):
         if getattr(config, name) < 1:
             raise ValueError(f"bench: --{name}: expected at least 1, got {getattr(config, name)}")
+    if config.llama and config.device != "cuda":
+        raise ValueError(f"bench: --llama: expected a GPU, got --device {config.device}; pass --device cuda")
     element_nbytes(config.dtype)  # raises for an unknown dtype
     codec_texts = list(config.codec)
     if not codec_texts:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import dance
 from dance.cli.bench import gpu
@@ -23,6 +23,9 @@ from dance.cli.bench.results import Measurement, Measurements
 from dance.cli.roofline import CpuMachine, CudaMachine, Machine, TimedCall
 from dance.codecs import _native
 from dance.errors import UnavailableError
+
+if TYPE_CHECKING:
+    from dance.cli.bench.llama import StepTimes
 
 # The minimum duration of one timing: several calls are timed together where one is too short for the clock.
 _MIN_TIMING_S = 1e-3
@@ -73,6 +76,15 @@ def measure(
     if isinstance(machine, CudaMachine):
         return replace(run, gpu=gpu.describe(machine.torch))
     return run
+
+
+def measure_llama(config: BenchConfig) -> StepTimes:
+    """Times a step of "lowrank" on a Llama's shapes, or on the part of them that the GPU can hold."""
+    cases(config)  # raises for invalid flags
+    CudaMachine().warm_up()  # raises without a usable GPU
+    from dance.cli.bench import llama  # it needs torch
+
+    return llama.measure_step(llama.LLAMA_1B, config.repetitions)
 
 
 def _measure_size(
