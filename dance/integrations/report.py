@@ -124,9 +124,9 @@ def format_first_line(
     if not isinstance(codec, str):
         codec = describe_codec(state.codec)
     if not isinstance(state, LocalSGD):
-        return (
-            f"{num_ranks} ranks send the gradients of {numel:,} parameters in every step, with codec {codec}"
-        )
+        line = f"{num_ranks} ranks send the gradients of {numel:,} parameters in every step"
+        looks_ahead = state.look_ahead is not None and state.look_ahead.length != 0
+        return f"{line}, with codec {codec}" + (" and a look-ahead in the optimizer" if looks_ahead else "")
     if options["every"] == "auto":
         interval = "at an interval that they choose"
     elif state.every > 1:

@@ -61,7 +61,7 @@ def make_look_ahead(optimizers: Optimizers | None, length: Length | None) -> Loo
 def require_look_ahead(look_ahead: LookAhead | None, codec: object) -> None:
     if look_ahead is None:
         raise ValueError(
-            f"attach: the codec {str(codec)!r} needs the optimizer, to take gradients ahead of its updates; "
+            f"attach: the codec {str(codec)!r} needs the optimizer, whose steps make up for its delay; "
             "pass optimizer=optimizer, or a list of all optimizers of this model"
         )
 
