@@ -156,3 +156,19 @@ def test_hooks_that_see_no_hidden_tensor_allow_padding():
         warnings.simplefilter("error")
         generator(training.sectors.randn(8, 4), [])
     assert generator.batch_size == 32
+
+
+class Returner(nn.BatchNorm1d):
+    def forward(self, noise, detaches):
+        hidden = super().forward(noise)
+        self.batch_size = len(noise)
+        return hidden.square(), hidden.detach() if detaches else hidden
+
+
+def test_a_returned_hidden_tensor_leads_to_the_image_or_is_detached():
+    generator, training = begin_training(Returner(4))
+    generator(training.sectors.randn(8, 4), True)
+    assert generator.batch_size == 32
+    with pytest.warns(UserWarning, match="detached"):
+        image, hidden = generator(training.sectors.randn(8, 4), False)
+    assert torch.equal(torch.autograd.grad(image.sum(), hidden)[0], 2 * hidden)

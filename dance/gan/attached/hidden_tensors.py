@@ -1,7 +1,8 @@
 """Finds out whether a script can see the hidden tensors of its generator, which padding would enlarge.
 
 It can through hooks of the layers, and where ``forward`` keeps a tensor: in an attribute, in an argument, in
-a global or enclosed variable, or in a container or object that one of these holds.
+a global or enclosed variable, or in a container or object that one of these holds. A hidden tensor that
+``forward`` returns has the right size, but after trimming it would no longer lead to the other outputs.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import dis
 import inspect
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from types import CodeType, FunctionType, ModuleType
@@ -41,6 +42,20 @@ def find_hook(generator: nn.Module) -> str | None:
 def _has_script_hook(hooks: Mapping[int, object]) -> bool:
     modules = [getattr(hook, "__module__", None) or "" for hook in hooks.values()]
     return any(not module.startswith(_TRUSTED_PACKAGES) for module in modules)
+
+
+def returns_hidden_tensor(outputs: Sequence[Tensor]) -> bool:
+    """Returns whether an output was computed from another, as a path length penalty needs it."""
+    ends = {output.grad_fn for output in outputs if output.grad_fn is not None}
+    pending = list(ends) if len(ends) > 1 else []
+    visited = set()
+    while pending:
+        sources = {node for node, _ in pending.pop().next_functions if node is not None}
+        if not sources.isdisjoint(ends):
+            return True
+        pending.extend(sources - visited)
+        visited |= sources
+    return False
 
 
 class Variables:

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from dance.gan.attached import trees
 from dance.gan.attached.forward_stub import ForwardStub
-from dance.gan.attached.hidden_tensors import Variables, find_hook
+from dance.gan.attached.hidden_tensors import Variables, find_hook, returns_hidden_tensor
 from dance.gan.attached.label_counts import LabelCounts, holds_vectors, to_rows
 from dance.gan.attached.remote import override_attribute
 from dance.gan.noise.sectors import Sectors
@@ -130,7 +130,7 @@ class Padding:
         if hook := find_hook(self._generator):  # the script may remove it again
             if not self._has_warned_about_hook:
                 self._has_warned_about_hook = True
-                _warn_without_padding(f"{hook} would see a larger batch; return what you need from forward")
+                _warn_without_padding(f"{hook} would see a larger batch; return what you need detached")
             return self._plain_forward(*args, **kwargs)
         return self._forward_padded(args, kwargs, noise_columns)
 
@@ -146,9 +146,11 @@ class Padding:
             variables = Variables(self._generator, (padded_args, padded_kwargs))
             outputs = self._plain_forward(*padded_args, **padded_kwargs)
             name = variables.find_kept_tensor()
+            if name is None and returns_hidden_tensor(_list_outputs(outputs)):
+                name = "its result"
             if name is None:
                 return _map_tensors(lambda output: _drop_padding(output, len(inputs[0])), outputs)
-            reason = f"{name} would keep a tensor of a larger batch; return it from forward instead"
+            reason = f"{name} would keep a tensor of a larger batch; return it detached instead"
         except Exception as error:  # the script's code may refuse another batch size in any way
             reason = f"a larger batch has failed with {error!r}; let the generator take any batch size"
         if variables is not None:
@@ -202,6 +204,17 @@ def _map_tensors(function: Callable[[Tensor], Tensor], tree: Any) -> Any:
         if key in getattr(mapping, "__dict__", ()):  # it mirrors its items as attributes
             vars(mapping)[key] = mapping[key]
     return mapping
+
+
+def _list_outputs(outputs: object) -> list[Tensor]:
+    tensors = []
+
+    def collect(tensor: Tensor) -> Tensor:
+        tensors.append(tensor)
+        return tensor
+
+    _map_tensors(collect, outputs)
+    return tensors
 
 
 def _drop_padding(output: Tensor, batch_size: int) -> Tensor:
