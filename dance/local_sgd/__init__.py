@@ -13,7 +13,6 @@ extra_steps   `ExtraStepRounds`: extends the loop for ``extra_steps``
 script_calls  `DeadlockGuard`: finds a collective of the script that extra steps have left without a partner
 replica       `LocalReplica`: wraps the loop for ``members``, with `receipts` and `hand_count`
 learning_rate `RateScale`: hooks on the inner optimizers, for ``scale_lr``
-step_hooks    keeps such hooks inside those of the script
 swaps         `SwapWatcher`: notices weights that the program has put in, such as a moving average
 realign       makes the ranks agree again after layers were added, replaced or loaded
 snapshot      the typed form of `LocalSGD.state_dict`, with `message_state` and `tuner_state`

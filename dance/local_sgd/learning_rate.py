@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary, ref
 
 from torch.optim import Optimizer
 
-from dance.local_sgd.step_hooks import register_inner_post_hook, register_inner_pre_hook
+from dance.step_hooks import register_inner_post_hook, register_inner_pre_hook
 
 # These add weight decay to the gradient, unless a group says otherwise. Others subtract lr * decay.
 _COUPLED_OPTIMIZERS = {"Adadelta", "Adagrad", "Adam", "Adamax", "NAdam", "RAdam", "RMSprop"}

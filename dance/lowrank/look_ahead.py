@@ -19,12 +19,10 @@ from typing import Any, Literal, TypeAlias, TypedDict
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils._pytree import tree_leaves
-from torch.utils.hooks import RemovableHandle
 
-from dance.lowrank.hooks import WeakHook, move_hook
 from dance.lowrank.moves import BufferedStep, MixedStep
+from dance.step_hooks import WeakHook, observe_optimizers, register_inner_post_hook, register_inner_pre_hook
 
 Optimizers: TypeAlias = Optimizer | Sequence[Optimizer]
 Length: TypeAlias = float | Literal["auto"]
@@ -87,7 +85,6 @@ def _list_inner_optimizers(optimizer: object) -> list[Optimizer]:
 class _Follower:
     """What the look-ahead keeps of one optimizer."""
 
-    pre_hook: RemovableHandle | None = None  # None for a wrapper: its inner optimizers are followed
     updates: dict[str, torch.Tensor] = field(default_factory=dict)  # see `BufferedStep`
     steps: list[_Step] = field(default_factory=list)  # of its groups, while it steps
     call: dict[str, object] | None = None  # the keywords of that step, which differ from a nested one's
@@ -133,24 +130,20 @@ class LookAhead:
     def _follow(self, optimizer: Optimizer, *, is_wrapper: bool) -> None:
         if optimizer in self._followers or self.length == 0:
             return
-        follower = _Follower()
-        self._followers[optimizer] = follower
+        self._followers[optimizer] = _Follower()
         self.follows_muon |= any(
             group.get("use_muon", "ns_steps" in group) for group in optimizer.param_groups
         )
         with suppress(AttributeError):  # many wrappers do not initialize their base class
             optimizer.register_load_state_dict_post_hook(WeakHook(self._drop_updates))
         if not is_wrapper:
-            follower.pre_hook = optimizer.register_step_pre_hook(WeakHook(self._before_step))
-            move_hook(optimizer.register_step_post_hook(WeakHook(self._after_step)), last=False)
+            register_inner_pre_hook(optimizer, WeakHook(self._before_step))
+            register_inner_post_hook(optimizer, WeakHook(self._after_step))
 
     def notice_optimizer(self, optimizer: Optimizer) -> None:
-        """Follows ``optimizer`` if it is new, and lets its other hooks finish the gradients first."""
+        """Follows ``optimizer`` if it is new, and has parameters of this model."""
         if optimizer not in self._followers and not _list_params([optimizer]).isdisjoint(self._names):
             self.add_optimizers(optimizer)
-        follower = self._followers.get(optimizer)
-        if follower is not None and follower.pre_hook is not None:
-            move_hook(follower.pre_hook, last=True)
 
     def check_parameters(self, params: Iterable[torch.Tensor]) -> None:
         """Raises ValueError if there are optimizers, but none for any of ``params``."""
@@ -164,7 +157,7 @@ class LookAhead:
         """Takes the model's parameters by name; without any, it leaves the optimizers alone."""
         self._names = {param: name for name, param in params.items()}
         if self.length != 0:
-            _watch_all_optimizers(self)
+            observe_optimizers(self)
 
     def note_pass(self) -> None:
         """Notes a backward pass whose gradients are reduced."""
@@ -296,19 +289,3 @@ class LookAhead:
 def _list_params(optimizers: Iterable[Optimizer]) -> set[torch.Tensor]:
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     return {param for group in groups for param in group["params"]}
-
-
-_LOOK_AHEADS: weakref.WeakSet[LookAhead] = weakref.WeakSet()
-_GLOBAL_HOOKS: list[RemovableHandle] = []
-
-
-def _watch_all_optimizers(look_ahead: LookAhead) -> None:
-    _LOOK_AHEADS.add(look_ahead)
-    if not _GLOBAL_HOOKS:
-        _GLOBAL_HOOKS.append(register_optimizer_step_pre_hook(_notice_optimizer))
-
-
-def _notice_optimizer(optimizer: Optimizer, *_: object) -> None:
-    if not torch.compiler.is_compiling():  # the steps of other models' optimizers stay one graph
-        for look_ahead in _LOOK_AHEADS:
-            look_ahead.notice_optimizer(optimizer)

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 import torch
 
-from dance.lowrank.hooks import WeakHook
 from dance.lowrank.moves import get_local_weights
+from dance.step_hooks import WeakHook
 
 _SAMPLED_NUMEL = 256  # of each parameter
 

@@ -23,7 +23,7 @@ from dance.codecs import DENSE
 from dance.distributed.members import Members
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.learning_rate import RateScale
-from dance.local_sgd.step_hooks import register_inner_pre_hook
+from dance.step_hooks import register_inner_pre_hook
 
 RATE, DECAY, NUMEL = 2.0**-7, 2.0**-3, 20_000
 CASES: dict[str, dict[str, Any]] = {kind.examples[0]: {"codec": kind.examples[0]} for kind in DENSE}

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import AVERAGE_EVERY
-from dance.local_sgd.step_hooks import register_inner_post_hook
+from dance.step_hooks import register_inner_post_hook
 
 _GAIN = 0.5  # the weight of the latest round in the correction
 

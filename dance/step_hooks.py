@@ -9,17 +9,51 @@ global post hooks. It only appends to these tables, and has no public way to ord
 
 from __future__ import annotations
 
+import logging
 from collections import OrderedDict
 from collections.abc import Callable
-from functools import cache
-from typing import Any, cast
-from weakref import WeakKeyDictionary
+from functools import cache, partial
+from typing import Any, Protocol, cast
+from weakref import WeakKeyDictionary, WeakMethod, WeakSet
 
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+
+class Observer(Protocol):
+    def notice_optimizer(self, optimizer: Optimizer) -> None:
+        """Is called before the step of any optimizer, in time to register hooks for that step."""
+
+
+_OBSERVERS: WeakSet[Observer] = WeakSet()
 _PRE_HOOK_IDS: WeakKeyDictionary[Optimizer, list[int]] = WeakKeyDictionary()
+
+
+class WeakHook:
+    """Calls a method while its object lives, outside of `torch.compile`. Copies and pickles do nothing."""
+
+    def __init__(self, method: Callable[..., object]) -> None:
+        method_ref = WeakMethod(method)
+
+        def call(*args: object) -> object:
+            live_method = method_ref()
+            return None if live_method is None else live_method(*args)
+
+        self._call = torch.compiler.disable(call)  # type: ignore[no-untyped-call]
+
+    def __call__(self, *args: object) -> Any:
+        return self._call(*args)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # A saved model must load without dance. This call takes any arguments, and its level is never logged.
+        return partial, (logging.getLogger("dance").log, logging.NOTSET, "")
+
+
+def observe_optimizers(observer: Observer) -> None:
+    """Shows all optimizers of this process to ``observer``, for as long as it lives."""
+    _register_global_hook()
+    _OBSERVERS.add(observer)
 
 
 def register_inner_pre_hook(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
@@ -38,8 +72,10 @@ def register_inner_post_hook(optimizer: Optimizer, hook: Callable[..., None]) ->
     return handle
 
 
-def _order_pre_hooks(optimizer: Optimizer, args: object, kwargs: object) -> None:
-    """Moves the inner pre hooks of ``optimizer`` behind the others, just before torch runs them."""
+def _prepare_step(optimizer: Optimizer, args: object, kwargs: object) -> None:
+    """Tells the observers, and moves the inner pre hooks behind the others, just before torch runs them."""
+    for observer in _OBSERVERS:
+        observer.notice_optimizer(optimizer)
     for hook_id in _PRE_HOOK_IDS.get(optimizer, ()):
         hooks = cast("OrderedDict[int, object]", optimizer._optimizer_step_pre_hooks)
         if hook_id in hooks:
@@ -49,4 +85,4 @@ def _order_pre_hooks(optimizer: Optimizer, args: object, kwargs: object) -> None
 @cache
 def _register_global_hook() -> None:
     # Unlike torch.compiler.disable, this does not import the compiler.
-    register_optimizer_step_pre_hook(torch._disable_dynamo(_order_pre_hooks))  # type: ignore[attr-defined]
+    register_optimizer_step_pre_hook(torch._disable_dynamo(_prepare_step))  # type: ignore[attr-defined]
