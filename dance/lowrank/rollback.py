@@ -24,7 +24,10 @@ class RollbackWatch:
         self._params = list(params)
         self._samples: list[torch.Tensor] = []
         self._has_trained = False  # since the residuals were made or loaded
-        model.register_load_state_dict_pre_hook(WeakHook(self._before_load))  # type: ignore[no-untyped-call]
+        hook = WeakHook(self._before_load)
+        for module in model.modules():  # the script may load a part, or the model inside a wrapper
+            if list(module.parameters(recurse=False)):
+                module.register_load_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
 
     def trust_residuals(self) -> None:
         """Notes that residuals were loaded, which belong to the weights of the next pass."""

@@ -94,6 +94,16 @@ def evaluate_other_weights():
     return torch.equal(script.train(range(4, 8)), Script(SGD).train(range(8)))
 
 
+def count_residuals_after_loading_a_layer():
+    script = Script()
+    weights = copy.deepcopy(script.model[2].state_dict())
+    script.train(range(3))
+    script.model[2].load_state_dict(weights)
+    (0 * script.ddp(torch.ones(1, 64))).sum().backward()
+    residuals = script.state.state_dict()["residuals"]["residuals"]
+    return sum(int(residual.count_nonzero()) for residual in residuals.values())
+
+
 def prune(habit):
     """Returns the number of warnings about masks, and whether the pruned weights are still zero."""
     script = Script(
@@ -117,6 +127,7 @@ def run_habits(rank, world):
         results["shared storage", name] = Script(OPTIMIZERS[name], share_storage).train(range(6))
         for everywhere in (True, False):
             results["rollback", name, everywhere] = roll_back(OPTIMIZERS[name], loads_at_all_ranks=everywhere)
+    results["layer"] = count_residuals_after_loading_a_layer()
     results["evaluation"] = evaluate_other_weights()
     for habit in ("hook", "late hook", "after backward", "rule", "none"):
         results["pruning", habit] = prune(habit)
@@ -149,6 +160,10 @@ def test_a_rollback_leaves_nothing_of_an_explosion(name):
 def test_ranks_stay_equal_whichever_of_them_loads_the_weights(name, everywhere):
     (first, _), (second, _) = collect(("rollback", name, everywhere))
     assert torch.equal(first, second)
+
+
+def test_loading_a_part_of_the_model_drops_the_residuals():
+    assert collect("layer") == [0, 0]
 
 
 def test_weights_that_are_swapped_for_an_evaluation_change_nothing():
