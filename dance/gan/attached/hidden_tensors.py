@@ -48,7 +48,7 @@ def returns_hidden_tensor(outputs: Sequence[Tensor]) -> bool:
     """Returns whether an output was computed from another, as a path length penalty needs it."""
     ends = {output.grad_fn for output in outputs if output.grad_fn is not None}
     pending = list(ends) if len(ends) > 1 else []
-    visited = set()
+    visited: set[object] = set()
     while pending:
         sources = {node for node, _ in pending.pop().next_functions if node is not None}
         if not sources.isdisjoint(ends):
