@@ -21,13 +21,14 @@ from dance.codecs import Codec
 from dance.ddp.algorithm import UNCOMPRESSED
 from dance.ddp.buckets import Batch, BucketPart
 from dance.ddp.futures import run_after
-from dance.ddp.low_rank import start_tiles, uses_low_rank
+from dance.ddp.low_rank import start_tiles
 from dance.ddp.overlap import submit_bucket
 from dance.ddp.powersgd import LowRank, Matrices
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.ddp.state import CompressionState
 from dance.distributed.request import Bundle, Request, format_dtype
 from dance.distributed.residuals import Residual, add_keeping_rounding_error, is_used_up
+from dance.lowrank.settings import LowRankCodec
 from dance.policy import Policy
 
 Futures: TypeAlias = list[Future[torch.Tensor]]
@@ -59,7 +60,7 @@ def reduce_batch(state: CompressionState, batch: Batch) -> Futures:
         parts = batch.bucket.parts("none", UNCOMPRESSED, lambda name, shape: UNCOMPRESSED)
     elif isinstance(state.codec, PowerSGD) and batch.nbytes >= state.min_bytes:
         return _reduce_powersgd(state, batch, state.codec)
-    elif uses_low_rank(state) and batch.nbytes >= state.min_bytes:
+    elif isinstance(state.codec, LowRankCodec) and batch.nbytes >= state.min_bytes:
         return _reduce_low_rank(state, batch)
     else:
         parts = batch.bucket.parts("codec", state.codec, lambda name, shape: state.codec_of(name, len(shape)))
