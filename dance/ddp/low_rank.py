@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from bisect import bisect
 from functools import partial
-from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -17,8 +16,7 @@ from dance.ddp.overlap import submit_bucket
 from dance.ddp.state import CompressionState
 from dance.distributed.buffers import make_placeholder
 from dance.distributed.device_packets import coding_device
-from dance.distributed.gloo.distance import agree_on_distance
-from dance.distributed.group import get_group_and_state
+from dance.distributed.group import get_state
 from dance.lowrank.budget import Budget
 from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
@@ -28,7 +26,6 @@ from dance.lowrank.settings import LowRankCodec
 MAX_MESSAGES = 6
 _MAX_DISTANT_MESSAGES = 4  # over NCCL, where each waits for the link's delay after the one before it
 _BUCKET_NUMEL = 1 << 23  # holds one of DDP's usual buckets
-_IS_DISTANT: WeakKeyDictionary[dist.ProcessGroup, bool] = WeakKeyDictionary()
 
 
 def uses_low_rank(state: CompressionState) -> bool:
@@ -63,12 +60,9 @@ def list_message_ends(budget: Budget, num_messages: int) -> list[int]:
 
 
 def _count_messages(state: CompressionState, device: torch.device) -> int:
-    group, group_state = get_group_and_state(state.module.group)
-    if group_state.choose_backend(device).is_gloo:  # there distant messages travel together
-        return MAX_MESSAGES
-    if group not in _IS_DISTANT:
-        _IS_DISTANT[group] = agree_on_distance(group)
-    return _MAX_DISTANT_MESSAGES if _IS_DISTANT[group] else MAX_MESSAGES
+    group_state = get_state(state.module.group)
+    is_gloo = group_state.choose_backend(device).is_gloo  # there distant messages travel together
+    return _MAX_DISTANT_MESSAGES if not is_gloo and group_state.is_distant else MAX_MESSAGES
 
 
 def start_tiles(

@@ -10,6 +10,7 @@ import logging
 import weakref
 from collections.abc import Hashable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import torch
@@ -21,6 +22,7 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.call_stats import DirectCallTimer
 from dance.distributed.connections import estimate_path, watch_connections
 from dance.distributed.device_packets import find_kernel_problem
+from dance.distributed.gloo.distance import agree_on_distance
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.request import CallId, Request
 from dance.distributed.settings_check import (
@@ -95,6 +97,12 @@ class GroupState:
                 "with init_process_group('cpu:gloo,cuda:nccl')"
             )
         return self._wire
+
+    @cached_property
+    def is_distant(self) -> bool:
+        """Whether round trips are long, also in a group without gloo; the same at all ranks."""
+        group = self._group()
+        return group is not None and agree_on_distance(group)
 
     def check_version(self, group: dist.ProcessGroup) -> None:
         """Raises VersionError if a peer has begun its collectives under another version of dance."""

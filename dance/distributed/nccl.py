@@ -169,6 +169,7 @@ class Nccl(Transport):
         for buffer, is_sharded in zip(buffers, are_sharded, strict=True):
             buffer.correct_momentum()
             messages.append(self._sum_shard(buffer) if is_sharded else self._encode_for_all(buffer))
+        gathered: Sequence[Sequence[torch.Tensor]]
         if len(buffers) == 1:
             gathered = [self._gather_payloads(buffers[0], messages[0])]
         else:
@@ -367,7 +368,7 @@ class Nccl(Transport):
         rows = row.new_empty(self.world, len(row))
         self._communicate(partial(torch_all_gather, group=self.group), rows.view(-1), row)
         self._count_per_peer(len(row) - ALIGN)
-        *payloads, gathered_numbers, _ = rows.split([len(part) for part in parts], dim=1)
+        *payloads, gathered_numbers, _ = torch.split(rows, [len(part) for part in parts], dim=1)
         self._maxima = gathered_numbers.view(torch.int64).amax(0)
         return [payloads_by_rank.unbind() for payloads_by_rank in payloads]
 
