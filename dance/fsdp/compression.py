@@ -297,7 +297,7 @@ class Compression(HasRankState):
             return {}
         low_rank = self.low_rank.state_dict()
         look_ahead = self.look_ahead.state_dict()
-        has_state = low_rank["step"] > 0 or look_ahead["updates"]
+        has_state = low_rank["step"] > 0 or look_ahead["ages"]
         return {"shards": (self._describe_mesh(), low_rank, look_ahead)} if has_state else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -34,6 +34,7 @@ _ADAM_STEPS = {inspect.unwrap(adam.step) for adam in (torch.optim.Adam, torch.op
 _MAX_AUTOMATIC_LENGTH = 3.0
 _SHARE_OF_LAG = 1 / 3
 _MAX_MIXED_SHARE = 0.75  # taking a larger share out of the momentum again would amplify its rounding
+_FADE_DECAY = 0.9  # for optimizers other than Adam
 _WATCHED_PASSES = 32
 _MAX_DISCARDED_PASSES = 4  # of those; a GradScaler that has found its scale skips fewer
 
@@ -42,6 +43,7 @@ class LookAheadSnapshot(TypedDict, total=False):
     """Version 0.6 stored offsets instead. They were no part of its weights, and are ignored."""
 
     updates: dict[str, torch.Tensor]  # by parameter name
+    ages: dict[str, int]  # by the name of a group's first parameter
 
 
 def make_look_ahead(optimizers: Optimizers | None, length: Length | None) -> LookAhead | None:
@@ -86,11 +88,25 @@ class _Follower:
     """What the look-ahead keeps of one optimizer."""
 
     updates: dict[str, torch.Tensor] = field(default_factory=dict)  # see `BufferedStep`
-    steps: list[_Step] = field(default_factory=list)  # of its groups, while it steps
+    ages: dict[str, int] = field(default_factory=dict)  # the steps in which each group has looked ahead
+    steps: dict[str, _Step] = field(default_factory=dict)  # of its groups, while it steps
     call: dict[str, object] | None = None  # the keywords of that step, which differ from a nested one's
     opened_at: int = 0  # the latest backward pass at that time; after a newer one, that step has raised
     last_pass: int = 0  # the backward pass that its last step has used
     is_announced: bool = False
+
+    def forget(self) -> None:
+        self.updates.clear()
+        self.ages.clear()
+
+    def begin_steps(self) -> None:
+        for name, step in self.steps.items():
+            self.ages[name] = self.ages.get(name, 0) + 1
+            step.begin()
+
+    def shift(self, sign: int) -> None:
+        for step in self.steps.values():
+            step.shift(sign)
 
 
 class LookAhead:
@@ -106,7 +122,7 @@ class LookAhead:
         self.follows_muon = False  # whose updates are orthogonalized
         self._followers: weakref.WeakKeyDictionary[Optimizer, _Follower] = weakref.WeakKeyDictionary()
         self._names: dict[torch.Tensor, str] = {}
-        self._loaded_updates: dict[str, torch.Tensor] = {}  # until an optimizer steps their parameters
+        self._loaded = _Follower()  # has what was loaded, until an optimizer steps those parameters
         self._last_pass = 0
         self._num_fresh_passes = 0
         self._num_steps = 0
@@ -135,7 +151,7 @@ class LookAhead:
             group.get("use_muon", "ns_steps" in group) for group in optimizer.param_groups
         )
         with suppress(AttributeError):  # many wrappers do not initialize their base class
-            optimizer.register_load_state_dict_post_hook(WeakHook(self._drop_updates))
+            optimizer.register_load_state_dict_post_hook(WeakHook(self._forget))
         if not is_wrapper:
             register_inner_pre_hook(optimizer, WeakHook(self._before_step))
             register_inner_post_hook(optimizer, WeakHook(self._after_step))
@@ -186,15 +202,12 @@ class LookAhead:
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if not callable(closure) and not self._claim_pass(optimizer):
             return None
-        steps = self._plan_steps(optimizer, has_grads=not callable(closure))
-        follower.steps = steps
+        follower.steps = self._plan_steps(optimizer, has_grads=not callable(closure))
         follower.call = kwargs
         follower.opened_at = self._last_pass
-        for step in steps:
-            step.shift(-1)
+        follower.shift(-1)
         if not callable(closure):
-            for step in steps:
-                step.begin()
+            follower.begin_steps()
             return None
         run_closure = self._wrap_closure(optimizer, closure)
         if len(args) > 1:
@@ -208,17 +221,14 @@ class LookAhead:
         steps = follower.steps
 
         def run_closure() -> object:
-            for step in steps:
-                step.shift(1)
-            follower.steps = []  # in case it raises
+            follower.shift(1)
+            follower.steps = {}  # in case it raises
             loss = closure()
             follower.steps = steps
             follower.opened_at = self._last_pass
-            has_new_grads = self._claim_pass(optimizer)
-            for step in steps:
-                step.shift(-1)
-                if has_new_grads:
-                    step.begin()
+            follower.shift(-1)
+            if self._claim_pass(optimizer):
+                follower.begin_steps()
             return loss
 
         return run_closure
@@ -231,29 +241,38 @@ class LookAhead:
         self._num_steps += is_new
         return is_new and not getattr(optimizer, "found_inf", False)  # a fused step then skips itself
 
-    def _plan_steps(self, optimizer: Optimizer, *, has_grads: bool) -> list[_Step]:
+    def _plan_steps(self, optimizer: Optimizer, *, has_grads: bool) -> dict[str, _Step]:
+        """Returns the step of each group, by the name of its first parameter.
+
+        The length fades in like a momentum. So no step jumps, and Adam's bias correction is not applied to
+        the gradient that is mixed in.
+        """
         follower = self._followers[optimizer]
         is_adam = inspect.unwrap(type(optimizer).step) in _ADAM_STEPS
-        steps: list[_Step] = []
+        steps: dict[str, _Step] = {}
         for group in optimizer.param_groups:
             params = {self._names[param]: param for param in group["params"] if param in self._names}
-            if has_grads:
-                params = {name: param for name, param in params.items() if param.grad is not None}
             length = choose_length(group) if self.length == "auto" else self.length
             if length == 0 or not params:
                 continue
+            key = next(iter(params))
+            if key in self._loaded.ages:
+                follower.ages[key] = self._loaded.ages.pop(key)
+            age = follower.ages.get(key, 0) + 1
             beta1 = float(group["betas"][0]) if is_adam and not group["maximize"] else 0.0
             if length * (1.0 - beta1) <= _MAX_MIXED_SHARE * beta1:
-                steps.append(MixedStep(optimizer, params.values(), length * (1.0 - beta1) / beta1, beta1))
+                share = length * (1.0 - beta1) / beta1
+                steps[key] = MixedStep(optimizer, params.values(), share * (1.0 - beta1**age))
             elif group.get("lr") != 0:
-                for name in self._loaded_updates.keys() & params.keys():
-                    follower.updates[name] = self._loaded_updates.pop(name)
-                steps.append(BufferedStep(follower.updates, params, length, float(group.get("lr") or 1.0)))
-            if steps and not follower.is_announced:
+                for name in self._loaded.updates.keys() & params.keys():
+                    follower.updates[name] = self._loaded.updates.pop(name)
+                if has_grads:
+                    params = {name: param for name, param in params.items() if param.grad is not None}
+                lr = float(group.get("lr") or 1.0)
+                steps[key] = BufferedStep(follower.updates, params, length * (1.0 - _FADE_DECAY**age), lr)
+            if key in steps and not follower.is_announced:
                 follower.is_announced = True
-                means = (
-                    "by its momentum" if isinstance(steps[0], MixedStep) else "with a copy of the last one"
-                )
+                means = "by its momentum" if isinstance(steps[key], MixedStep) else "with a copy of the last"
                 name = type(optimizer).__name__
                 _LOG.info("dance: %s.step() keeps the weights %.2g updates ahead, %s", name, length, means)
         return steps
@@ -262,28 +281,32 @@ class LookAhead:
         follower = self._followers.get(optimizer)
         if follower is not None and follower.call is kwargs:
             follower.call = None  # its closure refers to the optimizer
-            while follower.steps:
-                follower.steps.pop().finish()
+            for step in follower.steps.values():
+                step.finish()
+            follower.steps = {}
 
-    def _drop_updates(self, optimizer: Optimizer) -> None:
-        """Forgets the last updates when the optimizer's momentum is replaced."""
+    def _forget(self, optimizer: Optimizer) -> None:
+        """Starts anew when the optimizer's momentum is replaced."""
         for loaded_optimizer in (optimizer, *_list_inner_optimizers(optimizer)):
-            self._followers.get(loaded_optimizer, _Follower()).updates.clear()
+            self._followers.get(loaded_optimizer, _Follower()).forget()
 
     def state_dict(self) -> LookAheadSnapshot:
         """Returns a snapshot with copies of the last updates, on the CPU. Adam has none."""
-        updates: dict[str, torch.Tensor] = {}
-        for follower in self._followers.values():
-            updates |= follower.updates
-        updates |= self._loaded_updates
-        return {"updates": {name: update.to("cpu", copy=True) for name, update in updates.items()}}
+        snapshot: LookAheadSnapshot = {"updates": {}, "ages": {}}
+        for follower in (*self._followers.values(), self._loaded):
+            for name, update in follower.updates.items():
+                snapshot["updates"][name] = update.to("cpu", copy=True)
+            snapshot["ages"].update(follower.ages)
+        return snapshot
 
     def load_state_dict(self, snapshot: LookAheadSnapshot | None = None) -> None:
         """Continues from ``snapshot``; without one, the weights count as the optimizer's own."""
         for follower in self._followers.values():
-            follower.updates.clear()
-        updates = {} if snapshot is None or self.length == 0 else snapshot.get("updates", {})
-        self._loaded_updates = {name: update.clone() for name, update in updates.items()}
+            follower.forget()
+        if snapshot is None or self.length == 0:
+            snapshot = {}
+        updates = {name: update.clone() for name, update in snapshot.get("updates", {}).items()}
+        self._loaded = _Follower(updates=updates, ages=dict(snapshot.get("ages", {})))
 
 
 def _list_params(optimizers: Iterable[Optimizer]) -> set[torch.Tensor]:

@@ -11,10 +11,6 @@ from collections.abc import Iterable, Mapping
 
 import torch
 from torch.optim import Optimizer
-from torch.utils.weak import WeakIdKeyDictionary
-
-_NEGLIGIBLE_BIAS = 1e-3
-_WARM_COUNTERS = WeakIdKeyDictionary()  # of Adam's steps, which need not be read from a GPU again
 
 
 def get_local_weights(param: torch.Tensor) -> torch.Tensor:
@@ -30,11 +26,10 @@ class MixedStep:
     before the step, and taken out after it. So only Adam's own kernel rounds the weights.
     """
 
-    def __init__(self, adam: Optimizer, params: Iterable[torch.Tensor], share: float, beta1: float) -> None:
+    def __init__(self, adam: Optimizer, params: Iterable[torch.Tensor], share: float) -> None:
         self._adam = adam
         self._params = params
         self._share = share
-        self._beta1 = beta1
         self._momenta: list[torch.Tensor] = []
         self._grads: list[torch.Tensor] = []
 
@@ -47,10 +42,8 @@ class MixedStep:
             if state and param.grad is not None:
                 self._momenta.append(state["exp_avg"])
                 self._grads.append(param.grad)
-                counter = state["step"]
         if not self._momenta:
             return
-        self._share *= _compute_bias_correction(counter, self._beta1)  # Adam will divide by it
         grad_scale = getattr(self._adam, "grad_scale", None)  # a fused step unscales the gradients itself
         if grad_scale is None:
             torch._foreach_lerp_(self._momenta, self._grads, self._share)
@@ -63,19 +56,11 @@ class MixedStep:
             torch._foreach_lerp_(self._momenta, self._grads, self._share / (self._share - 1.0))
 
 
-def _compute_bias_correction(counter: torch.Tensor, beta1: float) -> float:
-    bias = 0.0 if counter in _WARM_COUNTERS else beta1 ** (float(counter) + 1.0)
-    if bias >= _NEGLIGIBLE_BIAS:
-        return float(1.0 - bias)
-    _WARM_COUNTERS[counter] = True
-    return 1.0
-
-
 class BufferedStep:
     """A step of any optimizer, which is shown its own weights x, in case it keeps a copy of them.
 
-    ``updates`` has each parameter's last update, divided by the learning rate. Like a momentum, it counts for
-    less after the rate has fallen. During the step the same buffer holds the old weights.
+    ``updates`` has ``length`` times each parameter's last update, divided by the learning rate. Like a
+    momentum, it counts for less after the rate has fallen. During the step the same buffer holds the old weights.
     """
 
     def __init__(
@@ -97,7 +82,7 @@ class BufferedStep:
         weights = [tensor for name, tensor in self._weights.items() if name in self._updates]
         updates = [self._updates[name] for name in self._weights if name in self._updates]
         if weights:
-            torch._foreach_add_(weights, updates, alpha=sign * self._length * self._lr)
+            torch._foreach_add_(weights, updates, alpha=sign * self._lr)
 
     def begin(self) -> None:
         for name, weights in self._weights.items():
@@ -109,6 +94,6 @@ class BufferedStep:
         if self._old_weights:
             buffers = list(self._old_weights.values())
             torch._foreach_sub_(buffers, [self._weights[name] for name in self._old_weights])
-            torch._foreach_div_(buffers, -self._lr)
+            torch._foreach_mul_(buffers, -self._length / self._lr)
             self._updates.update(self._old_weights)
         self.shift(1)

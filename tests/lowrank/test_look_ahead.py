@@ -80,11 +80,11 @@ def extrapolate(make_optimizer, length=3):
     weight = torch.linspace(-1, 1, 64).view(8, 8).double()
     optimizer = make_optimizer([weight])
     ahead = weight.clone()
-    for _ in range(STEPS):
+    for step in range(1, STEPS + 1):
         weight.grad = compute_grad(ahead)
         old_weight = weight.clone()
         optimizer.step()
-        ahead = weight + length * (weight - old_weight)
+        ahead = weight + length * (1 - 0.9**step) * (weight - old_weight)
     return ahead
 
 
@@ -119,7 +119,7 @@ def test_adam_mixes_in_a_step_without_momentum_and_keeps_no_buffer(make_optimize
     script = Script(make_optimizer)
     expected, _ = run_quasi_hyperbolic_adam(**options)
     torch.testing.assert_close(script.train(habit=habit), expected, **ROUNDING)
-    assert script.look_ahead.state_dict() == {"updates": {}}
+    assert script.look_ahead.state_dict()["updates"] == {}
 
 
 def test_adam_gets_its_own_momentum_back():
@@ -180,6 +180,22 @@ def test_a_fused_step_may_be_scaled_or_skipped(make_optimizer, unscales):
         scaler.step(script.optimizer)
         scaler.update()
     torch.testing.assert_close(script.weight.detach(), Script(make_optimizer, dtype=torch.float32).train())
+
+
+@pytest.mark.parametrize("make_optimizer", [ADAM, SGD])
+def test_a_resume_is_exact_and_one_from_version_0_6_does_not_jump(make_optimizer):
+    script = Script(make_optimizer)
+    weight = script.train()
+    steps = []
+    for snapshot in (script.look_ahead.state_dict(), {"offsets": {"weight": weight}}, None):
+        resumed = Script(make_optimizer, 0 if snapshot is None else None)
+        resumed.weight.data.copy_(weight)
+        resumed.look_ahead.load_state_dict(snapshot)
+        resumed.optimizer.load_state_dict(copy.deepcopy(script.optimizer.state_dict()))
+        steps.append(resumed.train(1) - weight)
+    exact, from_old_version, plain = steps
+    assert torch.equal(exact, script.train(1) - weight)
+    assert 0 < (from_old_version - plain).norm() < 0.31 * plain.norm()  # a tenth of three updates
 
 
 def test_a_new_optimizer_is_followed_and_named(caplog):
