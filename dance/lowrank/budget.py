@@ -16,7 +16,8 @@ _MAX_WEIGHED_NUMEL = 1 << 22  # larger tensors all get the same density
 _REPORT_VALUES = 48  # as many bytes as a tile's report costs the busiest rank
 _PADDING_VALUES = 256  # for the last blocks of the packets
 _BISECTIONS = 10
-# In `benchmarks.trainer_quality`, 10 directions per tile lose much of DDP's gain, and 30 or more do not.
+# With large batches, 10 directions per tile lose much of DDP's gain, and 30 or more do not
+# (`benchmarks.trainer_quality`).
 _MIN_SAFE_RANK = 30
 _MAX_FLOOR_BITS = 1.0  # enough even for LoRA adapters
 

@@ -60,7 +60,7 @@ class BufferedStep:
     """A step of any optimizer, which is shown its own weights x, in case it keeps a copy of them.
 
     ``updates`` has ``length`` times each parameter's last update, divided by the learning rate. Like a
-    momentum, it counts for less after the rate has fallen. During the step the same buffer holds the old weights.
+    momentum, it counts for less after the rate has fallen. During the step the buffer holds the old weights.
     """
 
     def __init__(
