@@ -16,7 +16,7 @@ using lowrank::Message;
 using lowrank::RowPass;
 using lowrank::Stack;
 using lowrank::TilePass;
-using Shape = std::array<uint32_t, 3>;  // of a stack: tiles, rows and columns
+using StackShape = std::array<uint32_t, 3>;  // tiles, rows and columns
 
 // A message on the CPU (device < 0), or on a GPU, where all of its passes are enqueued in one stream.
 struct PlacedMessage {
@@ -78,12 +78,12 @@ void run_on_rows(RowPass pass, const PlacedMessage& placed, const Stack& stack) 
   }
 }
 
-void gather(const PlacedMessage& placed, uint32_t first_tile, const Shape& shape, uintptr_t local_matrix) {
+void gather(const PlacedMessage& placed, uint32_t first_tile, const StackShape& shape, uintptr_t local_matrix) {
   run_on_rows(RowPass::gather, placed,
               {first_tile, shape[0], shape[1], shape[2], as_pointer<float>(local_matrix), nullptr});
 }
 
-void scatter(const PlacedMessage& placed, uint32_t first_tile, const Shape& shape, uintptr_t local_matrix,
+void scatter(const PlacedMessage& placed, uint32_t first_tile, const StackShape& shape, uintptr_t local_matrix,
              uintptr_t mean_matrix) {
   run_on_rows(
       RowPass::scatter, placed,
