@@ -61,7 +61,7 @@ TESTABLE := $(or $(wildcard .venv/installed),.venv/installed-for-test)
 PYTEST := env -u PYTHONDONTWRITEBYTECODE OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 PARALLEL := -n auto --dist loadfile --no-loadscope-reorder
 
-test: $(TESTABLE)  ## the main tests of every feature: six minutes on two cores
+test: $(TESTABLE)  ## the main tests of every feature: five to ten minutes on two cores
 	$(PYTEST) $(PARALLEL) --measure -m "not slow and not shaped"
 
 test-fast: $(TESTABLE)  ## the quick tests that start no process, with four cases of each: 90 seconds

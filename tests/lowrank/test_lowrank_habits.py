@@ -99,6 +99,7 @@ def count_residuals_after_loading_a_layer():
     weights = copy.deepcopy(script.model[2].state_dict())
     script.train(range(3))
     script.model[2].load_state_dict(weights)
+    script.optimizer.zero_grad()
     (0 * script.ddp(torch.ones(1, 64))).sum().backward()
     residuals = script.state.state_dict()["residuals"]["residuals"]
     return sum(int(residual.count_nonzero()) for residual in residuals.values())
