@@ -100,9 +100,11 @@ class _Hooks:
         """Returns a ``closure`` that runs with the script's settings, which it may read and change."""
 
         def run_closure(*args: object, **kwargs: object) -> object:
+            earlier_settings = self._settings
             self.restore_settings()
             loss = closure(*args, **kwargs)
             self._scale_settings(optimizer)
+            self._settings += earlier_settings  # ZeRO has copied those values, and will write them back
             return loss
 
         return run_closure

@@ -59,3 +59,25 @@ def test_a_hook_clips_the_weights_after_the_correction_of_drift() -> None:
         drift.install(stack)
         optimizer.step()
     assert model.weight.item() == 1.0
+
+
+class Synchronizing(torch.optim.Optimizer):
+    """Copies its rate to an inner optimizer and back around the step, as ZeroRedundancyOptimizer does."""
+
+    def __init__(self, params):
+        super().__init__(params, {"lr": 0.01})
+        self.inner = torch.optim.Adam(params)
+
+    def step(self, closure):
+        self.inner.param_groups[0]["lr"] = self.param_groups[0]["lr"]
+        self.inner.step(closure)
+        self.param_groups[0]["lr"] = self.inner.param_groups[0]["lr"]
+
+
+def test_a_wrapper_that_copies_its_rate_around_a_closure_does_not_compound_it():
+    optimizer = Synchronizing([torch.zeros(1, requires_grad=True)])
+    scale = RateScale(4, [optimizer])
+    for _ in range(3):
+        optimizer.step(lambda: None)
+    assert optimizer.inner.param_groups[0]["lr"] == 0.01 * scale.factor(optimizer)
+    assert optimizer.param_groups[0]["lr"] == 0.01
