@@ -15,6 +15,7 @@ Terms:
 The modules, in order:
 
 Both layouts
+    method                         what a run does to the networks and optimizers, as one value
     arguments, builder, start      check the arguments, build the role, and agree where the run resumes
     gan, loop, batches             the object that scripts use, and its loop over batches
     role, stats                    the interface between that loop and a layout
@@ -53,8 +54,8 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Sequence
-from typing import Literal
+from collections.abc import Collection, Sequence
+from dataclasses import replace
 
 from torch import nn
 from torch.optim import Optimizer
@@ -63,8 +64,9 @@ from dance.distributed.members import Members
 from dance.gan.attached import arguments, stages
 from dance.gan.attached.batches import LoaderLengths
 from dance.gan.attached.builder import RoleBuilder
-from dance.gan.attached.codecs import Codecs, Setting
+from dance.gan.attached.codecs import Setting
 from dance.gan.attached.gan import AttachedGan
+from dance.gan.attached.method import BatchNormSetting, Choice, Layout, MethodName, Rule
 from dance.gan.attached.network import connect_from_environment, runs_alone
 from dance.gan.attached.role import MAIN_RANK
 from dance.gan.attached.sector_marks import SectorKind
@@ -78,16 +80,20 @@ def attach(
     g_optimizer: Optimizer | Sequence[Optimizer],
     d_optimizer: Optimizer | Sequence[Optimizer],
     *,
-    layout: Literal["model-parallel", "data-parallel"] = "model-parallel",
+    method: MethodName = "auto",
+    layout: Layout | None = None,
     codec: Setting = "auto",
     every: int | None = None,
-    weight: float | Literal["data"] = 1.0,
+    weight: float | Literal[data] = 1.0,
     noise_only: bool = False,
     members: Members | None = None,
     main_has_data: bool = False,
     checkpoints: str | os.PathLike[str] | None = None,
     extra_steps: int = 0,
     sectors: SectorKind | None = None,
+    batch_norm: BatchNormSetting = "auto",
+    without: Rule | Collection[Rule] = (),
+    min_sites: int = 1,
 ) -> AttachedGan:
     """Trains a GAN over sites, in the script's own loop. Every rank calls it, just before that loop.
 
@@ -99,12 +105,16 @@ def attach(
         discriminator: The discriminator, or a list of them.
         g_optimizer: The optimizer of the generator; in the data parallel layout also a list.
         d_optimizer: The optimizer of the discriminator, or a list of them.
-        layout: "model-parallel": rank 0 is the G-Node, which alone holds the generator. The other ranks are
-            sites, which get samples, return their gradients, and share their discriminators.
+        method: "auto" chooses rules that suit the layout, the networks and their noise. "ac-gan" is the
+            published algorithm, which is model parallel. "synchronous" is data parallel, and each optimizer
+            steps on the mean gradient of all sites. One line in the log says what the method does.
+        layout: "model-parallel", the default: rank 0 is the G-Node, which alone holds the generator. The
+            other ranks are sites, which get samples, return their gradients, and share their discriminators.
             "data-parallel": every rank with data trains a whole GAN, and local SGD averages them.
         codec: "auto" chooses by the measured links. A codec such as "int8" is used for every kind of tensor
             that tolerates it, and the coarsest safe codec for the others. A mapping sets codecs for the kinds
             "input", "sample", "image", "feedback", "discriminator" and "model", without that limit.
+            "synchronous" takes one codec for its gradients, which may also be "lowrank" or "lowrank:bits=1".
         every: The batches between two rounds of gossip, or of plain averaging in the data parallel layout.
             By default dance chooses the method and its interval, to suit the networks and their noise.
         weight: This site's share in the result, relative to the others; "data" is its number of samples.
@@ -121,6 +131,11 @@ def attach(
         sectors: The sectors of `AttachedGan.randn`, for a script that loads its own checkpoint: "halves" if
             that was trained with version 0.5, and otherwise "directions". By default the optimizers tell, or
             a warning says that they cannot. ``checkpoints`` and `AttachedGan.load_state_dict` keep their own.
+        batch_norm: Whose batches a BatchNorm at a site sees. "all-sites": those of all sites, by offsets that
+            cost no round trip. "exact": the same without delay, for "synchronous" only. "local": the layer
+            stays as it is. "auto" is "all-sites", unless the discriminators gossip.
+        without: The rules of "auto" to turn off: "moments", "blending", "drift" and "scaled_rates".
+        min_sites: The run saves and raises an error once fewer sites than this are left.
 
     Returns:
         The object whose `AttachedGan.batches` wraps the loader.
@@ -140,10 +155,34 @@ def attach(
     """
     generators = arguments.make_model_set("generator", generator, g_optimizer)
     discriminators = arguments.make_model_set("discriminator", discriminator, d_optimizer)
-    arguments.check_arguments(layout, every, weight)
+    layout = arguments.choose_layout(method, layout)
+    arguments.check_no_sync_batch_norm("generator", generators, method)
+    arguments.check_no_sync_batch_norm("discriminator", discriminators, method)
+    arguments.check_arguments(every, weight, min_sites)
     arguments.check_extra_steps(extra_steps)
     arguments.check_sectors(sectors)
-    codecs = Codecs(codec)
+    site_models = discriminators if layout == "model-parallel" else generators + discriminators
+    choice = Choice(
+        name=method,
+        layout=layout,
+        every=every,
+        has_extra_steps=extra_steps > 0,
+        batch_norm=batch_norm,
+        without=arguments.parse_rules(without),
+        has_batch_norm=site_models.has_batch_norm(),
+    )
+    codecs, gradient_codec = arguments.parse_codec(codec, method)
+    options = arguments.Options(
+        choice=choice,
+        codecs=codecs,
+        gradient_codec=gradient_codec,
+        noise_only=noise_only,
+        main_has_data=bool(main_has_data) or layout == "data-parallel",
+        extra_steps=extra_steps,
+        min_sites=min_sites,
+        sectors=sectors,
+    )
+    arguments.check_method(options)
     if layout == "model-parallel":
         arguments.check_one_generator(generators, discriminators)
 
@@ -152,15 +191,8 @@ def attach(
         # The result stays None unless the run is fault-tolerant.
         members = connect_from_environment(checkpoints)
     is_alone = runs_alone(members)
-    options = arguments.Options(
-        layout=layout,
-        codecs=codecs,
-        every=every,
-        noise_only=noise_only,
-        main_has_data=bool(main_has_data) or layout == "data-parallel" or is_alone,
-        extra_steps=extra_steps,
-        sectors=sectors,
-    )
+    if is_alone:
+        options = replace(options, main_has_data=True)
 
     builder = RoleBuilder(generators, discriminators, options, members)
     with builder.leave_on_error(), arguments.name_tensors_in_errors(generators, discriminators):

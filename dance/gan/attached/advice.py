@@ -16,8 +16,9 @@ from dance.gan.attached.blended_norms import can_share
 from dance.gan.attached.codecs import MODEL, Codecs
 from dance.gan.attached.discriminator_mean import MEAN_CODEC
 from dance.gan.attached.label_counts import has_labels, holds_vectors, to_rows
+from dance.gan.attached.method import AVERAGE_EVERY
 from dance.gan.attached.model_set import ModelSet
-from dance.gan.attached.role import AVERAGE_EVERY, LOG, EpochAndStep
+from dance.gan.attached.role import LOG, EpochAndStep
 from dance.plan import plan
 
 _RING_NEIGHBOURS = 2

@@ -4,34 +4,61 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TypeVar, cast
+from functools import cached_property
+from typing import TypeVar, cast, get_args
 
 from torch import nn
 from torch.optim import Optimizer
 
-from dance.gan.attached.codecs import Codecs
+from dance.codecs import Like
+from dance.gan.attached.codecs import Codecs, Setting
+from dance.gan.attached.method import (
+    BatchNormSetting,
+    Choice,
+    Layout,
+    Method,
+    MethodName,
+    Rule,
+    resolve_method,
+)
 from dance.gan.attached.model_set import ModelSet
-from dance.gan.attached.role import AVERAGE_EVERY, USE_DATA_PARALLEL
+from dance.gan.attached.role import USE_DATA_PARALLEL
 from dance.gan.attached.sector_marks import SectorKind
 
 _ARGUMENT_ORDER = "the order is attach(generator, discriminator, g_optimizer, d_optimizer)"
 _T = TypeVar("_T")
+# Checkpoints of version 0.6 and earlier lack these settings.
+LATER_SETTINGS = {"method": "auto", "batch_norm": "auto", "without": ""}
 
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
     """The options of `attach` that the layouts need; its docstring explains them."""
 
-    layout: str
+    choice: Choice
     codecs: Codecs
-    every: int | None
+    gradient_codec: Like = "auto"  # the argument ``codec`` of the synchronous method, unparsed
     noise_only: bool
     main_has_data: bool  # always True in the data parallel layout, and in a process that runs alone
     extra_steps: int
+    min_sites: int = 1
     sectors: SectorKind | None = None
+
+    @cached_property
+    def method(self) -> Method:
+        """The method before the first batch has shown which noise the script uses."""
+        return resolve_method(self.choice)
+
+    @property
+    def layout(self) -> Layout:
+        return self.choice.layout
+
+    @property
+    def every(self) -> int | None:
+        return self.choice.every
 
     @property
     def is_model_parallel(self) -> bool:
@@ -39,10 +66,10 @@ class Options:
 
     @property
     def steps_per_round(self) -> int:
-        """The steps between two exchanges of weights: ``every``, or the default of the layout."""
-        if self.every is not None:
-            return self.every
-        return 1 if self.is_model_parallel else AVERAGE_EVERY
+        """The steps between two exchanges of all ranks, unless ``every`` sets those of the discriminators."""
+        if self.is_model_parallel:
+            return self.every or 1
+        return self.method.every
 
     @property
     def max_lead_steps(self) -> int:
@@ -55,10 +82,14 @@ def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
 
     Tensors are listed by position, because their names may differ between ranks.
     """
+    choice = options.choice
     settings: dict[str, object] = {
-        "layout": options.layout,
+        "method": choice.name,
+        "layout": choice.layout,
+        "batch_norm": choice.batch_norm,
+        "without": " ".join(sorted(choice.without)),
         "main_has_data": options.main_has_data,
-        "codec": str(options.codecs),
+        "codec": str(options.gradient_codec if choice.name == "synchronous" else options.codecs),
         "every": options.steps_per_round,
         "extra_steps": options.extra_steps,
         "number of tensors": len(models.tensors()),
@@ -135,8 +166,16 @@ def _check_models(name: str, models: ModelSet) -> None:
         raise ValueError(f"attach: the {name} has lazy layers; call it once before attach")
     if any(isinstance(module, nn.parallel.DistributedDataParallel) for module in models.modules):
         raise ValueError(f"attach: the {name} is wrapped in DistributedDataParallel; leave the wrapper out")
-    if any(isinstance(layer, nn.SyncBatchNorm) for layer in models.layers()):
-        raise ValueError(f"attach: the {name} has SyncBatchNorm, which waits for all ranks; keep BatchNorm")
+
+
+def check_no_sync_batch_norm(name: str, models: ModelSet, method: MethodName) -> None:
+    """Raises ValueError if the networks have a layer that communicates by itself."""
+    if not any(isinstance(layer, nn.SyncBatchNorm) for layer in models.layers()):
+        return
+    remedy = "keep BatchNorm"
+    if method == "synchronous":
+        remedy += ', and pass batch_norm="exact" for the same statistics'
+    raise ValueError(f"attach: the {name} has SyncBatchNorm, which waits for all ranks; {remedy}")
 
 
 def _to_list(value: _T | Sequence[_T]) -> list[_T]:
@@ -153,10 +192,74 @@ def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
     return optimizer
 
 
-def check_arguments(layout: str, every: int | None, weight: float | str) -> None:
-    """Raises ValueError if one of these arguments of `attach` has an invalid value."""
-    if layout not in ("model-parallel", "data-parallel"):
+def choose_layout(method: MethodName, layout: Layout | None) -> Layout:
+    """Returns the layout that the arguments of `attach` imply. Raises ValueError if they contradict."""
+    _check_one_of("method", method, get_args(MethodName))
+    if layout not in (None, *get_args(Layout)):
         raise ValueError(f'attach: expected layout "model-parallel" or "data-parallel", got {layout!r}')
+    if method == "auto":
+        return layout or "model-parallel"
+    own_layout: Layout = "model-parallel" if method == "ac-gan" else "data-parallel"
+    if layout not in (None, own_layout):
+        raise ValueError(
+            f'attach: method="{method}" has the layout "{own_layout}", got {layout!r}; leave out one of the two'
+        )
+    return own_layout
+
+
+def _check_one_of(name: str, value: object, values: Sequence[str]) -> None:
+    if value not in values:
+        listing = ", ".join(f'"{allowed}"' for allowed in values)
+        raise ValueError(f"attach: expected {name} to be one of {listing}, got {value!r}")
+
+
+def parse_rules(without: Rule | Collection[Rule]) -> frozenset[Rule]:
+    """Returns the rules that the argument ``without`` names. Raises ValueError for an unknown one."""
+    rules = list(without) if isinstance(without, Collection) and not isinstance(without, str) else [without]
+    for rule in rules:
+        _check_one_of("each rule in `without`", rule, get_args(Rule))
+    return frozenset(rules)
+
+
+def parse_codec(codec: Setting, method: MethodName) -> tuple[Codecs, Like]:
+    """Returns the codecs for the kinds of tensors, and that for the gradients of the synchronous method."""
+    if method != "synchronous":
+        return Codecs(codec), "auto"
+    if isinstance(codec, Mapping):
+        raise ValueError(
+            f'attach: method="synchronous" sends only gradients, got codec={codec!r}; pass one codec, such '
+            'as "auto", "lowrank:bits=1" or "none"'
+        )
+    return Codecs("auto"), codec
+
+
+def check_method(options: Options) -> None:
+    """Raises ValueError if an option contradicts the method."""
+    choice = options.choice
+    _check_one_of("batch_norm", choice.batch_norm, get_args(BatchNormSetting))
+    if choice.batch_norm == "exact" and choice.name != "synchronous":
+        raise ValueError(
+            'attach: batch_norm="exact" needs sites that step together; pass method="synchronous", or leave '
+            "out batch_norm"
+        )
+    if choice.name != "auto" and options.extra_steps:
+        _refuse(choice, "waits for all sites in every step", f"extra_steps={options.extra_steps}")
+    if choice.name == "ac-gan" and choice.batch_norm == "all-sites":
+        _refuse(choice, "leaves the networks as they are", 'batch_norm="all-sites"')
+    if choice.name == "synchronous" and choice.every not in (None, 1):
+        _refuse(choice, "averages the gradients of every step", f"every={choice.every}")
+    if choice.name == "synchronous" and options.noise_only:
+        _refuse(choice, "has a generator at every site, and fetches no samples", "noise_only=True")
+
+
+def _refuse(choice: Choice, reason: str, argument: str) -> None:
+    raise ValueError(f'attach: method="{choice.name}" {reason}; leave out {argument}, or pass method="auto"')
+
+
+def check_arguments(every: int | None, weight: float | str, min_sites: int) -> None:
+    """Raises ValueError if one of these arguments of `attach` has an invalid value."""
+    if isinstance(min_sites, bool) or not isinstance(min_sites, int) or min_sites < 1:
+        raise ValueError(f"attach: expected min_sites to be a number of sites, at least 1, got {min_sites!r}")
     if every is not None and not (isinstance(every, int) and every >= 1):
         raise ValueError(f"attach: expected `every` to be a number of batches, at least 1, got {every!r}")
     if weight != "data" and (isinstance(weight, str) or not 0 < weight < math.inf):

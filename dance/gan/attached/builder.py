@@ -136,6 +136,12 @@ class RoleBuilder:
             optimizer.zero_grad()
         if self._options.is_model_parallel:
             return self._make_model_parallel_role(self._cluster)
+        if self._options.method.name == "synchronous":
+            from dance.gan.attached.synchronous import SynchronousSite  # it loads lowrank
+
+            return SynchronousSite(
+                self._generators, self._discriminators, self._progress, self._cluster, self._options
+            )
         from dance.gan.attached.data_parallel import Worker  # it loads local SGD
 
         return Worker(self._generators, self._discriminators, self._progress, self._cluster, self._options)

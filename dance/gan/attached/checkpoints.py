@@ -23,7 +23,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from dance.base.packing import pack
 from dance.errors import DanceError
-from dance.gan.attached.arguments import unwrap_optimizer
+from dance.gan.attached.arguments import LATER_SETTINGS, unwrap_optimizer
 from dance.gan.attached.checkpoint_files import Checkpoint, CheckpointFiles
 from dance.gan.attached.loaders import BatchCounts
 from dance.gan.attached.model_set import ModelSet
@@ -98,7 +98,7 @@ class Checkpoints:
         self._resumption.load_networks(self._models)
         self._record_position(checkpoint.position)
         self._schedule_units = checkpoint.schedule_units
-        if checkpoint.settings == self._settings:
+        if {**LATER_SETTINGS, **checkpoint.settings} == self._settings:
             self.exact_nodes = checkpoint.exact_nodes
 
     def _record_position(self, position: Position) -> None:

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from dance.gan.attached.method import AVERAGE_EVERY
 from dance.gan.attached.model_set import ModelSet
-from dance.gan.attached.role import AVERAGE_EVERY
 from dance.step_hooks import register_inner_post_hook
 
 _GAIN = 0.5  # the weight of the latest round in the correction

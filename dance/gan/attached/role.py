@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from torch.optim import Optimizer
 
+from dance.gan.attached.method import Method
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.stats import RankStats
 from dance.gan.noise.sectors import Sectors
@@ -17,7 +18,6 @@ MAIN_RANK = 0
 # Two remedies that many error messages end with.
 USE_DATA_PARALLEL = 'pass layout="data-parallel" to attach, which keeps a whole GAN at every site'
 GIVE_MAIN_DATA = "pass main_has_data=True to attach, and give rank 0 a loader"
-AVERAGE_EVERY = 10  # batches between two rounds of the data parallel layout, by default
 
 
 @dataclass
@@ -96,6 +96,13 @@ class Role:
     def is_main_a_site(self) -> bool:
         """Whether rank 0 has reported to its peers that it has data."""
         return MAIN_RANK in self.sectors.weights
+
+    def complete_method(self, method: Method) -> Method:
+        """Returns ``method`` with what only this role knows, for the log, the statistics and the checkpoints.
+
+        It is called after every batch, and a changed result is logged again.
+        """
+        return method
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         """Begins an epoch with a loader of at least ``length`` batches; ``weight`` is 0 without data.
