@@ -56,6 +56,7 @@ import os
 import warnings
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from typing import Literal
 
 from torch import nn
 from torch.optim import Optimizer
@@ -84,7 +85,7 @@ def attach(
     layout: Layout | None = None,
     codec: Setting = "auto",
     every: int | None = None,
-    weight: float | Literal[data] = 1.0,
+    weight: float | Literal["data"] = 1.0,
     noise_only: bool = False,
     members: Members | None = None,
     main_has_data: bool = False,

@@ -202,7 +202,7 @@ def choose_layout(method: MethodName, layout: Layout | None) -> Layout:
     own_layout: Layout = "model-parallel" if method == "ac-gan" else "data-parallel"
     if layout not in (None, own_layout):
         raise ValueError(
-            f'attach: method="{method}" has the layout "{own_layout}", got {layout!r}; leave out one of the two'
+            f'attach: method="{method}" has the layout "{own_layout}", got {layout!r}; leave out the layout'
         )
     return own_layout
 
