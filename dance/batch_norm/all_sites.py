@@ -1,0 +1,195 @@
+"""`AllSitesNorm`: the layers of some networks, and their part in a round."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Collection, Sequence
+from typing import TypedDict, TypeGuard
+
+import torch
+from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from dance.batch_norm.layer import RUNNING, BatchNorm, SharedLayer
+from dance.batch_norm.offset import OffsetState, Pair
+from dance.batch_norm.places import Places
+from dance.batch_norm.summary import Key, Layout, LayoutState, Vector
+
+_MAX_IDLE_STEPS = 200  # a call that no site has made for so long leaves the summary
+_MAX_WAITING_STEPS = 16  # until the pairs of a step leave the device
+
+
+class NormState(TypedDict):
+    """The whole state of an `AllSitesNorm` at one site."""
+
+    layout: LayoutState
+    keys: list[list[int]]
+    offsets: list[OffsetState]
+    idle_steps: list[int | None]
+    summary: Tensor | None
+
+
+class AllSitesNorm:
+    """Makes the BatchNorm layers of ``modules`` see the batches of all sites, until `remove`.
+
+    The first round tells the sites of each other's calls, and the second gives them offsets.
+
+    Args:
+        modules: Networks that are alike at all sites.
+        exact: Layers that wait for the statistics of all sites in every pass, as SyncBatchNorm does. Under
+            ``no_grad`` they too use offsets, so a site may make such calls alone.
+        add_up: Returns the sum of a small float64 vector over the sites, on its device. It may overwrite it.
+    """
+
+    def __init__(
+        self,
+        modules: Sequence[nn.Module],
+        *,
+        exact: Collection[nn.Module] = (),
+        add_up: Callable[[Tensor], Tensor] | None = None,
+    ) -> None:
+        if exact and add_up is None:
+            raise ValueError("exact layers need add_up")
+        parts = list(dict.fromkeys(part for module in modules for part in module.modules()))
+        norms = [part for part in parts if _is_local_norm(part)]
+        if norms:
+            _check_parts(parts)
+        places = Places(parts)
+        self.layers: Sequence[nn.Module] = norms
+        self._layers = [SharedLayer(norm, places, add_up if norm in exact else None) for norm in norms]
+        tracking = [Key(index, RUNNING) for index, norm in enumerate(norms) if norm.track_running_stats]
+        self._layout = Layout([layer.channels for layer in self._layers], tracking)
+        self._summary: Vector | None = None  # the latest, until its round ends
+        self._steps = 0
+        self._remove_hook = _forget_repeats_after_steps(self._layers)
+
+    @property
+    def numel(self) -> int:
+        """The length of the summary. Only `update` and loading change it, at all sites alike."""
+        return self._layout.numel if self._layers else 0
+
+    def set_share(self, share: float) -> None:
+        """Sets the weight of this site in exact layers, in any unit. By default all sites count equally."""
+        for layer in self._layers:
+            layer.share = share
+
+    def end_step(self) -> None:
+        """Is called after each batch of the script."""
+        self._steps += 1
+        for layer in self._layers:
+            layer.end_step()
+            if self._steps % _MAX_WAITING_STEPS == 0:
+                for offset in layer.offsets.values():
+                    offset.compute_recent()
+
+    def summarize(self) -> Tensor:
+        """Returns this site's summary, in float32 on the CPU. A round that has failed may ask again."""
+        if not self._layers:
+            return torch.zeros(0, dtype=torch.float32, device="cpu")
+        self._summary = self._layout.pack(self._collect_pairs())
+        return torch.from_numpy(self._summary.copy())
+
+    def _collect_pairs(self) -> dict[Key, Pair]:
+        pairs = {}
+        for index, layer in enumerate(self._layers):
+            running = _list_running_statistics(layer.module)
+            if running and layer.idle_steps is not None and layer.idle_steps <= _MAX_IDLE_STEPS:
+                pairs[Key(index, RUNNING)] = torch.stack(running).cpu().double().numpy()
+            for name, offset in layer.offsets.items():
+                recent = offset.compute_recent()
+                if recent is not None and offset.idle_steps <= _MAX_IDLE_STEPS:
+                    pairs[Key(index, name)] = recent
+        return pairs
+
+    def update(self, mean: Tensor) -> None:
+        """Ends a round, possibly some steps after its `summarize`, and equalizes the running statistics.
+
+        Args:
+            mean: The mean of the sites' latest summaries, weighted by their shares, with equal bits at all
+                sites.
+        """
+        if mean.numel() != self.numel:
+            raise ValueError(f"the mean of the summaries has {mean.numel()} values, expected {self.numel}")
+        if not self._layers:
+            return
+        vector = mean.detach().cpu().float().numpy()
+        own = {} if self._summary is None else self._layout.unpack(self._summary)
+        joined = self._layout.unpack(vector)
+        for key, pair in joined.items():
+            layer = self._layers[key.layer]
+            if key.name == RUNNING:
+                for buffer, values in zip(_list_running_statistics(layer.module), pair, strict=False):
+                    buffer.copy_(torch.from_numpy(values))
+            elif key in own:
+                layer.offsets[key.name].compare(own[key], pair)
+        self._layout.advance(vector, joined)
+        self._summary = None
+
+    def shared_state(self) -> LayoutState:
+        """Returns what is equal at all sites, as tensors and JSON."""
+        return self._layout.state_dict()
+
+    def load_shared_state(self, state: LayoutState) -> None:
+        """Takes the `shared_state` of a peer. A newcomer gets its offsets in its first round."""
+        self._layout.load_state_dict(state)
+        self._summary = None
+
+    def state_dict(self) -> NormState:
+        """Returns this site's whole state between two steps, as tensors and JSON."""
+        keys = [Key(index, name) for index, layer in enumerate(self._layers) for name in layer.offsets]
+        return {
+            "layout": self._layout.state_dict(),
+            "keys": [list(key) for key in keys],
+            "offsets": [self._layers[key.layer].offsets[key.name].state_dict() for key in keys],
+            "idle_steps": [layer.idle_steps for layer in self._layers],
+            "summary": None if self._summary is None else torch.from_numpy(self._summary.copy()),
+        }
+
+    def load_state_dict(self, state: NormState) -> None:
+        if len(state["idle_steps"]) != len(self._layers):
+            raise ValueError(
+                f"the state is of {len(state['idle_steps'])} BatchNorm layers, but the networks have "
+                f"{len(self._layers)}; load it into the networks that saved it"
+            )
+        self._layout.load_state_dict(state["layout"])
+        for layer, idle_steps in zip(self._layers, state["idle_steps"], strict=True):
+            layer.offsets.clear()
+            layer.idle_steps = idle_steps
+        for (index, name), offset_state in zip(state["keys"], state["offsets"], strict=True):
+            self._layers[index].find_offset(name).load_state_dict(offset_state)
+        self._summary = None if state["summary"] is None else state["summary"].cpu().numpy().copy()
+
+    def remove(self) -> None:
+        """Gives the layers their plain ``forward`` back."""
+        self._remove_hook()
+        for layer in self._layers:
+            layer.remove()
+
+
+def _is_local_norm(module: nn.Module) -> TypeGuard[BatchNorm]:
+    return isinstance(module, BatchNorm) and not isinstance(module, nn.SyncBatchNorm)
+
+
+def _check_parts(parts: Sequence[nn.Module]) -> None:
+    for part in parts:
+        if isinstance(part, nn.DataParallel) and len(part.device_ids) > 1:
+            raise ValueError("BatchNorm cannot see all sites within nn.DataParallel; use a process per GPU")
+        if _is_local_norm(part) and part.num_features == 0:
+            raise ValueError(f"{type(part).__name__} has no size yet; call the network once before attach")
+
+
+def _list_running_statistics(norm: BatchNorm) -> list[Tensor]:
+    if norm.running_mean is None or norm.running_var is None:
+        return []
+    return [norm.running_mean.data, norm.running_var.data]
+
+
+def _forget_repeats_after_steps(layers: Sequence[SharedLayer]) -> Callable[[], None]:
+    """Lets several critic steps share their offsets. Returns the function that ends this."""
+    alive = weakref.WeakSet(layers)  # the hook is global, and must not keep a network
+
+    def forget(*_: object) -> None:
+        for layer in alive:
+            layer.forget_repeats()
+
+    return register_optimizer_step_post_hook(forget).remove if layers else lambda: None

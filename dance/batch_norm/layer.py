@@ -1,0 +1,261 @@
+"""Makes one BatchNorm layer see all sites, while it trains.
+
+The layer's own ``forward`` still runs, so a subclass keeps what it adds. Only its call of ``F.batch_norm``
+is replaced.
+"""
+
+from __future__ import annotations
+
+import warnings
+import zlib
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F  # noqa: N812
+from torch.overrides import TorchFunctionMode
+
+from dance.batch_norm.function import Normalize, count_values
+from dance.batch_norm.offset import Offset
+from dance.batch_norm.places import Places
+
+BatchNorm = nn.modules.batchnorm._BatchNorm
+
+RUNNING = 1  # the name of the layer's running statistics
+
+# A loop may pass real and generated batches at one place, so repeated calls differ until an optimizer steps.
+# This limit bounds the summary, and keeps cycles of two and of three calls apart.
+_MAX_REPEATS = 6
+_MAX_RECOMPUTED_CALLS = 32
+
+
+def is_moments(name: int) -> bool:
+    """Returns whether a pair's 32-bit name is that of moments, and not of sums."""
+    return name % 2 == 1
+
+
+@dataclass
+class _Call:
+    """A call of ``layer``, as its backward passes need it."""
+
+    layer: SharedLayer
+    name: int
+    own_moments: Tensor
+    moments: Tensor
+    is_exact: bool
+    is_single: bool
+
+    def join_sums(self, stage: str, sums: Tensor) -> Tensor:
+        if self.is_exact:
+            return self.layer.average(sums)[0].to(sums.dtype)
+        return self._record(stage, sums).apply(sums, is_single=self.is_single)
+
+    def exchange_for_offset(self, stage: str, sums: Tensor) -> Tensor | None:
+        if self.is_exact or self.is_single:
+            return self.join_sums(stage, sums) - sums
+        return self._record(stage, sums).get_offset(sums)
+
+    def _record(self, stage: str, sums: Tensor) -> Offset:
+        offset = self.layer.find_offset(zlib.crc32(stage.encode(), self.name) & ~1)
+        offset.record(sums, is_single=self.is_single)
+        return offset
+
+
+class SharedLayer:
+    """Replaces the ``forward`` of ``module`` until `remove`. With ``add_up`` its statistics are exact."""
+
+    def __init__(self, module: BatchNorm, places: Places, add_up: Callable[[Tensor], Tensor] | None) -> None:
+        self.module = module
+        self.channels = module.num_features
+        self.offsets: dict[int, Offset] = {}
+        self.share = 1.0
+        self.idle_steps: int | None = None  # since it has last changed its running statistics
+        self._places = places
+        self._add_up = add_up
+        self._repeats: Counter[int] = Counter()
+        self._calls: deque[_Call] = deque(maxlen=_MAX_RECOMPUTED_CALLS)
+        self._constants: tuple[Tensor, ...] = ()
+        self._earlier_forward = vars(module).get("forward")
+        self._stub = _Forward(module, self.normalize)
+        vars(module)["forward"] = self._stub
+
+    def remove(self) -> None:
+        attributes = vars(self.module)
+        if attributes.get("forward") is self._stub:
+            del attributes["forward"]
+            if self._earlier_forward is not None:
+                attributes["forward"] = self._earlier_forward
+        self._stub.is_active = False  # for a wrapper that has kept it
+
+    def find_offset(self, name: int) -> Offset:
+        """Returns the offset of this name, which is new if the layer has none."""
+        if name not in self.offsets:
+            self.offsets[name] = Offset(self.channels, is_moments=is_moments(name))
+        return self.offsets[name]
+
+    def forget_repeats(self) -> None:
+        self._repeats.clear()
+
+    def end_step(self) -> None:
+        self._repeats.clear()
+        self._calls.clear()
+        if self.idle_steps is not None:
+            self.idle_steps += 1
+        for offset in self.offsets.values():
+            offset.idle_steps += 1
+
+    def normalize(
+        self,
+        input: Tensor,
+        running_mean: Tensor | None,
+        running_var: Tensor | None,
+        weight: Tensor | None = None,
+        bias: Tensor | None = None,
+        training: bool = False,
+        momentum: float = 0.1,
+        eps: float = 1e-5,
+    ) -> Tensor:
+        """Stands in for ``F.batch_norm``, whose arguments it has."""
+        if not training or not self._fits(input):
+            return F.batch_norm(input, running_mean, running_var, weight, bias, training, momentum, eps)
+        batch = input.detach()
+        ones, unused_mean, unused_variance = self._get_constants(batch)
+        own = torch.stack(torch.batch_norm_update_stats(batch, unused_mean, unused_variance, 1.0))
+        count = count_values(batch)
+        call = self._find_recomputed_call(own)
+        if call is None:
+            call, variance = self._begin_call(own, count)
+            self._calls.append(call)
+        else:
+            variance = _unbias(call.moments, own, count)
+        if running_mean is not None and running_var is not None:
+            latest = [call.moments[0].to(running_mean.dtype), variance.to(running_var.dtype)]
+            torch._foreach_lerp_([running_mean.data, running_var.data], latest, momentum)
+            self.idle_steps = 0
+        weight = ones if weight is None else weight.to(ones.dtype)
+        bias = None if bias is None else bias.to(ones.dtype)
+        output: Tensor = Normalize.apply(input, weight, bias, call.moments, eps, call)
+        return output
+
+    def _fits(self, batch: Tensor) -> bool:
+        if batch.shape[1] != self.channels:
+            warnings.warn(
+                f"{type(self.module).__name__} normalizes {batch.shape[1]} channels, but its num_features is "
+                f"{self.channels}, so it sees only this site's batch; use a plain BatchNorm or GroupNorm",
+                stacklevel=2,
+            )
+        return batch.shape[1] == self.channels and batch.numel() > 0
+
+    def _get_constants(self, batch: Tensor) -> tuple[Tensor, ...]:
+        """Returns ones, and two buffers whose dtype makes torch compute moments in at least float32."""
+        dtype = torch.promote_types(batch.dtype, torch.float32)
+        constants = self._constants
+        if not constants or constants[0].device != batch.device or constants[0].dtype != dtype:
+            with torch.inference_mode(False):
+                self._constants = tuple(batch.new_ones(self.channels, dtype=dtype) for _ in range(3))
+        return self._constants
+
+    def _find_recomputed_call(self, own: Tensor) -> _Call | None:
+        """Returns the call that activation checkpointing repeats now: the latest with these moments."""
+        if not self._calls or torch._C._current_graph_task_id() == -1:
+            return None
+        if len(self._calls) == 1:
+            return self._calls[0]
+        calls = list(reversed(self._calls))
+        differences = torch.stack([call.own_moments for call in calls]) - own
+        return calls[int(differences.abs().sum((1, 2)).nan_to_num(torch.inf).argmin())]
+
+    def _begin_call(self, own: Tensor, count: int) -> tuple[_Call, Tensor]:
+        """Returns the call with the moments of all sites, and the unbiased variance."""
+        place = self._places.find()
+        repeat = self._repeats[place] % _MAX_REPEATS
+        self._repeats[place] += 1
+        name = zlib.crc32(bytes([repeat]), place) | 1
+        # A call without gradients may be one site's alone, as for samples, and so waits for nobody.
+        is_exact = self._add_up is not None and _expects_backward()
+        if is_exact:
+            moments, variance = self._join_exactly(own, count)
+        else:
+            offset = self.find_offset(name)
+            offset.record(own, is_single=count == 1)
+            moments = offset.apply(own, is_single=count == 1)
+            variance = _unbias(moments, own, count)
+        return _Call(self, name, own, moments, is_exact, count == 1), variance
+
+    def _join_exactly(self, own: Tensor, count: int) -> tuple[Tensor, Tensor]:
+        own_mean, own_variance = own.double()
+        powers = torch.stack([own_mean, own_variance + own_mean.square()])
+        (mean, square), inverse_count = self.average(powers, count)
+        variance = (square - mean.square()).clamp(min=0)
+        unbiased = variance / (1 - inverse_count).clamp(min=0.5)
+        return torch.stack([mean, variance]).to(own.dtype), unbiased
+
+    def average(self, pair: Tensor, count: int = 1) -> tuple[Tensor, Tensor]:
+        """Returns the mean of ``pair`` over the sites, and 1 over the effective total of their ``count``."""
+        assert self._add_up is not None
+        message = pair.new_ones(pair.numel() + 2, dtype=torch.float64)
+        message[1].fill_(self.share / count)
+        message[2:] = pair.flatten()
+        total = self._add_up(message.mul_(self.share))
+        return (total[2:] / total[0]).view(pair.shape), total[1] / total[0].square()
+
+
+def _unbias(moments: Tensor, own: Tensor, count: int) -> Tensor:
+    """Returns the variance of all sites, plus the part that subtracting the batch's mean has removed."""
+    return torch.add(moments[1], own[1], alpha=1 / max(count - 1, 1))
+
+
+def _expects_backward() -> bool:
+    """Reentrant checkpointing also disables gradients, but unlike ``no_grad`` those of forward mode too."""
+    if torch.is_grad_enabled():
+        return True
+    return not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
+
+
+class _Replacement(TorchFunctionMode):
+    """Within this context ``normalize`` runs in place of ``F.batch_norm``."""
+
+    def __init__(self, normalize: Callable[..., Tensor]) -> None:
+        super().__init__()
+        self._normalize = normalize
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: object,
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+    ) -> object:
+        function = self._normalize if func is F.batch_norm else func
+        return function(*args, **(kwargs or {}))
+
+
+class _Forward:
+    """The ``forward`` of a layer. A copy or a pickle of the layer gets the plain method."""
+
+    def __init__(self, module: nn.Module, normalize: Callable[..., Tensor]) -> None:
+        self.is_active = True
+        self._module = module
+        self._forward = module.forward
+        self.__wrapped__ = module.forward
+        self._normalize = normalize
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        if not self.is_active or not self._module.training:
+            return self._forward(*args, **kwargs)
+        return self._train(*args, **kwargs)
+
+    @torch._disable_dynamo  # unlike the public decorator, it does not import the compiler at once
+    def _train(self, *args: object, **kwargs: object) -> object:
+        with _Replacement(self._normalize):
+            return self._forward(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> object:
+        """Lets TorchScript and other tools inspect the plain method."""
+        return getattr(self._forward, name)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return getattr, (self._module, "forward")

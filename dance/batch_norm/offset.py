@@ -1,0 +1,119 @@
+"""The recent values of one pair at this site, and the offset that turns them into those of all sites."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from typing import TypeAlias, TypedDict
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+Pair: TypeAlias = NDArray[np.float64]  # of shape (2, channels)
+
+_RATE = 0.1  # the weight of the latest batch in the recent pair
+_MAX_RECORDS = 256  # that wait on the device
+
+
+class OffsetState(TypedDict):
+    """The saved state of an `Offset`."""
+
+    pairs: Tensor
+    count: int
+    has_offset: bool
+    idle_steps: int
+
+
+@dataclass(frozen=True)
+class _Record:
+    pair: Tensor
+    lacks_variance: bool
+
+
+class Offset:
+    """A step only applies the offset and keeps its pair. The rest happens on the CPU, once in a round."""
+
+    def __init__(self, channels: int, *, is_moments: bool) -> None:
+        self.idle_steps = 0  # since the last record
+        self._is_moments = is_moments
+        self._records: deque[_Record] = deque(maxlen=_MAX_RECORDS)
+        self._count = 0
+        self._has_offset = False
+        self._recent = np.zeros((2, channels))
+        self._terms = np.zeros((3, 2, channels))  # the gain, the offset, and the pair of all sites
+        self._device_terms: tuple[Tensor, ...] = ()
+
+    def record(self, pair: Tensor, *, is_single: bool) -> None:
+        """Keeps the ``pair`` of a batch. ``is_single`` says that it had one value per channel."""
+        self._records.append(_Record(pair, is_single and self._is_moments))
+        self.idle_steps = 0
+
+    def get_offset(self, like: Tensor) -> Tensor | None:
+        """Returns the offset, or None before the first round."""
+        return self._get_terms(like)[1] if self._has_offset else None
+
+    def apply(self, pair: Tensor, *, is_single: bool) -> Tensor:
+        """Returns the estimate of the pair of all sites."""
+        if not self._has_offset:
+            return pair
+        gain, offset, joined = self._get_terms(pair)
+        if is_single:  # subtracting its own mean would leave nothing of the sample
+            return joined
+        return torch.addcmul(offset, gain, pair)
+
+    def _get_terms(self, like: Tensor) -> tuple[Tensor, ...]:
+        terms = self._device_terms
+        if not terms or terms[0].device != like.device or terms[0].dtype != like.dtype:
+            with torch.inference_mode(False):
+                self._device_terms = torch.from_numpy(self._terms).to(like).unbind()
+        return self._device_terms
+
+    def compute_recent(self) -> Pair | None:
+        """Returns the moving average of the finite pairs, or None if there has been none."""
+        records = list(self._records)
+        self._records.clear()
+        if records:
+            pairs = torch.stack([record.pair for record in records]).cpu().double().numpy()
+            for record, pair, is_finite in zip(records, pairs, np.isfinite(pairs).all((1, 2)), strict=True):
+                if is_finite:
+                    self._add(pair, lacks_variance=record.lacks_variance)
+        return self._recent if self._count else None
+
+    def _add(self, pair: Pair, *, lacks_variance: bool) -> None:
+        if lacks_variance and self._count:
+            pair[1] = np.square(pair[0] - self._recent[0])
+        self._count += 1
+        self._recent = self._recent + max(_RATE, 1 / self._count) * (pair - self._recent)
+
+    def compare(self, own: Pair, joined: Pair) -> None:
+        """Sets the offset from the recent pairs of this site and of all sites, in the same steps."""
+        gain = np.ones_like(own)
+        if self._is_moments:  # a variance is lowered by a factor, which keeps it positive
+            np.divide(joined[1], own[1], out=gain[1], where=own[1] > joined[1])
+        offset = joined - gain * own
+        if self._is_moments:
+            offset[1] = offset[1].clip(min=0)
+        self._terms = np.stack([gain, offset, joined])
+        self._device_terms = ()
+        self._has_offset = True
+
+    def state_dict(self) -> OffsetState:
+        self.compute_recent()
+        return {
+            "pairs": torch.from_numpy(np.concatenate([self._recent[None], self._terms])),
+            "count": self._count,
+            "has_offset": self._has_offset,
+            "idle_steps": self.idle_steps,
+        }
+
+    def load_state_dict(self, state: OffsetState) -> None:
+        pairs = state["pairs"].cpu().double().numpy().copy()
+        self._recent = pairs[0]
+        self._terms = pairs[1:]
+        self._count = state["count"]
+        self._has_offset = state["has_offset"]
+        self.idle_steps = state["idle_steps"]
+        self._records.clear()
+        self._device_terms = ()
