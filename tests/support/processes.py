@@ -27,7 +27,7 @@ _SLOWDOWN = max(1, round(os.getloadavg()[0] / (2 * (os.cpu_count() or 1))))
 HANGS_S = float(os.environ.get("DANCE_HANGS_S", 180 * _SLOWDOWN))
 # Imported once for all ranks. DistributedDataParallel and optimizers import torch._dynamo: 2 s a process.
 _PRELOADED = ["pytest", "torch._dynamo", "dance.ddp", "dance.elastic", "dance.gossip", "dance.local_sgd"]
-_PRELOADED += ["dance.gan.attached"]
+_PRELOADED += ["dance.gan.attached", "dance.synchronous"]
 multiprocessing.set_forkserver_preload(_PRELOADED)
 
 unmarked = ""

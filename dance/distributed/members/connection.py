@@ -87,8 +87,19 @@ class Notes:
         self._store: Store | None = None
         self._has_connected = False
 
-    def set(self, key: str, text: str) -> None:
+    def set(self, key: str, text: str | bytes) -> None:
         self._call_store(lambda store: store.set(key, text))
+
+    def take(self, key: str) -> bytes | None:
+        """Removes a key and returns its bytes, None if nobody has set it."""
+
+        def read_value(store: Store) -> bytes | None:
+            return store.get(key) if store.check([key]) else None
+
+        value = self._call_store(read_value)
+        if value is not None:
+            self._call_store(lambda store: store.delete_key(key))
+        return value
 
     def get(self, key: str) -> str | None:
         """Returns the text of a key, None if nobody has set it."""

@@ -42,6 +42,12 @@ class Liveness:
                 nodes.append(process.node)
         return tuple(sorted(nodes))
 
+    def find_training_nodes(self) -> tuple[int, ...]:
+        """Returns the nodes whose live process belongs to the latest generation."""
+        latest = max(self.heartbeats.generation, self.generation, key=lambda known: known.number)
+        processes = self.find_live_processes()
+        return tuple(node for node, number in sorted(latest.starts.items()) if number in processes)
+
     def find_live_processes(self) -> dict[int, Process]:
         processes = self.heartbeats.processes
         return {number: process for number, process in processes.items() if not self.explain_loss(number)}

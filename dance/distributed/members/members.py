@@ -232,6 +232,10 @@ class Members:
         """Returns the live nodes, including this one and those that wait to join."""
         return tuple(sorted(process.node for process in self._liveness.find_live_processes().values()))
 
+    def training(self) -> tuple[int, ...]:
+        """Returns the live nodes of the run's latest group, which lacks this one if it is new or dropped."""
+        return self._liveness.find_training_nodes()
+
     def lost(self) -> dict[int, str]:
         """Returns the nodes that the current group has lost, and the reasons."""
         return self._liveness.find_lost_nodes()

@@ -14,6 +14,8 @@ from dance.errors import needed_by
 
 with needed_by(__name__):
     from dance.distributed.recovery.recovery import AbortError, Recovery, Replica, Roster
+    from dance.distributed.recovery.transfer import compress_state as compress_state
+    from dance.distributed.recovery.transfer import decompress_state as decompress_state
     from dance.distributed.recovery.transfer import lacking, receive_state, send_state, take_finite, transfer
 
 __all__ = [

@@ -88,7 +88,7 @@ def _find_receiver_ranks(donor: int, nodes: Sequence[int], donors: Mapping[int, 
 
 def send_state(group: ProcessGroup, ranks: Sequence[int], state: object) -> None:
     """Sends ``state`` (see `dance.base.packing.pack`) to ``ranks``. Raises PeerError if one is lost."""
-    packed = bytearray(_compress(pack(state)))
+    packed = bytearray(compress_state(state))
     head = bytearray(len(packed).to_bytes(_LENGTH_NBYTES, "little") + hashlib.sha256(packed).digest())
     _move(group, group.send, dict.fromkeys(ranks, head), is_first=True)
     _move(group, group.send, dict.fromkeys(ranks, packed), is_first=False)
@@ -116,10 +116,20 @@ def receive_states(group: ProcessGroup, ranks: Sequence[int], most_nbytes: int) 
 def _parse_state(rank: int, head: bytearray, packed: bytearray, most_nbytes: int) -> object:
     if hashlib.sha256(packed).digest() != head[_LENGTH_NBYTES:]:
         raise PeerError(f"rank {rank} sent a state with a wrong checksum")
+    return decompress_state(packed, most_nbytes, f"rank {rank}")
+
+
+def compress_state(state: object) -> bytes:
+    """Returns the bytes of ``state`` (see `dance.base.packing.pack`), compressed without loss."""
+    return _compress(pack(state))
+
+
+def decompress_state(data: bytearray, most_nbytes: int, sender: str = "a peer") -> object:
+    """Inverts `compress_state`. Raises PeerError for other bytes, or a state of more than ``most_nbytes``."""
     try:
-        return unpack(_decompress(packed, most_nbytes))
+        return unpack(_decompress(data, most_nbytes))
     except ValueError as error:
-        raise PeerError(f"rank {rank} sent no state: {error}") from error
+        raise PeerError(f"{sender} sent no state: {error}") from error
 
 
 def _compress(data: bytes) -> bytes:

@@ -1,0 +1,32 @@
+"""Data parallel training that survives lost nodes: every optimizer steps on the mean gradient of the others.
+
+It needs no DDP wrapper. `dance.gan.attach` builds its method "synchronous" on the same `Lockstep`.
+
+Terms:
+
+- A *step* is one pass of the script's loop, and may have several optimizer steps.
+- A *round* is one all-reduce. Its *outcome* is what a node needs to apply it without having received it.
+- A *rider* is a small state that is averaged every few steps, within a round that goes anyway.
+
+The modules, in order:
+
+    run               `SynchronousRun`, the loop of a script
+    lockstep          the hooks that average gradients, for one or several groups of parameters
+    gradient_watch    finds the moment at which the script reads its gradients
+    averager          one group's mean; `compression` sends it by "lowrank" or a plain codec
+    rounds            a round over the network, or from an outcome
+    riders            buffers and other tensors that change without a gradient; the check of equal weights
+    training_state    all that the ranks keep equal
+    team              repeats interrupted rounds, and admits nodes; `repair` decides, `state_transfer` sends
+    catch_up          copies the state while the others train, through a `pipe`, and replays their `journal`
+"""
+
+from __future__ import annotations
+
+from dance.errors import needed_by
+
+with needed_by(__name__):
+    from dance.synchronous.attachment import attach
+    from dance.synchronous.run import SynchronousRun
+
+__all__ = ["SynchronousRun", "attach"]

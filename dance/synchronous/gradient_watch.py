@@ -1,0 +1,157 @@
+"""`GradientWatch`: finds the moment at which a script first reads the gradients of a backward pass.
+
+That is when they must be averaged. Clipping, `GradScaler` and the optimizer then see the mean, passes that
+accumulate cost no message, and gradients that the script discards never leave their rank. A generator's pass
+leaves such gradients in its discriminator.
+
+After a backward pass each ``param.grad`` gets a subclass of Tensor, and is a plain tensor again once read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+
+import torch
+from torch import Tensor
+from torch.utils import _foreach_utils
+from torch.utils._pytree import tree_leaves
+
+from dance.step_hooks import WeakHook
+
+_ON_READ = "_dance_on_read"
+# What `zero_grad` calls, and other questions that need no values.
+_BLIND_CALLS = {
+    *(getattr(Tensor, name).__get__ for name in ("grad_fn", "requires_grad", "device", "dtype", "shape")),
+    Tensor.detach_,
+    Tensor.requires_grad_,
+    Tensor.zero_,
+    torch._foreach_zero_,
+}
+_ALIASING_CALLS = {Tensor.data.__get__, Tensor.detach}  # type: ignore[attr-defined]
+
+
+class _LocalGradient(Tensor):
+    """A gradient that has not been averaged yet."""
+
+    @classmethod
+    def __torch_function__(
+        cls,
+        func: Callable[..., object],
+        types: object,
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+    ) -> object:
+        kwargs = kwargs or {}
+        if func not in _BLIND_CALLS and func not in _ALIASING_CALLS:
+            for value in tree_leaves((args, kwargs)):
+                if isinstance(value, cls):
+                    _unmark(value)()
+        with torch._C.DisableTorchFunctionSubclass():
+            result = func(*args, **kwargs)
+        if func in _ALIASING_CALLS and isinstance(result, Tensor):  # as in `param.grad.data.zero_()`
+            _mark(result, vars(args[0])[_ON_READ])
+        return result
+
+
+# Clipping must take the same kernels at a rank that has read its gradients earlier.
+_foreach_utils._foreach_supported_types.append(_LocalGradient)
+
+
+def _mark(grad: Tensor, on_read: Callable[[], object]) -> None:
+    grad.__class__ = _LocalGradient
+    vars(grad)[_ON_READ] = on_read
+
+
+def _unmark(grad: Tensor) -> Callable[[], object]:
+    """Makes ``grad`` a plain tensor, and returns the function that wanted to know of its use."""
+    grad.__class__ = Tensor
+    on_read: Callable[[], object] = vars(grad).pop(_ON_READ)
+    return on_read
+
+
+class GradientWatch:
+    """Calls ``on_read`` when the script reads one of the new gradients of ``params``, while it is armed.
+
+    Attributes:
+        has_new_gradients: Whether a backward pass has added to them since `settle`.
+        expected_params: Those that may have a gradient at other ranks. They get zeros if they have none here,
+            since scripts list the gradients before they read any.
+    """
+
+    def __init__(self, params: Iterable[Tensor], on_read: Callable[[], None]) -> None:
+        self.has_new_gradients = False
+        self.expected_params: Collection[Tensor] = ()
+        self._params = list(params)
+        self._on_read = on_read
+        self._is_armed = False
+        self._is_marked = False
+        self._backward_pass = -1
+        self._placeholders: dict[Tensor, Tensor] = {}
+        self._read_hook = WeakHook(self._report_read)
+        accumulation_hook = WeakHook(self._after_accumulation)
+        self._handles = []
+        for param in self._params:
+            requires_grad = param.requires_grad  # GANs switch it between their phases
+            param.requires_grad_(True)
+            self._handles.append(param.register_post_accumulate_grad_hook(accumulation_hook))  # type: ignore[no-untyped-call]
+            param.requires_grad_(requires_grad)
+
+    def arm(self) -> None:
+        self._is_armed = True
+
+    def disarm(self) -> None:
+        """Lets the script read its local gradients, as moving or saving a model does."""
+        self._is_armed = False
+        self._unmark_all()
+
+    def settle(self) -> list[Tensor | None]:
+        """Returns this rank's gradients as plain tensors, with None for those that no pass has reached."""
+        self._unmark_all()
+        self.has_new_gradients = False
+        grads = [param.grad for param in self._params]
+        if self._placeholders:
+            for index, param in enumerate(self._params):
+                zeros = self._placeholders.get(param)
+                if zeros is not None and zeros is grads[index] and zeros._version == 0:
+                    grads[index] = None
+            self._placeholders = {}
+        return grads
+
+    def close(self) -> None:
+        self.disarm()
+        for handle in self._handles:
+            handle.remove()
+
+    def _after_accumulation(self, _param: Tensor) -> None:
+        backward_pass = torch._C._current_graph_task_id()
+        if backward_pass != self._backward_pass:
+            self._backward_pass = backward_pass
+            torch.autograd.Variable._execution_engine.queue_callback(self._after_backward)
+
+    def _after_backward(self) -> None:
+        self.has_new_gradients = True
+        if not self._is_armed:
+            return
+        for param in self.expected_params:
+            if param.grad is None and param.requires_grad:
+                zeros = torch.zeros(param.shape, dtype=param.dtype, device=param.device)
+                self._placeholders[param] = zeros
+                param.grad = zeros
+        self._is_marked = True
+        for param in self._params:
+            grad = param.grad
+            if type(grad) is Tensor:
+                _mark(grad, self._read_hook)
+
+    def _report_read(self) -> None:
+        if self._is_marked:
+            self._on_read()
+
+    def _unmark_all(self) -> None:
+        if not self._is_marked:
+            return
+        self._is_marked = False
+        for param in self._params:
+            grad = param.grad
+            if isinstance(grad, _LocalGradient):
+                _unmark(grad)

@@ -1,0 +1,349 @@
+"""`Team`: runs rounds with the nodes that are present. It is the replica that `Recovery` rebuilds.
+
+A node that the others have left behind is *away*. Its rounds then do nothing, and its script trains on alone
+until the step ends, where `meet` replaces its state. So no state is ever loaded in the middle of a step.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass
+from typing import cast
+
+import torch
+
+from dance.distributed.members import Group, OutlierError
+from dance.distributed.recovery import AbortError, Recovery, Roster, transfer
+from dance.distributed.settings_check import GroupGather, gather_settings
+from dance.distributed.timeouts import LostPeerError
+from dance.errors import PeerError, RunEndedError
+from dance.synchronous.catch_up import Feeder, catch_up
+from dance.synchronous.journal import Entry, replay
+from dance.synchronous.repair import Repair, Status, plan_repair, plan_start
+from dance.synchronous.rounds import LiveRound, Outcome, RecordedRound, Round
+from dance.synchronous.state_transfer import map_tensors, transfer_state
+from dance.synchronous.training_state import Snapshot, TrainingState
+
+_LOG = logging.getLogger("dance.synchronous")
+_SILENCE_ROUNDS = 2.0  # a node may be silent for the duration of this many rounds
+_MAX_JOURNAL_NBYTES = 1 << 29
+
+
+@dataclass
+class Traffic:
+    """The totals of this node's rounds."""
+
+    rounds: int = 0
+    bytes_sent: int = 0
+    raw_bytes: int = 0
+    wait_s: float = 0.0
+
+
+class Team:
+    """The nodes of a run: those of a ``recovery`` that this node has entered, or those of a fixed ``group``.
+
+    Attributes:
+        is_between_steps: Whether this node could give its state to another.
+        arrived: The state that this node has received, until its next round.
+        has_joined: Whether it has ever taken the state of a run in progress.
+    """
+
+    def __init__(self, state: TrainingState, recovery: Recovery | None, group: Group | None = None) -> None:
+        self.traffic = Traffic()
+        self.is_between_steps = True
+        self.arrived: Snapshot | None = None
+        self.has_joined = False
+        self.feeder: Feeder | None = None
+        self._state = state
+        self._recovery = recovery
+        self._fixed_group = group
+        self.nodes = self._group.nodes
+        self.node = self.nodes[self._group.message_group.rank()]
+        self._has_begun = False
+        self._is_dropped = False  # and has not asked to return yet
+        self._is_deviant = False
+        self._needs_repair = False
+        self._has_unloaded_state = False
+        self._first_step = 0
+        self._pending = ""
+        self._last_outcome: Outcome | None = None
+        self._missed_outcome: Outcome | None = None
+
+    @property
+    def _group(self) -> Group:
+        if self._recovery is not None:
+            return self._recovery.roster.group
+        assert self._fixed_group is not None
+        return self._fixed_group
+
+    @property
+    def is_away(self) -> bool:
+        return self._is_dropped or self._has_unloaded_state
+
+    def run(self, name: str, work: Callable[[Round], None]) -> Round | None:
+        """Calls ``work``, which sends a round, until that has ended. Returns None if this node is away."""
+        start_s = time.monotonic()
+        self._pending = name
+        num_refusals = 0
+        try:
+            while not self.is_away:
+                self.arrived = None
+                round_ = self._make_round(name)
+                try:
+                    work(round_)
+                except (AbortError, RunEndedError):
+                    raise
+                except PeerError as error:
+                    failure: PeerError | None = error.with_traceback(None)  # its frames hold the group
+                else:
+                    self._count(round_)
+                    return round_
+                if not isinstance(failure, LostPeerError):  # the group works, but a message was refused
+                    num_refusals += 1
+                    failure = failure if num_refusals > 1 else None
+                self._recover(failure)
+            return None
+        finally:
+            self._pending = ""
+            self.traffic.wait_s += time.monotonic() - start_s
+
+    def _make_round(self, name: str) -> Round:
+        number = self._state.rounds
+        if self._missed_outcome is not None:
+            return RecordedRound(number, self._missed_outcome)
+        return LiveRound(number, self._group, name, is_recorded=self._recovery is not None)
+
+    def _count(self, round_: Round) -> None:
+        self._state.rounds += 1
+        self._missed_outcome = None
+        self._last_outcome = round_.outcome
+        self.traffic.rounds += 1
+        self.traffic.bytes_sent += round_.stats.bytes_sent
+        if self._recovery is not None:
+            self._recovery.record_round()
+            self._recovery.members.allow(_SILENCE_ROUNDS * (round_.stats.wire_s or 0.0))
+
+    def request_repair(self, *, is_deviant: bool) -> None:
+        """Makes the next `meet` give the state of the others to the deviant nodes. All nodes call it."""
+        self._needs_repair = True
+        self._is_deviant = is_deviant
+
+    def meet(self) -> None:
+        """Follows changes of the group, and loads a state that has arrived. Call it between two steps."""
+        self.is_between_steps = True
+        self.load_arrived()
+        while not self._has_begun:
+            self._begin()
+        if self._needs_repair or self._has_changed():
+            self._recover(None)
+        while self._is_dropped:
+            self._return()
+        self.load_arrived()
+        if self.feeder is not None:
+            self.feeder.take_snapshots()
+
+    def load_arrived(self) -> None:
+        """Loads the state that has arrived, also if it has done so before."""
+        if self.arrived is not None:
+            self._state.load(self.arrived)
+            self._first_step = self._state.step
+        self._has_unloaded_state = False
+
+    def _begin(self) -> None:
+        """Starts all nodes from the most advanced state that a script has loaded."""
+        try:
+            statuses = self._gather_statuses()
+            self._transfer_state(plan_start(statuses), statuses)
+        except (PeerError, RuntimeError) as error:
+            if self._recovery is None:
+                raise
+            self._recovery.recover(error)
+        else:
+            self._state.changing.reset()
+            self._start_running()
+        self.load_arrived()
+
+    def _start_running(self) -> None:
+        self._has_begun = True
+        if self._recovery is not None and self.feeder is None:
+            self.feeder = Feeder(self._recovery.members, self._state)
+
+    def _has_changed(self) -> bool:
+        """Returns whether to regroup. The first node decides when others join, since it feeds them."""
+        if self._recovery is None:
+            return False
+        members = self._recovery.members
+        admits = self.node == self.nodes[0] and bool(members.waiting())
+        return admits or bool(members.lost()) or members.is_called()
+
+    def _recover(self, error: PeerError | None) -> None:
+        """Continues in a new group, unless the others already do so without this node."""
+        recovery = self._recovery
+        if recovery is None:
+            if error is not None:
+                raise error
+            self._repair(self._gather_statuses(), self.nodes)
+            return
+        members = recovery.members
+        if error is not None and not members.waiting():
+            members.explain(error)  # waits until the heartbeats show what has happened
+        training = members.training()
+        if training and self.node not in training:
+            self._is_dropped = True
+        else:
+            recovery.recover(error)
+
+    def _return(self) -> None:
+        recovery = self._recovery
+        assert recovery is not None
+        _LOG.warning("dance: the others have gone on without node %d; it returns", self.node)
+        recovery.members.end_group()
+        if self.feeder is not None:
+            self.feeder.forget_all()
+        self._is_deviant = True
+        catch_up(recovery.members, self._state)
+        self._is_dropped = False
+        recovery.recover()
+
+    def close(self) -> None:
+        if self.feeder is not None:
+            self.feeder.close()
+            self.feeder = None
+
+    # ----------------------------------------------------------------------------------------------- replica
+
+    def status(self) -> Mapping[str, object]:
+        """Returns this node's report to a new group. `Recovery` calls its progress "round"."""
+        return {**asdict(self._make_status()), "round": self._state.step, "has_begun": self._has_begun}
+
+    def _make_status(self) -> Status:
+        state = self._state
+        compressions = {name: averager.compression for name, averager in state.averagers.items()}
+        return Status(
+            step=state.step,
+            rounds=state.rounds,
+            is_running=self._has_begun and not (self._is_deviant or self.is_away),
+            is_between_steps=self.is_between_steps,
+            has_outcome=self._last_outcome is not None,
+            pending=self._pending,
+            first_step=self._first_step,
+            digest="" if self._has_begun else state.compute_digest(),
+            rates={name: (codec.is_interrupted, codec.bits) for name, codec in compressions.items()},
+            fed_nodes=[] if self.feeder is None else self.feeder.fed_nodes,
+        )
+
+    def _gather_statuses(self) -> dict[int, Status]:
+        group = self._group
+        status = asdict(self._make_status())
+        reports = gather_settings(status, GroupGather(group.message_group, torch.device("cpu")))
+        return {
+            node: Status(**report)
+            for node, report in zip(group.nodes, reports or [status] * len(group.nodes), strict=True)
+        }
+
+    def rebuild(self, roster: Roster) -> None:
+        """Continues in a new group: completes the interrupted round, and gives the state to new nodes."""
+        self.nodes = roster.nodes
+        self._missed_outcome = None
+        if not any(status["has_begun"] for status in roster.statuses.values()):
+            return  # the scripts may yet load their checkpoints
+        if len(roster.statuses) == len(roster.nodes):
+            statuses = {node: _parse_status(report) for node, report in roster.statuses.items()}
+        else:
+            statuses = self._gather_statuses()
+        self._repair(statuses, roster.current)
+
+    def _repair(self, statuses: Mapping[int, Status], current_nodes: tuple[int, ...]) -> None:
+        repair = plan_repair(statuses, current_nodes)
+        if repair.dissenters:
+            self._refuse_dissenters(repair, statuses)
+        if repair.deferred:
+            raise OutlierError(dict.fromkeys(repair.deferred, "it joins after the present step"))
+        group = self._group
+        most_nbytes = self._state.bound_nbytes()
+        outcome = transfer(
+            group.message_group, group.nodes, repair.outcome_donors, lambda: self._last_outcome, most_nbytes
+        )
+        self._transfer_state(repair, statuses)
+        self._missed_outcome = outcome
+        self._needs_repair = False
+        self._is_deviant = False
+        if self.node in repair.state_donors:
+            self.has_joined = self.has_joined or not self._has_begun
+            assert self.arrived is not None
+            for name, bits in repair.rates.items():
+                self.arrived["method"]["averagers"][name]["compression"]["bits"] = bits
+        else:
+            for name, bits in repair.rates.items():
+                self._state.averagers[name].compression.restart_rate(bits)
+        self._start_running()
+
+    def _refuse_dissenters(self, repair: Repair, statuses: Mapping[int, Status]) -> None:
+        """Ends the nodes whose scripts step differently. With members, the others regroup."""
+        if self._recovery is not None and self.node not in repair.dissenters:
+            raise OutlierError(dict.fromkeys(repair.dissenters, "its script steps differently"))
+        nodes_by_round: dict[str, list[int]] = {}
+        for node, status in statuses.items():
+            if status.pending:
+                nodes_by_round.setdefault(status.pending, []).append(node)
+        places = "; ".join(f"ranks {nodes} are at {name}" for name, nodes in nodes_by_round.items())
+        if self._recovery is not None:
+            self._recovery.members.close(finished=False)
+        raise ValueError(
+            f"attach: the ranks step differently: {places}. All must take the same optimizer steps at the "
+            "same learning rates, read the same gradients, and leave the loop together. So decide by the "
+            "run's step, not by a local loss or counter, and register schedulers for returning ranks"
+        )
+
+    def _transfer_state(self, repair: Repair, statuses: Mapping[int, Status]) -> None:
+        donors = repair.state_donors
+        self._refuse_newer_state(donors, statuses)
+        fed_donors = {node: donor for node, donor in donors.items() if node in statuses[donor].fed_nodes}
+        for node, donor in fed_donors.items():
+            self._transfer_journal(node, donor)
+        snapshot = transfer_state(self._group, donors, self._state.snapshot, self._state.bound_nbytes())
+        if snapshot is None:
+            return
+        if (
+            not self.is_between_steps
+        ):  # the rest of this step changes the tensors that it shares with this node
+            snapshot = cast(Snapshot, map_tensors(snapshot, lambda _, tensor: tensor.to("cpu", copy=True)))
+        self.arrived = snapshot
+        self._has_unloaded_state = True
+        self._last_outcome = None
+        if self.feeder is not None:
+            self.feeder.forget_all()
+
+    def _refuse_newer_state(self, donors: Mapping[int, int], statuses: Mapping[int, Status]) -> None:
+        """Ends a new process whose checkpoint is newer than the run that it would join."""
+        if self._has_begun or self.node not in donors:
+            return
+        run_step = statuses[donors[self.node]].step
+        if self._state.step > run_step:
+            if self._recovery is not None:
+                self._recovery.members.close(finished=False)
+            raise ValueError(
+                f"attach: this rank has a checkpoint of step {self._state.step}, but the others began "
+                f"without it and are at step {run_step}; stop them, and start all together"
+            )
+
+    def _transfer_journal(self, receiver: int, donor: int) -> None:
+        """Lets ``receiver`` replay the steps since the last part that ``donor`` has fed it."""
+
+        def take_rest() -> list[Entry]:
+            assert self.feeder is not None
+            return self.feeder.take_rest(receiver)
+
+        group = self._group
+        most_nbytes = self._state.bound_nbytes() + _MAX_JOURNAL_NBYTES
+        entries = transfer(group.message_group, group.nodes, {receiver: donor}, take_rest, most_nbytes)
+        if self.is_between_steps:
+            for entry in entries or ():
+                replay(self._state, entry)
+
+
+def _parse_status(report: Mapping[str, object]) -> Status:
+    fields = {name: report[name] for name in Status.__dataclass_fields__}
+    return Status(**fields)  # type: ignore[arg-type]

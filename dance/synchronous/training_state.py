@@ -1,0 +1,209 @@
+"""`TrainingState`: all that the ranks of a synchronous run keep equal, and how a node copies it."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, Protocol, TypedDict, runtime_checkable
+
+from torch import Tensor, nn
+from torch.optim.optimizer import Optimizer, StateDict
+
+from dance.distributed.model_tensors import digest
+from dance.lowrank.look_ahead import Length, LookAhead, LookAheadSnapshot
+from dance.synchronous.averager import AveragerState, GradientAverager
+from dance.synchronous.compression import GradientCodec
+from dance.synchronous.riders import ChangingTensors, Rider
+from dance.synchronous.state_transfer import list_tensors
+
+# These bound the size of a state that a node accepts: optimizers, moving averages, and names.
+_MAX_COPIES = 16
+_TENSOR_OVERHEAD_NBYTES = 1 << 14
+_STATE_OVERHEAD_NBYTES = 1 << 24
+
+
+@runtime_checkable
+class Stateful(Protocol):
+    """An object of the script that all ranks keep equal, such as a scheduler."""
+
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, /) -> object: ...
+
+
+class MethodSnapshot(TypedDict):
+    """The shared state that belongs to dance."""
+
+    step: int
+    rounds: int
+    shared_step: int
+    rates_text: str
+    steps_by_node: dict[int, int]
+    averagers: dict[str, AveragerState]
+    look_ahead: LookAheadSnapshot
+    riders: list[object]
+
+
+class Snapshot(TypedDict):
+    """The whole shared state. Its tensors are not copies."""
+
+    method: MethodSnapshot
+    tensors: dict[str, Tensor]
+    optimizers: list[StateDict]
+    objects: dict[str, object]
+
+
+class TrainingState:
+    """The networks, their optimizers, and the state of the method.
+
+    Args:
+        model: Has all networks.
+        optimizers: Those that step its parameters, and perhaps further ones.
+        groups: The parameters whose gradients are averaged together, by a name for messages.
+
+    Attributes:
+        is_replaying: Whether dance steps an optimizer itself, to repeat a step of the others.
+        step: The step that the script is in, or will begin next.
+        rounds: The rounds that were applied.
+        shared_step: The latest step in which the riders have travelled.
+        rates_text: The learning rates of the last optimizer step.
+        steps_by_node: The steps in which each node has taken part.
+        objects: Further state of the script, by name.
+        riders: States that are averaged every few steps.
+        kept_equal: The layers whose buffers one of the riders keeps equal.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        groups: Mapping[str, Iterable[Tensor]],
+        *,
+        codec: GradientCodec,
+        look_ahead: Length,
+    ) -> None:
+        self.model = model
+        self.optimizers = optimizers
+        names = _name_params(model, optimizers)
+        self.params = {name: param for param, name in names.items()}
+        self.averagers = {
+            group: GradientAverager({names[param]: param for param in params}, codec)
+            for group, params in groups.items()
+        }
+        self.look_ahead = LookAhead(look_ahead)
+        self.is_replaying = False
+        self.step = 0
+        self.rounds = 0
+        self.shared_step = -1
+        self.rates_text = ""
+        self.steps_by_node: Counter[int] = Counter()
+        self.objects: dict[str, Stateful] = {}
+        self.kept_equal: Collection[nn.Module] = ()
+        self.changing = ChangingTensors(self)
+        self.riders: list[Rider] = [self.changing]
+
+    def list_active(self) -> dict[str, Tensor]:
+        """Returns the parameters whose gradients travel."""
+        params: dict[str, Tensor] = {}
+        for averager in self.averagers.values():
+            params |= averager.active_params
+        return params
+
+    def list_untrained(self) -> dict[str, Tensor | None]:
+        """Returns all floating-point tensors, with None for those that gradients or riders keep equal."""
+        known_ids = {id(param) for param in self.list_active().values()}
+        known_ids.update(id(buffer) for layer in self.kept_equal for buffer in layer.buffers(recurse=False))
+        tensors = {
+            name: tensor for name, tensor in self._list_tensors().items() if tensor.is_floating_point()
+        }
+        return {name: None if id(tensor) in known_ids else tensor for name, tensor in tensors.items()}
+
+    def _list_tensors(self) -> dict[str, Tensor]:
+        return self.params | dict(self.model.named_buffers())  # a layer may replace its buffers
+
+    def clear_gradients(self) -> None:
+        for param in self.params.values():
+            param.grad = None
+
+    def bound_nbytes(self) -> int:
+        """Returns a bound on the bytes of a packed `snapshot`."""
+        sizes = [
+            _MAX_COPIES * 4 * tensor.numel() + _TENSOR_OVERHEAD_NBYTES
+            for tensor in self._list_tensors().values()
+        ]
+        return _STATE_OVERHEAD_NBYTES + sum(sizes)
+
+    def compute_digest(self) -> str:
+        """Returns a text that is equal at nodes which can continue together. Buffers may differ."""
+        method = self.snapshot_method()
+        shared = [self.params, [optimizer.state_dict() for optimizer in self.optimizers]]
+        digests = [digest(tensor) for tensor in list_tensors([*shared, method["averagers"]]).values()]
+        return hashlib.sha256(repr((self.step, self.rounds, digests)).encode()).hexdigest()[:16]
+
+    def snapshot_method(self) -> MethodSnapshot:
+        return MethodSnapshot(
+            step=self.step,
+            rounds=self.rounds,
+            shared_step=self.shared_step,
+            rates_text=self.rates_text,
+            steps_by_node=dict(self.steps_by_node),
+            averagers={name: averager.state_dict() for name, averager in self.averagers.items()},
+            look_ahead=self.look_ahead.state_dict(),
+            riders=[rider.shared_state() for rider in self.riders],
+        )
+
+    def load_method(self, snapshot: MethodSnapshot) -> None:
+        """Loads the state of the method, after that of the optimizers. It clears the residuals."""
+        self.step = snapshot["step"]
+        self.rounds = snapshot["rounds"]
+        self.shared_step = snapshot["shared_step"]
+        self.rates_text = snapshot["rates_text"]
+        self.steps_by_node = Counter(snapshot["steps_by_node"])
+        for name, averager in self.averagers.items():
+            averager.load_state_dict(snapshot["averagers"][name])
+        self.look_ahead.load_state_dict(snapshot["look_ahead"])
+        for rider, state in zip(self.riders, snapshot["riders"], strict=False):
+            rider.load_shared_state(state)
+
+    def snapshot(self, *, only_trained: bool = False) -> Snapshot:
+        """Returns the whole state, or only what the optimizers and the method change."""
+        tensors = self.list_active() if only_trained else self._list_tensors()
+        objects = {} if only_trained else self.objects
+        return Snapshot(
+            method=self.snapshot_method(),
+            tensors={name: tensor.detach() for name, tensor in tensors.items()},
+            optimizers=[optimizer.state_dict() for optimizer in self.optimizers],
+            objects={name: target.state_dict() for name, target in objects.items()},
+        )
+
+    def load(self, snapshot: Snapshot) -> None:
+        """Continues from another node's `snapshot`. Objects that only one of the nodes has are left alone."""
+        tensors = self._list_tensors()
+        for name, values in snapshot["tensors"].items():
+            tensors[name].data.copy_(values)
+        for optimizer, state in zip(self.optimizers, snapshot["optimizers"], strict=True):
+            optimizer.load_state_dict(state)
+        for name in self.objects.keys() & snapshot["objects"].keys():
+            self.objects[name].load_state_dict(snapshot["objects"][name])
+        self.load_method(snapshot["method"])
+        self.clear_gradients()
+
+
+def _name_params(model: nn.Module, optimizers: Sequence[Optimizer]) -> dict[Tensor, str]:
+    """Returns the names of the model's parameters, and numbers those that only an optimizer has."""
+    names: dict[Tensor, str] = {param: name for name, param in model.named_parameters()}
+    for optimizer in optimizers:
+        for param in list_params(optimizer):
+            names.setdefault(param, f"parameter {len(names)}")
+    return names
+
+
+def list_params(optimizer: Optimizer) -> list[Tensor]:
+    return [param for group in optimizer.param_groups for param in group["params"]]
+
+
+def describe_rates(optimizers: Iterable[Optimizer]) -> str:
+    """Returns the learning rates, without the digits in which two processors could differ."""
+    rates = [group.get("lr") for optimizer in optimizers for group in optimizer.param_groups]
+    return ", ".join(dict.fromkeys(f"{float(rate):.5g}" for rate in rates if rate is not None))
