@@ -289,6 +289,7 @@ class AttachedGan:
                 )
         if self._checkpoints is not None:
             self._checkpoints.register(objects)
+        self._role.share_objects(objects)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns all that this rank needs to resume: networks, optimizers, random generators and residuals.

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from torch.optim import Optimizer
 
@@ -12,6 +13,9 @@ from dance.gan.attached.method import Method
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.stats import RankStats
 from dance.gan.noise.sectors import Sectors
+
+if TYPE_CHECKING:
+    from dance.gan.attached.resumption import Stateful
 
 LOG = logging.getLogger("dance.gan")
 MAIN_RANK = 0
@@ -103,6 +107,9 @@ class Role:
         It is called after every batch, and a changed result is logged again.
         """
         return method
+
+    def share_objects(self, objects: Mapping[str, Stateful]) -> None:
+        """Takes the objects that the script has registered, in case a site that joins should copy them."""
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         """Begins an epoch with a loader of at least ``length`` batches; ``weight`` is 0 without data.
