@@ -73,6 +73,11 @@ class AllSitesNorm:
         for layer in self._layers:
             layer.share = share
 
+    def set_active(self, is_active: bool) -> None:
+        """Makes the layers compute as plain ones do, or see all sites again. They keep their offsets."""
+        for layer in self._layers:
+            layer.set_active(is_active)
+
     def end_step(self) -> None:
         """Is called after each batch of the script."""
         self._steps += 1

@@ -90,6 +90,9 @@ class SharedLayer:
                 attributes["forward"] = self._earlier_forward
         self._stub.is_active = False  # for a wrapper that has kept it
 
+    def set_active(self, is_active: bool) -> None:
+        self._stub.is_active = is_active
+
     def find_offset(self, name: int) -> Offset:
         """Returns the offset of this name, which is new if the layer has none."""
         if name not in self.offsets:

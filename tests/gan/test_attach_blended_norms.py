@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn import functional
 
 from dance.gan import attach
-from dance.gan.attached.blended_norms import can_share, normalize_blended
+from dance.gan.attached.blended_norms import list_head_norms, normalize_blended
 from dance.gan.attached.model_set import ModelSet
 
 
@@ -47,15 +47,17 @@ def test_an_overflow_does_not_stay_in_the_statistics():
 @pytest.mark.parametrize(
     ("layers", "expected"),
     [
-        ([nn.Conv2d(2, 2, 1)], True),
-        ([nn.BatchNorm1d(2)], True),
-        ([nn.BatchNorm1d(2, track_running_stats=False)], False),
-        ([nn.Conv1d(2, 2, 1), nn.BatchNorm1d(2)], False),
-        ([nn.BatchNorm2d(2), nn.BatchNorm1d(2)], False),
+        ([nn.Conv2d(2, 2, 1)], []),
+        ([nn.BatchNorm1d(3), nn.Linear(3, 2), nn.BatchNorm1d(2)], [0, 2]),
+        ([nn.BatchNorm1d(3), nn.Linear(3, 2)], []),
+        ([nn.BatchNorm1d(2, track_running_stats=False)], []),
+        ([nn.Conv1d(2, 2, 1), nn.BatchNorm1d(2)], []),
+        ([nn.BatchNorm2d(2), nn.Flatten(), nn.BatchNorm1d(2)], [2]),
     ],
 )
-def test_only_blended_batch_norm_is_shared(layers, expected):
-    assert can_share(ModelSet(layers, [])) == expected
+def test_only_networks_with_batch_norm_before_the_head_blend(layers, expected):
+    discriminator = nn.Sequential(*layers, nn.Linear(2, 1))
+    assert list_head_norms(ModelSet([discriminator], [])) == [layers[index] for index in expected]
 
 
 def train(rank, habit, epochs, state=None):

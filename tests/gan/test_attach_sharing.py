@@ -1,4 +1,4 @@
-"""Discriminators of sites that use `gan.randn` are averaged, unless that would harm them."""
+"""Discriminators of sites that use `gan.randn` are averaged."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def check_means(rank):
     assert measure_error(weights, rank) < 2.3 + 5**0.5 * 1.2
     assert measure_error(train(rank, norm=nn.BatchNorm1d, codec="none")[0], rank) < 1e-4
     assert measure_error(train(rank, dtype=torch.bfloat16)[0], rank) < 15
-    torch.testing.assert_close(train(rank, norm=nn.BatchNorm2d)[0], 51 * MOVES[rank])
+    assert measure_error(train(rank, norm=nn.BatchNorm2d, codec="none")[0], rank) < 1e-4
 
     # Weights that are loaded after `attach` do not pass through the codec.
     assert measure_error(train(rank, offset=1e4)[0] - 1e4, rank) < 15

@@ -75,6 +75,7 @@ def said(*key):
     lines = [line for each in run_once(at_ranks, 4) for line in each[key][1]]
     lines = [line for line in lines if key[0] == "seeds" or "plain noise" not in line]
     lines = [line for line in lines if "steps per second" not in line and "in total" not in line]
+    lines = [line for line in lines if not line.startswith("dance.gan: method")]
     return [line for line in lines if key[0] == "seeds" or "share a random seed" not in line]
 
 

@@ -27,13 +27,15 @@ Both layouts
     sector_marks                   keeps the sectors of a script that resumes by itself
     network, recovery, codecs      process groups, and the codec for each kind of tensor
     watch, habits, stalls          warnings about scripts that would go wrong in silence
-    advice, report                 measurements and progress lines for the log
+    advice, report, attendance     measurements and progress lines for the log
 
 The model parallel layout, in which rank 0 (the G-Node) runs the generator for all sites
     site, remote, stand_ins        a site, and its stubs of the generator and of its weights
     remote_gradients               the generator's gradients as a site sees them
     sharing                        chooses between discriminator_mean and the gossip of discriminators
-    second_moments, blended_norms  what else averaged discriminators need: Adam's state, and BatchNorm
+    second_moments, site_norms     what else averaged discriminators need: Adam's state, and BatchNorm
+    blended_norms                  the BatchNorm layers for which the offsets of `site_norms` come too late
+    division                       the weights and groups by which the sites divide the noise
     protocol, modes, records       the requests of a site
     links, wire, trees             their encoding as bytes; tensor_batches and tensors compress them
     g_node, served, standby        the G-Node, its generator, and its background thread
@@ -64,6 +66,7 @@ from torch.optim import Optimizer
 from dance.distributed.members import Members
 from dance.gan.attached import arguments, stages
 from dance.gan.attached.batches import LoaderLengths
+from dance.gan.attached.blended_norms import list_head_norms
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.codecs import Setting
 from dance.gan.attached.gan import AttachedGan
@@ -135,7 +138,7 @@ def attach(
         batch_norm: Whose batches a BatchNorm at a site sees. "all-sites": those of all sites, by offsets that
             cost no round trip. "exact": the same without delay, for "synchronous" only. "local": the layer
             stays as it is. "auto" is "all-sites", unless the discriminators gossip.
-        without: The rules of "auto" to turn off: "moments", "blending", "drift" and "scaled_rates".
+        without: The rules to turn off: "moments", "blending", "label_groups", "drift" and "scaled_rates".
         min_sites: The run saves and raises an error once fewer sites than this are left.
 
     Returns:
@@ -163,6 +166,8 @@ def attach(
     arguments.check_extra_steps(extra_steps)
     arguments.check_sectors(sectors)
     site_models = discriminators if layout == "model-parallel" else generators + discriminators
+    norms = site_models.list_batch_norms()
+    head_norms = list_head_norms(discriminators) if layout == "model-parallel" else []
     choice = Choice(
         name=method,
         layout=layout,
@@ -170,7 +175,9 @@ def attach(
         has_extra_steps=extra_steps > 0,
         batch_norm=batch_norm,
         without=arguments.parse_rules(without),
-        has_batch_norm=site_models.has_batch_norm(),
+        has_batch_norm=bool(norms),
+        has_head_norms=bool(head_norms),
+        has_only_head_norms=len(head_norms) == len(norms),
     )
     codecs, gradient_codec = arguments.parse_codec(codec, method)
     options = arguments.Options(
@@ -193,7 +200,7 @@ def attach(
         members = connect_from_environment(checkpoints)
     is_alone = runs_alone(members)
     if is_alone:
-        options = replace(options, main_has_data=True)
+        options = replace(options, choice=replace(choice, is_alone=True), main_has_data=True)
 
     builder = RoleBuilder(generators, discriminators, options, members)
     with builder.leave_on_error(), arguments.name_tensors_in_errors(generators, discriminators):
@@ -216,6 +223,7 @@ def attach(
         watch=builder.make_watch(role),
         lengths=lengths,
         checkpoints=builder.checkpoints,
+        attendance=builder.attendance,
         # The saved position within the epoch does not apply to a rank that has joined a run in progress.
         resumed_batches=0 if role.has_joined else start.position.batch,
     )

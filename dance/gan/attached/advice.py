@@ -12,11 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan.attached import tensors, trees
-from dance.gan.attached.blended_norms import can_share
 from dance.gan.attached.codecs import MODEL, Codecs
 from dance.gan.attached.discriminator_mean import MEAN_CODEC
 from dance.gan.attached.label_counts import has_labels, holds_vectors, to_rows
-from dance.gan.attached.method import AVERAGE_EVERY
+from dance.gan.attached.method import AVERAGE_EVERY, Choice
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import LOG, EpochAndStep
 from dance.plan import plan
@@ -40,6 +39,31 @@ def log_catch_up(points: Mapping[int, EpochAndStep]) -> None:
     listing = ", ".join(f"rank {rank} from epoch {points[rank].epoch}" for rank in sorted(points))
     epoch, step = max(points.values())
     LOG.warning(f"dance.gan: resumed {listing}; all continue with epoch {epoch}, at step {step}")
+
+
+def describe_mismatch(points: Mapping[int, EpochAndStep]) -> str:
+    """Returns the error message for ranks that cannot continue together from these ``points``."""
+    listing = ", ".join(
+        f"rank {rank} at epoch {epoch} and step {step}" for rank, (epoch, step) in sorted(points.items())
+    )
+    return (
+        f"attach: the ranks are not at the same point of the run: {listing}; call gan.batches at all "
+        "ranks, and load the newest state of each one, that of rank 0 too"
+    )
+
+
+def log_method_change(saved_method: Mapping[str, object], choice: Choice) -> None:
+    """Logs if a run resumes under another method. States before version 0.7 have an empty one."""
+    saved_name = saved_method.get("name", "auto")
+    if saved_name != choice.name:
+        LOG.warning(f'dance.gan: the method changes from "{saved_name}" to "{choice.name}"')
+
+
+def log_skipped_gossip(sites: list[int], step: int) -> None:
+    LOG.warning(
+        f"dance.gan: in step {step} only the sites {sites} have stepped their discriminators. AC-GAN skips "
+        'the gossip of every such step; if that is frequent, pass method="auto"'
+    )
 
 
 def hash_random_state() -> int:
@@ -104,9 +128,7 @@ class ModelParallelTrafficMeter:
         self._codecs = codecs
         numel = sum(parameter.numel() for parameter in discriminators.trained_parameters())
         self._gossip_nbytes = self._compute_packet_nbytes("discriminator", numel)
-        self._mean_nbytes = 0
-        if can_share(discriminators):
-            self._mean_nbytes = 2 * codecs.fixed_codecs.get("discriminator", MEAN_CODEC).packet_nbytes(numel)
+        self._mean_nbytes = 2 * codecs.fixed_codecs.get("discriminator", MEAN_CODEC).packet_nbytes(numel)
         self._last_inputs: list[Tensor] = []
         # A hook on the generator itself would be copied and pickled with it.
         self._hook = nn.modules.module.register_module_forward_hook(self._count_call)

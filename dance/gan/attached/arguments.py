@@ -266,6 +266,16 @@ def check_arguments(every: int | None, weight: float | str, min_sites: int) -> N
         raise ValueError(f'attach: expected a weight above 0 or "data", got {weight!r}')
 
 
+def check_min_sites(options: Options, world_size: int) -> None:
+    """Raises ValueError if a run of ``world_size`` ranks could never have enough sites."""
+    num_sites = world_size - (not options.main_has_data)
+    if num_sites < options.min_sites:
+        raise ValueError(
+            f"attach: min_sites is {options.min_sites}, but the run has only {num_sites} sites; start more, "
+            "or lower min_sites"
+        )
+
+
 def check_sectors(sectors: str | None) -> None:
     """Raises ValueError unless ``sectors`` is a kind of sectors, or None."""
     if sectors not in (None, "directions", "halves"):

@@ -1,10 +1,9 @@
-"""Lets the BatchNorm of a site's MLP discriminator see where a batch lies.
+"""Lets the BatchNorm before the head of a site's discriminator see where a batch lies.
 
 BatchNorm subtracts the mean of a batch. At a site that mean is what sets its data apart, so its discriminator
-cannot tell the generator where the sector belongs. In central training the site's rows would be only a part
-of the batch. Here the running statistics, which cover real and generated batches, stand in for the others.
-
-Layers over images average over positions as well. They lose little, and are left alone.
+cannot tell the generator where the sector belongs. Offsets repair that elsewhere, but come too late for these
+layers (`dance.batch_norm.heads`). Here the running statistics, which cover real and generated batches, stand
+in for the rows of the other sites.
 """
 
 from __future__ import annotations
@@ -15,9 +14,10 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from dance.gan.attached.forward_stub import ForwardStub
+from dance.batch_norm import find_layers_before_head
+from dance.gan.attached.forward_stub import ForwardStub, override_attribute
+from dance.gan.attached.method import Choice, may_blend, resolve_method
 from dance.gan.attached.model_set import ModelSet
-from dance.gan.attached.remote import override_attribute
 from dance.gan.noise.sectors import Sectors
 
 # The share of the batch in the statistics is 1 / sqrt(sites), within these bounds. With 0.1 training fails.
@@ -26,31 +26,28 @@ _MAX_SHARE = 0.5
 _MOMENTUM = 0.1  # the layer's own may follow single batches, or none
 
 
-def list_blendable_norms(discriminators: ModelSet) -> list[nn.BatchNorm1d]:
-    """Returns all BatchNorm layers if they can be blended, and otherwise none."""
-    norms = []
-    for layer in discriminators.layers():
-        if type(layer) is nn.BatchNorm1d and layer.track_running_stats:
-            norms.append(layer)
-        elif isinstance(layer, (nn.modules.batchnorm._BatchNorm, nn.modules.conv._ConvNd, nn.DataParallel)):
-            return []
-    return norms
-
-
-def can_share(discriminators: ModelSet) -> bool:
-    """Returns whether weights that suit one site's sector also suit the others."""
-    return not discriminators.has_batch_norm() or bool(list_blendable_norms(discriminators))
+def list_head_norms(discriminators: ModelSet) -> list[nn.BatchNorm1d]:
+    """Returns the BatchNorm1d layers of the networks that have one before a head, and no positions in it."""
+    norms: list[nn.BatchNorm1d] = []
+    for module in discriminators.modules:
+        layers = list(module.modules())
+        if any(isinstance(layer, (nn.Conv1d, nn.DataParallel)) for layer in layers):
+            continue
+        if find_layers_before_head(module):
+            norms += [
+                layer for layer in layers if type(layer) is nn.BatchNorm1d and layer.track_running_stats
+            ]
+    return list(dict.fromkeys(norms))
 
 
 class BlendedNorms:
     """Replaces the ``forward`` of those layers during an epoch. Without sectors they compute as usual."""
 
-    def __init__(self, discriminators: ModelSet, sectors: Sectors) -> None:
+    def __init__(self, discriminators: ModelSet, choice: Choice, sectors: Sectors) -> None:
+        self._choice = choice
         self._sectors = sectors
-        self._stubs = {
-            layer: ForwardStub(layer, partial(self._forward, layer))
-            for layer in list_blendable_norms(discriminators)
-        }
+        layers = list_head_norms(discriminators) if may_blend(choice) else []
+        self._stubs = {layer: ForwardStub(layer, partial(self._forward, layer)) for layer in layers}
         self._overrides = ExitStack()
         self._is_installed = False
 
@@ -65,7 +62,7 @@ class BlendedNorms:
         self._overrides.close()
 
     def _forward(self, layer: nn.BatchNorm1d, input: Tensor) -> Tensor:  # the name of torch's argument
-        if layer.training and self._sectors.is_used and not self._sectors.is_halved:
+        if layer.training and resolve_method(self._choice, self._sectors).blending:
             share = len(self._sectors.weights) ** -0.5
             return normalize_blended(layer, input, min(max(share, _MIN_SHARE), _MAX_SHARE))
         return nn.BatchNorm1d.forward(layer, input)

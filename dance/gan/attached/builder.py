@@ -25,7 +25,7 @@ from dance.gan.attached.arguments import Options, describe_settings
 from dance.gan.attached.checkpoint_files import CheckpointFiles
 from dance.gan.attached.discriminator_mean import MeanHub
 from dance.gan.attached.g_node import GNode
-from dance.gan.attached.habits import InputWatch
+from dance.gan.attached.habits import InputWatch, ParameterWatch
 from dance.gan.attached.links import Links
 from dance.gan.attached.main_site import MainSite
 from dance.gan.attached.model_set import ModelSet, ModelState
@@ -62,6 +62,7 @@ class RoleBuilder:
         self._discriminator_backup: ModelState | None = None
         self._progress = Progress()
         self._cluster = None if self.is_alone else Cluster(members, self._settings, options, self._progress)
+        self.attendance = None if self._cluster is None else self._cluster.attendance
 
     @contextmanager
     def leave_on_error(self) -> Iterator[None]:
@@ -196,6 +197,9 @@ class RoleBuilder:
 
     def resume(self, role: Role, start: Start) -> None:
         """Moves a new role to ``start``, or to the epoch of the run in progress that it has joined."""
+        role.choice = self._options.choice
+        if self._cluster is not None and self._cluster.recovery is not None:
+            self._cluster.recovery.sectors = role.sectors
         is_exact = start.is_exact and not role.has_joined  # a fault may have come after the agreement
         if not role.has_joined:
             role.progress.epoch = start.position.epoch
@@ -240,7 +244,8 @@ class RoleBuilder:
         if self._options.is_model_parallel and self.rank != MAIN_RANK:
             # It warns if the site's data would reach rank 0 as an input of the generator.
             input_watch = InputWatch(self._generators.modules[0])
-        return ScriptWatch(role, input_watch, owns_default_group=not self.is_alone)
+        parameter_watch = ParameterWatch(self._discriminators) if isinstance(role, Site) else None
+        return ScriptWatch(role, input_watch, parameter_watch, owns_default_group=not self.is_alone)
 
 
 def _warn_if_generator_is_behind(role: Role, saved_step: int) -> None:

@@ -46,6 +46,7 @@ class Checkpoint:
         schedule_units: For each registered scheduler, whether it steps per "epoch" or per "step".
         script: The settings that the script began with; None in older checkpoints.
         batch_counts: The numbers of batches of the loaders whose length is wrong.
+        method: The fields of the `Method`; empty before version 0.7.
     """
 
     position: Position
@@ -59,6 +60,7 @@ class Checkpoint:
     schedule_units: dict[str, str] = field(default_factory=dict)
     script: ScriptSettings | None = None
     batch_counts: dict[str, int] = field(default_factory=dict)
+    method: Mapping[str, object] = field(default_factory=dict)
 
 
 class CheckpointFiles:

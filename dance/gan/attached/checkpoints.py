@@ -23,6 +23,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from dance.base.packing import pack
 from dance.errors import DanceError
+from dance.gan.attached.advice import log_method_change
 from dance.gan.attached.arguments import LATER_SETTINGS, unwrap_optimizer
 from dance.gan.attached.checkpoint_files import Checkpoint, CheckpointFiles
 from dance.gan.attached.loaders import BatchCounts
@@ -120,6 +121,7 @@ class Checkpoints:
         self._resumption.load_hyperparameters()
         contents = ", ".join(["networks", "optimizers", *checkpoint.objects])
         LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}")
+        log_method_change(checkpoint.method, role.choice)
 
     def register(self, objects: Mapping[str, Stateful]) -> None:
         """Adds ``objects`` to future checkpoints, and loads their states if the run has resumed."""
@@ -257,6 +259,7 @@ class Checkpoints:
             exact_nodes=list(role.stats()["nodes"]) if is_exact else [],
             role=role.state_dict() if is_exact else self._models.state_dict(),
             sectors=role.sectors.state_dict(),
+            method=role.method.to_dict(),
         )
 
     def _add_script_state(self, checkpoint: Checkpoint, position: Position) -> Checkpoint:

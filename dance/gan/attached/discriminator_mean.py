@@ -8,7 +8,7 @@ All sites keep the same vector of shared weights. With a codec C, a round is:
 
 What the first codec leaves out stays in the site's weights, and is sent later. A change travels with a call
 of the generator, and the mean with the reply, so no site waits for another. Late changes join the next mean.
-Every fifth round also averages the second moments of the optimizers.
+The summaries of BatchNorm travel along, and in every fifth round the second moments of the optimizers.
 """
 
 from __future__ import annotations
@@ -26,14 +26,21 @@ from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet, derive_seed
 from dance.errors import PeerError
 from dance.gan.attached import second_moments, weights
+from dance.gan.attached.method import MOMENT_ROUNDS, Method
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import MAIN_RANK
-from dance.gan.attached.weight_packets import PaddedLayout, pack_packet, unpack_packet
+from dance.gan.attached.site_norms import NormSummary, SiteNorms, average_summaries
+from dance.gan.attached.weight_packets import (
+    PaddedLayout,
+    pack_bytes,
+    pack_packet,
+    unpack_bytes,
+    unpack_packet,
+)
 
 # The default for changes, since one bit delivers them too late. No mean is coarser: it has no residual.
 MEAN_CODEC = Eden(bits=3)
 _MAX_ROUNDS_APART = 10  # weights that have drifted for longer are too far apart for a coarse codec
-_MOMENT_ROUNDS = 5  # second moments change slowly
 _MAX_HELD_CHANGES = 8  # per site
 
 
@@ -45,6 +52,7 @@ class WeightChange:
     steps_per_batch: float  # above 1 at a slow site, whose change counts that many times
     data: Tensor  # the bytes of a packet
     moments: Tensor | None = None  # packed second moments
+    norms: NormSummary | None = None
 
 
 @dataclass(frozen=True)
@@ -53,6 +61,7 @@ class Mean:
 
     data: Tensor  # the bytes of a packet
     moments: Tensor | None
+    norms: NormSummary | None
 
 
 class MeanState(TypedDict):
@@ -64,11 +73,12 @@ class MeanState(TypedDict):
 
 
 class MeanSite:
-    """The part of one site, which sends its change in ``codec`` after ``every`` steps."""
+    """The part of one site, which sends its change in ``codec``."""
 
-    def __init__(self, models: ModelSet, site: int, codec: Codec, every: int) -> None:
+    def __init__(self, models: ModelSet, norms: SiteNorms, site: int, codec: Codec, every: int) -> None:
         self.shared = weights.flatten(models.trained_parameters())
         self._models = models
+        self._norms = norms
         self._site = site
         self._codec = codec
         self._every = every
@@ -81,9 +91,10 @@ class MeanSite:
         self._delivered_packet: Packet | None = None
         self._means: list[Packet] = []
         self._moments: Tensor | None = None
+        self._summaries: list[NormSummary] = []
 
-    def start_batch(self, step: int, *, is_sharing: bool) -> None:
-        """Encodes this site's change, if it ``is_sharing`` and a round is due at ``step``."""
+    def start_batch(self, step: int, method: Method, *, has_peers: bool) -> None:
+        """Encodes this site's change, if ``method`` has a round at ``step``."""
         if self._expects_equal_weights:  # but the script may have loaded others since `attach`
             self._expects_equal_weights = False
             if weights.compute_change(self._models.trained_parameters(), self.shared).any():
@@ -92,17 +103,19 @@ class MeanSite:
             self._last_step = step
         due_step = step - step % self._every
         is_far = self._batches > _MAX_ROUNDS_APART * self._every
-        if is_sharing and due_step > self._last_step:
+        if has_peers and method.sharing == "mean" and due_step > self._last_step:
             change = weights.compute_change(self._models.trained_parameters(), self.shared)
             seed = derive_seed(0, step=step, sender=self._site, key="discriminator", phase="change")
             codec = Uncompressed() if is_far else self._codec
             self._last_packet = encode(self._layout.pad(change), codec, seed=seed, nonfinite="zero")
             steps_per_batch = 1.0 if is_far else (step - self._last_step) / self._batches
             moments = None
-            if due_step % (_MOMENT_ROUNDS * self._every) == 0:
-                moments = second_moments.pack_moments(self._models)
+            if method.moments and due_step % (MOMENT_ROUNDS * self._every) == 0:
+                moments = _pack_codes(second_moments.pack_moments(self._models))
             data = pack_packet(self._last_packet)
-            self._unsent_change = WeightChange(due_step, steps_per_batch, data, moments)
+            self._unsent_change = WeightChange(
+                due_step, steps_per_batch, data, moments, self._norms.summarize()
+            )
             self._last_step = step
             self._batches = 0
         self._batches += 1
@@ -118,8 +131,9 @@ class MeanSite:
         for mean in means:
             self._means.append(unpack_packet(mean.data, self._layout.numel, MAIN_RANK))
             if mean.moments is not None:
-                second_moments.check_moments(mean.moments, len(self.shared), MAIN_RANK)
-                self._moments = mean.moments
+                self._moments = _unpack_codes(mean.moments, len(self.shared), MAIN_RANK)
+            if mean.norms is not None:
+                self._summaries.append(mean.norms)
 
     def confirm_change(self) -> None:
         """Notes that the G-Node has the last change."""
@@ -141,6 +155,8 @@ class MeanSite:
         self._delivered_packet = None
         self._means = []
         self._moments = None
+        while self._summaries:
+            self._norms.update(self._summaries.pop(0))
 
     def end_epoch(self) -> None:
         """Finishes the round. A change that no call has taken along stays in the weights."""
@@ -188,6 +204,7 @@ class _HeldChange:
     steps_per_batch: float
     packet: Packet
     moments: Tensor | None
+    norms: NormSummary | None
 
 
 class MeanHub:
@@ -212,10 +229,9 @@ class MeanHub:
         if num_held >= _MAX_HELD_CHANGES or not math.isfinite(change.steps_per_batch):
             raise PeerError(f"node {site} sent an invalid message: an unexpected change of its discriminator")
         packet = unpack_packet(change.data, self._numel, site)
-        if change.moments is not None:
-            second_moments.check_moments(change.moments, self._num_weights, site)
+        moments = None if change.moments is None else _unpack_codes(change.moments, self._num_weights, site)
         steps_per_batch = min(max(1.0, change.steps_per_batch), self._max_steps_per_batch)
-        self._changes.append(_HeldChange(site, change.step, steps_per_batch, packet, change.moments))
+        self._changes.append(_HeldChange(site, change.step, steps_per_batch, packet, moments, change.norms))
 
     def average(self, step: int, site_weights: Mapping[int, float]) -> None:
         """Puts a mean into all outboxes, if a new round is due at ``step``."""
@@ -233,9 +249,15 @@ class MeanHub:
                 decode(change.packet, out=mean, add=True, weight=vote / sum(votes))
         seed = derive_seed(0, step=step, sender=MAIN_RANK, key="discriminator", phase="mean")
         data = pack_packet(encode(mean, self._choose_codec(changes), seed=seed, nonfinite="zero"))
-        moments = self._average_moments(changes)
+        moments = _pack_codes(self._average_moments(changes))
+        summaries = [
+            (change.site, site_weights.get(change.site, 0.0), change.norms)
+            for change in changes
+            if change.norms is not None
+        ]
+        norms = average_summaries(summaries)
         for outbox in self._outboxes.values():
-            outbox.append(Mean(data, moments))
+            outbox.append(Mean(data, moments, norms))
 
     def _average_moments(self, changes: Sequence[_HeldChange]) -> Tensor | None:
         """Returns None unless half of the sites have sent theirs, so that a few late ones replace nothing."""
@@ -254,3 +276,17 @@ class MeanHub:
         means = self._outboxes[site]
         self._outboxes[site] = []
         return means
+
+
+def _pack_codes(codes: Tensor | None) -> Tensor | None:
+    return None if codes is None else pack_bytes(codes.numpy().tobytes())
+
+
+def _unpack_codes(data: Tensor, numel: int, sender: int) -> Tensor:
+    """Returns the ``numel`` second moments in ``data``. Raises PeerError if it has others."""
+    try:
+        codes = torch.from_numpy(unpack_bytes(data, numel))
+    except ValueError as error:
+        raise PeerError(f"node {sender} sent invalid second moments: {error}") from error
+    second_moments.check_moments(codes, numel, sender)
+    return codes

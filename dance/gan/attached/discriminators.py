@@ -1,7 +1,7 @@
 """Keeps the discriminators of the sites close to each other, by gossip on a ring.
 
 In a round a site sends both neighbours a compressed packet, and mixes. The packets travel while the sites
-train on the next batch.
+train on the next batch, except in AC-GAN, whose sites wait for them.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from dance.distributed.pcie import are_finite
 from dance.distributed.recovery import Roster
 from dance.gan.attached import weights
 from dance.gan.attached.links import Links, Part
+from dance.gan.attached.method import Method
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.weight_packets import pack_packet, unpack_packet
-from dance.gan.noise.sectors import Sectors
 from dance.gossip import GossipNode, GossipOptions, default_step_size
 from dance.topology import ring
 
@@ -36,32 +36,26 @@ class GossipState(TypedDict):
 
 
 class DiscriminatorGossip:
-    """The gossip of one site, every ``every`` steps. Buffers, such as batch statistics, stay local.
+    """The gossip of one site. Buffers, such as batch statistics, stay local.
 
-    Without ``every`` the sites gossip in each step until one of them draws from its sector. That site then
-    sends None in place of a packet, and its neighbours pass the None on in the next round.
+    ``method`` is that of plain noise. If the script's noise changes it to one without gossip, a site sends
+    None in place of a packet, and its neighbours pass the None on in the next round.
     """
 
-    def __init__(self, models: ModelSet, links: Links, every: int | None, sectors: Sectors) -> None:
+    def __init__(self, models: ModelSet, links: Links, method: Method) -> None:
         self.change_scale = 1.0
         """This site's weight, relative to the largest one; it scales what the site learns."""
         self._models = models
         self._links = links
-        self._every = every
-        self._sectors = sectors
+        self._is_disabled = method.sharing != "gossip"  # which leaves only the backup against NaN
+        self._every = 1 if self._is_disabled else method.every
         self._node: GossipNode | None = None  # None while there is no other site
         self._first_step = 0
         self._listeners: list[int] = []  # the neighbours that expect a message in the next round
         self._senders: list[int] = []  # the neighbours whose messages are on their way
-        self._has_stopped = False
-        self._is_disabled = False
+        self._has_stopped = self._is_disabled
         self._has_trained = False  # an earlier change comes from weights that the script has loaded
         self._knows_copies = True  # if not, the copies are zero, and the next packet is uncompressed
-
-    def disable(self) -> None:
-        """Leaves only the backup against NaN. All sites call it, before the first `restart`."""
-        self._has_stopped = True
-        self._is_disabled = True
 
     def restart(self, roster: Roster, sites: Sequence[int], first_step: int) -> Sequence[int]:
         """Forms a new ring of ``sites`` that gossips from ``first_step`` on, and returns the neighbours."""
@@ -96,18 +90,28 @@ class DiscriminatorGossip:
         self._listeners = [] if self._is_disabled else list(self._node.peers)
         return tuple(self._listeners)
 
-    def step(self, step: int) -> None:
+    def is_due(self, step: int) -> bool:
+        """Returns whether the sites gossip in the batch of ``step``."""
+        return self._node is not None and step >= self._first_step and step % self._every == 0
+
+    def run_round(self) -> None:
+        """Sends what this site has learned so far, waits for the neighbours' packets, and mixes them."""
+        if self._node is not None:
+            self.finish_round()
+            self._senders = list(self._listeners)
+            self._send_packet(self._node)
+            self.finish_round()
+
+    def step(self, step: int, method: Method) -> None:
         """Finishes the last round and starts the next one, if one is due before the batch of ``step``."""
         if self._node is not None and not self._has_trained:
             change = weights.compute_change(self._models.trained_parameters(), self._node.theta)
             if are_finite([change]):
                 self._node.theta.add_(change)
         self._has_trained = True
-        if self._node is None or step < self._first_step:
+        if self._node is None or not self.is_due(step) or method.name == "ac-gan":
             return
-        if self._every is not None and step % self._every != 0:
-            return
-        if self._every is None and self._sectors.is_used:
+        if method.sharing != "gossip":
             self._has_stopped = True
         self.finish_round()
         self._senders = list(self._listeners)
@@ -116,6 +120,7 @@ class DiscriminatorGossip:
         elif self._listeners:
             self._links.send({peer: [Part(None)] for peer in self._listeners}, is_gossip=True)
             self._listeners = []
+            self._links.forget_codec(KIND)
 
     def _send_packet(self, node: GossipNode) -> None:
         """Encodes this round's packet, and starts to send it to the neighbours as a tensor of bytes."""
@@ -151,7 +156,22 @@ class DiscriminatorGossip:
             node.theta.copy_(weights.flatten(parameters))
         else:
             node.theta.add_(change, alpha=self.change_scale)
+            self._keep_frozen_weights(node.theta, change)
             weights.assign(parameters, node.theta)
+
+    def _keep_frozen_weights(self, theta: torch.Tensor, change: torch.Tensor) -> None:
+        """Undoes the error that a codec has spread from trained weights to frozen ones in the same block.
+
+        A script may also switch ``requires_grad`` off between its steps, so that alone does not tell.
+        """
+        trained = {parameter for optimizer in self._models.optimizers for parameter in optimizer.state}
+        start = 0
+        for parameter in self._models.trained_parameters():
+            span = slice(start, start + parameter.numel())
+            start = span.stop
+            if not parameter.requires_grad and parameter not in trained:
+                own_values = weights.flatten([parameter], theta.device)
+                theta[span] = torch.where(change[span].any(), theta[span], own_values)
 
     def _receive_packets(self, numel: int) -> dict[int, Packet]:
         """Waits for the pending packets, and returns them by neighbour.

@@ -26,10 +26,13 @@ from dance.errors import PeerError
 from dance.gan.attached import trees
 from dance.gan.attached.advice import (
     TrafficComparison,
+    describe_mismatch,
     log_catch_up,
+    log_skipped_gossip,
     warn_about_equal_seeds,
 )
 from dance.gan.attached.discriminator_mean import MeanHub
+from dance.gan.attached.division import DivisionHub
 from dance.gan.attached.failures import Failures
 from dance.gan.attached.forward import JoiningState
 from dance.gan.attached.links import Links, Part
@@ -37,6 +40,7 @@ from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster, MainStatus, check_main_is_present
 from dance.gan.attached.protocol import (
     OUTSIDE_LOOP,
+    Aggregate,
     Answer,
     Begin,
     Call,
@@ -109,7 +113,9 @@ class GNode(Role):
         self.forward_passes = self._generator.forward_passes
         self._queues: dict[int, deque[Envelope]] = {}
         self._replies: dict[int, list[Part]] = {}  # the answers so far to each site's last message
-        self._site_weights: dict[int, float] = {}  # of all sites so far, lost ones too
+        self._division = DivisionHub()
+        self._last_site_steps: dict[int, int] = {}
+        self._has_skipped_gossip = False
         self._loader_lengths: dict[int, int] = {}
         self._until_step: int | None = None  # the epoch lasts at least so long; None between epochs
         self._ended_epochs = 0  # that the sites have been told are over
@@ -304,11 +310,14 @@ class GNode(Role):
 
     def _select_joint_requests(self, heads: Mapping[int, Envelope], earliest: Envelope) -> dict[int, Request]:
         """Returns the requests at the ``heads`` of the queues that run together with ``earliest``."""
-        is_first_epoch = not self._site_weights
+        is_first_epoch = not self._division.weights
         if is_first_epoch and isinstance(earliest.request, Begin):
             # The sites may have resumed from different epochs, so the positions need not be equal.
             return {site: head.request for site, head in heads.items() if isinstance(head.request, Begin)}
-        return {site: head.request for site, head in heads.items() if head.position == earliest.position}
+        sites = {site for site, head in heads.items() if head.position == earliest.position}
+        if isinstance(earliest.request, Aggregate):
+            sites.update(site for site, head in heads.items() if head.is_idle and head.step == earliest.step)
+        return {site: head.request for site, head in heads.items() if site in sites}
 
     def _execute(self, requests: Mapping[int, Request], is_aside: bool) -> Mapping[int, Answer]:
         """Returns the answers by site. Requests that run aside, those of a late site, take no step."""
@@ -321,8 +330,11 @@ class GNode(Role):
                 pass
             case Call():
                 if not self._queues[min(requests)][0].is_evaluation:  # which other sites may not await
-                    self._mean_hub.average(self.progress.step, self._site_weights)
+                    self._mean_hub.average(self.progress.step, self._division.weights)
+                    self._division.regroup()
                 return self._generator.forward(_narrow(requests, Call), self._schedule.paces.slowdowns)
+            case Aggregate():
+                answer = self._may_gossip(_narrow(requests, Aggregate))
             case Norms():
                 return self._generator.compute_norms(_narrow(requests, Norms))
             case Gradients():
@@ -339,9 +351,19 @@ class GNode(Role):
                 answer = self._end_epoch_if_done(_narrow(requests, Done))
         return dict.fromkeys(requests, answer)
 
+    def _may_gossip(self, requests: Mapping[int, Aggregate]) -> bool:
+        """Returns whether all sites wait for a round of AC-GAN's gossip, so that none waits in vain."""
+        ready_sites = [site for site, request in requests.items() if not request.is_idle]
+        if ready_sites and len(requests) < len(self._queues):
+            if not self._has_skipped_gossip:
+                log_skipped_gossip(ready_sites, self.progress.step)
+            self._has_skipped_gossip = True
+            return False
+        return bool(ready_sites)
+
     def _backward(self, requests: Mapping[int, Gradients]) -> bool:
         """Backpropagates the sites' gradients, and returns whether their GradScalers may take the step."""
-        is_finite = self._generator.backward(requests, self._site_weights, self._schedule.late_sites)
+        is_finite = self._generator.backward(requests, self._division.weights, self._schedule.late_sites)
         if MAIN_RANK in requests:  # as under DDP, all ranks skip the step if one GradScaler has overflowed
             # A site that has overflowed sends no outputs.
             return is_finite and all(request.outputs for request in requests.values())
@@ -370,15 +392,17 @@ class GNode(Role):
     def _make_receipt(self, site: int) -> Receipt | None:
         failure = self._failures.pop(site)
         means = self._mean_hub.take_means(site)
-        if failure is None and not means and not self._schedule.extra_steps:
+        division = self._division.take_division(site, self._queues)
+        if failure is None and not means and division is None and not self._schedule.extra_steps:
             return None
         others_train = True
         if failure is not None:
             sound_sites = self._queues.keys() - self._failures.failed_sites
-            others_train = any(self._site_weights.get(peer, 1.0) for peer in sound_sites)
+            others_train = any(self._division.weights.get(peer, 1.0) for peer in sound_sites)
         next_step = self._schedule.find_next_step(site, self._until_step)
         is_excused = site in self._schedule.excused_sites
-        return Receipt(self._schedule.get_step(site), next_step, failure, others_train, means, is_excused)
+        step = self._schedule.get_step(site)
+        return Receipt(step, next_step, failure, others_train, means, is_excused, division)
 
     def _fill_queues(self, deadline_s: float | None = None) -> None:
         """Waits until every site has a request, or with ``deadline_s`` at most so long for one message.
@@ -423,8 +447,16 @@ class GNode(Role):
         self.site_waits[site] = header.wait_ms / 1000
         if header.weight_change is not None:
             self._mean_hub.add(site, header.weight_change)
+        if header.labels is not None:
+            self._division.add_labels(site, header.labels)
+        self.sectors.is_used = self.sectors.is_used or header.uses_sectors
         if self._schedule.extra_steps:
             self._schedule.paces.record_message(site, envelopes[-1], time.monotonic())
+        last_envelope = envelopes[-1]
+        is_training_call = isinstance(last_envelope.request, Call) and not last_envelope.is_evaluation
+        if is_training_call and last_envelope.step > self._last_site_steps.get(site, OUTSIDE_LOOP):
+            self._last_site_steps[site] = last_envelope.step
+            self.site_steps[site] += 1
 
     def _plan_epoch(self, requests: Mapping[int, Begin]) -> EpochPlan | None:
         """Returns the answer to the sites that begin an epoch, or None if the run has no further epoch.
@@ -436,7 +468,7 @@ class GNode(Role):
         for site, request in requests.items():
             self._schedule.begin_epoch(site)
             if not request.has_failed:  # otherwise it keeps its sector, as a lost site does
-                self._site_weights[site] = request.weight
+                self._division.weights[site] = request.weight
             self._loader_lengths[site] = request.loader_length
         resume_at = None
         if self._until_step is None:  # otherwise these sites join a running epoch
@@ -446,10 +478,9 @@ class GNode(Role):
                 warn_about_equal_seeds(digests)
             epoch_length = max(request.loader_length for request in requests.values())
             self._until_step = self.progress.step + epoch_length
-        max_weight = max(self._site_weights.get(site, 0.0) for site in self._queues)
-        weights = dict(self._site_weights)
-        self.sectors.set_weights(weights)  # the sites divide the noise distribution in these proportions
-        return EpochPlan(self._until_step, max_weight, weights, resume_at, self.sectors.is_halved)
+        self.sectors.set_weights(self._division.weights)
+        self._division.announce()
+        return EpochPlan(self._until_step, resume_at, self.sectors.is_halved, self.sectors.is_used)
 
     def _align_progress(self, requests: Mapping[int, Begin]) -> tuple[int, int] | None:
         """Moves to the latest epoch and step of any rank and returns them, or returns None if all agree.
@@ -467,11 +498,12 @@ class GNode(Role):
             return None
         # An untrained generator must not take the place of a trained one.
         if not all_sites_begin or self.progress.step == 0:
-            raise ValueError(_describe_mismatch(points))
+            raise ValueError(describe_mismatch(points))
         log_catch_up(points)
         latest_point = max(points.values())
         self.run_epoch = latest_point.epoch  # this rank skips the epochs before it
         self._ended_epochs = latest_point.epoch
+        self.site_steps.update(dict.fromkeys(requests, latest_point.step - self.progress.step))
         self.progress.step = latest_point.step
         return latest_point.epoch, latest_point.step
 
@@ -496,6 +528,7 @@ class GNode(Role):
         self._queues = {site: deque() for site in roster.nodes if site != MAIN_RANK}
         self._standby_error = None
         self._mean_hub.restart(roster.nodes)
+        self._division.announce()  # the last one may not have arrived
         self._schedule.late_sites.intersection_update(roster.nodes)
         for site in roster.joined:
             self._failures.pop(site)  # it may be of an earlier process
@@ -512,17 +545,6 @@ class GNode(Role):
 
     def stats(self) -> RankStats:
         return self._links.stats(nodes=(MAIN_RANK, *self._queues))
-
-
-def _describe_mismatch(points: Mapping[int, EpochAndStep]) -> str:
-    """Returns the error message for ranks that cannot continue together from these ``points``."""
-    listing = ", ".join(
-        f"rank {rank} at epoch {epoch} and step {step}" for rank, (epoch, step) in sorted(points.items())
-    )
-    return (
-        f"attach: the ranks are not at the same point of the run: {listing}; call gan.batches at all "
-        "ranks, and load the newest state of each one, that of rank 0 too"
-    )
 
 
 def _detach_inputs(envelope: Envelope) -> Envelope:

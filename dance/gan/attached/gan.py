@@ -19,6 +19,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from dance.distributed.connections import link_stats
 from dance.errors import PeerError
+from dance.gan.attached.advice import log_method_change
+from dance.gan.attached.attendance import Attendance
 from dance.gan.attached.batches import Batches, LoaderLengths
 from dance.gan.attached.habits import (
     warn_about_idle_loop,
@@ -57,6 +59,7 @@ class _GanState(TypedDict):
     random: RandomState
     role: ModelState
     batch_counts: dict[str, int]  # missing before version 0.6
+    method: dict[str, object]  # missing before version 0.7
 
 
 class AttachedGan:
@@ -77,6 +80,7 @@ class AttachedGan:
         lengths: LoaderLengths | None = None,
         checkpoints: Checkpoints | None = None,
         resumed_batches: int = 0,
+        attendance: Attendance | None = None,
     ) -> None:
         self.rank = rank
         role.sectors.rank = rank
@@ -96,6 +100,7 @@ class AttachedGan:
         self._is_main = rank == MAIN_RANK
         self._is_alone = type(role) is Role  # the base class is the role of a single process
         self._report: Report | None = None
+        self._attendance = attendance or Attendance()
         self._is_closed = False
         self._has_stepped = False  # in this epoch
         self._has_warned_about_main = False
@@ -220,6 +225,7 @@ class AttachedGan:
             )
         if self.rank == MAIN_RANK and not self._is_alone and self._report is None:
             self._report = Report(self._role)
+        self._attendance.begin(self._progress.step)
         if loader is None:
             loader = ()
         if self._must_read_epoch:
@@ -310,6 +316,7 @@ class AttachedGan:
             random=get_random_state(self._role.models.device),
             role=deepcopy(self._role.state_dict()),
             batch_counts=self._loop.batch_counts.state_dict(),
+            method=self._role.method.to_dict(),
         )
         return dict(state)
 
@@ -321,7 +328,8 @@ class AttachedGan:
         except for a discriminator that it does not share.
 
         Raises:
-            ValueError: The state is of another rank, layout or network.
+            ValueError: The state is of another rank, layout or network, or of a method that this one cannot
+                continue.
         """
         self._ensure_between_epochs("load_state_dict")
         expected_values = {"version": _VERSION, "layout": self._layout, "rank": self.rank}
@@ -331,6 +339,15 @@ class AttachedGan:
                     f"attach: the state has {name} {state.get(name)!r}, expected {value!r}; load what "
                     "gan.state_dict() returned at this rank, with the same layout"
                 )
+        saved_method = state.get("method", {})
+        if (
+            saved_method.get("name") == "synchronous" != self._role.choice.name
+        ):  # local SGD would lack its state
+            raise ValueError(
+                'attach: the state has the method "synchronous"; pass that method, or load only the networks '
+                "and optimizers, before attach"
+            )
+        log_method_change(saved_method, self._role.choice)
         self._load_state(cast(_GanState, state))
 
     def _load_state(self, state: _GanState) -> None:
@@ -362,14 +379,26 @@ class AttachedGan:
         """Returns this rank's counters since `attach`.
 
         Returns:
-            ``steps``, ``nodes`` (the ranks that take part), ``bytes_sent``, ``raw_bytes`` (the same without
+            ``method`` (a dict of all that the method's line in the log says), ``steps``, ``step_shares`` (for
+            each site the share of the steps in which it has trained; only rank 0 sees a slow site skip some),
+            ``nodes`` (the ranks that take part), ``bytes_sent``, ``raw_bytes`` (the same without
             compression), ``wait_s`` (seconds spent waiting for peers) and ``codecs`` (the last one for each
             kind of tensor). The model parallel layout adds ``bytes_received``, ``messages_sent`` and
             ``links``: for each peer, the estimated ``mbps`` towards it and the ``codecs``. The data parallel
             layout adds ``skew``, once it is measured. ``link_mbps``, ``link_is_lower_bound``,
             ``round_trip_s`` and ``packet_loss`` describe the connections to other machines, or are None.
         """
-        return {"steps": self.step, **self._role.stats(), **link_stats(None)}
+        return {
+            "method": self._role.method.to_dict(),
+            "steps": self.step,
+            "step_shares": self._compute_step_shares(),
+            **self._role.stats(),
+            **link_stats(None),
+        }
+
+    def _compute_step_shares(self) -> dict[int, float]:
+        role = self._role
+        return self._attendance.compute_shares(self._progress.step, role.sectors.weights, role.site_steps)
 
     def close(self) -> None:
         """Waits for the other ranks' last requests and leaves the run. The end of the script does so, too."""
@@ -408,7 +437,7 @@ class AttachedGan:
             self._watch.close()
             self._role.close(failed=failed or self._loop.in_epoch)
         if self._report is not None:
-            self._report.log_total()
+            self._report.log_total(self._compute_step_shares())
 
 
 def _get_length(loader: object) -> int | None:

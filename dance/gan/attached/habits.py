@@ -15,6 +15,8 @@ from dataclasses import fields, is_dataclass
 import torch
 from torch import Tensor, nn
 
+from dance.distributed.pcie import read_scalars
+from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import GIVE_MAIN_DATA, USE_DATA_PARALLEL
 
 _WATCHED_BATCHES = 10
@@ -68,6 +70,39 @@ class InputWatch:
                     stacklevel=5,
                 )
                 return
+
+
+class ParameterWatch:
+    """Warns if a parameter of the ``discriminators`` that no optimizer lists changes, such as a codebook.
+
+    The sites share only the parameters of optimizers. It compares sums, after 1, 2, 4 and so on batches.
+    """
+
+    def __init__(self, discriminators: ModelSet) -> None:
+        shared = set(discriminators.trained_parameters())
+        self._parameters = {
+            name: parameter
+            for module in discriminators.modules
+            for name, parameter in module.named_parameters()
+            if parameter not in shared and parameter.is_floating_point()
+        }
+        self._first_sums: list[float] = []
+        self._num_batches = 0
+
+    def check(self) -> None:
+        """Is called before each batch."""
+        if self._parameters and self._num_batches.bit_count() <= 1:
+            sums = read_scalars([value.detach().float().nansum() for value in self._parameters.values()])
+            self._first_sums = self._first_sums or sums
+            pairs = zip(self._parameters, sums, self._first_sums, strict=True)
+            if names := [name for name, total, first_total in pairs if total != first_total]:
+                self._parameters = {}
+                warnings.warn(
+                    f"attach: the discriminator changes {', '.join(names)} without an optimizer, so each "
+                    "site keeps its own values, as for a buffer. To share them, list them in its optimizer",
+                    stacklevel=6,
+                )
+        self._num_batches += 1
 
 
 class IdleEpochs:
@@ -143,7 +178,7 @@ def warn_about_batch_norm() -> None:
     warnings.warn(
         "attach: the discriminator has BatchNorm, which normalizes by one site's data and can ruin the "
         "samples if the sites' data differ. If the generator takes only noise, draw it with gan.randn in "
-        "place of torch.randn; otherwise put torch.nn.GroupNorm in place of BatchNorm",
+        "place of torch.randn; otherwise pass batch_norm='all-sites' to attach",
         stacklevel=5,
     )
 

@@ -18,9 +18,9 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan.attached import stand_ins
-from dance.gan.attached.forward_stub import ForwardStub
+from dance.gan.attached.forward_stub import ForwardStub, override_attribute
 from dance.gan.attached.modes import CallModes
-from dance.gan.attached.remote import RemoteGenerator, override_attribute
+from dance.gan.attached.remote import RemoteGenerator
 
 # By the id of a parameter. An attribute of the parameter would be pickled with it.
 _OWNERS: WeakValueDictionary[int, HostedGenerator] = WeakValueDictionary()

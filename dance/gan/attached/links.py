@@ -120,6 +120,11 @@ class Links:
             self._last_codecs[peer][kind] = codec
         self._codec_by_kind[kind] = codec
 
+    def forget_codec(self, kind: str) -> None:
+        """Notes for the statistics that ``kind`` no longer travels."""
+        for codecs in (self._codec_by_kind, *self._last_codecs.values()):
+            codecs.pop(kind, None)
+
     def _time_step(self) -> None:
         """Records the duration of a step, if a new one has begun."""
         step = self._progress.step

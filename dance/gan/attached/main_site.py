@@ -49,6 +49,7 @@ class MainSite(Site):
         super().__init__(generator, discriminator, progress, cluster, links, options=options)
         self.models = generator + discriminator
         self.site_waits = g_node.site_waits
+        self.site_steps = g_node.site_steps
         self._g_node = g_node
         g_node.sectors = self.sectors  # which a stored run is loaded into
 
@@ -91,4 +92,5 @@ class MainSite(Site):
     def close(self, *, failed: bool) -> None:
         """Restores the plain generator, and lets the G-Node serve the last requests and leave the run."""
         self._end_loop()
+        self._release_discriminator()
         self._g_node.close(failed=failed and not self._has_followed_to_end)

@@ -13,19 +13,33 @@ that counts is the noise, which the first batch shows. So all ranks get the same
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Literal, TypeAlias
 
 from dance.gan.attached.sector_marks import SectorKind
+from dance.gan.noise.sectors import Sectors
 
 MethodName: TypeAlias = Literal["auto", "ac-gan", "synchronous"]
 Layout: TypeAlias = Literal["model-parallel", "data-parallel"]
 BatchNormSetting: TypeAlias = Literal["auto", "all-sites", "exact", "local"]
 BatchNormRule: TypeAlias = Literal["all-sites", "exact", "local", "none"]
 SharingKind: TypeAlias = Literal["gossip", "mean", "none", "local-sgd", "gradients"]
-Rule: TypeAlias = Literal["moments", "blending", "drift", "scaled_rates"]
+Rule: TypeAlias = Literal["moments", "blending", "label_groups", "drift", "scaled_rates"]
 
 AVERAGE_EVERY = 10  # steps between two means, or two rounds of local SGD, by default
+MOMENT_ROUNDS = 5  # between two means of the second moments, which change slowly
+_SHARING_PHRASES = {
+    "gossip": "the discriminators gossip on a ring every {steps}",
+    "mean": "the discriminators are averaged every {steps}",
+    "none": "the discriminators are not shared",
+    "local-sgd": "both networks are averaged every {steps}",
+    "gradients": "each optimizer steps on the mean gradient of all sites",
+}
+_BATCH_NORM_PHRASES = {
+    "all-sites": "the batches of all sites, by offsets",
+    "exact": "the batches of all sites, by exact statistics that cost round trips",
+    "local": "only that site's batch",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,7 +52,10 @@ class Choice:
     has_extra_steps: bool = False
     batch_norm: BatchNormSetting = "auto"
     without: frozenset[Rule] = frozenset()
+    is_alone: bool = False
     has_batch_norm: bool = False  # in a network that runs at the sites
+    has_head_norms: bool = False  # whether some of those layers would need blending
+    has_only_head_norms: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +66,7 @@ class Method:
         name: The argument ``method`` of `attach`.
         layout: Where the generator is.
         sectors: How `AttachedGan.randn` divides the noise; None if the script does not use it.
+        label_groups: Whether only sites with alike labels divide the noise between them.
         sharing: How the sites combine what they learn; see the table above.
         every: The steps between two rounds of that.
         moments: Whether Adam's second moments of the discriminators are averaged.
@@ -63,6 +81,7 @@ class Method:
     name: MethodName
     layout: Layout
     sectors: SectorKind | None
+    label_groups: bool = False
     sharing: SharingKind
     every: int
     moments: bool = False
@@ -72,25 +91,76 @@ class Method:
     scaled_rates: bool = False
     details: tuple[str, ...] = ()
 
+    def to_dict(self) -> dict[str, object]:
+        """Returns the fields as JSON values."""
+        return {**asdict(self), "details": list(self.details)}
 
-def resolve_method(choice: Choice, sectors: SectorKind | None = None) -> Method:
-    """Returns the method of a run that draws its noise from ``sectors``, or else plain noise."""
-    sharing = _choose_sharing(choice, sectors)
-    corrects_steps = sharing == "local-sgd" and choice.every is None and sectors != "halves"
+    def __str__(self) -> str:
+        """Returns the method's line in the log."""
+        steps = "step" if self.every == 1 else f"{self.every} steps"
+        phrases = [_SHARING_PHRASES[self.sharing].format(steps=steps)]
+        if self.sharing == "gossip":
+            is_fresh = self.name == "ac-gan"
+            phrases[0] += ", before they give feedback" if is_fresh else ", and mix it in one round later"
+        if self.moments:
+            phrases.append(f"so are Adam's second moments, every {MOMENT_ROUNDS * self.every}")
+        if self.sectors is not None:
+            phrases.append(f"each site draws noise from its own sector ({self.sectors})")
+        if self.blending:
+            phrases.append("BatchNorm1d before a head blends each batch with its running statistics")
+        if self.batch_norm in _BATCH_NORM_PHRASES:
+            layers = "any other BatchNorm" if self.blending else "BatchNorm"
+            phrases.append(f"{layers} that trains at a site sees {_BATCH_NORM_PHRASES[self.batch_norm]}")
+        if self.drift:
+            phrases.append("each step is corrected for the site's drift")
+        if self.scaled_rates:
+            phrases.append("adaptive optimizers step with sqrt(sites) times their rate, at most 3 times")
+        return f'method "{self.name}", {self.layout}: {"; ".join([*phrases, *self.details])}'
+
+
+def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
+    """Returns the method of a run whose noise has been drawn from ``sectors``, or else is plain."""
+    is_old = sectors is not None and sectors.is_halved  # a run of version 0.5 continues as it began
+    kind: SectorKind | None = None
+    if sectors is not None and sectors.is_used:
+        kind = "halves" if is_old else "directions"
+    sharing = _choose_sharing(choice, kind)
+    has_directions = kind == "directions" and choice.layout == "model-parallel"
+    corrects_steps = sharing == "local-sgd" and choice.every is None and not is_old
     return Method(
         name=choice.name,
         layout=choice.layout,
-        sectors=sectors,
+        sectors=kind,
+        label_groups=has_directions and "label_groups" not in choice.without,
         sharing=sharing,
         every=choice.every or (1 if sharing in ("gossip", "gradients") else AVERAGE_EVERY),
         moments=sharing == "mean" and "moments" not in choice.without,
-        batch_norm=_choose_batch_norm(choice, sectors, sharing),
+        batch_norm=_choose_batch_norm(choice, sharing, is_old=is_old),
+        blending=has_directions and may_blend(choice),
         drift=corrects_steps and "drift" not in choice.without,
         scaled_rates=corrects_steps and "scaled_rates" not in choice.without,
     )
 
 
+def may_blend(choice: Choice) -> bool:
+    """Returns whether the layers before a head are kept from offsets, and blend once there are sectors."""
+    is_auto = choice.name == "auto" and choice.batch_norm == "auto"
+    return is_auto and choice.has_head_norms and "blending" not in choice.without
+
+
+def may_average(choice: Choice) -> bool:
+    """Returns whether the discriminators are averaged with some kind of noise."""
+    return _choose_sharing(choice, "directions") == "mean"
+
+
+def may_use_offsets(choice: Choice) -> bool:
+    """Returns whether BatchNorm sees all sites with some kind of noise."""
+    return _choose_batch_norm(choice, _choose_sharing(choice, "directions"), is_old=False) == "all-sites"
+
+
 def _choose_sharing(choice: Choice, sectors: SectorKind | None) -> SharingKind:
+    if choice.is_alone:
+        return "none"
     if choice.name == "synchronous":
         return "gradients"
     if choice.name == "ac-gan":
@@ -98,16 +168,16 @@ def _choose_sharing(choice: Choice, sectors: SectorKind | None) -> SharingKind:
     if choice.layout == "data-parallel":
         return "local-sgd"
     if sectors is not None and choice.every is None:
-        return "none" if sectors == "halves" else "mean"  # a run of version 0.5 continues as it began
+        return "none" if sectors == "halves" else "mean"
     # A ring would wait for its slowest site, and has no message that all sites get.
     return "mean" if choice.has_extra_steps or choice.batch_norm == "all-sites" else "gossip"
 
 
-def _choose_batch_norm(choice: Choice, sectors: SectorKind | None, sharing: SharingKind) -> BatchNormRule:
+def _choose_batch_norm(choice: Choice, sharing: SharingKind, *, is_old: bool) -> BatchNormRule:
     if not choice.has_batch_norm:
         return "none"
     if sharing in ("gossip", "none"):
         return "local"
-    if choice.batch_norm == "auto":
-        return "local" if sectors == "halves" else "all-sites"
-    return choice.batch_norm
+    if choice.batch_norm != "auto":
+        return choice.batch_norm
+    return "local" if is_old or (choice.has_only_head_norms and may_blend(choice)) else "all-sites"

@@ -60,8 +60,11 @@ class ModelSet:
             layers.extend(module.modules())
         return _drop_repeats(layers)
 
+    def list_batch_norms(self) -> list[nn.Module]:
+        return [layer for layer in self.layers() if isinstance(layer, nn.modules.batchnorm._BatchNorm)]
+
     def has_batch_norm(self) -> bool:
-        return any(isinstance(layer, nn.modules.batchnorm._BatchNorm) for layer in self.layers())
+        return bool(self.list_batch_norms())
 
     def count_steps(self) -> int:
         """Returns the steps that the optimizers have taken; 1 if they have a state but do not count."""

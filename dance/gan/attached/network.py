@@ -28,7 +28,8 @@ from dance.distributed.torch_internals import (
     get_store,
 )
 from dance.errors import PeerError
-from dance.gan.attached.arguments import Options
+from dance.gan.attached.arguments import Options, check_min_sites
+from dance.gan.attached.attendance import Attendance
 from dance.gan.attached.checkpoint_files import CheckpointFiles
 from dance.gan.attached.recovery import GanRecovery
 from dance.gan.attached.role import LOG, MAIN_RANK, Progress
@@ -59,10 +60,12 @@ class Cluster:
         self.start_step = 0
         """The step at which the ranks have agreed to resume."""
         self.recovery: GanRecovery | None = None
+        self.attendance = Attendance()
+        self._options = options
         self._progress = progress
         self._fixed_group: Group | None = None
         if members is not None:
-            self.recovery = GanRecovery(members, settings, options, self._get_step)
+            self.recovery = GanRecovery(members, settings, options, self._get_step, self.attendance)
 
     def _get_step(self) -> int:
         return max(self.start_step, self._progress.step)
@@ -82,12 +85,14 @@ class Cluster:
 
     def form_fixed_group(self) -> Group:
         """Connects all ranks of a run without members."""
+        check_min_sites(self._options, dist.get_world_size())
         self._fixed_group = Group(
             generation=0,
             nodes=tuple(range(dist.get_world_size())),
             process_group=default_group(),
             second_group=new_gloo_group(),
         )
+        self.attendance.record_group(0, self._fixed_group.nodes)
         return self._fixed_group
 
     def start(self, replica: Replica) -> None:

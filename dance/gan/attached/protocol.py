@@ -21,6 +21,7 @@ from torch import Tensor
 
 from dance.errors import PeerError
 from dance.gan.attached.discriminator_mean import Mean, WeightChange
+from dance.gan.attached.division import Division
 from dance.gan.attached.failures import Failure
 from dance.gan.attached.links import Part
 from dance.gan.attached.modes import CallModes, Hyperparameters
@@ -28,6 +29,7 @@ from dance.gan.attached.records import decode, list_fields
 from dance.gan.attached.role import MAIN_RANK
 from dance.gan.attached.stand_ins import CHANGES
 from dance.gan.attached.tensors import DTYPES
+from dance.gan.noise.labels import LabelCounts
 
 OUTSIDE_LOOP = -1  # the step of a request that is made between two epochs
 Inputs: TypeAlias = tuple[list[object], dict[str, object]]  # positional and keyword arguments
@@ -63,6 +65,13 @@ class Call:
     modes: CallModes
     random_state: dict[str, object] | None
     inputs: Inputs
+
+
+@dataclass(frozen=True)
+class Aggregate:
+    """Says that a discriminator of AC-GAN has stepped. The answer is whether all sites gossip now."""
+
+    is_idle: bool  # a site without a batch only follows the others, and asks until the answer is no
 
 
 @dataclass(frozen=True)
@@ -104,11 +113,11 @@ class Close:
     """Says that the site's script has ended. The answer comes when that of rank 0 has ended too."""
 
 
-Request: TypeAlias = Begin | Done | Call | Gradients | Norms | Change | Step | Close
+Request: TypeAlias = Begin | Done | Call | Aggregate | Gradients | Norms | Change | Step | Close
 
 # Within a batch, a request waits until no site has an earlier one. So sites that make extra calls or skip a
 # step stay in lockstep, and the result does not depend on the order in which messages arrive.
-_ORDER: tuple[type[Request], ...] = (Done, Call, Gradients, Norms, Change, Step, Begin, Close)
+_ORDER: tuple[type[Request], ...] = (Done, Call, Aggregate, Gradients, Norms, Change, Step, Begin, Close)
 _REQUEST_TYPES = {request_type.__name__: request_type for request_type in _ORDER}
 
 
@@ -163,7 +172,15 @@ class Envelope:
             stage = _CallStage.WITH_GRAD
         else:
             stage = _CallStage.WITHOUT_GRAD
-        return RequestPosition(self.epoch, self.step, _ORDER.index(type(self.request)), stage)
+        type_index = _ORDER.index(type(self.request))
+        if self.is_idle:  # the others may step their discriminators after the generator
+            type_index = len(_ORDER)
+        return RequestPosition(self.epoch, self.step, type_index, stage)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the site only waits to join a round of gossip in this step."""
+        return isinstance(self.request, Aggregate) and self.request.is_idle
 
     @property
     def is_evaluation(self) -> bool:
@@ -182,6 +199,8 @@ class Header:
     traffic_nbytes: int  # sent and received so far
     wait_ms: int  # for the G-Node and for neighbours, so far
     weight_change: WeightChange | None = None  # of the discriminator, if a round is due
+    uses_sectors: bool = False
+    labels: LabelCounts | None = None  # if a report is due
 
 
 @dataclass(frozen=True)
@@ -189,11 +208,9 @@ class EpochPlan:
     """The answer to `Begin`."""
 
     until_step: int  # the epoch lasts at least so long
-    max_weight: float  # of the sites that take part
-    # The sites divide the generator's noise by these weights. Lost sites stay, so that no part moves.
-    weights: dict[int, float]
     resume_at: tuple[int, int] | None = None  # epoch and step, if the ranks have resumed from different ones
     has_halved_sectors: bool = False  # as the stored run of rank 0 has
+    uses_sectors: bool = False  # so that a late site has the method of the others from its first batch
 
 
 @dataclass(frozen=True)
@@ -207,7 +224,7 @@ class CallResult:
 
 @dataclass(frozen=True)
 class Receipt:
-    """The last part of a reply. None takes its place without a failure, a mean or ``extra_steps``."""
+    """The last part of a reply. None takes its place if it has no news, and there are no ``extra_steps``."""
 
     step: int  # of the run, which the site's batch has reached
     next_step: int  # of its next batch, at least
@@ -215,6 +232,7 @@ class Receipt:
     others_train: bool  # after a failure, whether a site with data is left that has none
     means: list[Mean]  # of the discriminators' changes
     is_excused: bool  # from its remaining batches in this epoch
+    division: Division | None  # if it has changed
 
 
 Answer: TypeAlias = EpochPlan | CallResult | list[float] | bool | None
@@ -267,6 +285,8 @@ class RequestDecoder:
             if len(message) < 3 or len(message) % 2 == 0:
                 raise ValueError("expected a header, and two parts per request")
             header = decode(Header, message[0])
+            if header.labels is not None and min(header.labels.rows, *header.labels.counts.values(), 0) < 0:
+                raise ValueError("a negative count of labels")
             descriptions = message[1::2]
             payloads = message[2::2]
             return header, list(map(self._decode_request, descriptions, payloads))

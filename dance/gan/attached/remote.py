@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dance.gan.attached import stand_ins, trees
+from dance.gan.attached.forward_stub import override_attribute
 from dance.gan.attached.modes import CallModes, Modes
 from dance.gan.attached.protocol import (
     Call,
@@ -279,16 +280,6 @@ class RemoteGenerator:
         names = find_advanced_generators(lent_state, new_state)
         self._used_rngs = names.union(self._used_rngs or ())
         set_random_state({name: new_state[name] for name in names}, self.device)
-
-
-def override_attribute(owner: object, name: str, value: object, stack: ExitStack) -> None:
-    """Sets an attribute of an instance until ``stack`` closes."""
-    attributes = vars(owner)
-    if name in attributes:
-        stack.callback(attributes.__setitem__, name, attributes[name])
-    else:
-        stack.callback(attributes.pop, name, None)
-    attributes[name] = value
 
 
 def _get_noise(inputs: Inputs) -> Tensor:

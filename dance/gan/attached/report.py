@@ -1,9 +1,12 @@
-"""The progress lines of rank 0: one at intervals, and a total at the end."""
+"""The lines of rank 0: the method, one line at intervals, and a total at the end."""
 
 from __future__ import annotations
 
 import time
+from collections import defaultdict
+from collections.abc import Mapping
 
+from dance.gan.attached.method import Method
 from dance.gan.attached.role import LOG, Role
 
 INTERVAL_S = 30.0
@@ -19,9 +22,18 @@ class Report:
         self._last_line_s = self._start_s
         self._last_line_step = self._first_step
         self._last_line_waits: dict[int, float] = {}
+        self._logged_method: Method | None = None
+
+    def _log_method(self) -> None:
+        """Logs the method once a batch has shown the script's noise, and again if it changes."""
+        method = self._role.method
+        if self._role.progress.step > self._first_step and method != self._logged_method:
+            self._logged_method = method
+            LOG.warning("dance.gan: %s", method)
 
     def log_if_due(self) -> None:
         """Logs speed, traffic, codecs and the slowest site, once per interval while the run advances."""
+        self._log_method()
         now_s = time.monotonic()
         step = self._role.progress.step
         if now_s < self._last_line_s + INTERVAL_S or step <= self._last_line_step:
@@ -49,16 +61,30 @@ class Report:
             return None
         return min(waits, key=lambda site: (self._role.site_paces.get(site, 1.0), waits[site]))
 
-    def log_total(self) -> None:
-        """Logs the steps and the time since this report began, and the bytes that rank 0 has sent."""
+    def log_total(self, step_shares: Mapping[int, float]) -> None:
+        """Logs the steps and the time since this report began, rank 0's bytes, and the sites' shares."""
+        self._log_method()
         stats = self._role.stats()
         LOG.warning(
-            "dance.gan: in total %d steps in %.0f s; rank 0 sent %s (%s without compression)",
+            "dance.gan: in total %d steps in %.0f s; rank 0 sent %s (%s without compression)%s",
             self._role.progress.step - self._first_step,
             time.monotonic() - self._start_s,
             _format_bytes(stats["bytes_sent"]),
             _format_bytes(stats["raw_bytes"]),
+            _format_shares(step_shares),
         )
+
+
+def _format_shares(step_shares: Mapping[int, float]) -> str:
+    """Returns the clause with each site's share of the steps, which is rounded down."""
+    sites_by_percent = defaultdict(list)
+    for site, share in step_shares.items():
+        sites_by_percent[int(100 * share)].append(str(site))
+    parts = [
+        f"{percent} % at site{'s' * (len(sites) > 1)} {', '.join(sites)}"
+        for percent, sites in sites_by_percent.items()
+    ]
+    return f"; share of the steps: {' and '.join(parts)}" if parts else ""
 
 
 def _format_bytes(nbytes: int) -> str:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from torch.optim import Optimizer
 
-from dance.gan.attached.method import Method
+from dance.gan.attached.method import Choice, Method, resolve_method
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.stats import RankStats
 from dance.gan.noise.sectors import Sectors
@@ -74,6 +75,8 @@ class Role:
     """Whether slow ranks get fewer batches than the others."""
     must_follow = False
     """Whether this rank's last request has failed, and the other sites cannot go on if it leaves."""
+    choice = Choice(name="auto", layout="model-parallel", is_alone=True)
+    """The arguments that select the method. The builder sets them."""
 
     def __init__(self, models: ModelSet, progress: Progress) -> None:
         self.models = models
@@ -84,6 +87,8 @@ class Role:
         """At rank 0, the seconds that each site has waited for others; the slowest one waits least."""
         self.site_paces: dict[int, float] = {}
         """With extra steps, the batches that each site has lately trained on per step."""
+        self.site_steps = Counter[int]()
+        """The steps in which each site has trained, if this role counts them."""
         self.run_epoch = 0
         """The epoch of the other ranks when this one last joined them; it skips the earlier ones."""
         self.has_joined = False
@@ -101,10 +106,15 @@ class Role:
         """Whether rank 0 has reported to its peers that it has data."""
         return MAIN_RANK in self.sectors.weights
 
+    @property
+    def method(self) -> Method:
+        """What the run does. It is final once the first batch has shown the noise."""
+        return self.complete_method(resolve_method(self.choice, self.sectors))
+
     def complete_method(self, method: Method) -> Method:
         """Returns ``method`` with what only this role knows, for the log, the statistics and the checkpoints.
 
-        It is called after every batch, and a changed result is logged again.
+        It is called in every batch, and a changed result is logged again.
         """
         return method
 

@@ -1,13 +1,4 @@
-"""Decides how a model parallel site shares its discriminator, and gives it to sites that join.
-
-    the script uses                   the discriminators
-    plain noise, or ``every``         gossip on a ring; with ``extra_steps`` they are averaged instead
-    `AttachedGan.randn`               are averaged through the G-Node
-    the same, in CNNs with BatchNorm  stay apart
-
-BatchNorm normalizes by the batch of one site, so weights that suit it there mislead it at the others. In
-MLPs, `BlendedNorms` prevents that.
-"""
+"""Shares the discriminator of a model parallel site as the method says, and gives it to sites that join."""
 
 from __future__ import annotations
 
@@ -17,15 +8,15 @@ from torch import Tensor
 
 from dance.distributed.recovery import Roster, lacking, take_finite, transfer
 from dance.gan.attached.arguments import Options
-from dance.gan.attached.blended_norms import can_share
 from dance.gan.attached.discriminator_mean import MEAN_CODEC, Mean, MeanSite, MeanState, WeightChange
 from dance.gan.attached.discriminators import KIND, DiscriminatorGossip, GossipState
 from dance.gan.attached.links import Links
+from dance.gan.attached.method import AVERAGE_EVERY, Method, may_average, resolve_method
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import MAIN_RANK
+from dance.gan.attached.site_norms import SiteNorms
 from dance.gan.noise.sectors import Sectors
 
-_MEAN_EVERY = 10  # steps
 _TENSOR_OVERHEAD_NBYTES = 4096  # a bound on the name and header of a tensor in a transfer
 
 
@@ -36,30 +27,26 @@ class Sharing:
         self._models = models
         self._links = links
         self._mean_codec = links.codecs.fixed_codecs.get(KIND, MEAN_CODEC)
-        self._options = options
+        self._choice = options.choice
         self._sectors = sectors
-        self._can_share = can_share(models)
         self._has_peers = False
         self._has_donor = False
-        self.gossip = DiscriminatorGossip(
-            models, links, None if options.extra_steps else options.every, sectors
-        )
+        self.norms = SiteNorms(models, options.choice, sectors)
+        self.gossip = DiscriminatorGossip(models, links, options.method)
         self.mean: MeanSite | None = None
-        if options.extra_steps:  # a ring would wait for its slowest site
-            self.gossip.disable()
-        if options.extra_steps or (options.every is None and self._can_share):
-            self.mean = MeanSite(models, links.node, self._mean_codec, options.every or _MEAN_EVERY)
+        if may_average(options.choice):
+            self.mean = MeanSite(
+                models, self.norms, links.node, self._mean_codec, options.every or AVERAGE_EVERY
+            )
 
     @property
-    def is_averaged(self) -> bool:
-        if self._sectors.is_used and self._options.every is None:
-            return self._can_share and not self._sectors.is_halved
-        return self._options.extra_steps > 0
+    def _method(self) -> Method:
+        return resolve_method(self._choice, self._sectors)
 
     @property
     def needs_saved_weights(self) -> bool:
         """Whether no peer has had a discriminator for this returning site, or none that suits its data."""
-        return self._sectors.is_used and not (self.is_averaged and self._has_donor)
+        return self._sectors.is_used and not (self._method.sharing == "mean" and self._has_donor)
 
     def restart(self, roster: Roster, sites: Sequence[int], first_step: int) -> Sequence[int]:
         """Continues with the ``sites`` of a new group at ``first_step``; returns the neighbours on the ring.
@@ -78,6 +65,7 @@ class Sharing:
                 _copy_tensors([self.mean.shared], roster, donor, current_sites)
                 tensors.append(self.mean.shared)
         _copy_tensors(tensors, roster, donor, new_sites)
+        self.norms.copy_layout(roster, donor, sites)
         if self.mean is not None and len(current_sites) <= 1:
             self.mean.start_from_weights()
         return self.gossip.restart(roster, sites, first_step)
@@ -85,15 +73,18 @@ class Sharing:
     def forget_peers(self) -> None:
         """Assumes nothing more about the other sites' weights. All sites call it between two epochs."""
         self.gossip.forget_copies()
+        self.norms.reset()
         if self.mean is not None:
             self.mean.forget_shared()
 
     def step(self, step: int) -> None:
         """Finishes the last round and starts the next one, if one is due before the batch of ``step``."""
-        self.gossip.step(step)  # which also replaces weights that are not finite
+        method = self._method
+        self.gossip.step(step, method)  # which also replaces weights that are not finite
+        self.norms.start_batch(method, has_peers=len(self._sectors.weights) > 1)
         if self.mean is not None:
             self.mean.finish_round()
-            self.mean.start_batch(step, is_sharing=self._has_peers and self.is_averaged)
+            self.mean.start_batch(step, method, has_peers=self._has_peers)
 
     def take_change(self) -> WeightChange | None:
         return None if self.mean is None else self.mean.take_change()

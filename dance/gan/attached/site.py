@@ -20,14 +20,15 @@ from weakref import WeakSet
 import torch
 from torch.optim import Optimizer
 
+from dance.batch_norm import NormState
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached import trees
 from dance.gan.attached.advice import hash_random_state
 from dance.gan.attached.arguments import Options
-from dance.gan.attached.blended_norms import BlendedNorms
 from dance.gan.attached.discriminator_mean import MeanState
 from dance.gan.attached.discriminators import GossipState
+from dance.gan.attached.division import Division, LabelReporter
 from dance.gan.attached.failures import Failure
 from dance.gan.attached.links import Links
 from dance.gan.attached.model_set import ModelSet, ModelState
@@ -35,6 +36,7 @@ from dance.gan.attached.modes import Hyperparameters, drop_params, set_hyperpara
 from dance.gan.attached.network import Cluster, SiteStatus, check_main_is_present
 from dance.gan.attached.protocol import (
     OUTSIDE_LOOP,
+    Aggregate,
     Begin,
     Call,
     Close,
@@ -73,6 +75,7 @@ class SiteState(ModelState):
 
     gossip: GossipState | None
     mean: MeanState | None  # missing before version 0.6
+    norms: NormState | None  # missing before version 0.7
     generator: _GeneratorState
 
 
@@ -100,7 +103,13 @@ class Site(Role):
             generator.modules[0], self._g_optimizer, self, self.sectors, options.noise_only
         )
         self.sharing = Sharing(discriminator, links, options, self.sectors)
-        self._norms = BlendedNorms(discriminator, self.sectors)
+        self._labels = LabelReporter(self.sectors)
+        self._step_hooks = []
+        if options.method.name == "ac-gan":
+            for optimizer in discriminator.optimizers:
+                self._step_hooks.append(optimizer.register_step_post_hook(self._aggregate_after_step))
+        self._weight = 0.0
+        self._is_idle = False  # whether the script gets no more batches in this epoch
         self._queue: list[Envelope] = []
         self._nodes: tuple[int, ...] = ()
         self._has_begun_training = False
@@ -161,9 +170,12 @@ class Site(Role):
                 "attach: this loop calls the generator of another attach, but the G-Node serves one "
                 f"generator; list both in one call, and {USE_DATA_PARALLEL}"
             )
+        call = requests[0]
+        if isinstance(call, Call) and call.modes.is_grad_enabled and self.method.label_groups:
+            self._labels.count(trees.list_tensors(call.inputs))
         answers = self._run_with_retries(partial(self._exchange, *requests))
         self.raise_failure()
-        if isinstance(requests[0], Call):
+        if isinstance(call, Call):
             self.must_follow = False
         return [decode_answer(answer_type, answer) for answer in answers]
 
@@ -197,6 +209,8 @@ class Site(Role):
             return
         receipt = decode_answer(Receipt, last_part)
         self.sharing.receive_means(receipt.means)
+        if receipt.division is not None:
+            self._adopt_division(receipt.division)
         self._run_step = receipt.step
         self._next_step = receipt.next_step
         self._is_excused = receipt.is_excused
@@ -204,6 +218,29 @@ class Site(Role):
             self._failure = receipt.failure
             is_needed = self._links.node == MAIN_RANK or self._cluster.recovery is None
             self.must_follow = is_needed and receipt.others_train
+
+    def _adopt_division(self, division: Division) -> None:
+        self.sectors.set_weights(division.weights)
+        if division.unlike_sites is not None:
+            self.sectors.unlike_sites = division.unlike_sites
+        # Gossip scales what this site learns by its weight, relative to the largest one.
+        self.sharing.gossip.change_scale = self._weight / division.max_weight if division.max_weight else 1.0
+
+    def _aggregate_after_step(self, *_: object) -> None:
+        """Gossips right after a discriminator's step, so that the generator's feedback has the result."""
+        if self._is_in_batch and self.sharing.gossip.is_due(self.progress.step):
+            self._run_with_retries(self._aggregate)
+
+    def _aggregate(self) -> bool:
+        """Runs a round of AC-GAN's gossip if the G-Node has seen all sites ask for it; returns whether so.
+
+        Otherwise a site that has skipped its step would wait for the G-Node, and all others for that site.
+        """
+        [answer] = self._exchange(Aggregate(self._is_idle))
+        has_all_sites = decode_answer(bool, answer)
+        if has_all_sites:
+            self.sharing.gossip.run_round()
+        return has_all_sites
 
     def _deliver(self, header: Header, envelopes: Sequence[Envelope]) -> list[object]:
         """Sends one message to the G-Node, and returns its reply.
@@ -238,9 +275,12 @@ class Site(Role):
         wait_ms = round(1000 * self._links.wait_s)
         last_envelope = self._queue[-1]
         weight_change = None
+        labels = None
         if isinstance(last_envelope.request, Call) and not last_envelope.is_evaluation:
             weight_change = self.sharing.take_change()
-        return Header(sorted(live_calls), traffic.sent_bytes + traffic.received_bytes, wait_ms, weight_change)
+            labels = self._labels.take_report(self.progress.step)
+        nbytes = traffic.sent_bytes + traffic.received_bytes
+        return Header(sorted(live_calls), nbytes, wait_ms, weight_change, self.sectors.is_used, labels)
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         """Reports the ``length`` of the loader and this site's share, ``weight``, and follows the G-Node's
@@ -248,6 +288,8 @@ class Site(Role):
 
         It returns the step up to which the epoch lasts at least, or None if this site skips the epoch.
         """
+        self._weight = weight
+        self._is_idle = weight == 0
         plan = self._run_with_retries(partial(self._ask_for_plan, length, weight))
         if plan is None:
             return None
@@ -256,9 +298,7 @@ class Site(Role):
             self.sharing.forget_peers()
             if self.is_behind_run:
                 return None
-        # Gossip scales what this site learns by its weight, relative to the largest one.
-        self.sharing.gossip.change_scale = weight / plan.max_weight if plan.max_weight else 1.0
-        self.sectors.set_weights(plan.weights)
+        self.sectors.is_used = self.sectors.is_used or plan.uses_sectors
         self.sectors.is_halved = plan.has_halved_sectors
         self._has_begun_training = True
         _SITES_IN_LOOP.add(self)
@@ -288,6 +328,14 @@ class Site(Role):
         self._is_in_batch = False
         is_over = self._run_with_retries(partial(self._prepare_batch, is_done))
         self._is_in_batch = not is_over
+        if (
+            self._is_idle
+            and self._step_hooks
+            and not is_over
+            and self.sharing.gossip.is_due(self.progress.step)
+        ):
+            while self._run_with_retries(self._aggregate):
+                pass
         return is_over
 
     def count_step(self) -> None:
@@ -299,6 +347,7 @@ class Site(Role):
         If rank 0 is a site too, it returns None instead, and the report is left to the next `advance`.
         """
         self.progress.step = max(self.progress.step, self._run_step + 1)
+        self._is_idle = True
         # An exception may have ended the loop at this site alone. The others, rank 0 among them, may then be
         # in a collective, where they cannot answer.
         if self.is_main_a_site:
@@ -316,7 +365,6 @@ class Site(Role):
             self._end_loop()
         else:
             self.sharing.step(self.progress.step)
-            self._norms.install()
             self._generator.start_batch()  # drops the unused samples that it has fetched in advance
         self._has_answer_in_batch = False
         return self not in _SITES_IN_LOOP  # `_end_loop` removes it
@@ -325,8 +373,14 @@ class Site(Role):
         """Marks further requests as made outside of the loop over batches."""
         _SITES_IN_LOOP.discard(self)
         self._is_in_batch = False
-        self._norms.remove()
+        self.sharing.norms.pause()
         self._generator.end_loop()
+
+    def _release_discriminator(self) -> None:
+        """Removes all hooks from the discriminators and their optimizers."""
+        self.sharing.norms.close()
+        for hook in self._step_hooks:
+            hook.remove()
 
     def _ask_if_over(self, is_done: bool) -> bool:
         """Returns whether the epoch is over, and asks the G-Node only if necessary."""
@@ -398,6 +452,7 @@ class Site(Role):
             **super().state_dict(),
             "gossip": self.sharing.gossip.state_dict(),
             "mean": None if self.sharing.mean is None else self.sharing.mean.state_dict(),
+            "norms": self.sharing.norms.state_dict(),
             "generator": generator_state,
         }
 
@@ -411,6 +466,7 @@ class Site(Role):
         self._generator.gradients.steps = site_state["generator"]["steps"]
         if not self.has_joined:
             self.sharing.load_states(site_state["gossip"], site_state.get("mean"))
+            self.sharing.norms.load_state_dict(site_state.get("norms"))
 
     def stats(self) -> RankStats:
         return self._links.stats(self._nodes)
@@ -421,7 +477,7 @@ class Site(Role):
         After a clean end it first sends its queue, and waits until rank 0 has ended too.
         """
         _SITES_IN_LOOP.discard(self)
-        self._norms.remove()
+        self._release_discriminator()
         failed = failed and not self._has_followed_to_end
         # The neighbours of a site that has joined wait for its gossip, until it trains or hangs up.
         is_awaited = self.has_joined and not self._has_begun_training

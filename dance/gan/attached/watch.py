@@ -26,18 +26,25 @@ class ScriptWatch:
     Args:
         role: The object that has this rank's networks and progress, and knows the sites.
         input_watch: The check of the generator's inputs, if the generator is at another rank.
+        parameter_watch: The check of the discriminators' parameters, if the sites share only some.
         owns_default_group: Whether only the script uses the default process group. Its collectives are then
             watched for deadlocks.
     """
 
     def __init__(
-        self, role: Role, input_watch: habits.InputWatch | None, *, owns_default_group: bool
+        self,
+        role: Role,
+        input_watch: habits.InputWatch | None,
+        parameter_watch: habits.ParameterWatch | None = None,
+        *,
+        owns_default_group: bool,
     ) -> None:
         self.idle_epochs = habits.IdleEpochs()
         self.knows_epoch_length = False
         """Whether the script has asked for the length of an epoch, or has been warned about it."""
         self._role = role
         self._input_watch = input_watch
+        self._parameter_watch = parameter_watch
         self._owns_default_group = owns_default_group
         self._collective_watch: CollectiveWatch | None = None
         self._lengths: tuple[int, int] | None = None  # of the loader and the epoch, if they differ
@@ -61,10 +68,16 @@ class ScriptWatch:
             self._role.sectors.shapes.batch_size = len(tensor)
         if self._input_watch is not None:
             self._input_watch.set_batch(batch)
+        if self._parameter_watch is not None and self._is_first_of_several_sites():
+            self._parameter_watch.check()
         if self._collective_watch is not None:
             self._collective_watch.enter_body()
         if self._lengths is not None and not self.knows_epoch_length:
             self._check_schedule(*self._lengths)
+
+    def _is_first_of_several_sites(self) -> bool:
+        sectors = self._role.sectors
+        return len(sectors.weights) > 1 and sectors.rank == min(sectors.weights)
 
     def leave_body(self) -> None:
         """Informs the checks that the script has finished with its batch."""
@@ -99,9 +112,14 @@ class ScriptWatch:
         sites = set(sectors.weights)
         if self._input_watch is None or sectors.is_used or len(sites) < 2:
             return
+        if self._role.choice.name != "auto":  # the script has chosen its method
+            return
         if sectors.rank != min(sites - {MAIN_RANK}):  # one site warns for all
             return
-        if self._role.models.has_batch_norm():
+        has_own_statistics = (
+            self._role.method.batch_norm == "local" and self._role.choice.batch_norm == "auto"
+        )
+        if has_own_statistics and any(layer.training for layer in self._role.models.list_batch_norms()):
             habits.warn_about_batch_norm()
         elif self._input_watch.has_seen_noise:
             LOG.warning(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from typing import Any, TypedDict
 
 import torch
@@ -16,6 +17,7 @@ from torch import Tensor
 from dance.codecs.packet import derive_seed
 from dance.distributed.pcie import upload_tensor
 from dance.gan.noise.geometry import move_into_halves, move_towards_direction
+from dance.gan.noise.labels import LabelCounts
 from dance.gan.noise.shapes import NoiseShapes
 
 _SEED_LIMIT = 1 << 62
@@ -27,6 +29,8 @@ class SectorState(TypedDict):
     weights: dict[int, float]
     is_used: bool
     is_halved: bool  # missing before version 0.6
+    unlike_sites: list[int]  # these two are missing before version 0.7
+    labels: dict[str, Any]
 
 
 class Sectors:
@@ -38,8 +42,11 @@ class Sectors:
         self.rank = rank
         self.weights = {} if weights is None else dict(weights)
         """The weight of each site. A site that is lost keeps its entry, so that no sector moves."""
+        self.labels = LabelCounts(calls=0, rows=0, counts={})
+        self.unlike_sites: list[int] = []
+        """The sites whose labels differ from this one's. The others divide the whole noise without them."""
         self.is_used = False
-        """Whether this rank has drawn from a sector."""
+        """Whether this rank has drawn from a sector, or knows that a site has."""
         self.is_halved = is_halved
         """Whether the run has the sectors of version 0.5, with which discriminators are not shared."""
         self.is_guessed = False
@@ -73,7 +80,9 @@ class Sectors:
         generator = self._make_generator(options.get("generator"))
         rows = torch.randn(noise.numel(), generator=generator, dtype=torch.float64, device="cpu")
         move = move_into_halves if self.is_halved else move_towards_direction
-        move(rows.view(num_samples, -1), self.rank, self.weights)
+        weights = {site: weight for site, weight in self.weights.items() if site not in self.unlike_sites}
+        if len(weights) > 1:
+            move(rows.view(num_samples, -1), self.rank, weights)
         host_noise = rows.view(noise.shape).to(noise.dtype)
         noise.detach().copy_(upload_tensor(host_noise, noise.device))
         return noise
@@ -97,7 +106,13 @@ class Sectors:
         return torch.Generator("cpu").manual_seed(rank_seed)
 
     def state_dict(self) -> SectorState:
-        return {"weights": dict(self.weights), "is_used": self.is_used, "is_halved": self.is_halved}
+        return {
+            "weights": dict(self.weights),
+            "is_used": self.is_used,
+            "is_halved": self.is_halved,
+            "unlike_sites": list(self.unlike_sites),
+            "labels": asdict(self.labels),
+        }
 
     def load_state_dict(self, state: SectorState) -> None:
         """Loads a state. Weights that are already known from the current run take precedence."""
@@ -108,4 +123,7 @@ class Sectors:
         """Loads how the run draws its noise, but not its sites."""
         self.is_used = state["is_used"]
         self.is_halved = state.get("is_halved", True)
+        if "labels" in state:
+            self.unlike_sites = list(state["unlike_sites"])
+            self.labels = LabelCounts(**state["labels"])
         self.is_guessed = False

@@ -181,6 +181,7 @@ EXAMPLES = {
     "gan_two_ddp": _example("gan_two_ddp.py --codec int8 --steps 4", 2, None),
     "gossip_classifier": _example("gossip_classifier.py --steps 6", 3, None),
     "local_sgd_mlp": _example("local_sgd_mlp.py --every 4 --steps 10", 2, None),
+    "plain_ac_gan": _example("plain_ac_gan.py", 1, _COMPLETION),
     "serve_weights": Program(
         [_alone(f"examples/serve_weights.py {role} weights") for role in ("train", "serve")],
         quantities=_STEPS,

@@ -1,0 +1,92 @@
+"""Frozen weights of a discriminator neither travel nor move; those that change by themselves are named."""
+
+import warnings
+
+import pytest
+import torch
+from own_gans import adams, d_loss, descend, mlp
+from processes import run_ranks
+from torch import nn
+
+from dance.gan import attach
+from dance.gan.attached.weight_packets import pack_bytes, unpack_bytes
+
+
+@pytest.mark.parametrize("length", [0, 1, 127, 128, 129, 5000])
+def test_runs_of_equal_bytes_are_packed_without_loss(length):
+    noise = torch.randint(256, (length,), dtype=torch.uint8).numpy().tobytes()
+    for data in (noise, bytes(length), noise + 3000 * b"\x55" + noise):
+        assert unpack_bytes(pack_bytes(data), len(data)).tobytes() == data
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda packed: packed[:-1],
+        lambda packed: packed[:3],
+        lambda packed: packed.float(),
+        lambda packed: pack_bytes(bytes(1001)),
+        lambda packed: packed.index_fill(0, torch.tensor(8), 64),  # the first chunk repeats
+    ],
+)
+def test_invalid_bytes_are_refused(damage):
+    with pytest.raises(ValueError, match="bytes"):
+        unpack_bytes(damage(pack_bytes(bytes(1000))), 1000)
+
+
+class Codebook(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.centre = nn.Parameter(torch.zeros(6), requires_grad=False)
+
+    def forward(self, rows):
+        self.centre.data.lerp_(rows.detach().mean(0), 0.1)
+        return rows - self.centre.clone()
+
+
+def train(rank, features, *, lists_all, steps=3, **options):
+    """Returns the bytes that this site has sent."""
+    generator, head = mlp(4, 6), mlp(features(torch.zeros(1, 6)).shape[1], 16, 1)
+    discriminator = nn.Sequential(features, head)
+    g_adam, d_adam = adams(generator, discriminator if lists_all else head)
+    gan = attach(generator, discriminator, g_adam, d_adam, main_has_data=True, **options)
+    for _ in gan.batches(range(steps)):
+        fake = generator(gan.randn(8, 4))
+        descend(d_adam, d_loss(discriminator(torch.randn(8, 6) + rank), discriminator(fake.detach())))
+        descend(g_adam, -discriminator(fake).mean())
+    gan.close()
+    return gan.stats()["bytes_sent"]
+
+
+def check_frozen_weights(rank):
+    """There are 32 frozen weights for each trained one. They add a bit per 128 bytes."""
+    torch.manual_seed(0)
+    features = mlp(6, 500, 500).requires_grad_(False)
+    start = nn.utils.parameters_to_vector(features.parameters())
+    torch.manual_seed(rank)
+    for options in ({"steps": 51}, {"codec": "int8", "steps": 11}, {"every": 1}, {"method": "ac-gan"}):
+        nbytes, least_nbytes = (train(rank, features, lists_all=lists, **options) for lists in (True, False))
+        assert nbytes < 1.5 * least_nbytes, options
+        assert torch.equal(nn.utils.parameters_to_vector(features.parameters()), start), options
+
+
+@pytest.mark.processes
+def test_frozen_weights_in_an_optimizer_stay_where_they_are():
+    run_ranks(check_frozen_weights, 2)
+
+
+def check_codebook(rank):
+    torch.manual_seed(rank)
+    for lists_all in (False, True):
+        codebook = Codebook()
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            train(rank, codebook, lists_all=lists_all, method="ac-gan")
+        assert sum("changes 0.centre" in str(each.message) for each in caught) == (
+            rank == 0 and not lists_all
+        )
+
+
+@pytest.mark.processes
+def test_a_parameter_that_the_forward_pass_updates_is_named_unless_it_is_shared():
+    run_ranks(check_codebook, 2)

@@ -1,0 +1,153 @@
+"""The method is one value, which all ranks log, report and save alike; and what the sites' shares show."""
+
+import logging
+import os
+import signal
+from functools import partial
+
+import faults
+import pytest
+import torch
+import torch.distributed as dist
+from own_gans import adams, d_loss, descend, mlp
+from processes import run_ranks, wait_for
+from torch import nn
+
+from dance.distributed.members import Members
+from dance.errors import PeerError
+from dance.gan import attach
+from dance.gan.attached.checkpoint_files import CheckpointFiles
+
+pytestmark = [pytest.mark.processes, pytest.mark.filterwarnings("ignore:attach")]
+
+
+class Lines(logging.Handler):
+    def __init__(self):
+        super().__init__()
+        self.lines = []
+
+    def emit(self, record):
+        self.lines.append(record.getMessage())
+
+
+def train(rank, steps=3, state=None, *, sectors=True, norm=nn.Identity, on_batch=lambda gan: None, **options):
+    """Returns the statistics, the state, and the log."""
+    log = Lines()
+    logging.getLogger("dance.gan").addHandler(log)
+    torch.manual_seed(rank)
+    generator, discriminator = mlp(4, 8, 3), mlp(3, 8, 1, norm=norm)
+    g_adam, d_adam = adams(generator, discriminator)
+    gan = attach(generator, discriminator, g_adam, d_adam, **options)
+    try:
+        if state is not None:
+            gan.load_state_dict(state)
+        for _ in gan.batches(range(steps) if rank or options.get("main_has_data") else None):
+            on_batch(gan)
+            fake = generator((gan.randn if sectors else torch.randn)(8, 4))
+            descend(d_adam, d_loss(discriminator(torch.randn(8, 3)), discriminator(fake.detach())))
+            descend(g_adam, -discriminator(fake).mean())
+        return gan.stats(), gan.state_dict(), log.lines
+    finally:
+        gan.close()
+
+
+DATA_PARALLEL = {"layout": "data-parallel"}
+METHODS = [
+    ({}, {"sectors": "directions", "sharing": "mean", "every": 10, "moments": True, "batch_norm": "none"}),
+    ({"sectors": False}, {"sectors": None, "sharing": "gossip", "every": 1, "moments": False}),
+    ({"every": 2}, {"sectors": "directions", "sharing": "gossip", "every": 2}),
+    ({"without": "moments"}, {"sharing": "mean", "moments": False}),
+    ({"norm": nn.BatchNorm1d}, {"blending": True, "batch_norm": "local"}),
+    ({"norm": nn.BatchNorm1d, "without": ["blending"]}, {"blending": False, "batch_norm": "all-sites"}),
+    ({"norm": nn.BatchNorm1d, "batch_norm": "local"}, {"blending": False, "batch_norm": "local"}),
+    ({"norm": nn.BatchNorm1d, "method": "ac-gan"}, {"sharing": "gossip", "blending": False}),
+]
+
+
+def check_methods(rank):
+    """Rank 0 has no data, so it learns of the noise from the others."""
+    methods = []
+    for options, expected in METHODS:
+        stats, state, lines = train(rank, **options)
+        method = stats["method"]
+        assert expected.items() <= method.items(), options
+        assert state["method"] == method
+        assert stats["step_shares"] == {1: 1.0, 2: 1.0}
+        assert sum(f'method "{method["name"]}"' in line for line in lines) == (rank == 0)
+        assert rank or lines[-1].endswith("share of the steps: 100 % at sites 1, 2")
+        # The first mean is not due yet.
+        assert ("discriminator" in stats["codecs"]) == (rank > 0 and method["sharing"] == "gossip")
+        methods.append(method)
+    return methods
+
+
+def test_all_ranks_have_the_same_method():
+    first, *others = run_ranks(check_methods, 3)
+    assert others == [first, first]
+
+
+def check_changes(rank, folder):
+    _, state, _ = train(rank, checkpoints=folder)
+    assert CheckpointFiles(folder, rank).read_newest().method == state["method"]
+    for source in ({"state": state}, {"checkpoints": folder}):
+        stats, _, lines = train(rank, method="ac-gan", **source)
+        assert stats["steps"] == 6
+        assert 'dance.gan: the method changes from "auto" to "ac-gan"' in lines
+    with pytest.raises(ValueError, match="min_sites is 3, but the run has only 2"):
+        train(rank, min_sites=3)
+    with pytest.raises(ValueError, match="method"):
+        train(rank, method="ac-gan" if rank else "auto")
+
+
+def test_another_method_is_named(tmp_path):
+    run_ranks(check_changes, 3, tmp_path)
+
+
+def script(options, port, node, say, hear):
+    os.environ["WORLD_SIZE"] = "3"
+    members = Members(dist.TCPStore("127.0.0.1", port), node, range(3), timeout_s=30.0)
+
+    def pause(gan):
+        if node == 1 and gan.step in (10, 30):
+            say(gan.step)
+            if hear() == "wait for a site":
+                wait_for(members.waiting)
+
+    try:
+        say(train(node, 60, on_batch=pause, members=members, **options)[0]["step_shares"])
+    except PeerError as error:
+        say(str(error))
+
+
+ROLES = [{}, {"main_has_data": True}, DATA_PARALLEL | {"every": 2}]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ROLES, ids=str)
+def test_a_run_that_has_lost_too_many_sites_saves_and_stops(options, tmp_path):
+    options = options | {"min_sites": 3 if options.get("main_has_data") else 2, "checkpoints": tmp_path}
+    with faults.nodes(partial(script, options), 0, 1, 2) as running:
+        assert running.next(1) == [10]
+        running.signal(signal.SIGKILL, 2)
+        running.tell("go on", 1)
+        for message in running.next(0, 1):
+            assert f"because min_sites is {options['min_sites']}" in message
+    for rank in (0, 1):
+        assert 9 <= CheckpointFiles(tmp_path, rank).read_newest().position.step <= 12
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ROLES, ids=str)
+def test_the_steps_that_a_site_has_missed_are_counted(options):
+    with faults.nodes(partial(script, options), 0, 1, 2) as running:
+        assert running.next(1) == [10]
+        running.signal(signal.SIGKILL, 2)
+        running.tell("go on", 1)
+        assert running.next(1) == [30]
+        running.start(2)
+        running.tell("wait for a site", 1)
+        for shares in running.next(0, 1):
+            # The loss and the return each take effect within two rounds.
+            assert shares[1] == 1
+            assert 60 * shares[2] == pytest.approx(40, abs=6)
+        running.next(2)
