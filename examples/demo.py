@@ -4,6 +4,8 @@
 
 The slow link needs no root: each process delays what it sends through gloo by the time that its bytes would
 take. dance is not told about that, and has to measure it.
+
+The method is "auto". With plain noise the discriminators gossip as in AC-GAN, but one step late.
 """
 
 from __future__ import annotations

@@ -50,6 +50,8 @@ def show(out: Path, script: dict[str, Any]) -> None:
     site_history = json.loads((out / "rank-1.json").read_text())
     draw_link(bottom, main_history, site_history)
     figure.savefig(out / "demo.png", dpi=90)
+    method = site_history[-1]["method"]
+    print(f'The method was "{method["name"]}", which has shared the discriminators by {method["sharing"]}.')
     print_traffic(site_history)
     print(f"No real image has left its site. The picture is {out / 'demo.png'}")
 
