@@ -39,6 +39,7 @@ The model parallel layout, in which rank 0 (the G-Node) runs the generator for a
     protocol, modes, records       the requests of a site
     links, wire, trees             their encoding as bytes; tensor_batches and tensors compress them
     g_node, served, standby        the G-Node, its generator, and its background thread
+    epoch_planner, requests        the epochs of the sites, and the requests that run together
     forward, backward, failures    the generator's passes for many sites, and the errors of single ones
     schedule, paces                whom the G-Node waits for, with extra steps
     main_site, hosted              a rank 0 that is both the G-Node and a site

@@ -41,17 +41,6 @@ def log_catch_up(points: Mapping[int, EpochAndStep]) -> None:
     LOG.warning(f"dance.gan: resumed {listing}; all continue with epoch {epoch}, at step {step}")
 
 
-def describe_mismatch(points: Mapping[int, EpochAndStep]) -> str:
-    """Returns the error message for ranks that cannot continue together from these ``points``."""
-    listing = ", ".join(
-        f"rank {rank} at epoch {epoch} and step {step}" for rank, (epoch, step) in sorted(points.items())
-    )
-    return (
-        f"attach: the ranks are not at the same point of the run: {listing}; call gan.batches at all "
-        "ranks, and load the newest state of each one, that of rank 0 too"
-    )
-
-
 def log_method_change(saved_method: Mapping[str, object], choice: Choice) -> None:
     """Logs if a run resumes under another method. States before version 0.7 have an empty one."""
     saved_name = saved_method.get("name", "auto")

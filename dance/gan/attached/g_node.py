@@ -17,22 +17,17 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TypeVar, cast
+from typing import cast
 
 from torch import Tensor
 
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached import trees
-from dance.gan.attached.advice import (
-    TrafficComparison,
-    describe_mismatch,
-    log_catch_up,
-    log_skipped_gossip,
-    warn_about_equal_seeds,
-)
+from dance.gan.attached.advice import TrafficComparison, log_skipped_gossip
 from dance.gan.attached.discriminator_mean import MeanHub
 from dance.gan.attached.division import DivisionHub
+from dance.gan.attached.epoch_planner import EpochPlanner
 from dance.gan.attached.failures import Failures
 from dance.gan.attached.forward import JoiningState
 from dance.gan.attached.links import Links, Part
@@ -59,7 +54,8 @@ from dance.gan.attached.protocol import (
     encode_answer,
     encode_receipt,
 )
-from dance.gan.attached.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, EpochAndStep, Progress, Role
+from dance.gan.attached.requests import detach_inputs, narrow, select_joint_requests
+from dance.gan.attached.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Progress, Role
 from dance.gan.attached.schedule import Pause, Schedule
 from dance.gan.attached.served import ServedGenerator
 from dance.gan.attached.standby import Standby
@@ -71,7 +67,6 @@ _PATIENCE_S = 5.0
 _PATIENCE_FACTOR = 3
 _RECENT_WAITS = 32
 _STALL_S = 60.0  # a longer wait for a site is logged
-_R = TypeVar("_R", bound=Request)
 
 
 class GNodeState(ModelState):
@@ -114,11 +109,9 @@ class GNode(Role):
         self._queues: dict[int, deque[Envelope]] = {}
         self._replies: dict[int, list[Part]] = {}  # the answers so far to each site's last message
         self._division = DivisionHub()
+        self._epochs = EpochPlanner(self, self._schedule, self._division)
         self._last_site_steps: dict[int, int] = {}
         self._has_skipped_gossip = False
-        self._loader_lengths: dict[int, int] = {}
-        self._until_step: int | None = None  # the epoch lasts at least so long; None between epochs
-        self._ended_epochs = 0  # that the sites have been told are over
         self._main_step = OUTSIDE_LOOP  # the last batch in which rank 0 has stepped
         self._main_waits_s: deque[float] = deque([0.0], maxlen=_RECENT_WAITS)
         self._wait_start_s: float | None = None  # of a wait for sites that is in progress
@@ -142,7 +135,7 @@ class GNode(Role):
             )
         if self.is_behind_run:  # the sites have already ended this epoch
             return
-        self._ended_epochs = self.progress.epoch
+        self._epochs.ended_epochs = self.progress.epoch
         with self.standby.pause():
             while self._cluster.run(self._serve_in_epoch):
                 pass
@@ -150,14 +143,14 @@ class GNode(Role):
     def move_to(self, progress: Progress) -> None:
         """Adopts a copy of the ``progress`` of the site at rank 0, before that site begins an epoch."""
         self.progress = replace(progress)
-        self._ended_epochs = progress.epoch
+        self._epochs.ended_epochs = progress.epoch
 
     def serve_main(self, header: Header, envelopes: Sequence[Envelope]) -> list[object]:
         """Serves all sites until these requests of rank 0 are executed; returns the encoded answers."""
         start_s = time.monotonic()
         if MAIN_RANK not in self._queues:
             self._queues = {MAIN_RANK: deque(), **self._queues}  # sites are served in the order of rank
-        self._enqueue(MAIN_RANK, header, [_detach_inputs(envelope) for envelope in envelopes])
+        self._enqueue(MAIN_RANK, header, [detach_inputs(envelope) for envelope in envelopes])
         queue = self._queues[MAIN_RANK]
         while queue:
             head = queue[0]
@@ -217,7 +210,7 @@ class GNode(Role):
     def _explain_stall(self) -> None:
         """Logs once that a site has long been silent within an epoch. The standby thread runs this."""
         start_s = self._wait_start_s
-        if start_s is None or self._has_explained_stall or self._until_step is None:
+        if start_s is None or self._has_explained_stall or self._epochs.until_step is None:
             return
         if time.monotonic() < start_s + _STALL_S:
             return
@@ -246,7 +239,7 @@ class GNode(Role):
 
     def _serve_in_epoch(self) -> bool:
         """Executes the next requests if the epoch is still running, and returns whether to go on."""
-        if self._ended_epochs != self.progress.epoch:
+        if self._epochs.ended_epochs != self.progress.epoch:
             return False
         return self._serve_earliest()
 
@@ -265,7 +258,7 @@ class GNode(Role):
 
     def _serve_earliest(self) -> bool:
         """Executes the earliest requests; returns False if the scripts of all sites have ended."""
-        if self._schedule.extra_steps and self._until_step is not None and self._serve_scheduled():
+        if self._schedule.extra_steps and self._epochs.until_step is not None and self._serve_scheduled():
             return True
         self._fill_queues()
         ended_sites = [site for site, queue in self._queues.items() if isinstance(queue[0].request, Close)]
@@ -273,8 +266,8 @@ class GNode(Role):
         if not heads:
             return False
         earliest = min(heads.values(), key=lambda envelope: envelope.position)
-        requests = self._select_joint_requests(heads, earliest)
-        if ended_sites and any(not request.has_failed for request in _narrow(requests, Begin).values()):
+        requests = select_joint_requests(heads, earliest, is_first_epoch=not self._division.weights)
+        if ended_sites and any(not request.has_failed for request in narrow(requests, Begin).values()):
             self._dismiss(ended_sites)
             raise PeerError(f"attach: the script of site {ended_sites[0]} has ended; all need as many epochs")
         if earliest.step != OUTSIDE_LOOP:
@@ -308,23 +301,12 @@ class GNode(Role):
         self._reply(self._execute(requests, is_aside))
         self.busy_s += time.monotonic() - start_s
 
-    def _select_joint_requests(self, heads: Mapping[int, Envelope], earliest: Envelope) -> dict[int, Request]:
-        """Returns the requests at the ``heads`` of the queues that run together with ``earliest``."""
-        is_first_epoch = not self._division.weights
-        if is_first_epoch and isinstance(earliest.request, Begin):
-            # The sites may have resumed from different epochs, so the positions need not be equal.
-            return {site: head.request for site, head in heads.items() if isinstance(head.request, Begin)}
-        sites = {site for site, head in heads.items() if head.position == earliest.position}
-        if isinstance(earliest.request, Aggregate):
-            sites.update(site for site, head in heads.items() if head.is_idle and head.step == earliest.step)
-        return {site: head.request for site, head in heads.items() if site in sites}
-
     def _execute(self, requests: Mapping[int, Request], is_aside: bool) -> Mapping[int, Answer]:
         """Returns the answers by site. Requests that run aside, those of a late site, take no step."""
         answer: Answer = None
         match next(iter(requests.values())):
             case Gradients() if is_aside:
-                self._generator.add_feedback(_narrow(requests, Gradients))
+                self._generator.add_feedback(narrow(requests, Gradients))
                 answer = True
             case Change() | Step() if is_aside:
                 pass
@@ -332,23 +314,23 @@ class GNode(Role):
                 if not self._queues[min(requests)][0].is_evaluation:  # which other sites may not await
                     self._mean_hub.average(self.progress.step, self._division.weights)
                     self._division.regroup()
-                return self._generator.forward(_narrow(requests, Call), self._schedule.paces.slowdowns)
+                return self._generator.forward(narrow(requests, Call), self._schedule.paces.slowdowns)
             case Aggregate():
-                answer = self._may_gossip(_narrow(requests, Aggregate))
+                answer = self._may_gossip(narrow(requests, Aggregate))
             case Norms():
-                return self._generator.compute_norms(_narrow(requests, Norms))
+                return self._generator.compute_norms(narrow(requests, Norms))
             case Gradients():
-                answer = self._backward(_narrow(requests, Gradients))
+                answer = self._backward(narrow(requests, Gradients))
             case Change():
-                self._generator.change_gradients(_narrow(requests, Change))
+                self._generator.change_gradients(narrow(requests, Change))
             case Step():
                 # The schedulers of a site that has skipped steps are behind, however long its loader is.
-                loader_lengths = {} if self._schedule.extra_steps else self._loader_lengths
-                self._generator.step(_narrow(requests, Step), loader_lengths)
+                loader_lengths = {} if self._schedule.extra_steps else self._epochs.loader_lengths
+                self._generator.step(narrow(requests, Step), loader_lengths)
             case Begin():
-                answer = self._plan_epoch(_narrow(requests, Begin))
+                answer = self._plan_epoch(narrow(requests, Begin))
             case Done():
-                answer = self._end_epoch_if_done(_narrow(requests, Done))
+                answer = self._epochs.end_if_done(narrow(requests, Done), len(self._queues))
         return dict.fromkeys(requests, answer)
 
     def _may_gossip(self, requests: Mapping[int, Aggregate]) -> bool:
@@ -399,7 +381,7 @@ class GNode(Role):
         if failure is not None:
             sound_sites = self._queues.keys() - self._failures.failed_sites
             others_train = any(self._division.weights.get(peer, 1.0) for peer in sound_sites)
-        next_step = self._schedule.find_next_step(site, self._until_step)
+        next_step = self._schedule.find_next_step(site, self._epochs.until_step)
         is_excused = site in self._schedule.excused_sites
         step = self._schedule.get_step(site)
         return Receipt(step, next_step, failure, others_train, means, is_excused, division)
@@ -459,67 +441,15 @@ class GNode(Role):
             self.site_steps[site] += 1
 
     def _plan_epoch(self, requests: Mapping[int, Begin]) -> EpochPlan | None:
-        """Returns the answer to the sites that begin an epoch, or None if the run has no further epoch.
-
-        A new epoch lasts as long as the longest loader.
-        """
+        """Returns the answer to the sites that begin an epoch, or None if the run has no further epoch."""
         if self._is_closing or all(request.has_failed for request in requests.values()):
             return None
-        for site, request in requests.items():
-            self._schedule.begin_epoch(site)
-            if not request.has_failed:  # otherwise it keeps its sector, as a lost site does
-                self._division.weights[site] = request.weight
-            self._loader_lengths[site] = request.loader_length
-        resume_at = None
-        if self._until_step is None:  # otherwise these sites join a running epoch
-            resume_at = self._align_progress(requests)
-            if self.progress.epoch == 0:
-                digests = {site: request.noise_digest for site, request in requests.items() if request.weight}
-                warn_about_equal_seeds(digests)
-            epoch_length = max(request.loader_length for request in requests.values())
-            self._until_step = self.progress.step + epoch_length
-        self.sectors.set_weights(self._division.weights)
-        self._division.announce()
-        return EpochPlan(self._until_step, resume_at, self.sectors.is_halved, self.sectors.is_used)
-
-    def _align_progress(self, requests: Mapping[int, Begin]) -> tuple[int, int] | None:
-        """Moves to the latest epoch and step of any rank and returns them, or returns None if all agree.
-
-        Raises:
-            ValueError: Some sites do not begin this epoch, or the sites have resumed but rank 0 has not.
-        """
-        points = {}
-        for site, request in requests.items():
-            envelope = self._queues[site][0]
-            points[site] = EpochAndStep(envelope.epoch, request.step)
-        points[MAIN_RANK] = EpochAndStep(self.progress.epoch, self.progress.step)
-        all_sites_begin = len(requests) == len(self._queues)
-        if all_sites_begin and len(set(points.values())) == 1:
-            return None
-        # An untrained generator must not take the place of a trained one.
-        if not all_sites_begin or self.progress.step == 0:
-            raise ValueError(describe_mismatch(points))
-        log_catch_up(points)
-        latest_point = max(points.values())
-        self.run_epoch = latest_point.epoch  # this rank skips the epochs before it
-        self._ended_epochs = latest_point.epoch
-        self.site_steps.update(dict.fromkeys(requests, latest_point.step - self.progress.step))
-        self.progress.step = latest_point.step
-        return latest_point.epoch, latest_point.step
-
-    def _end_epoch_if_done(self, requests: Mapping[int, Done]) -> bool:
-        """Ends the epoch if every site reports that it needs no more batches, and returns whether it has."""
-        done_sites = [site for site, request in requests.items() if request.is_done]
-        if len(done_sites) < len(self._queues):
-            return False
-        self._schedule.paces.check_epoch_length(self._schedule.count_batches(done_sites))
-        self._ended_epochs += 1
-        self._until_step = None
-        return True
+        epochs = {site: self._queues[site][0].epoch for site in requests}
+        return self._epochs.plan(requests, epochs, len(self._queues))
 
     def status(self) -> MainStatus:
         """Returns the step and the epoch that sites adopt when they join a new group."""
-        return {"round": self.progress.step, "epoch": max(self._ended_epochs, self.progress.epoch)}
+        return {"round": self.progress.step, "epoch": max(self._epochs.ended_epochs, self.progress.epoch)}
 
     def rebuild(self, roster: Roster) -> None:
         """Connects to the sites of a new process group, and drops pending requests and autograd graphs."""
@@ -545,16 +475,3 @@ class GNode(Role):
 
     def stats(self) -> RankStats:
         return self._links.stats(nodes=(MAIN_RANK, *self._queues))
-
-
-def _detach_inputs(envelope: Envelope) -> Envelope:
-    """Returns a request of rank 0 with detached copies of its inputs, as if it had been sent over a link."""
-    if not isinstance(envelope.request, Call):
-        return envelope
-    inputs = trees.map_tensors(lambda tensor: tensor.detach().clone(), envelope.request.inputs)
-    return replace(envelope, request=replace(envelope.request, inputs=inputs))
-
-
-def _narrow(requests: Mapping[int, Request], request_type: type[_R]) -> dict[int, _R]:
-    """Returns the requests of ``request_type``, by site. It narrows their type for type checkers."""
-    return {site: request for site, request in requests.items() if isinstance(request, request_type)}
