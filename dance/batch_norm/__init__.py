@@ -8,8 +8,8 @@ from the same steps, so whatever moves all sites alike cancels, and an old offse
 A layer has other offsets for each *call*, such as those on real and on generated images. The *summary* is
 the vector of a site's recent pairs, and a *round* replaces it by its mean over the sites.
 
-In reading order: `offset` (one pair), `function` (the passes), `places` (the names of calls), `layer`,
-`summary` (the layout of a round), `all_sites` (the interface), and `heads`.
+In reading order: `offset` (one pair), `function` (the passes), `places` (the names of calls),
+`loss_scale`, `layer`, `summary` (the layout of a round), `all_sites` (the interface), and `heads`.
 """
 
 from dance.batch_norm.all_sites import AllSitesNorm, NormState

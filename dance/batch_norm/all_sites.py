@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import warnings
 import weakref
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TypedDict, TypeGuard
 
 import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from dance.batch_norm.layer import RUNNING, BatchNorm, SharedLayer
+from dance.batch_norm.layer import RUNNING, BatchNorm, SharedLayer, is_moments
+from dance.batch_norm.loss_scale import LOSS_SCALE
 from dance.batch_norm.offset import OffsetState, Pair
 from dance.batch_norm.places import Places
 from dance.batch_norm.summary import Key, Layout, LayoutState, Vector
 
 _MAX_IDLE_STEPS = 200  # a call that no site has made for so long leaves the summary
 _MAX_WAITING_STEPS = 16  # until the pairs of a step leave the device
+_MAX_ROUNDS_APART = 5  # in which the sites may have no backward pass in common
+_USUAL_MAX_PAIRS = 48  # of a layer; a discriminator with a penalty has about ten
 
 
 class NormState(TypedDict):
@@ -54,6 +58,7 @@ class AllSitesNorm:
         norms = [part for part in parts if _is_local_norm(part)]
         if norms:
             _check_parts(parts)
+            LOSS_SCALE.watch()
         places = Places(parts)
         self.layers: Sequence[nn.Module] = norms
         self._layers = [SharedLayer(norm, places, add_up if norm in exact else None) for norm in norms]
@@ -61,6 +66,10 @@ class AllSitesNorm:
         self._layout = Layout([layer.channels for layer in self._layers], tracking)
         self._summary: Vector | None = None  # the latest, until its round ends
         self._steps = 0
+        self._rounds_apart = 0
+        most_values = _USUAL_MAX_PAIRS * sum(1 + 2 * layer.channels for layer in self._layers)
+        self.usual_max_numel = self.numel + most_values
+        """A length of the summary that only a script with very many calls exceeds."""
         self._remove_hook = _forget_repeats_after_steps(self._layers)
 
     @property
@@ -127,8 +136,21 @@ class AllSitesNorm:
                     buffer.copy_(torch.from_numpy(values))
             elif key in own:
                 layer.offsets[key.name].compare(own[key], pair)
+        self._check_common_calls(self._layout.read_shares(vector))
         self._layout.advance(vector, joined)
         self._summary = None
+
+    def _check_common_calls(self, shares: Mapping[Key, float]) -> None:
+        """Warns once if no backward pass is made by all sites that have running statistics."""
+        passes = [share for key, share in shares.items() if not is_moments(key.name)]
+        is_apart = bool(passes) and max(passes) < 0.999 * max(shares.values())
+        self._rounds_apart = self._rounds_apart + 1 if is_apart else 0
+        if self._rounds_apart == _MAX_ROUNDS_APART:
+            warnings.warn(
+                "dance: the sites call their networks from lines that differ in their text, so BatchNorm "
+                "does not see the batches of all sites; let all sites train by the same lines",
+                stacklevel=3,
+            )
 
     def shared_state(self) -> LayoutState:
         """Returns what is equal at all sites, as tensors and JSON."""

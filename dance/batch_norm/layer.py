@@ -19,6 +19,7 @@ from torch.nn import functional as F  # noqa: N812
 from torch.overrides import TorchFunctionMode
 
 from dance.batch_norm.function import Normalize, count_values
+from dance.batch_norm.loss_scale import LOSS_SCALE
 from dance.batch_norm.offset import Offset
 from dance.batch_norm.places import Places
 
@@ -49,19 +50,20 @@ class _Call:
     is_single: bool
 
     def join_sums(self, stage: str, sums: Tensor) -> Tensor:
-        if self.is_exact:
-            return self.layer.average(sums)[0].to(sums.dtype)
-        return self._record(stage, sums).apply(sums, is_single=self.is_single)
+        offset = self.exchange_for_offset(stage, sums)
+        return sums if offset is None else sums + offset
 
     def exchange_for_offset(self, stage: str, sums: Tensor) -> Tensor | None:
-        if self.is_exact or self.is_single:
-            return self.join_sums(stage, sums) - sums
-        return self._record(stage, sums).get_offset(sums)
+        scale = LOSS_SCALE.read(sums)
+        offset = self._find_difference(stage, sums if scale is None else sums / scale)
+        return offset if scale is None or offset is None else offset * scale
 
-    def _record(self, stage: str, sums: Tensor) -> Offset:
+    def _find_difference(self, stage: str, sums: Tensor) -> Tensor | None:
+        if self.is_exact:
+            return self.layer.average(sums)[0].to(sums.dtype) - sums
         offset = self.layer.find_offset(zlib.crc32(stage.encode(), self.name) & ~1)
         offset.record(sums, is_single=self.is_single)
-        return offset
+        return offset.apply(sums, is_single=True) - sums if self.is_single else offset.get_offset(sums)
 
 
 class SharedLayer:
@@ -78,8 +80,10 @@ class SharedLayer:
         self._repeats: Counter[int] = Counter()
         self._calls: deque[_Call] = deque(maxlen=_MAX_RECOMPUTED_CALLS)
         self._constants: tuple[Tensor, ...] = ()
+        if isinstance(vars(module).get("forward"), _Forward):  # of an earlier run
+            vars(module)["forward"].layer.remove()
         self._earlier_forward = vars(module).get("forward")
-        self._stub = _Forward(module, self.normalize)
+        self._stub = _Forward(self)
         vars(module)["forward"] = self._stub
 
     def remove(self) -> None:
@@ -173,6 +177,7 @@ class SharedLayer:
 
     def _begin_call(self, own: Tensor, count: int) -> tuple[_Call, Tensor]:
         """Returns the call with the moments of all sites, and the unbiased variance."""
+        LOSS_SCALE.note_forward()
         place = self._places.find()
         repeat = self._repeats[place] % _MAX_REPEATS
         self._repeats[place] += 1
@@ -239,12 +244,12 @@ class _Replacement(TorchFunctionMode):
 class _Forward:
     """The ``forward`` of a layer. A copy or a pickle of the layer gets the plain method."""
 
-    def __init__(self, module: nn.Module, normalize: Callable[..., Tensor]) -> None:
+    def __init__(self, layer: SharedLayer) -> None:
+        self.layer = layer
         self.is_active = True
-        self._module = module
-        self._forward = module.forward
-        self.__wrapped__ = module.forward
-        self._normalize = normalize
+        self._module = layer.module
+        self._forward = layer.module.forward
+        self.__wrapped__ = layer.module.forward  # gives `inspect` the signature
 
     def __call__(self, *args: object, **kwargs: object) -> object:
         if not self.is_active or not self._module.training:
@@ -253,12 +258,8 @@ class _Forward:
 
     @torch._disable_dynamo  # unlike the public decorator, it does not import the compiler at once
     def _train(self, *args: object, **kwargs: object) -> object:
-        with _Replacement(self._normalize):
+        with _Replacement(self.layer.normalize):
             return self._forward(*args, **kwargs)
-
-    def __getattr__(self, name: str) -> object:
-        """Lets TorchScript and other tools inspect the plain method."""
-        return getattr(self._forward, name)
 
     def __reduce__(self) -> tuple[object, ...]:
         return getattr, (self._module, "forward")

@@ -262,6 +262,37 @@ def test_an_overflow_leaves_no_trace(no_memory: None) -> None:
     assert all(buffer.isfinite().all() for buffer in sites.networks[0].buffers())
 
 
+def test_loss_scales_may_differ_by_site_and_step(no_memory: None) -> None:
+    sites = Sites(make_network())
+    scalers = []
+
+    def scaled_loss(network: Any, batch: Tensor) -> Tensor:
+        scalers.append(torch.amp.GradScaler("cpu", init_scale=2.0 ** (len(scalers) % 7)))
+        return scalers[-1].scale(plain_loss(network, batch))
+
+    sites.settle(scaled_loss, make_batches())
+    pairs = zip(sites.networks, scalers[-3:], strict=True)
+    found = sites.average([network[0].weight.grad / scaler.get_scale() for network, scaler in pairs])
+    expected = compute_gradient(make_network(), plain_loss, torch.cat(make_batches()))
+    torch.testing.assert_close(found.flatten(), expected[: found.numel()], **FLOAT32)
+
+
+def test_sites_without_a_common_call_get_a_warning() -> None:
+    sites = Sites(make_network())
+    losses = dict(zip(sites.networks, [plain_loss, plain_loss, two_calls_in_a_line], strict=True))
+    with pytest.warns(UserWarning, match="same lines"):
+        sites.settle(lambda network, batch: losses[network](network, batch), make_batches(), steps=7)
+
+
+def test_a_second_run_takes_the_layers_over(no_memory: None) -> None:
+    sites = Sites(make_network())
+    earlier_norms = sites.norms
+    sites.norms = [script(AllSitesNorm, [network]) for network in sites.networks]
+    earlier_norms[0].remove()
+    expected = compute_gradient(make_network(), plain_loss, torch.cat(make_batches()))
+    torch.testing.assert_close(sites.settle(plain_loss, make_batches()), expected, **FLOAT32)
+
+
 @pytest.mark.parametrize("loss", [plain_loss, two_calls_in_a_line])
 @pytest.mark.parametrize("weights", [torch.float32, torch.bfloat16])
 def test_bfloat16(loss: Any, weights: torch.dtype, no_memory: None) -> None:
@@ -321,7 +352,7 @@ def test_export() -> None:
     sites.settle(plain_loss, make_batches(), steps=3)
     network, batch = sites.networks[0].eval(), make_batches()[2]
     exported = torch.export.export(network, (batch,)).module()
-    for other in (exported, torch.jit.trace(network, batch), torch.jit.script(network)):
+    for other in (exported, torch.jit.trace(network, batch), torch.jit.script(copy.deepcopy(network))):
         torch.testing.assert_close(other(batch), network(batch))
 
 
@@ -335,14 +366,15 @@ class Launches(TorchDispatchMode):
 
 def test_a_layer_takes_few_operations() -> None:
     sites = Sites(nn.BatchNorm1d(8), [1.0])
-    for _ in range(4):
+    for step in range(5):
         batch, grad = torch.randn(4, 8, requires_grad=True), torch.randn(4, 8)
         sites.networks[0].zero_grad()
         sites.norms[0].end_step()
-        sites.share()
+        if step < 4:  # the first step after a round also moves the offsets to the device
+            sites.share()
         with Launches() as launches:
             sites.networks[0](batch).backward(grad)
-    assert launches.count <= 18
+    assert launches.count <= 16
 
 
 def test_layers_before_a_head() -> None:
