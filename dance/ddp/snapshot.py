@@ -9,9 +9,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias, TypedDict, cast
 
+import torch
+
 from dance.base.snapshot import check_rank_and_world, reshard_snapshots, unwrap_snapshot
+from dance.batch_norm import NormState
 from dance.codecs import feedback as error_feedback
 from dance.codecs.feedback_snapshot import FeedbackSnapshot
+from dance.ddp.buckets import is_permuted
 from dance.ddp.powersgd import LowRankSnapshot
 from dance.lowrank.look_ahead import LookAheadSnapshot
 from dance.lowrank.reducer import ReducerSnapshot
@@ -24,6 +28,7 @@ class _OptionalEntries(TypedDict, total=False):
 
     low_rank: tuple[ReducerSnapshot]
     look_ahead: tuple[LookAheadSnapshot]
+    batch_norm: tuple[NormState]
 
 
 class RankSnapshot(_OptionalEntries):
@@ -92,10 +97,22 @@ def _make_model_error(name: str, problem: str) -> ValueError:
     )
 
 
+def reorder(residuals: error_feedback.ErrorFeedback, parameters: Mapping[str, torch.Tensor]) -> None:
+    """Brings residuals from the order of their parameters in memory into that of their shapes."""
+    snapshot = residuals.state_dict()
+    for name, residual in snapshot["residuals"].items():
+        param = parameters[name]
+        if is_permuted(param):
+            flat_residual = residual.view(-1)
+            flat_residual.copy_(flat_residual.as_strided(param.shape, param.stride()).reshape(-1))
+    residuals.load_state_dict(snapshot)
+
+
 def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
     """Converts `CompressionState` snapshots to another world size, preserving the sum of the residuals.
 
-    `dance.codecs.feedback.reshard` divides the residuals. All other entries come from rank 0.
+    `dance.codecs.feedback.reshard` divides the residuals. The offsets of BatchNorm are learned again, and
+    all other entries come from rank 0.
 
     Args:
         states: The ``state_dict()`` of each former rank, in order.
@@ -107,4 +124,7 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
     Example:
         >>> state.load_state_dict(dance.ddp.reshard(states, dist.get_rank(), dist.get_world_size()))
     """
-    return reshard_snapshots(states, rank, world, "residuals", error_feedback.reshard)
+    state = reshard_snapshots(states, rank, world, "residuals", error_feedback.reshard)
+    if len(states) != world:
+        state.pop("batch_norm", None)
+    return state

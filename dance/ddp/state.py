@@ -30,12 +30,12 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.feedback_snapshot import FeedbackSnapshot
 from dance.ddp.accumulation import AccumulationDetector
 from dance.ddp.algorithm import UNCOMPRESSED, Algorithm, check_algorithm, parse_algorithm
-from dance.ddp.buckets import is_permuted
+from dance.ddp.all_ranks_norm import AllRanksNorm, BatchNormSetting
 from dance.ddp.layout import Layout
 from dance.ddp.parameters import ModuleRef, Rules, named_parameters
 from dance.ddp.powersgd import LowRank, LowRankSnapshot
 from dance.ddp.powersgd_settings import PowerSGD
-from dance.ddp.snapshot import RankSnapshot, RankStates, SnapshotOrigin, reshard, unpack_snapshot
+from dance.ddp.snapshot import RankSnapshot, RankStates, SnapshotOrigin, reorder, reshard, unpack_snapshot
 from dance.distributed import CallStats, Work
 from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.connections import link_stats
@@ -74,6 +74,7 @@ class CompressionState(HasRankState):
         hierarchical: Reduce exactly within each site, and compress only between sites.
         group: The sites, one in each row, as a 2-D `DeviceMesh` or as lists of the module's ranks. By default
             they are the machines of torchrun.
+        batch_norm: With "all-ranks", BatchNorm sees the batches of all ranks (docs/batch_norm.md).
 
     Example:
         >>> ddp.register_comm_hook(dance.ddp.CompressionState("int8"), dance.ddp.compress_hook)
@@ -94,7 +95,9 @@ class CompressionState(HasRankState):
         group: GroupLike = None,
         optimizer: Optimizers | None = None,
         look_ahead: Length | None = None,
+        batch_norm: BatchNormSetting = "local",
     ) -> None:
+        self.norms = AllRanksNorm(batch_norm)
         self.look_ahead = make_look_ahead(optimizer, look_ahead)
         self.low_rank = Reducer()
         self._rollback: RollbackWatch | None = None
@@ -144,6 +147,7 @@ class CompressionState(HasRankState):
             "group": str(self.sites),
             "rules": str(self._rules),
             "look_ahead": str(0 if self.look_ahead is None else self.look_ahead.length),
+            "batch_norm": self.norms.setting,
         }
 
     def __repr__(self) -> str:
@@ -163,6 +167,7 @@ class CompressionState(HasRankState):
             "residual_dtype": self.residuals.residual_dtype,
             "hierarchical": self.hierarchical,
             "group": self.sites,
+            "batch_norm": self.norms.setting,
         }
         if self.look_ahead is not None:  # the copy follows no optimizer until it is attached
             options |= {"optimizer": (), "look_ahead": self.look_ahead.length}
@@ -224,6 +229,7 @@ class CompressionState(HasRankState):
         self._unchecked_origin = None
         self.is_copy = False
         self.module.bind(ddp)
+        self.norms.bind(ddp)
         if self.look_ahead is not None:
             self.look_ahead.bind(named_parameters(ddp))
             self._rollback = RollbackWatch(ddp.module, ddp.parameters())
@@ -253,16 +259,9 @@ class CompressionState(HasRankState):
 
     def _reorder_old_residuals(self, parameters: Mapping[str, torch.Tensor]) -> None:
         """Reorders residuals of version 0.1.0, which had the order of parameters in memory."""
-        if self._by_shape or not parameters:
-            return
-        self._by_shape = True
-        snapshot = self.residuals.state_dict()
-        for name, residual in snapshot["residuals"].items():
-            param = parameters[name]
-            if is_permuted(param):
-                flat_residual = residual.view(-1)
-                flat_residual.copy_(flat_residual.as_strided(param.shape, param.stride()).reshape(-1))
-        self.residuals.load_state_dict(snapshot)
+        if parameters and not self._by_shape:
+            self._by_shape = True
+            reorder(self.residuals, parameters)
 
     def names_of(self, parameters: Sequence[torch.Tensor]) -> list[str]:
         """Returns the names of ``parameters``; if they are new, finds and binds their DDP module."""
@@ -304,6 +303,8 @@ class CompressionState(HasRankState):
         if self._in_step:
             return
         self._in_step = True
+        if parameter is not None:
+            self.norms.start_round(self.step, group, parameter.device)
         self._forget_nonfinite_step()
         if self._rollback is not None and self._rollback.begin_pass():
             for name in filter(self.residuals.has_residual, self.module.sizes):
@@ -365,6 +366,8 @@ class CompressionState(HasRankState):
 
     def end_step(self) -> None:
         """Ends a step, after its last bucket."""
+        if (work := self.norms.end_step()) is not None:
+            self._totals.add(work.stats(), failed=False)
         self.step += 1
         self._in_step = False
         self.calls.clear()
@@ -428,6 +431,8 @@ class CompressionState(HasRankState):
         if self.look_ahead is not None and self.step > 0:
             snapshot["low_rank"] = (self.low_rank.state_dict(),)
             snapshot["look_ahead"] = (self.look_ahead.state_dict(),)
+        if (norm_state := self.norms.state_dict()) is not None and self.step > 0:
+            snapshot["batch_norm"] = (norm_state,)
         return wrap_snapshot(dict(snapshot))  # packed for torch.distributed.checkpoint
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -450,6 +455,7 @@ class CompressionState(HasRankState):
         if self.module.is_bound:
             origin.check(rank_and_world(self.module.group), self.module.sizes)
 
+        self.norms.load_state_dict(*snapshot.get("batch_norm", ()))
         self.residuals.load_state_dict(snapshot["residuals"])
         self._unchecked_origin = None if self.module.is_bound else origin
         self._by_shape = snapshot.get("by_shape", False)
