@@ -105,6 +105,7 @@ class Lockstep:
 
     def begin_step(self) -> None:
         self.team.is_between_steps = False
+        self.team.arrived = None
         self.in_step = True
         self._step_nodes = ()
         for name, watch in self._watches.items():

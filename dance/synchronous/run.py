@@ -248,6 +248,10 @@ class SynchronousRun:
         [snapshot] = state["state"]
         self._lockstep.load_state_dict(cast(LockstepState, snapshot))
 
+    def rejoin(self, state: Mapping[str, Any]) -> None:
+        """The name under which `Checkpoints` calls `load_state_dict` of a part with ``members``."""
+        self.load_state_dict(state)
+
     def close(self) -> None:
         """Removes the hooks, and leaves the run. The end of the script does so, too."""
         self._close(finished=sys.exc_info()[1] is None)

@@ -25,6 +25,7 @@ TESTS_OF = {
     "dance/distributed/members/": ("membership/", "distributed/test_members", "training/test_recovery"),
     "dance/distributed/recovery/": ("membership/", "training/test_recovery", "training/test_one_history"),
     "dance/integrations/any_program/": ("any_program/",),
+    "dance/batch_norm/": ("batch_norm/", "ddp/test_ddp_batch_norm", "gan/test_attach_local_training"),
     "dance/ddp/": ("ddp/", "lowrank/", "training/"),
     "dance/fsdp/": ("fsdp/", "lowrank/", "training/"),
     "dance/local_sgd/": ("local_sgd/", "training/"),

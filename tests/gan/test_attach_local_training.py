@@ -23,10 +23,11 @@ from torch.nn import functional
 
 from dance.distributed.members import Members
 from dance.gan import attach
+from dance.gan.attached import weight_parts
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SITES = 3
-LABEL_FORMS = ("numbers", "one-hot", "bfloat16")
+LABEL_FORMS = ("numbers", "bfloat16")
 
 
 def attach_generator(generator, make_optimizer=torch.optim.SGD, codec="none", **options):
@@ -79,7 +80,7 @@ class Normalizer(nn.BatchNorm1d):
         return super().forward(inputs)
 
 
-def normalize(rank, form, steps=40):
+def normalize(rank, form, steps=50):
     """Returns the mean error of the last training call, and the running statistics. A site has one label."""
     dtype = torch.bfloat16 if form == "bfloat16" else torch.float32
     generator = Normalizer().to(dtype)
@@ -93,8 +94,8 @@ def normalize(rank, form, steps=40):
         descend(optimizer, 0 * outputs.sum())
         expected = torch.cat([noise, (inputs[:, 4:] - 1 / 3) / math.sqrt(2 / 9)], 1)
         error = (outputs - expected).abs().mean(0).max().item()
-    assert "forward" not in vars(generator)
     gan.close()
+    assert "forward" not in vars(generator)
     return error, generator.running_mean.tolist(), generator.running_var.tolist()
 
 
@@ -108,31 +109,83 @@ def train_with_labels(rank, epochs, state=None):
         for _ in take_steps(gan, 13):
             outputs = generator(gan.randn(8, 4), torch.randint(rank, (8,)))
             descend(optimizer, (outputs - rank).square().mean())
-            assert b"dance.gan" not in pickle.dumps(deepcopy(generator))
+            assert b"dance" not in pickle.dumps(deepcopy(generator))
     state = gan.state_dict()
     gan.close()
     return state
 
 
 def resume(rank):
-    states = train_with_labels(rank, 2), train_with_labels(rank, 2, train_with_labels(rank, 1))
+    states = train_with_labels(rank, 3), train_with_labels(rank, 3, train_with_labels(rank, 2))
     return [state["role"]["tensors"] for state in states]
 
 
-def train_gan(rank, *, d_norm=nn.Identity, is_batch_fixed=False):
+def train_gan(rank, *, d_norm=nn.Identity):
     generator = mlp(8, 32, 16, norm=nn.BatchNorm1d)
-    if is_batch_fixed:
-        generator.extend([nn.Flatten(0), nn.Unflatten(0, (16, 16))])
     discriminator = mlp(16, 32, 1, norm=d_norm)
     g_adam, d_adam = adams(generator, discriminator)
     gan = attach(generator, discriminator, g_adam, d_adam, layout="data-parallel", codec="int8")
     centre = 3 * torch.randn(16)
-    for _ in take_steps(gan, 2 if is_batch_fixed else 110):
+    for _ in take_steps(gan, 110):
         fake = generator(gan.randn(16, 8))
         descend(d_adam, d_loss(discriminator(centre + torch.randn(16, 16)), discriminator(fake.detach())))
         descend(g_adam, functional.softplus(-discriminator(fake)).mean())
     gan.close()
     return gan.stats()["skew"]
+
+
+def keep_frozen(rank):
+    """Returns the bytes of two epochs, and the change of a large layer that is frozen in the first."""
+    generator = nn.Sequential(nn.Linear(100, 100), nn.Linear(100, 1))
+    gan, optimizer = attach_generator(generator)
+    start = generator[0].weight.clone()
+    results = []
+    for is_frozen in (True, False):
+        generator[0].requires_grad_(not is_frozen)
+        bytes_before = gan.stats()["bytes_sent"]
+        for _ in take_steps(gan, 20):
+            descend(optimizer, rank * (generator[0].weight.sum() + generator[1].bias.sum()))
+        change = generator[0].weight - start
+        results.append((gan.stats()["bytes_sent"] - bytes_before, change.min().item(), change.max().item()))
+    gan.close()
+    return results
+
+
+def update_codebook(rank):
+    """Returns parameters outside the optimizer: one that steps change, a frozen one, and a site's own."""
+    generator, discriminator = nn.Linear(1, 1), nn.Linear(1, 1)
+    optimizers = [torch.optim.SGD(network.parameters(), 0.1) for network in (generator, discriminator)]
+    for name in ("codebook", "frozen", "own"):
+        generator.register_parameter(name, nn.Parameter(torch.tensor(0.3), requires_grad=name == "own"))
+    own_optimizer = torch.optim.SGD([generator.own], 1.0)
+    gan = attach(generator, discriminator, *optimizers, layout="data-parallel", weight="data")
+    for _ in gan.batches(range(5 * rank) if rank else None):
+        generator.codebook.data.add_(rank)
+        descend(optimizers[0], generator.bias.sum())
+        descend(own_optimizer, -rank * generator.own)
+    gan.close()
+    return generator.codebook.item(), generator.frozen.item(), generator.own.item()
+
+
+def resume_whole_weights(rank):
+    """Returns the weights of a run with one vector, as in 0.6, and of one that resumes it in parts."""
+
+    def train(epochs, min_numel, state=None):
+        weight_parts._MIN_NUMEL = min_numel
+        torch.manual_seed(0)
+        generator = mlp(8, 64, 64, 1)
+        gan, optimizer = attach_generator(generator, codec="int4")
+        if state is not None:
+            del state["role"]["shared"]["is_moving"]
+            gan.load_state_dict(state)
+        for _ in range(gan.epoch, epochs):
+            for _ in take_steps(gan, 10):
+                descend(optimizer, (generator(torch.eye(8) + rank) - rank).square().mean())
+        state = gan.state_dict()
+        gan.close()
+        return state
+
+    return [state["role"]["tensors"] for state in (train(2, 10**9), train(2, 2048, train(1, 10**9)))]
 
 
 JOBS = {
@@ -142,7 +195,9 @@ JOBS = {
     "old run": partial(follow_slope, is_old=True),
     **{form: partial(normalize, form=form) for form in LABEL_FORMS},
     "resume": resume,
-    "fixed batch": partial(train_gan, is_batch_fixed=True),
+    "frozen weights": keep_frozen,
+    "codebook": update_codebook,
+    "whole weights": resume_whole_weights,
     "unequal data": train_gan,
     "BatchNorm, unequal data": partial(train_gan, d_norm=nn.BatchNorm1d),
 }
@@ -193,31 +248,46 @@ def test_batch_norm_has_the_statistics_of_all_sites(form):
         assert variances == pytest.approx([1.0] * 4 + [2 / 9] * SITES, rel=0.1)
 
 
-def test_corrections_and_labels_resume_bit_for_bit():
+def test_corrections_and_offsets_resume_bit_for_bit():
     for uninterrupted, resumed in get_results("resume"):
         torch.testing.assert_close(resumed, uninterrupted, rtol=0, atol=0)
 
 
-def test_a_generator_with_a_fixed_batch_size_trains_with_a_warning():
-    assert sum("any batch size" in message for message in get_warnings("fixed batch")) == SITES
+def test_frozen_weights_travel_only_once_they_change():
+    for (frozen_bytes, *frozen_change), (trained_bytes, *change) in get_results("frozen weights"):
+        assert frozen_bytes < 4 * 100 * 100 < trained_bytes
+        assert frozen_change == [0, 0]
+        assert change == pytest.approx([-0.02 * 20 * (1 + 2 + 3) / 3] * 2, rel=1e-5)
+
+
+def test_parameters_that_change_without_an_optimizer_are_averaged():
+    for rank, (codebook, frozen, own) in enumerate(get_results("codebook")):
+        assert codebook == pytest.approx(0.3 + 15 * (1 + 4 + 9) / (1 + 2 + 3))
+        assert frozen == torch.tensor(0.3).item()
+        assert own == pytest.approx(0.3 + 15 * rank)
+
+
+def test_a_state_with_the_weights_as_a_whole_continues_with_its_residuals():
+    for uninterrupted, resumed in get_results("whole weights"):
+        torch.testing.assert_close(resumed, uninterrupted, rtol=0, atol=0)
 
 
 @pytest.mark.exhaustive
 def test_only_batch_norm_in_a_discriminator_of_unequal_data_gets_a_warning():
     assert get_warnings("unequal data") == []
     (message,) = get_warnings("BatchNorm, unequal data")
-    assert 'layout="model-parallel"' in message
+    assert 'method="synchronous"' in message
 
 
 @pytest.mark.slow
-def test_four_sites_with_sectors_are_told_of_the_other_layout():
+def test_four_sites_with_sectors_are_told_of_the_synchronous_method():
     (message,) = [text for _, texts in run_ranks(record_warnings, 1 + 4, "unequal data") for text in texts]
-    assert '4 generators blurs their sectors; layout="model-parallel"' in message
+    assert '4 generators blurs their sectors. Pass method="synchronous"' in message
 
 
-def test_padding_and_corrections_on_simulated_gpus():
+def test_offsets_and_corrections_on_simulated_gpus():
     simulated_gpu.require()
-    job = partial(normalize, form="numbers", steps=21)
+    job = partial(normalize, form="numbers", steps=31)
     for error, _, _ in run_ranks(partial(on_gpu, job), 1 + SITES):
         assert error < 0.15
 

@@ -47,8 +47,9 @@ The model parallel layout, in which rank 0 (the G-Node) runs the generator for a
 The data parallel layout, in which every site trains a whole GAN
     data_parallel                  decides when to average, and when an epoch ends
     averager, shared_state         one round of averaging, and the tensors that it sends
-    local_training                 the steps between two rounds, with drift and padding
-    hidden_tensors                 finds the generators that must not be padded
+    local_training                 the steps between two rounds, with drift
+    weight_parts, untrained        which weights travel: those that change, with or without an optimizer
+    summary_table                  carries the offsets of BatchNorm in the rounds
     background_round               a round that runs while the site takes extra steps
     round_threads                  its thread, and its deadlocks with the script's collectives
 """

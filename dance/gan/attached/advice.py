@@ -14,7 +14,6 @@ from torch import Tensor, nn
 from dance.gan.attached import tensors, trees
 from dance.gan.attached.codecs import MODEL, Codecs
 from dance.gan.attached.discriminator_mean import MEAN_CODEC
-from dance.gan.attached.label_counts import has_labels, holds_vectors, to_rows
 from dance.gan.attached.method import AVERAGE_EVERY, Choice
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import LOG, EpochAndStep
@@ -22,6 +21,7 @@ from dance.plan import plan
 
 _RING_NEIGHBOURS = 2
 _COMPARED_STEPS = 10  # over which the traffic of the model parallel layout is measured
+_MAX_NOISE_WIDTH = 1024
 
 
 def log_layout_traffic(layout: str, nbytes: float, other_nbytes: float) -> None:
@@ -128,7 +128,7 @@ class ModelParallelTrafficMeter:
 
     def has_seen_conditions(self) -> bool:
         """Returns whether the last call had labels or images among its inputs, instead of only noise."""
-        return any(not holds_vectors(batch) or has_labels(to_rows(batch)) for batch in self._last_inputs)
+        return not all(map(_may_be_noise, self._last_inputs))
 
     def estimate_sharing_nbytes(self, num_sites: int, *, uses_sectors: bool) -> int:
         """Returns the bytes per step for a site's discriminator: by a mean with sectors, else by gossip."""
@@ -159,3 +159,12 @@ class ModelParallelTrafficMeter:
 
     def _compute_packet_nbytes(self, kind: str, numel: int) -> int:
         return self._codecs.get_coarsest(kind).packet_nbytes(numel)
+
+
+def _may_be_noise(batch: Tensor) -> bool:
+    """Returns whether the samples are short vectors, as in the shape (n, 100, 1, 1), without labels."""
+    if batch.dim() == 0 or batch.numel() == 0 or batch.layout != torch.strided:
+        return False
+    is_vector = batch.shape[1:].numel() == max(batch.shape[1:], default=1) <= _MAX_NOISE_WIDTH
+    has_binary_column = ((batch == 0) | (batch == 1)).all(0).any()
+    return is_vector and batch.is_floating_point() and not has_binary_column

@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from dance.batch_norm import AllSitesNorm
 from dance.codecs import Codec
 from dance.distributed.bypass import bypass
 from dance.distributed.pcie import are_finite
@@ -31,12 +32,13 @@ from dance.gan.attached.drift import DriftCorrection
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.network import Cluster
 from dance.gan.attached.shared_state import SharedState
+from dance.gan.attached.untrained import UntrainedParameters
 from dance.local_sgd import LocalSGD
 from dance.policy import Auto
 
 # `LocalSGD.sync` warns if compression has left a part of the change unsent. Here the next round sends it.
-# It also warns if the tables outweigh small networks, but those travel in only a few rounds.
-_IGNORED_WARNINGS = "local_sgd: (after sync|buffers that change, such as '(sketches|labels)')"
+# It also warns if dance's own tables outweigh small networks.
+_IGNORED_WARNINGS = "local_sgd: (after sync|buffers that change, such as '(sketches|summaries))"
 _AUTO_CODECS = ("int8", "int4:block=256", "eden:bits=3")  # with error feedback, more bits gain nothing
 _FIRST_ROUND_S = 15.0  # assumed until a round has been timed
 
@@ -66,7 +68,7 @@ class Averager:
     The constructor gives all ranks the same networks.
     """
 
-    def __init__(self, models: ModelSet, cluster: Cluster, options: Options, num_label_tables: int) -> None:
+    def __init__(self, models: ModelSet, cluster: Cluster, options: Options) -> None:
         self.models = models
         self.rank = cluster.node
         self.has_fixed_group = cluster.recovery is None
@@ -78,7 +80,9 @@ class Averager:
 
         parameters = models.trained_parameters()
         statistics = self.get_statistics()
-        averaged_ids = {id(tensor) for tensor in parameters + statistics}
+        untrained = UntrainedParameters(models)
+        self.norm = AllSitesNorm(models.modules if options.method.batch_norm == "all-sites" else [])
+        averaged_ids = {id(tensor) for tensor in parameters + statistics + untrained.list_originals()}
         constants = [tensor for tensor in models.tensors() if id(tensor) not in averaged_ids]
         world_size = dist.get_world_size() if self.has_fixed_group else _read_world_size()
         # With extra steps, which fast ranks take while they wait, the ranks also share their speeds (paces).
@@ -88,7 +92,8 @@ class Averager:
             constants,
             world_size,
             has_paces=options.extra_steps > 0,
-            num_label_tables=num_label_tables,
+            norm=self.norm,
+            untrained=untrained,
         )
 
         cluster.allow_heartbeat_delay(_FIRST_ROUND_S)
@@ -105,11 +110,26 @@ class Averager:
 
     def include_weights(self, is_included: bool) -> None:
         """Sets whether the next rounds send the weights. `LocalSGD` skips a frozen parameter."""
-        self.shared_state.weights.requires_grad_(is_included)
+        self.shared_state.parts.include(is_included)
 
     def compute_weight_change(self) -> Tensor:
         """Returns the weights of the networks minus their shared copy."""
-        return weights.compute_change(self.models.trained_parameters(), self.shared_state.weights.data)
+        return weights.compute_change(self.models.trained_parameters(), self.shared_state.vector)
+
+    def compute_change_scale(self, site_weights: Mapping[int, float]) -> float:
+        """Returns this rank's share of the average, times the number of ranks, by which the mean divides.
+
+        With extra steps each weight is divided by the site's pace, as in `LocalSGD`, so that fast sites do
+        not count more.
+        """
+        if self.rank not in site_weights:  # the shares of the others add up to 1
+            return 0.0
+        num_ranks = len(self.nodes)
+        if not self._has_extra_steps:
+            return num_ranks * site_weights[self.rank] / sum(site_weights.values())
+        paces = self.shared_state.paces
+        shares = {site: weight / float(paces[site]) for site, weight in site_weights.items()}
+        return num_ranks * shares[self.rank] / sum(shares.values())
 
     def add_local_change(self, scale: float, drift: DriftCorrection | None) -> Tensor:
         """Adds ``scale`` times the change of the networks to the shared copy, unless it is not finite.
@@ -127,9 +147,16 @@ class Averager:
                 drift.reset()
         elif drift is not None:
             drift.begin_round(weight_change)
-        self.shared_state.weights.data.add_(weight_change, alpha=scale)
+        self.shared_state.vector.add_(weight_change, alpha=scale)
         self.shared_state.statistics.add_(statistics_change, alpha=scale)
+        self.shared_state.parts.include_moving(weight_change)
+        self.shared_state.untrained.add_local_change(scale)
         return weight_change
+
+    def update_norms(self) -> None:
+        """Gives BatchNorm the mean of the summaries, which also sets its running statistics."""
+        self.shared_state.summaries.read()
+        self.shared_state.statistics.copy_(weights.flatten(self.get_statistics()))
 
     def average(self) -> None:
         """Replaces the shared state by its mean over the ranks. All ranks call it."""
@@ -144,7 +171,7 @@ class Averager:
         """Starts to average in a thread."""
         # The filter is permanent, because `warnings.catch_warnings` is not thread-safe.
         warnings.filterwarnings("ignore", _IGNORED_WARNINGS, module=r"dance\.gan\.")
-        return round_threads.run_in_thread(self._sync, self.shared_state.weights.device)
+        return round_threads.run_in_thread(self._sync, self.shared_state.vector.device)
 
     def wait_for_round(self, future: Future[None]) -> None:
         """Blocks until the round of `start_round` has ended, and raises its error if it has failed."""
@@ -193,8 +220,9 @@ class Averager:
 
     def write_to_networks(self) -> None:
         """Overwrites the weights and statistics of the networks with their shared copy."""
-        weights.assign(self.models.trained_parameters(), self.shared_state.weights.data)
+        weights.assign(self.models.trained_parameters(), self.shared_state.vector)
         weights.assign(self.get_statistics(), self.shared_state.statistics)
+        self.shared_state.untrained.write_to_networks()
 
     def adopt_newest_networks(self, step: int) -> None:
         """Gives all ranks of a fixed group the networks of the rank with the latest ``step``."""
@@ -202,8 +230,10 @@ class Averager:
         if steps.min() == steps.max():
             return
         self.broadcast_networks(int(steps.argmax()))
-        self.shared_state.weights.data.copy_(weights.flatten(self.models.trained_parameters()))
+        self.shared_state.vector.copy_(weights.flatten(self.models.trained_parameters()))
         self.shared_state.statistics.copy_(weights.flatten(self.get_statistics()))
+        self.shared_state.untrained.read_networks()
+        self.include_weights(True)
         self.local_sgd = _ClusterSGD(self.shared_state, self._cluster, self._codec)  # for the new weights
 
     def broadcast_networks(self, source_rank: int) -> None:
@@ -215,10 +245,11 @@ class Averager:
             tensor.data.copy_(host_tensor)
 
     def load_states(self, shared_state: Mapping[str, Tensor], local_sgd_state: Mapping[str, object]) -> None:
-        """Loads the state dicts of `shared_state` and `local_sgd`."""
-        # The saved run may differ in ``extra_steps``, which adds a buffer.
-        self.shared_state.load_state_dict(shared_state, strict=False)
-        if self.shared_state.weights.is_cpu:  # a build without the CUDA kernels refuses residuals on a GPU
+        """Loads the states of `shared_state` and `local_sgd`, after that of the networks."""
+        self.shared_state.load(shared_state)
+        self.shared_state.untrained.read_networks()
+        local_sgd_state = self.shared_state.parts.divide_snapshot(local_sgd_state, self.local_sgd.state_dict)
+        if self.shared_state.vector.is_cpu:  # a build without the CUDA kernels refuses residuals on a GPU
             local_sgd_state = trees.map_tensors(Tensor.cpu, local_sgd_state)
         self.local_sgd.load_state_dict(local_sgd_state)
         self.shared_state.rows.zero_()  # or a rank that copies them would take them for the run's progress

@@ -21,7 +21,7 @@ class BackgroundRound:
         self.extra_steps = 0
         """The number of batches that the script has begun during this round."""
         self._averager = averager
-        device = averager.shared_state.weights.device
+        device = averager.shared_state.vector.device
         self._start_weights = weights.flatten(averager.models.trained_parameters(), device)
         self._start_statistics = weights.flatten(averager.get_statistics(), device)
         self.future = averager.start_round()
@@ -40,6 +40,6 @@ class BackgroundRound:
         yield
         if are_finite([weight_change, statistics_change]):
             # Running statistics stay at the average: with their change added, a variance could be negative.
-            weights.assign(parameters, averager.shared_state.weights.data + weight_change)
+            weights.assign(parameters, averager.shared_state.vector + weight_change)
         else:
             weights.reset_after_nan(averager.models, averager.rank)

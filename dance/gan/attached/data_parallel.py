@@ -29,6 +29,7 @@ from dance.gan.attached.averager import Averager
 from dance.gan.attached.background_round import BackgroundRound
 from dance.gan.attached.codecs import MODEL
 from dance.gan.attached.local_training import LocalTraining, LocalTrainingState
+from dance.gan.attached.method import resolve_method
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster
 from dance.gan.attached.role import LOG, MAIN_RANK, EpochAndStep, Progress, Role
@@ -40,7 +41,7 @@ from dance.gan.attached.stats import RankStats
 class WorkerState(ModelState):
     """The saved state of a `Worker`."""
 
-    shared: Mapping[str, Tensor]  # the state dict of `SharedState`
+    shared: Mapping[str, Tensor]  # from `SharedState.save`
     local: Mapping[str, object]  # the state dict of `LocalSGD`
     rounds: int  # that the skew meter has counted
     training: LocalTrainingState  # missing before version 0.6
@@ -66,14 +67,13 @@ class Worker(Role):
         self._discriminators = discriminators
         self._steps_per_round = options.steps_per_round
         self._cluster = cluster
-        num_label_tables = len(generators.modules) if generators.has_batch_norm() else 0
-        self._averager = Averager(self.models, cluster, options, num_label_tables)
+        self._choice = options.choice
+        self._averager = Averager(self.models, cluster, options)
         self._shared_state = self._averager.shared_state
         self._rank = self._averager.rank
         self._training = LocalTraining(
-            generators, self.models, self._shared_state, corrects_steps=options.every is None
+            self.models, self._shared_state.vector, self._averager.norm, options.method
         )
-        self.sectors = self._training.sectors
 
         # The current epoch.
         self._has_begun_training = False
@@ -99,7 +99,7 @@ class Worker(Role):
         # Advice. The traffic meter is dropped once its estimate is logged.
         self._has_warned_about_optimizer = False
         self._is_conditional = False
-        self._skew_meter = SkewMeter(self._shared_state.sketches, self._rank, self._shared_state.weights)
+        self._skew_meter = SkewMeter(self._shared_state.sketches, self._rank, self._shared_state.vector)
         self._traffic_meter: advice.ModelParallelTrafficMeter | None = advice.ModelParallelTrafficMeter(
             generators, discriminators, options.codecs
         )
@@ -156,7 +156,7 @@ class Worker(Role):
                 self._plan_epoch(rows)
         if self.is_behind_run:
             return None
-        self._training.follow_sites(self._site_weights.values())
+        self._training.follow_sites(self._site_weights.values(), resolve_method(self._choice, self.sectors))
         return self._until_step
 
     def _plan_epoch(self, rows: Mapping[int, Row]) -> None:
@@ -248,7 +248,6 @@ class Worker(Role):
         )
         with self._averager.outside_script():
             is_epoch_over = self._advance(is_done=is_done, allow_extra_steps=allow_extra_steps)
-        self._training.sectors.draws.clear()
         if is_epoch_over:
             self._training.pause()
         return is_epoch_over
@@ -259,6 +258,7 @@ class Worker(Role):
         Returns:
             Whether the epoch is over.
         """
+        self._averager.norm.end_step()
         background_round = self._background_round
         if background_round is None:
             self._steps_since_round += 1
@@ -329,6 +329,8 @@ class Worker(Role):
         if self._only_site is None:
             weight_change = self._averager.add_local_change(self._change_scale, self._training.drift)
             self._skew_meter.write_sketch(weight_change)
+        if self._training.shares_norms:
+            self._shared_state.summaries.write(self._averager.local_sgd.round, self._change_scale)
         model_parallel_nbytes = 0
         if self._traffic_meter is not None:
             model_parallel_nbytes = self._traffic_meter.nbytes // max(1, self._steps_since_round)
@@ -353,7 +355,8 @@ class Worker(Role):
             return self.is_behind_run
         self._follow_sites(rows)
         num_steps = self._last_round_step - previous_round_step
-        self._training.follow_sites(self._site_weights.values())
+        has_summary = self._training.shares_norms
+        self._training.follow_sites(self._site_weights.values(), resolve_method(self._choice, self.sectors))
         if self._training.drift is not None:
             self._training.drift.end_round(self._steps_since_round)
         is_epoch_over = self._ends_epoch(rows)
@@ -364,6 +367,8 @@ class Worker(Role):
             self.site_paces = {site: float(self._shared_state.paces[site]) for site in sites}
         if self._only_site is None:
             self._averager.write_to_networks()
+            if has_summary:
+                self._averager.update_norms()
             self._check_skew(sites)
         elif is_epoch_over:
             self._averager.broadcast_networks(self._only_site)
@@ -384,7 +389,7 @@ class Worker(Role):
                 self._discriminators,
                 num_sectors=len(sites) if self.sectors.is_used else 0,
                 has_plain_noise=has_plain_noise,
-                lacks_padding=self._training.lacks_padding,
+                has_local_norm=resolve_method(self._choice, self.sectors).batch_norm == "local",
             )
 
     def _run_step_hooks(self, num_steps: int) -> None:
@@ -414,7 +419,6 @@ class Worker(Role):
         """Clears the tables of the last round, and enters this rank's ``row`` and its pace."""
         self._shared_state.rows.zero_()
         self._shared_state.write_row(self._rank, row, self.sectors.weights)
-        self._training.write_labels(self._averager.local_sgd.round, self._change_scale)
         if self._max_extra_steps > 0:
             self._shared_state.paces.zero_()
             self._shared_state.paces[self._rank] = self._pace
@@ -426,27 +430,13 @@ class Worker(Role):
         self.sectors.is_halved = any(row.is_halved for row in rows.values())
         if site_weights:
             self.sectors.set_weights(site_weights)
-            self._change_scale = self._compute_change_scale(site_weights)
+            self._change_scale = self._averager.compute_change_scale(site_weights)
         self._last_round_step = max(row.step for row in rows.values())
         self.progress.step = self._last_round_step
 
-    def _compute_change_scale(self, site_weights: Mapping[int, float]) -> float:
-        """Returns this rank's share of the average, times the number of ranks, by which the mean divides.
-
-        With extra steps each weight is divided by the site's pace, as in `LocalSGD`, so that fast sites do
-        not count more.
-        """
-        if self._rank not in site_weights:  # the shares of the others add up to 1
-            return 0.0
-        num_ranks = len(self._averager.nodes)
-        if self._max_extra_steps == 0:
-            return num_ranks * self._weight / sum(site_weights.values())
-        paces = self._shared_state.paces
-        shares = {site: weight / float(paces[site]) for site, weight in site_weights.items()}
-        return num_ranks * shares[self._rank] / sum(shares.values())
-
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
         """Warns once that the script steps an optimizer which it has not passed to `attach`."""
+        self._shared_state.untrained.leave_out(optimizer)
         if not self._has_warned_about_optimizer:
             self._has_warned_about_optimizer = True
             warnings.warn(
@@ -458,7 +448,7 @@ class Worker(Role):
     def state_dict(self) -> WorkerState:
         return {
             **super().state_dict(),
-            "shared": self._shared_state.state_dict(),
+            "shared": self._shared_state.save(),
             "local": self._averager.local_sgd.state_dict(),
             "rounds": self._skew_meter.rounds,
             "training": self._training.state_dict(),
@@ -492,6 +482,7 @@ class Worker(Role):
 
     def close(self, *, failed: bool) -> None:
         self._training.pause()
+        self._averager.norm.remove()
         if self._traffic_meter is not None:
             self._traffic_meter.close()
         self._cluster.close(finished=not failed)

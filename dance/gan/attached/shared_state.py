@@ -16,8 +16,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from dance.gan.attached import label_counts, weights
+from dance.batch_norm import AllSitesNorm
+from dance.gan.attached import weights
 from dance.gan.attached.skew_meter import SkewMeter
+from dance.gan.attached.summary_table import SummaryTable
+from dance.gan.attached.untrained import UntrainedParameters
+from dance.gan.attached.weight_parts import WeightParts
 
 # A number is stored as two digits in this base, which are small enough to survive a mean in float32.
 _BASE = 4096
@@ -28,6 +32,7 @@ _FIRST_FIELD = 1
 _FIELDS = 7  # the flags share one; stored states fix this number
 _SITE_WEIGHT = 0  # in the header: the weight of the row's site, which every sender fills in
 _MARKER = 1  # in the header: 1 in the sender's own row
+_SAVED_TABLES = ("statistics", "rows", "sketches", "paces", "is_moving")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,18 +53,18 @@ class SharedState(nn.Module):
     """The module that `LocalSGD` averages. Weights and statistics stay on a GPU; the tables do not.
 
     Attributes:
-        weights: The trained parameters of all networks, as one vector.
+        vector: The trained parameters of all networks. Its ``parts`` are the parameters of this module.
         statistics: Their floating-point buffers, such as the running means of BatchNorm, as one vector.
         rows: The table of each rank's `Row`.
         sketches: The table in which `SkewMeter` compares the directions of the sites' updates.
-        labels: For each generator the table of its `LabelCounts`; empty if none has BatchNorm.
+        summaries: The table for the layers of BatchNorm that see all sites.
+        untrained: The parameters that no optimizer has.
         paces: The batches that each rank trains on per counted step, if ranks train on while a round waits.
     """
 
     statistics: Tensor
     rows: Tensor
     sketches: Tensor
-    labels: Tensor
     paces: Tensor
 
     def __init__(
@@ -70,22 +75,35 @@ class SharedState(nn.Module):
         world_size: int,
         *,
         has_paces: bool,
-        num_label_tables: int,
+        norm: AllSitesNorm,
+        untrained: UntrainedParameters,
     ) -> None:
         super().__init__()
-        self.weights = nn.Parameter(weights.flatten(parameters))
-        self.register_buffer("statistics", weights.flatten(statistics, self.weights.device))
+        self.vector = weights.flatten(parameters)
+        self.parts = WeightParts(self, self.vector, [parameter.numel() for parameter in parameters])
+        self.register_buffer("statistics", weights.flatten(statistics, self.vector.device))
         row_length = _FIRST_FIELD + _FIELDS
-        self.register_buffer("rows", self.weights.new_zeros(world_size, row_length, _DIGITS, device="cpu"))
-        self.register_buffer("sketches", self.weights.new_zeros(world_size, SkewMeter.WIDTH, device="cpu"))
-        self.register_buffer("labels", self.rows.new_zeros(num_label_tables, *label_counts.TABLE_SHAPE))
+        self.register_buffer("rows", self.vector.new_zeros(world_size, row_length, _DIGITS, device="cpu"))
+        self.register_buffer("sketches", self.vector.new_zeros(world_size, SkewMeter.WIDTH, device="cpu"))
+        self.summaries = SummaryTable(norm)
+        self.untrained = untrained
         for index, constant in enumerate(constants):  # `LocalSGD` copies these from rank 0, once
             self.register_buffer(f"constant_{index}", constant.detach().cpu(), persistent=False)
         if has_paces:
             self.register_buffer("paces", self.rows.new_zeros(world_size))
 
+    def save(self) -> dict[str, Tensor]:
+        """Returns the weights and this module's own tables."""
+        tables = {name: table for name, table in self.named_buffers(recurse=False) if name in _SAVED_TABLES}
+        return {"weights": self.vector, **tables}
+
+    def load(self, state: Mapping[str, Tensor]) -> None:
+        """Loads a result of `save`, whose tables may differ with ``extra_steps`` and with the version."""
+        self.vector.copy_(state["weights"])
+        self.load_state_dict({name: state[name] for name in _SAVED_TABLES if name in state}, strict=False)
+
     def copy_constants_to(self, constants: list[Tensor]) -> None:
-        """Gives the ``constants`` of the constructor, such as frozen parameters, the values of rank 0."""
+        """Gives the ``constants`` of the constructor, such as integer buffers, the values of rank 0."""
         for index, constant in enumerate(constants):
             constant.data.copy_(self.get_buffer(f"constant_{index}"))
 

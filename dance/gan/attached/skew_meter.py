@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from itertools import pairwise
 from statistics import median
 
-from torch import Tensor, nn
+from torch import Tensor
 
+from dance.batch_norm import find_layers_before_head
 from dance.gan import skew
 from dance.gan.attached.model_set import ModelSet
 
@@ -76,32 +77,24 @@ def warn_about_skew(
     *,
     num_sectors: int,
     has_plain_noise: bool,
-    lacks_padding: bool,
+    has_local_norm: bool,
 ) -> None:
-    """Warns and names remedies if the run will fall short of central training because its data differ."""
-    remedies = []
+    """Warns if the run will fall short of central training because its data differ."""
+    reasons = []
     if has_plain_noise:
-        remedies.append(
-            "Each site pulls the generator its own way. If that takes only noise, draw it with gan.randn in "
-            'place of torch.randn, here or with layout="model-parallel"'
-        )
-    if lacks_padding:
-        remedies.append(
-            "The generator's BatchNorm sees only one site's inputs. Use torch.nn.GroupNorm, or "
-            'layout="model-parallel"; if you compile the generator, pass the compiled one to attach'
-        )
-    if any(isinstance(layer, nn.BatchNorm1d) for layer in discriminators.layers()):
-        remedies.append(
-            "The discriminator's BatchNorm1d hides what sets a site's data apart. Leave it out, or use "
-            'layout="model-parallel" with gan.randn'
-        )
-    if num_sectors >= _MANY_SECTORS and not remedies:
-        remedies.append(
-            f'The mean of {num_sectors} generators blurs their sectors; layout="model-parallel" trains one'
-        )
-    if remedies:
+        reasons.append("each site pulls the generator its own way, unless its noise is from gan.randn")
+    if num_sectors >= _MANY_SECTORS:
+        reasons.append(f"the mean of {num_sectors} generators blurs their sectors")
+    if has_local_norm:
+        reasons.append("BatchNorm sees only one site's batch")
+    elif any(
+        layer.training for module in discriminators.modules for layer in find_layers_before_head(module)
+    ):
+        reasons.append("the BatchNorm1d before a head learns too late what sets a site's data apart")
+    if reasons:
         warnings.warn(
-            f"attach: the sites pull apart (skew {measured_skew:.2f}). If their data differ, "
-            f"expect worse samples than from central training. {'. '.join(remedies)}",
+            f"attach: the sites pull apart (skew {measured_skew:.2f}). If their data differ, expect worse "
+            f"samples than from central training, because {', and '.join(reasons)}. Pass "
+            'method="synchronous", which steps on the mean gradient of all sites',
             stacklevel=5,
         )
