@@ -38,7 +38,9 @@ add_library(
   csrc/cpu/targets.cpp
   csrc/header/crc32c.cpp
   csrc/header/header.cpp
+  csrc/lowrank/layout.cpp
   csrc/lowrank/threads.cpp
+  csrc/lowrank/tiling.cpp
   csrc/messages/columns.cpp
   csrc/patches/arrays.cpp)
 target_include_directories(dance_core PUBLIC csrc .)  # the root, for "cuda/..."

@@ -21,7 +21,7 @@ function(dance_add_cpu_targets module)
   set(targets baseline)
   if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
     list(APPEND targets avx2 avx512)
-    set(flags_avx2 -mavx2 -mf16c)
+    set(flags_avx2 -mavx2 -mf16c -mfma)
     set(flags_avx512 -mavx512f -mavx512bw -mavx512dq -mavx512vl -mf16c -mprefer-vector-width=512)
     # What the lossless kernels need besides; csrc/patches/arrays.cpp asks the CPU for it.
     set(bits_avx2 -mbmi -mbmi2 -mlzcnt -mpopcnt)

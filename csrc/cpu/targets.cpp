@@ -16,7 +16,7 @@ bool has_f16c() {
   unsigned eax, ebx, ecx, edx;
   return __get_cpuid(/*leaf=*/1, &eax, &ebx, &ecx, &edx) != 0 && (ecx & bit_F16C) != 0;
 }
-bool has_avx2() { return __builtin_cpu_supports("avx2") && has_f16c(); }
+bool has_avx2() { return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma") && has_f16c(); }
 #endif
 #if defined(DANCE_HAS_AVX512)
 bool has_avx512() {

@@ -2,6 +2,7 @@
 #include "lowrank/kernels.h"
 
 #include "cpu/target.h"
+#include "lowrank/products.h"
 #include "lowrank/row_passes.h"
 #include "lowrank/tile_passes.h"
 
@@ -27,8 +28,12 @@ void run_on_rows(RowPass pass, const Message& message, const Stack& stack, uint6
   for (uint64_t index = first; index < last; ++index) run_on_row(pass, OneThread{}, message, stack, index);
 }
 
+void run_product_of_tile(ProductPass pass, const Message& message, uint64_t index, float* scratch) {
+  run_product(pass, OneThread{}, Tile(message, index), Scratch{scratch});
+}
+
 }  // namespace
 
-Kernels DANCE_TARGET_FUNCTION(kernels_)() { return {run_on_tiles, run_on_rows}; }
+Kernels DANCE_TARGET_FUNCTION(kernels_)() { return {run_on_tiles, run_on_rows, run_product_of_tile}; }
 
 }  // namespace dance::lowrank

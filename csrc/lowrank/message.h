@@ -1,5 +1,5 @@
 // What the passes of low-rank gradients work on. dance/lowrank/algorithm.py shows their order, and the matrix products
-// between them; dance/lowrank/plan.py fills these structs.
+// between them; layout.cpp and dance/lowrank/plan.py fill these structs.
 //
 // The passes are templates over a Team, the threads that share an item. It has kSize threads, and first() is the index
 // of the calling one. For rows it has maximum(bits), over its threads; for tiles it has sync(), a barrier, and the

@@ -22,6 +22,9 @@ except ImportError as error:
     ) from error
 
 Spec = _core.Spec
+LowRankTiling = _core.LowRankTiling
+LowRankSource = _core.LowRankSource
+LowRankLayout = _core.LowRankLayout
 LowRankPasses = _core.LowRankPasses
 Reduction = _core.Reduction
 Meter = _core.Meter

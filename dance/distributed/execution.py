@@ -28,7 +28,7 @@ from dance.distributed.lifetime import is_interruptible
 from dance.distributed.pieces import FlatBuffer
 from dance.distributed.profiling import begin_event, is_profiling
 from dance.distributed.request import CallId, Request, join_bundles
-from dance.distributed.residuals import CallFeedback
+from dance.distributed.residuals import CallFeedback, RoundingErrors
 from dance.distributed.route import Route
 from dance.distributed.sliced import Sliced, should_slice
 from dance.distributed.staging import is_staged
@@ -42,6 +42,7 @@ from dance.distributed.work import CallStats, Pending, Waitable, Work, capture_e
 Body: TypeAlias = "Callable[[Transport], torch.Tensor | None]"
 
 _MAX_COPY_NUMEL = 1 << 21  # larger calls read and write their tensors in place, not in a concatenated copy
+_SMALL_COPY_NUMEL = 1 << 16  # likewise for a call that saves memory
 
 
 def submit(request: Request, group: GroupLike = None, *, sites: Sites | None = None) -> Work | None:
@@ -171,20 +172,23 @@ class Execution:
         if should_slice(request, self.bundles, transport):  # a large call runs as several smaller ones
             transport = Sliced(transport, is_read_only=self._is_lossless_source())
         is_enqueued = transport.is_enqueued
-        steps = [call.number] * len(self.bundles)
+        steps = [call.number if request.errors is None else 0] * len(self.bundles)
         if self._feedback is not None:
             # An enqueued call could overtake those in the group's thread, so `begin` first waits for any that
             # has listed the same keys in `residuals_in_use`.
             steps = self._feedback.begin(self.bundles, in_order=not is_enqueued)
         inputs, results = self._flatten_tensors(transport)
+        errors = [] if request.errors is None else [FlatBuffer([request.errors], self.device)]
 
         def run_transport(transport: Transport) -> torch.Tensor | None:
             buffers = self._make_buffers(inputs, steps)
+            if errors:
+                buffers[0].residual = RoundingErrors(errors[0].values)
             out = results[0].values if results else buffers[0].values
             try:
                 transport.run(request, buffers, out)
             finally:
-                for result in results:
+                for result in results + errors:
                     result.copy_back()
             return transport.collect_error_flags(buffers)
 
@@ -193,11 +197,11 @@ class Execution:
         if not is_enqueued and request.feedback is not None:
             self.state.residuals_in_use[self] = request.feedback, keys
         if is_enqueued:
-            for flat_input in inputs:
+            for flat_input in inputs + errors:
                 flat_input.wait_for_copy()
         # Fault-tolerant runs destroy a group in order to abort its calls, so no call may keep it alive.
         self._outlives_group = not is_interruptible(group)
-        self._start(group, transport, run_transport, held=(inputs, results))
+        self._start(group, transport, run_transport, held=(inputs, results, errors))
 
     def _flatten_tensors(self, transport: Transport) -> tuple[list[FlatBuffer], list[FlatBuffer]]:
         """Returns the inputs as vectors, and the vectors to copy back; none if the call works in place."""
@@ -207,7 +211,8 @@ class Execution:
             flat_input = FlatBuffer(copies, self.device)
             return [flat_input], [FlatBuffer(request.results(), self.device, read=False)]
         saves_memory = request.window_nbytes is not None and request.first_tensor.is_cpu
-        if transport.works_in_spans and (saves_memory or request.largest_numel() > _MAX_COPY_NUMEL):
+        max_copy_numel = _SMALL_COPY_NUMEL if saves_memory else _MAX_COPY_NUMEL
+        if transport.works_in_spans and request.largest_numel() > max_copy_numel:
             # Momentum is applied to the whole vector before the first encode, so it needs a flat input.
             has_momentum = request.feedback is not None and request.feedback.momentum
             if request.first_tensor.device == self.device and not has_momentum:
@@ -302,7 +307,9 @@ class Execution:
 
     def _caller_waits(self) -> bool:
         """Returns whether a call on the host ends before it returns."""
-        return not self.request.async_op or is_staged(self.request.first_tensor.device)
+        request = self.request
+        first = request.first_tensor
+        return not request.async_op or (request.is_awaited and first.is_cpu) or is_staged(first.device)
 
     def _start(self, group: dist.ProcessGroup, transport: Transport, body: Body, held: object) -> None:
         """Enqueues ``body`` on the GPU, or runs it on the host once the GPU has computed the inputs."""

@@ -76,6 +76,9 @@ class Request:
         send_spans: The span of the input for each rank, in a collective between pairs.
         recv_spans: The span of the output from each rank, likewise.
         num_targets: How many ranks receive this rank's input, if the collective does not determine it.
+        is_awaited: The caller waits for this asynchronous call next, so it may run on the caller's thread.
+        errors: In place of ``feedback``: zeros like the first bundle, which take this rank's part of its
+            rounding errors. The noise of the codec then depends only on ``seed``.
         allows_direct: Whether torch's own collective may send uncompressed data. Otherwise packets do.
         two_hops: Owners of shards add up sparse packets (`dance.plan.for_two_hops`) and small ones, too, and
             encode the sum again, so that a rank's traffic does not grow with the world size.
@@ -94,7 +97,9 @@ class Request:
     recv_spans: Mapping[int, Span] = field(default_factory=dict)
     num_targets: int | None = None
     async_op: bool = False
+    is_awaited: bool = False
     feedback: ErrorFeedback | None = None
+    errors: torch.Tensor | None = None
     min_bytes: int = 0
     seed: int | None = None
     nonfinite: str = "raise"

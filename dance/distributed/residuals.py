@@ -161,6 +161,15 @@ class Residual:
             _restore_unless(is_ordinary, self.velocity, self._saved_velocity)
 
 
+class RoundingErrors(Residual):
+    """The residual of a single call, which belongs to no feedback."""
+
+    def __init__(self, values: torch.Tensor) -> None:
+        self.values = values
+        self.momentum = 0.0
+        self._start_sample = None
+
+
 def _restore_unless(condition: torch.Tensor, values: torch.Tensor, saved: torch.Tensor | None) -> None:
     """Sets ``values`` to ``saved`` (None: zeros) unless ``condition``, which the host does not read."""
     if saved is None:

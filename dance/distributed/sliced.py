@@ -23,7 +23,7 @@ _ENQUEUED_SLICE_NUMEL = 7 << 20  # holds a bucket of DDP; a GPU's allocator reus
 
 def should_slice(request: Request, bundles: Sequence[Bundle], transport: Transport) -> bool:
     """Returns whether the call is large, and slices would not change its meaning; the same at all ranks."""
-    if transport.works_in_spans or request.feedback is not None:
+    if transport.works_in_spans or request.feedback is not None or request.errors is not None:
         return False
     if request.collective in ("all_to_all", "neighbor_exchange"):
         return False

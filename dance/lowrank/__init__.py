@@ -2,9 +2,9 @@
 
 Nothing here is public. Start with ``algorithm.py``, which has the whole method.
 
-- A *tile* is a rectangle of a gradient matrix, which is compressed by itself (``tiles.py``).
-- A *stack* is several tiles of one shape, which are computed together (``plan.py``).
-- A *message* is the tiles of some buckets, which share one all-reduce (``message.py``, ``reducer.py``).
+- A *tile* is a rectangle of a gradient matrix, which is compressed by itself (csrc/lowrank/tiling.h).
+- A *stack* is several tiles of one shape, which a GPU computes together (``products.py``).
+- A *message* is the tiles of some buckets, which share one all-reduce (``plan.py``, ``reducer.py``).
 - A tile's *factor* is its product with a *basis* of a few orthonormal *directions*.
 - A tile's *report* is the few numbers that travel uncompressed beside its factor.
 - The *rate* is the number of bits per parameter and step (``settings.py``, ``rate.py``).

@@ -26,46 +26,20 @@ tests/support/lowrank_oracle.py has the same method in plain PyTorch.
 
 from __future__ import annotations
 
-import math
-
-import torch
-
-from dance.lowrank.message import Message, Stack
+from dance.lowrank.plan import Message
 
 
 def project(message: Message) -> None:
     """Fills ``message`` with this rank's factors and reports. No gradient and no state changes yet."""
-    passes = message.passes
-    passes.prepare()  # the scales that balance, and the last mean factors as raw bases
-    for bases, grams in message.grams:
-        torch.bmm(bases, bases.mT, out=grams)  # autocast leaves calls with `out` alone
-    passes.orthonormalize()
-    scratch = message.factors.new_empty(message.scratch_numel)
-    for stack in message.stacks:
-        if stack.kind.rank == 0:
-            passes.gather(stack.first_tile, stack.shape, stack.local_factor.data_ptr())
-        else:
-            balanced = scratch[: math.prod(stack.shape)].view(stack.shape)
-            passes.gather(stack.first_tile, stack.shape, balanced.data_ptr())
-            torch.bmm(stack.basis, balanced.mT if stack.kind.sends_rows else balanced, out=stack.local_factor)
-    passes.report()  # the factor's norm, the gradient's size, and which rows have one
+    message.passes.prepare()  # the scales that balance, and the last mean factors as raw bases
+    message.products.compute_grams()
+    message.passes.orthonormalize()
+    message.products.compute_factors()
+    message.passes.report()  # the factor's norm, the gradient's size, and which rows have one
     message.factors.copy_(message.local_factors)
 
 
 def expand(message: Message) -> None:
     """Writes gradients, residuals and states, after the all-reduce of ``message``."""
     message.passes.accept()  # subtracts its errors, rounds the mean factors and learns from them
-    local_scratch, mean_scratch = message.factors.new_empty(2, message.scratch_numel)
-    for stack in message.stacks:
-        local_matrix = _multiply_by_basis(stack.local_factor, stack, local_scratch)
-        mean_matrix = _multiply_by_basis(stack.mean_factor, stack, mean_scratch)
-        message.passes.scatter(stack.first_tile, stack.shape, local_matrix.data_ptr(), mean_matrix.data_ptr())
-
-
-def _multiply_by_basis(factor: torch.Tensor, stack: Stack, scratch: torch.Tensor) -> torch.Tensor:
-    if stack.kind.rank == 0:
-        return factor
-    matrix = scratch[: math.prod(stack.shape)].view(stack.shape)
-    if stack.kind.sends_rows:
-        return torch.bmm(factor.mT, stack.basis, out=matrix)
-    return torch.bmm(stack.basis.mT, factor, out=matrix)
+    message.products.expand_factors()

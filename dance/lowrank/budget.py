@@ -9,8 +9,8 @@ from functools import cached_property
 
 import torch
 
+from dance.codecs import _native
 from dance.lowrank.settings import MIN_AUTOMATIC_BITS, choose_encoding
-from dance.lowrank.tiles import Tile, divide_into_tiles
 
 _MAX_WEIGHED_NUMEL = 1 << 22  # larger tensors all get the same density
 _REPORT_VALUES = 48  # as many bytes as a tile's report costs the busiest rank
@@ -49,17 +49,14 @@ class Budget:
     @cached_property
     def _floor_bits(self) -> float:
         """The rate that gives the matrices enough directions; narrow ones need a higher one."""
-        numel = 0
-        numel_per_direction = 0.0
-        for shape, count in self._shapes.items():
-            for tile in self._tiles[shape]:
-                numel += count * tile.rows * tile.columns
-                if tile.rows > 1:  # a vector has no directions
-                    numel_per_direction += count * (tile.rows + tile.columns) / 2
+        numel_per_direction = sum(
+            count * _native.LowRankTiling(shape).count_values_per_direction()
+            for shape, count in self._shapes.items()
+        )
         bits = MIN_AUTOMATIC_BITS
         while (
             bits < _MAX_FLOOR_BITS
-            and choose_encoding(bits).density * numel < _MIN_SAFE_RANK * numel_per_direction
+            and choose_encoding(bits).density * self.numel < _MIN_SAFE_RANK * numel_per_direction
         ):
             bits *= 2
         return bits
@@ -82,13 +79,9 @@ class Budget:
     def _count_values(self, level: float) -> float:
         total = float(_PADDING_VALUES)
         for shape, count in self._shapes.items():
-            density = level * _weigh(shape)
-            total += count * sum(tile.count_values(density) + _REPORT_VALUES for tile in self._tiles[shape])
+            tiling = _native.LowRankTiling(shape)
+            total += count * (tiling.count_values(level * _weigh(shape)) + _REPORT_VALUES * len(tiling))
         return total
-
-    @cached_property
-    def _tiles(self) -> dict[torch.Size, list[Tile]]:
-        return {shape: divide_into_tiles(shape) for shape in self._shapes}
 
 
 def _weigh(shape: torch.Size) -> float:

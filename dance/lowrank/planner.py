@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import torch
 
+from dance.codecs import DTYPES, _native
+from dance.distributed.request import format_dtype
+from dance.distributed.streams import upload
 from dance.lowrank.budget import Budget
-from dance.lowrank.plan import Matrix, Plan
-from dance.lowrank.tiles import TileState, divide_into_tiles
+from dance.lowrank.plan import Plan
+from dance.lowrank.tiles import TileState
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,30 +30,13 @@ class Gradients:
     budget: Budget
 
 
-@dataclass(kw_only=True)
-class Findings:
-    """What the verdicts of a step's tiles say."""
-
-    num_tiles: int = 0
-    num_outliers: int = 0
-    has_unused_matrix: bool = False
-
-
-@dataclass(kw_only=True)
-class _Plans:
-    """The plans of one message, which hold as long as its ``conditions`` do."""
-
-    conditions: tuple[object, ...]
-    matrices: list[Matrix]
-    by_parity: dict[int, Plan] = field(default_factory=dict)  # of the step
-
-
 class Planner:
     """Makes a plan once, and again when the buckets, the rate or the reported rows have changed."""
 
     def __init__(self, states: Mapping[str, TileState]) -> None:
         self.states = dict(states)
-        self._plans: dict[tuple[str, ...], _Plans] = {}  # by the names of a message's parameters
+        # By the names of a message's parameters: the conditions for its plans, and those by parity.
+        self._plans: dict[tuple[str, ...], tuple[object, list[Plan]]] = {}
 
     def get_plan(self, buckets: Sequence[Gradients], *, density: float, step: int, world: int) -> Plan:
         """Returns the plan of a message of ``buckets``."""
@@ -58,33 +44,16 @@ class Planner:
         layout = [(len(bucket.names), bucket.values.dtype) for bucket in buckets]
         addresses = [residual.data_ptr() for bucket in buckets for residual in bucket.residuals]
         conditions = (density, world, layout, addresses)
-        plans = self._plans.get(names)
-        if plans is None or plans.conditions != conditions:
+        if names not in self._plans or self._plans[names][0] != conditions:
             self._drop_plans(set(names))
-            matrices = []
-            for number, bucket in enumerate(buckets):
-                matrices += self._describe_matrices(bucket, number, density)
-            plans = _Plans(conditions=conditions, matrices=matrices)
-            self._plans[names] = plans
-        parity = step % 2
-        if parity not in plans.by_parity:
-            plans.by_parity[parity] = Plan(plans.matrices, parity=parity, world=world)
-        return plans.by_parity[parity]
+            self._plans[names] = conditions, self._make_plans(buckets, density, world)
+        _, plans = self._plans[names]
+        return plans[step % 2]
 
-    def read_verdicts(self, plan: Plan, verdicts: torch.Tensor, findings: Findings) -> None:
-        """Adds a step's verdicts to ``findings``, and stops reporting the rows of fully used matrices."""
-        residual_shares, are_outliers, has_unused_rows = verdicts.T.tolist()
-        findings.num_tiles += len(residual_shares)
-        findings.num_outliers += round(sum(are_outliers))
-        dense_names = set()
-        for name, numbers in plan.tile_numbers.items():
-            findings.has_unused_matrix |= not any(map(residual_shares.__getitem__, numbers))
-            state = self.states[name]
-            if state.lifetimes is not None and not any(map(has_unused_rows.__getitem__, numbers)):
-                state.lifetimes = None
-                dense_names.add(name)
-        if dense_names:
-            self._drop_plans(dense_names)
+    def stop_reporting_rows(self, names: set[str]) -> None:
+        for name in names:
+            self.states[name].lifetimes = None
+        self._drop_plans(names)
 
     def drop_all_plans(self) -> None:
         """Lets go of the residuals, which another codec may move."""
@@ -93,33 +62,51 @@ class Planner:
     def _drop_plans(self, names: set[str]) -> None:
         self._plans = {key: plans for key, plans in self._plans.items() if names.isdisjoint(key)}
 
-    def _describe_matrices(self, gradients: Gradients, bucket: int, density: float) -> list[Matrix]:
-        matrices = []
+    def _make_plans(self, buckets: Sequence[Gradients], density: float, world: int) -> list[Plan]:
+        sources: dict[str, _native.LowRankSource] = {}
+        for number, bucket in enumerate(buckets):
+            sources |= self._describe_bucket(bucket, number, density)
+        held = [bucket.residuals for bucket in buckets], [self.states[name] for name in sources]
+        plans = []
+        for parity in (0, 1):
+            layout = _native.LowRankLayout(
+                list(sources.values()), parity=parity, count_bits=world.bit_length()
+            )
+            table = upload(
+                torch.frombuffer(layout.copy_table(), dtype=torch.int64), buckets[0].residuals[0].device
+            )
+            plans.append(Plan(layout=layout, table=table, names=list(sources), world=world, held=held))
+        return plans
+
+    def _describe_bucket(
+        self, bucket: Gradients, number: int, density: float
+    ) -> dict[str, _native.LowRankSource]:
+        """Prepares the states of a bucket's parameters, and returns where the core finds their arrays."""
+        sources = {}
         offset = 0
-        for name, shape, residual in zip(gradients.names, gradients.shapes, gradients.residuals, strict=True):
-            tiles = divide_into_tiles(shape)
-            if not tiles:
+        for name, shape, residual in zip(bucket.names, bucket.shapes, bucket.residuals, strict=True):
+            tiling = _native.LowRankTiling(shape)
+            if not tiling:
                 continue
             state = self.states.get(name)
-            if state is None or not state.fits(tiles):
-                state = TileState.create(tiles, residual.device)
+            if state is None or not state.fits(tiling):
+                state = TileState.create(tiling, residual.device)
             elif state.powers.device != residual.device:
                 state = state.copy_to(residual.device)
             self.states[name] = state
-            tensor_density = gradients.budget.choose_density(shape, density)
-            ranks = [tile.choose_ranks(tensor_density) for tile in tiles]
-            state.set_rank(max(map(max, ranks)))
-            matrices.append(
-                Matrix(
-                    name=name,
-                    bucket=bucket,
-                    dtype=gradients.values.dtype,
-                    offset=offset,
-                    tiles=tiles,
-                    ranks=ranks,
-                    state=state,
-                    residual=residual,
-                )
+            tensor_density = bucket.budget.choose_density(shape, density)
+            state.set_rank(tiling.find_max_rank(tensor_density))
+            sources[name] = _native.LowRankSource(
+                tiling=tiling,
+                density=tensor_density,
+                bucket=number,
+                dtype=DTYPES.index(format_dtype(bucket.values.dtype)),
+                grad_offset=offset,
+                residual=residual.data_ptr(),
+                histories=state.histories.data_ptr(),
+                powers=state.powers.data_ptr(),
+                lifetimes=0 if state.lifetimes is None else state.lifetimes.data_ptr(),
+                codes=state.factors.data_ptr(),
             )
             offset += shape.numel()
-        return matrices
+        return sources

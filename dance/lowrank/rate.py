@@ -13,10 +13,12 @@ import torch.distributed as dist
 
 from dance.distributed.call_stats import CallStats
 from dance.distributed.connections import estimate_path
-from dance.distributed.request import NONE, Request, make_bundle
+from dance.distributed.request import NONE, Bundle, Request, make_bundle
 from dance.distributed.streams import Download, Stopwatch, record_event, upload, wait_for_event
+from dance.distributed.work import Work
 from dance.lowrank.peers import Peers
 from dance.lowrank.rate_choice import RATES, RateChoice, StepCost
+from dance.lowrank.settings import choose_encoding
 
 _LOG = logging.getLogger("dance.lowrank")
 _STEPS_PER_VOTE = 2
@@ -26,7 +28,7 @@ _STEPS_PER_VOTE_AT_FLOOR = 4  # there its bytes count, and the rate cannot fall
 class Rate:
     """Keeps a fixed rate, or measures the steps and lets the ranks vote.
 
-    A vote travels beside the gradients of a step, and its result holds from the next one.
+    A vote travels in the first message of a step, and its result holds from the next one.
     """
 
     def __init__(self, bits: float) -> None:
@@ -64,7 +66,13 @@ class Rate:
         if last_timer is not None and self._num_steps % interval == 0:
             has_wire_times = any(call.wire_s is not None for call in last_timer.calls)
             self._vote = _Vote(self._choice.propose(self.bits), has_wire_times, peers, device)
+            if choose_encoding(self.bits).is_plain:  # the step has no message
+                self._vote.send_alone()
         self._timer = _StepTimer(device)
+
+    def take_ballots(self, device: torch.device) -> list[Bundle]:
+        """Returns what a message on ``device`` must add up besides its own arrays."""
+        return [] if self._vote is None else self._vote.take_ballots(device)
 
     def add_bucket(self, numel: int) -> None:
         """Notes that a bucket is ready. A step without any counts as one that hides no traffic."""
@@ -148,28 +156,39 @@ def _measure_transfer_s(call: CallStats) -> float:
 
 
 class _Vote:
-    """An all-reduce that counts the ranks in favour of each rate."""
+    """Counts the ranks in favour of each rate."""
 
     def __init__(self, bits: float, has_wire_times: bool, peers: Peers, device: torch.device) -> None:
         ballot = [rate == bits for rate in RATES] + [has_wire_times]
         self._counts = upload(torch.tensor(ballot, dtype=torch.float32, device="cpu"), device)
+        self._ballots = [make_bundle(self._counts, NONE, "low-rank vote")]  # until they are sent
+        self._peers: Peers | None = peers
+        self._work: Work | None = None
+        self._download: Download | None = None
+
+    def take_ballots(self, device: torch.device) -> list[Bundle]:
+        return [self._ballots.pop()] if self._ballots and device == self._counts.device else []
+
+    def send_alone(self) -> None:
+        assert self._peers is not None
         request = Request(
             collective="all_reduce",
-            inputs=[make_bundle(self._counts, NONE, "low-rank vote")],
+            inputs=[self._ballots.pop()],
             op=dist.ReduceOp.SUM,
             async_op=True,
             nonfinite="zero",
-            hierarchical=peers.hierarchical,
+            hierarchical=self._peers.hierarchical,
             allows_direct=False,  # one hop instead of a ring
         )
-        self._work = peers.submit(request)
-        self._peers: Peers | None = peers
-        self._download: Download | None = None
+        self._work = self._peers.submit(request)
 
     def finish(self) -> None:
         assert self._peers is not None
-        self._work.wait()
-        self._peers.count(self._work, 0)
+        if self._ballots:
+            self.send_alone()
+        if self._work is not None:
+            self._work.wait()
+            self._peers.count(self._work, 0)
         self._peers = None  # it would keep the process group alive
         self._download = Download(self._counts)
         if self._counts.is_cuda:  # it was made in the stream of the backward pass

@@ -15,7 +15,6 @@ import torch.distributed as dist
 from torch.futures import Future
 
 from dance.codecs import _native
-from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.packet import derive_seed
 from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.request import NONE, Request, make_bundle
@@ -25,10 +24,9 @@ from dance.distributed.work import Work
 from dance.errors import PeerError
 from dance.lowrank.algorithm import expand, project
 from dance.lowrank.masks import MaskWatch
-from dance.lowrank.message import Message
 from dance.lowrank.peers import Peers
-from dance.lowrank.plan import Plan
-from dance.lowrank.planner import Findings, Gradients, Planner
+from dance.lowrank.plan import Message, Plan
+from dance.lowrank.planner import Gradients, Planner
 from dance.lowrank.rate import Rate
 from dance.lowrank.settings import MIN_AUTOMATIC_BITS, Encoding, LowRankCodec, choose_encoding
 from dance.lowrank.tiles import TileState
@@ -36,7 +34,6 @@ from dance.lowrank.tiles import TileState
 _LOG = logging.getLogger("dance.lowrank")
 _CPU = torch.device("cpu")
 _WINDOW_NBYTES = 1 << 23
-_FACTORS = "low-rank factors"
 _STEPS_PER_SLIP = 4
 _MIN_OUTLIER_SHARE = 0.25  # of the tiles, for a step to count; single ones are outliers by chance
 
@@ -61,12 +58,12 @@ class _Bucket:
 
 @dataclass(frozen=True, kw_only=True)
 class _Transfer:
-    """A message on its way. ``feedback`` gets the rounding errors of its all-reduce."""
+    """A message on its way."""
 
     buckets: Sequence[_Bucket]
     plan: Plan
     message: Message
-    feedback: ErrorFeedback
+    errors: torch.Tensor  # on the device of the all-reduce
     work: Work
 
 
@@ -135,11 +132,12 @@ class Reducer:
         self._waiting.append(_Bucket(gradients=gradients, weight=weight, peers=peers, future=future))
         num_sent = bisect(self._message_ends, self._numel)
         self._numel += grads.numel()
-        if bisect(self._message_ends, self._numel) > num_sent:
+        is_last = self._numel == gradients.budget.numel  # `wait` follows, which sends without a thread
+        if bisect(self._message_ends, self._numel) > num_sent and not is_last:
             self._send()
         return future
 
-    def _send(self) -> None:
+    def _send(self, *, is_awaited: bool = False) -> None:
         """Starts the all-reduce of the waiting buckets, and completes earlier messages while that travels."""
         buckets = self._waiting
         self._waiting = []
@@ -155,20 +153,21 @@ class Reducer:
             message = plan.allocate(grads, weight=buckets[0].weight, seed=shared_seed)
             project(message)
 
-        feedback = ErrorFeedback(self.encoding.codec)
-        feedback.put("residual", _FACTORS, message.errors)
         # NCCL takes no CPU tensors, even if the CPU has to compute.
         device = working_device(gradients[0].values.device)
+        errors = message.errors.to(device)
         request = Request(
             collective="all_reduce",
             inputs=[
-                make_bundle(message.factors.to(device), self.encoding.codec, _FACTORS),
+                make_bundle(message.factors.to(device), self.encoding.codec, "low-rank factors"),
                 # Ranks compare keys, and so notice if only some of them have loaded a snapshot.
                 make_bundle(message.reports.to(device), NONE, f"low-rank reports of step {self._step}"),
+                *self.rate.take_ballots(device),
             ],
             op=dist.ReduceOp.SUM,
             async_op=True,
-            feedback=feedback,
+            is_awaited=is_awaited,
+            errors=errors,
             seed=self._derive_seed(peers.seed),
             nonfinite="zero",
             hierarchical=peers.hierarchical,
@@ -177,7 +176,7 @@ class Reducer:
         )
         work = peers.submit(request)
         self._transfers.append(
-            _Transfer(buckets=buckets, plan=plan, message=message, feedback=feedback, work=work)
+            _Transfer(buckets=buckets, plan=plan, message=message, errors=errors, work=work)
         )
         # A call that NCCL has only enqueued counts as done. Waiting for the newest would leave the link idle.
         while len(self._transfers) > 1 and self._transfers[0].work.get_future().done():
@@ -186,7 +185,7 @@ class Reducer:
     def wait(self) -> None:
         """Completes all buckets that were started."""
         if self._waiting:
-            self._send()
+            self._send(is_awaited=not self._transfers)
         while self._transfers:
             self._complete(self._transfers.popleft())
 
@@ -208,13 +207,13 @@ class Reducer:
         message = transfer.message
         transfer.work.wait()
         stats = transfer.work.stats()
-        factors, reports = transfer.work.result()
+        factors, reports, *_ = transfer.work.result()
         with self.rate.time_arithmetic():
             stats.fill_nan_if_nonfinite(reports)
             # These copies do nothing if the gradients' own device computes.
             message.factors.copy_(factors)
             message.reports.copy_(reports)
-            message.errors.copy_(transfer.feedback.residual(_FACTORS))
+            message.errors.copy_(transfer.errors)
             expand(message)
             for bucket, grads in zip(transfer.buckets, message.grads, strict=True):
                 bucket.gradients.values.copy_(grads)
@@ -223,27 +222,34 @@ class Reducer:
         self.rate.add_call(stats)
         # Without compression the gradients would have been sent, and not their factors.
         grads_nbytes = sum([grads.nbytes for grads in message.grads])
-        raw_bytes = stats.raw_bytes * grads_nbytes // (factors.nbytes + reports.nbytes)
+        raw_bytes = stats.raw_bytes * grads_nbytes // sum([sums.nbytes for sums in transfer.work.result()])
         transfer.buckets[0].peers.count(transfer.work, raw_bytes)
         for bucket in transfer.buckets:
             bucket.future.set_result(bucket.gradients.values)
 
     def _read_last_step(self) -> None:
-        findings = Findings()
+        num_tiles = 0
+        num_outliers = 0
+        has_unused_matrix = False
         while self._verdicts:  # the latest first: after it, none has to be waited for
             plan, verdicts = self._verdicts.pop()
-            self._planner.read_verdicts(plan, verdicts.wait(), findings)
-        if findings.num_outliers > _MIN_OUTLIER_SHARE * findings.num_tiles:
+            outliers, is_any_unused, fully_used = plan.layout.read_verdicts(verdicts.wait().data_ptr())
+            num_tiles += plan.layout.num_tiles
+            num_outliers += outliers
+            has_unused_matrix |= is_any_unused
+            if fully_used:
+                self._planner.stop_reporting_rows({plan.names[index] for index in fully_used})
+        if num_outliers > _MIN_OUTLIER_SHARE * num_tiles:
             self.num_outliers += 1
             _LOG.info(
                 "dance: the last gradient was an outlier in %d of %d tiles; lowrank sends only a part of it",
-                findings.num_outliers,
-                findings.num_tiles,
+                num_outliers,
+                num_tiles,
             )
         if self._nonfinite:
             self._step -= 1  # the next step takes its place
             self._nonfinite.clear()
-        elif findings.has_unused_matrix and self._derive_seed(0) % _STEPS_PER_SLIP == 0:
+        elif has_unused_matrix and self._derive_seed(0) % _STEPS_PER_SLIP == 0:
             self._step += 1  # or a matrix that is used in every second step would always send one side
 
     def _derive_seed(self, run_seed: int) -> int:

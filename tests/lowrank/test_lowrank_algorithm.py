@@ -1,6 +1,7 @@
 """The arithmetic of "lowrank" beside its plain version, without a process group."""
 
 import math
+from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -11,16 +12,23 @@ from dance.codecs import _native
 from dance.lowrank.algorithm import expand, project
 from dance.lowrank.budget import Budget
 from dance.lowrank.planner import Gradients, Planner
+from dance.lowrank.products import BatchedProducts
 from dance.lowrank.settings import LowRankCodec
-from dance.lowrank.tiles import divide_into_tiles
 
 SHAPES = [(), (7,), (5000,), (1, 40, 50), (700, 1), (400, 2), (16, 768), (33, 65), (8, 6, 5, 5), (531, 1030)]
+
+
+def use_batched_products(plan, message):
+    """Returns ``message`` with the products of a GPU."""
+    arrays = message.bases, message.local_factors, message.factors
+    return replace(message, products=BatchedProducts(plan.layout, message.passes, *arrays))
 
 
 class Ranks:
     """One tensor at several ranks, whose factors are added up after ``lose`` of each was dropped."""
 
-    def __init__(self, world, shape, lose=0.0):
+    def __init__(self, world, shape, lose=0.0, is_batched=False):
+        self.is_batched = is_batched
         self.shape = torch.Size(shape)
         self.planners = [Planner({}) for _ in range(world)]
         self.residuals = torch.zeros(world, *shape)
@@ -40,7 +48,8 @@ class Ranks:
                 budget=Budget([]),
             )
             plan = planner.get_plan([gradients], density=density, step=self.steps, world=world)
-            self.messages.append(plan.allocate([grad], weight=1 / world, seed=self.steps))
+            message = plan.allocate([grad], weight=1 / world, seed=self.steps)
+            self.messages.append(use_batched_products(plan, message) if self.is_batched else message)
             project(self.messages[-1])
         factors = torch.stack([message.factors for message in self.messages])
         reports = sum(message.reports for message in self.messages)
@@ -74,7 +83,7 @@ def test_steps_are_those_of_the_plain_version(outlier):
         grads = torch.randn(3, 48, 64) * sizes
         grads[0] *= outlier if step == 3 else 1
         result = ranks.step(grads)
-        plain = plain or PlainLowRank(3, 48, ranks.messages[0].stacks[0].basis[0].T)
+        plain = plain or PlainLowRank(3, 48, ranks.messages[0].bases.view(-1, 64).T)
         expected = plain.step(grads, lambda factors: (0.8 * factors.sum(0), 0.2 * factors))
         bound = 4 * 0.018 * math.sqrt(step)
         assert distance(result, expected) < bound
@@ -160,23 +169,57 @@ def test_a_thin_tile_keeps_its_latest_long_factors():
     factors = []
     for _ in range(7):
         ranks.step(torch.randn(1, 768, 16))
-        factors.insert(0, ranks.messages[0].stacks[0].mean_factor[0])
-    assert torch.equal(ranks.planners[0].states["w"].factors[:, :768].float(), torch.cat(factors[::2]))
+        factors.insert(0, ranks.messages[0].factors)
+    assert torch.equal(
+        ranks.planners[0].states["w"].factors[:, :768].flatten().float(), torch.cat(factors[::2])
+    )
 
 
-def test_threads_and_autocast_change_no_bit():
+@pytest.mark.parametrize("density", [0.01, 0.1, 0.66])
+def test_the_products_of_the_core_are_those_of_torch(density):
+    """Sums of n <= 1024 terms differ by about sqrt(n) roundings. With equal factors, all else is exact."""
+    shapes = [torch.Size(shape) for shape in SHAPES]
+    grads = torch.randn(sum(shape.numel() for shape in shapes))
+    for step in (0, 1):
+        messages = []
+        residuals = torch.zeros(2, len(grads))
+        for residual in residuals:
+            gradients = Gradients(
+                names=tuple(map(str, shapes)),
+                shapes=shapes,
+                values=grads.clone(),
+                residuals=residual.split([shape.numel() for shape in shapes]),
+                budget=Budget([]),
+            )
+            plan = Planner({}).get_plan([gradients], density=density, step=step, world=1)
+            messages.append((plan, plan.allocate([gradients.values], weight=1.0, seed=0)))
+        core, batched = messages[0][1], use_batched_products(*messages[1])
+        project(core)
+        project(batched)
+        assert torch.equal(core.bases, batched.bases)
+        assert (core.factors - batched.factors).abs().max() < 32 * 2**-24 * core.factors.abs().max()
+        batched.factors.copy_(core.factors)
+        batched.reports.copy_(core.reports)
+        expand(core)
+        expand(batched)
+        assert torch.equal(core.grads[0], batched.grads[0])
+        assert (residuals[0] - residuals[1]).abs().max() < 2 * 32 * 2**-24 * grads.abs().max()
+
+
+@pytest.mark.parametrize("is_batched", [False, True])
+def test_threads_and_autocast_change_no_bit(is_batched):
     grads = torch.randn(2, 600, 1100)
-    expected = Ranks(2, (600, 1100)).step(grads)
+    expected = Ranks(2, (600, 1100), is_batched=is_batched).step(grads)
     with _native.num_threads(3), _native.small_grains(), torch.autocast("cpu"):
-        assert torch.equal(Ranks(2, (600, 1100)).step(grads), expected)
+        assert torch.equal(Ranks(2, (600, 1100), is_batched=is_batched).step(grads), expected)
 
 
 @pytest.mark.parametrize("shape", [*SHAPES, (0, 5), (50257, 17), (1025, 1025)], ids=str)
 def test_tiles_cover_each_element_once(shape):
     counts = torch.zeros(math.prod(shape))
-    for tile in divide_into_tiles(shape):
-        assert max(tile.rows, tile.columns) * 128**2 <= 2**24
-        counts.as_strided((tile.rows, tile.columns), (tile.stride, 1), tile.offset).add_(1)
+    for offset, stride, rows, columns in _native.LowRankTiling(shape).list_tiles():
+        assert max(rows, columns) * 128**2 <= 2**24
+        counts.as_strided((rows, columns), (stride, 1), offset).add_(1)
     assert (counts == 1).all()
 
 

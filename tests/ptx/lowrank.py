@@ -1,5 +1,6 @@
 """Runs steps of "lowrank" with the CPU's passes and with the interpreted CUDA kernels, and compares bits."""
 
+from dataclasses import replace
 from itertools import accumulate
 
 from ptx import build, gpu
@@ -15,6 +16,7 @@ def main():
     from dance.lowrank.algorithm import expand, project
     from dance.lowrank.budget import Budget
     from dance.lowrank.planner import Gradients, Planner
+    from dance.lowrank.products import BatchedProducts
 
     make_passes = _native.LowRankPasses
     new_empty = torch.Tensor.new_empty
@@ -57,6 +59,8 @@ def main():
             ]
             plan = planner.get_plan(buckets, density=0.2, step=step, world=3)
             message = plan.allocate([bucket.values for bucket in buckets], weight=0.3, seed=step)
+            arrays = message.bases, message.local_factors, message.factors
+            message = replace(message, products=BatchedProducts(plan.layout, message.passes, *arrays))
             states = [tensor for state in planner.states.values() for tensor in vars(state).values()]
             open_arrays([grads, *residuals, *states, *vars(message).values(), *message.held])
             project(message)
