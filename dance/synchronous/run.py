@@ -6,6 +6,7 @@ import atexit
 import hashlib
 import json
 import logging
+import math
 import sys
 import time
 import warnings
@@ -44,10 +45,12 @@ class SynchronousRun:
 
     Attributes:
         members: The nodes of the run. ``members.node`` is this one.
+        last_nodes: Those whose gradients the last step has used; none if the others took it without this one.
     """
 
     def __init__(self, state: TrainingState, members: Members, quorum: Quorum) -> None:
         self.members = members
+        self.last_nodes: tuple[int, ...] = ()
         self._state = state
         self._quorum = quorum
         self._lockstep = Lockstep(state)
@@ -61,8 +64,33 @@ class SynchronousRun:
 
     @property
     def step(self) -> int:
-        """The number of the run's steps before the present one, equal at all nodes."""
+        """The number of the run's steps before the present one, equal at all nodes.
+
+        Set it before the first step, to continue from a checkpoint that has no `state_dict` of a run.
+        """
         return self._state.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        if self._is_connected:
+            raise ValueError("attach: set the step before the first one")
+        self._state.step = step
+
+    @property
+    def steps_done(self) -> int:
+        """The steps that a checkpoint would have now. One counts once its gradients are averaged."""
+        return self.step + self._lockstep.has_averaged
+
+    @property
+    def weight(self) -> float:
+        """This node's share in the mean, relative to the others'; set it to the tokens of each batch, say."""
+        return self._lockstep.weight
+
+    @weight.setter
+    def weight(self, weight: float) -> None:
+        if not 0.0 < weight < math.inf:
+            raise ValueError(f"attach: expected a finite weight above 0, got {weight!r}")
+        self._lockstep.weight = weight
 
     @property
     def nodes(self) -> tuple[int, ...]:
@@ -126,7 +154,9 @@ class SynchronousRun:
     def end_step(self) -> None:
         """Ends the step of `begin_step`. It sends nothing."""
         if self._lockstep.in_step:
+            steps_before = self._state.steps_by_node.copy()
             self._lockstep.end_step()
+            self.last_nodes = tuple(sorted(self._state.steps_by_node - steps_before))
             self._state.step += 1
 
     def _connect(self) -> None:
@@ -228,12 +258,13 @@ class SynchronousRun:
         After the gradients of a step have been averaged, that step counts as done.
         """
         snapshot = self._lockstep.state_dict()
-        if self._lockstep.has_averaged:
-            snapshot["method"]["step"] += 1
+        snapshot["method"]["step"] = self.steps_done
         return {"version": _VERSION, "state": (snapshot,)}  # checkpoint libraries do not flatten a tuple
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any], *, with_residuals: bool = True) -> None:
         """Loads a `state_dict` of any node, after the optimizer's. The nodes continue from the latest step.
+
+        Leave out the residuals of another node, which would otherwise be delivered twice.
 
         Raises:
             ValueError: Training has begun, or the state is of something else.
@@ -246,6 +277,8 @@ class SynchronousRun:
                 f"with the keys {sorted(state)}"
             )
         [snapshot] = state["state"]
+        if not with_residuals:
+            snapshot = {**snapshot, "residuals": {}}
         self._lockstep.load_state_dict(cast(LockstepState, snapshot))
 
     def rejoin(self, state: Mapping[str, Any]) -> None:
