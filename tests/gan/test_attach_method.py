@@ -30,6 +30,15 @@ class Lines(logging.Handler):
         self.lines.append(record.getMessage())
 
 
+class OnTwoGpus(nn.DataParallel):
+    def __init__(self, width):
+        super().__init__(nn.BatchNorm1d(width))
+        self.device_ids = [0, 1]
+
+    def forward(self, rows):
+        return self.module(rows)
+
+
 def train(rank, steps=3, state=None, *, sectors=True, norm=nn.Identity, on_batch=lambda gan: None, **options):
     """Returns the statistics, the state, and the log."""
     log = Lines()
@@ -61,6 +70,9 @@ METHODS = [
     ({"norm": nn.BatchNorm1d, "without": ["blending"]}, {"blending": False, "batch_norm": "all-sites"}),
     ({"norm": nn.BatchNorm1d, "batch_norm": "local"}, {"blending": False, "batch_norm": "local"}),
     ({"norm": nn.BatchNorm1d, "method": "ac-gan"}, {"sharing": "gossip", "blending": False}),
+    ({"norm": OnTwoGpus}, {"sharing": "mean", "batch_norm": "local", "blending": False}),
+    (DATA_PARALLEL, {"sectors": "directions", "sharing": "local-sgd", "drift": True, "scaled_rates": True}),
+    (DATA_PARALLEL | {"without": ["drift"]}, {"drift": False, "scaled_rates": True}),
 ]
 
 
@@ -119,7 +131,8 @@ def script(options, port, node, say, hear):
         say(str(error))
 
 
-ROLES = [{}, {"main_has_data": True}, DATA_PARALLEL | {"every": 2}]
+SYNCHRONOUS = {"method": "synchronous", "main_has_data": True, "codec": "none"}
+ROLES = [{}, {"main_has_data": True}, DATA_PARALLEL | {"every": 2}, SYNCHRONOUS]
 
 
 @pytest.mark.slow

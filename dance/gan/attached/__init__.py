@@ -68,7 +68,6 @@ from torch.optim import Optimizer
 from dance.distributed.members import Members
 from dance.gan.attached import arguments, stages
 from dance.gan.attached.batches import LoaderLengths
-from dance.gan.attached.blended_norms import list_head_norms
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.codecs import Setting
 from dance.gan.attached.gan import AttachedGan
@@ -167,9 +166,6 @@ def attach(
     arguments.check_arguments(every, weight, min_sites)
     arguments.check_extra_steps(extra_steps)
     arguments.check_sectors(sectors)
-    site_models = discriminators if layout == "model-parallel" else generators + discriminators
-    norms = site_models.list_batch_norms()
-    head_norms = list_head_norms(discriminators) if layout == "model-parallel" else []
     choice = Choice(
         name=method,
         layout=layout,
@@ -177,10 +173,8 @@ def attach(
         has_extra_steps=extra_steps > 0,
         batch_norm=batch_norm,
         without=arguments.parse_rules(without),
-        has_batch_norm=bool(norms),
-        has_head_norms=bool(head_norms),
-        has_only_head_norms=len(head_norms) == len(norms),
     )
+    choice = arguments.add_batch_norms(choice, generators, discriminators)
     codecs, gradient_codec = arguments.parse_codec(codec, method)
     options = arguments.Options(
         choice=choice,

@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TypeVar, cast, get_args
 
@@ -14,6 +14,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from dance.codecs import Like
+from dance.gan.attached.blended_norms import list_head_norms
 from dance.gan.attached.codecs import Codecs, Setting
 from dance.gan.attached.method import (
     BatchNormSetting,
@@ -231,6 +232,24 @@ def parse_codec(codec: Setting, method: MethodName) -> tuple[Codecs, Like]:
             'as "auto", "lowrank:bits=1" or "none"'
         )
     return Codecs("auto"), codec
+
+
+def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelSet) -> Choice:
+    """Returns ``choice`` with what the method needs to know of the BatchNorm layers at the sites."""
+    is_model_parallel = choice.layout == "model-parallel"
+    site_models = discriminators if is_model_parallel else generators + discriminators
+    norms = site_models.list_batch_norms()
+    head_norms = list_head_norms(discriminators) if is_model_parallel else []
+    wrappers = [layer for layer in site_models.layers() if isinstance(layer, nn.DataParallel)]
+    has_replicas = any(len(wrapper.device_ids) > 1 for wrapper in wrappers)
+    if norms and has_replicas and choice.name == choice.batch_norm == "auto":  # offsets would refuse those
+        choice = replace(choice, batch_norm="local")
+    return replace(
+        choice,
+        has_batch_norm=bool(norms),
+        has_head_norms=bool(head_norms),
+        has_only_head_norms=len(head_norms) == len(norms),
+    )
 
 
 def check_method(options: Options) -> None:

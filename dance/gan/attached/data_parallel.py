@@ -199,6 +199,7 @@ class Worker(Role):
             weight=self._weight,
             digest_or_wait_ms=advice.hash_random_state(),
             is_halved=self.sectors.is_halved,
+            uses_sectors=self.sectors.is_used,
         )
         self._write_row(row)
         self._averager.average()
@@ -343,6 +344,7 @@ class Worker(Role):
             weight=self._weight,
             digest_or_wait_ms=round(1000 * self._averager.wait_s),
             is_halved=self.sectors.is_halved,
+            uses_sectors=self.sectors.is_used,
         )
         self._write_row(row)
 
@@ -428,6 +430,7 @@ class Worker(Role):
         site_weights = {site: rows[site].weight for site in _list_sites(rows)}
         self._site_weights = site_weights
         self.sectors.is_halved = any(row.is_halved for row in rows.values())
+        self.sectors.is_used |= any(row.uses_sectors for row in rows.values())
         if site_weights:
             self.sectors.set_weights(site_weights)
             self._change_scale = self._averager.compute_change_scale(site_weights)
