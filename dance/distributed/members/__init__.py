@@ -1,6 +1,7 @@
 """Membership of a fault-tolerant run: detects lost nodes, and forms process groups of the live ones.
 
 members        `Members`: the public interface
+seat           the current group, and the thread that asks for the next one and connects it
 heartbeats     heartbeats in the store, written and read by a thread
 arrivals       data received from a node whose heartbeats are late
 records        what a process requests, and what its node has trained and saved
@@ -28,8 +29,10 @@ with needed_by(__name__):
     from dance.distributed.members.connection import Notes as Notes
     from dance.distributed.members.connection import listens as listens
     from dance.distributed.members.interface import agree_on_interface as agree_on_interface
-    from dance.distributed.members.members import Group, Members
+    from dance.distributed.members.members import Members
     from dance.distributed.members.outliers import OutlierError, outliers, size_of
+    from dance.distributed.members.seat import DroppedError as DroppedError
+    from dance.distributed.members.seat import Group
     from dance.distributed.members.spares import SpareStores as SpareStores
     from dance.distributed.store_logging import without_store_logging as without_store_logging
 

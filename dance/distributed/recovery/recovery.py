@@ -117,6 +117,8 @@ class Recovery:
         self.check = check
         self.failures = 0
         """Failures in a row without progress, although no node was lost."""
+        self.rejoins = True
+        """Whether a node that was left out asks to return at once. If not, `recover` raises DroppedError."""
         self._name = name
         self._settings = dict(settings)
         self._min_nodes = least
@@ -236,6 +238,7 @@ class Recovery:
             unless=run_check,
             late_s=_LATE_SHARE * self._wait_s,
             leader=self._leader,
+            rejoins=self.rejoins,
         )
         self.members.is_resuming = group.is_start
         if self.members is not old_members:  # a store that is gone takes long to time out
