@@ -110,6 +110,11 @@ class GroupState:
             check_version_in_store(group)
             self._has_checked_version = True
 
+    def skip_agreements(self, *, is_distant: bool) -> None:
+        """Saves the first call two round trips, if all ranks have compared versions and agreed on this."""
+        self._has_checked_version = True
+        self.wire.is_distant = is_distant
+
     def path(self) -> PathEstimate | None:
         """Returns the operating system's estimate of the connections to other machines, if it has one."""
         return estimate_path(self._group())

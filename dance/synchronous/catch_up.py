@@ -1,6 +1,6 @@
 """Lets a node copy the state of a run while the others train on.
 
-The first node of the group *feeds* it: a thread sends a snapshot, and then the journal since that snapshot.
+One node of the group *feeds* it: a thread sends a snapshot, and then the journal since that snapshot.
 Only when the new node is a few steps behind does it ask to join. The regrouping then has little to transfer.
 
 Nothing depends on this for correctness: that regrouping compares all tensors, and sends those that differ.
@@ -9,19 +9,20 @@ Nothing depends on this for correctness: that regrouping compares all tensors, a
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 import uuid
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypedDict, cast
+from typing import cast
 
 from dance.distributed.members import Members, Notes
 from dance.distributed.recovery import compress_state, decompress_state
 from dance.errors import PeerError
-from dance.synchronous.journal import Entry, replay
+from dance.synchronous.journal import Entry, Mark, Part, make_mark, replay
 from dance.synchronous.pipe import Pipe
-from dance.synchronous.state_transfer import list_tensors, map_tensors
+from dance.synchronous.state_transfer import count_nbytes, map_tensors
 from dance.synchronous.training_state import Snapshot, TrainingState
 
 _LOG = logging.getLogger("dance.synchronous")
@@ -33,88 +34,101 @@ _MIN_BACKLOG_NBYTES = 1 << 28  # a journal may grow to this, or to the size of t
 _SHRINKING = 0.7  # while each part of the journal is at most this share of the last, waiting pays
 
 
-class _Part(TypedDict):
-    """A message after the snapshot."""
-
-    entries: list[Entry]
-    is_last: bool
-
-
 def _make_request_key(node: int) -> str:
     return f"catch-up/{node}"
 
 
 class _Feed:
-    """Feeds one node, in a thread."""
+    """Feeds one node, in a thread.
+
+    Attributes:
+        is_recording: Whether the journal has all entries since the snapshot that were not sent.
+    """
 
     def __init__(self, pipe: Pipe, node: int) -> None:
-        self.is_valid = True  # whether the journal has all entries since the snapshot that were not sent
         self.is_recording = False
         self.has_sent_all = False
         self._node = node
         self._pipe = pipe
         self._lock = threading.Lock()
         self._snapshot: Snapshot | None = None
-        self._has_snapshot = threading.Event()
-        self._entries: list[Entry] = []
+        self._has_begun = threading.Event()
+        self._part: Part | None = None  # that the next message has
+        self._step_entries: list[Entry] = []  # since its mark
         self._backlog_nbytes = 0
         self._max_backlog_nbytes = _MIN_BACKLOG_NBYTES
 
-    def begin(self, state: TrainingState) -> None:
-        """Takes the snapshot, between two steps."""
-        snapshot = map_tensors(
-            state.snapshot(only_trained=True), lambda _, tensor: tensor.to("cpu", copy=True)
-        )
-        self._max_backlog_nbytes = max(_MIN_BACKLOG_NBYTES, _count_nbytes(snapshot))
-        self._snapshot = cast(Snapshot, snapshot)
-        self.is_recording = True
-        self._has_snapshot.set()
+    def mark(self, state: TrainingState, mark: Mark) -> None:
+        """Ends a step of the journal. The first call takes the snapshot."""
+        with self._lock:
+            if self._part is not None:
+                self._part["entries"] += self._step_entries
+                self._part["mark"] = mark
+                self._step_entries = []
+            elif not self._has_begun.is_set():
+                snapshot = map_tensors(
+                    state.snapshot(only_trained=True), lambda _, tensor: tensor.to("cpu", copy=True)
+                )
+                self._snapshot = cast(Snapshot, snapshot)
+                self._max_backlog_nbytes = max(_MIN_BACKLOG_NBYTES, count_nbytes(snapshot))
+                self._part = Part(first_rounds=state.rounds, entries=[], mark=mark)
+                self.is_recording = True
+                self._has_begun.set()
 
     def record(self, entry: Entry) -> None:
         with self._lock:
-            self._backlog_nbytes += _count_nbytes(entry)
-            self._entries.append(entry)
+            self._backlog_nbytes += count_nbytes(entry)
+            self._step_entries.append(entry)
         if self._backlog_nbytes > self._max_backlog_nbytes:
+            _LOG.warning("dance: node %d cannot keep up; the others will wait while it joins", self._node)
             self.stop()
 
-    def take_entries(self) -> list[Entry]:
+    def take_part(self) -> Part | None:
+        """Returns the steps since the last part; None if the journal has ended."""
         with self._lock:
-            entries = self._entries
-            self._entries = []
-            self._backlog_nbytes = 0
-        return entries
+            part = self._part
+            if part is not None:
+                mark = part["mark"]
+                self._part = Part(first_rounds=mark["counters"]["rounds"], entries=[], mark=mark)
+                self._backlog_nbytes = 0
+        return part
 
     def stop(self) -> None:
-        self.is_valid = False
-        self.take_entries()
-        self._has_snapshot.set()
+        with self._lock:
+            self.is_recording = False
+            self._part = None
+            self._step_entries = []
+            self._has_begun.set()
 
     def run(self) -> None:
         try:
-            self._has_snapshot.wait()
+            self._has_begun.wait()
             data = compress_state(self._snapshot)
             self._snapshot = None
             self._pipe.send(data)
+            del data
             self._send_journal()
         except (PeerError, ValueError) as error:
             _LOG.info("dance: node %d no longer copies the state: %s", self._node, error)
             self.stop()
+            self._pipe.abort()
 
     def _send_journal(self) -> None:
         """Sends parts as long as they get shorter. The rest follows when the node joins."""
-        last_length = None
+        last_length = math.inf
         while not self.has_sent_all:
-            entries = self.take_entries()
-            has_shrunk = last_length is None or len(entries) <= _SHRINKING * last_length
-            self.has_sent_all = not (entries and has_shrunk and self.is_valid)
-            self._pipe.send(compress_state(_Part(entries=entries, is_last=self.has_sent_all)))
-            last_length = len(entries)
+            part = self.take_part()
+            length = 0 if part is None else len(part["entries"])
+            self.has_sent_all = not 0 < length <= _SHRINKING * last_length
+            self._pipe.send(compress_state((part, self.has_sent_all)))
+            last_length = length
 
 
 class Feeder:
-    """Answers the nodes that ask for the state, while this one is the first of its group."""
+    """Answers the nodes that ask for the state, while it ``is_in_charge``."""
 
     def __init__(self, members: Members, state: TrainingState) -> None:
+        self.is_in_charge = False
         self._members = members
         self._state = state
         self._feeds: dict[int, _Feed] = {}  # replaced as a whole, since a thread adds to it
@@ -125,43 +139,49 @@ class Feeder:
 
     @property
     def is_recording(self) -> bool:
-        return any(feed.is_recording and feed.is_valid for feed in self._feeds.values())
+        return any(feed.is_recording for feed in self._feeds.values())
 
     @property
     def fed_nodes(self) -> list[int]:
-        """The nodes that lack only the entries of `take_rest`."""
-        return [node for node, feed in self._feeds.items() if feed.has_sent_all and feed.is_valid]
+        """The nodes that lack only the result of `take_rest`."""
+        return [node for node, feed in self._feeds.items() if feed.has_sent_all and feed.is_recording]
 
-    def take_snapshots(self) -> None:
+    def mark_step(self) -> None:
         """Serves the nodes that have asked. Call it between two steps."""
-        alive = self._members.alive() if self._feeds else ()
+        if not self._feeds:
+            return
+        alive = self._members.alive()
+        mark = make_mark(self._state)
         for node, feed in self._feeds.items():
-            if node not in alive:
+            if node in alive:
+                feed.mark(self._state, mark)
+            else:
                 self.forget(node)
-            elif feed.is_valid and not feed.is_recording:
-                feed.begin(self._state)
 
     def record(self, entry: Entry) -> None:
         for feed in self._feeds.values():
-            if feed.is_recording and feed.is_valid:
+            if feed.is_recording:
                 feed.record(entry)
 
-    def take_rest(self, node: int) -> list[Entry]:
-        """Returns the entries that ``node`` lacks, and ends its feed."""
-        entries = self._feeds[node].take_entries() if node in self.fed_nodes else []
+    def take_rest(self, node: int) -> Part | None:
+        """Returns the steps that ``node`` lacks, and ends its feed. Call it between two steps."""
+        self.mark_step()
+        feed = self._feeds.get(node)
+        part = feed.take_part() if feed is not None and feed.has_sent_all else None
         self.forget(node)
-        return entries
+        return part
 
     def forget(self, node: int) -> None:
         self._replace_feed(node, None)
 
-    def forget_all(self) -> None:
+    def resign(self) -> None:
+        self.is_in_charge = False
         for node in self._feeds:
             self.forget(node)
 
     def close(self) -> None:
         self._is_closed.set()
-        self.forget_all()
+        self.resign()
         self._thread.join(_ANSWER_S)
 
     def _replace_feed(self, node: int, feed: _Feed | None) -> None:
@@ -177,11 +197,13 @@ class Feeder:
         members = self._members
         notes = members.notes()
         while not self._is_closed.wait(_POLL_S):
-            training = members.training()
-            if training[:1] == (members.node,):
-                for node in set(members.alive()).difference(training):
-                    with suppress(RuntimeError):  # the store is gone, which the next regrouping handles
-                        self._answer(notes, node)
+            if not self.is_in_charge:
+                continue
+            try:
+                for node in set(members.alive()).difference(members.training()):
+                    self._answer(notes, node)
+            except RuntimeError:  # the store is gone, and the nodes may meet at a new one
+                notes = members.notes()
 
     def _answer(self, notes: Notes, node: int) -> None:
         request = notes.take(_make_request_key(node))
@@ -199,7 +221,10 @@ class Feeder:
 
 
 def catch_up(members: Members, state: TrainingState) -> None:
-    """Brings ``state`` close to that of a run in progress, if this node is outside of one."""
+    """Brings ``state`` close to that of a run in progress, if this node is outside of one.
+
+    It leaves a state alone that is newer than the run's.
+    """
     notes = members.notes()
     for _ in range(_MAX_TRIES):
         training = members.training()
@@ -250,7 +275,11 @@ def _follow_feed(members: Members, pipe: Pipe, feeder: int, state: TrainingState
             _LOG.warning("dance: node %d has %.1f of %.1f MB", node, nbytes / 1e6, total_nbytes / 1e6)
 
     _LOG.warning("dance: node %d copies the state of node %d, while the others train", node, feeder)
-    snapshot = cast(Snapshot, decompress_state(pipe.receive(most_nbytes, report), most_nbytes))
+    snapshot = cast("Snapshot | None", decompress_state(pipe.receive(most_nbytes, report), most_nbytes))
+    if snapshot is None:
+        raise PeerError("it has stopped before it took a snapshot")
+    if snapshot["method"]["step"] < state.step:
+        return
     try:
         state.load(snapshot)
     except (KeyError, RuntimeError, TypeError, ValueError):  # the regrouping says which setting differs
@@ -259,10 +288,10 @@ def _follow_feed(members: Members, pipe: Pipe, feeder: int, state: TrainingState
     first_step = state.step
     is_last = False
     while not is_last:
-        part = cast(_Part, decompress_state(pipe.receive(most_nbytes, report), most_nbytes))
-        is_last = part["is_last"]
-        for entry in part["entries"]:
-            replay(state, entry)
+        message = decompress_state(pipe.receive(most_nbytes, report), most_nbytes)
+        part, is_last = cast("tuple[Part | None, bool]", message)
+        if part is not None:
+            replay(state, part)
         _LOG.warning(
             "dance: node %d has the state of step %d after %.0f s; it has replayed %d steps",
             node,
@@ -270,7 +299,3 @@ def _follow_feed(members: Members, pipe: Pipe, feeder: int, state: TrainingState
             time.monotonic() - start_s,
             state.step - first_step,
         )
-
-
-def _count_nbytes(tree: object) -> int:
-    return sum(tensor.nbytes for tensor in list_tensors(tree).values())

@@ -2,23 +2,25 @@
 
 Between a round and a step, scripts multiply the gradients by a number: they unscale and clip them. The
 journal recovers that number from a sample. If a script does more, the replay differs, and the node finds that
-out when it joins.
+out when it joins. A `Mark` follows whole steps, so that a replay always ends in a state that the run has had.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
 from typing import Any, TypedDict
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from dance.synchronous.averager import GradientAverager
 from dance.synchronous.rounds import Outcome, RecordedRound
-from dance.synchronous.training_state import TrainingState, list_params
+from dance.synchronous.state_transfer import count_nbytes
+from dance.synchronous.training_state import Counters, TrainingState, list_params
 
 _SAMPLED_NUMEL = 1024
+_MAX_OBJECT_NBYTES = 1024  # of tensors; larger objects are compared when the node joins
 _ULPS = (0, 1, -1, 2, -2)  # by which a factor may differ from its estimate
 
 
@@ -32,10 +34,32 @@ class StepEntry(TypedDict):
     optimizer: int
     settings: list[dict[str, Any]]  # of its parameter groups
     factors: dict[str, float]  # by group of gradients
-    step: int
+
+
+class Mark(TypedDict):
+    """What changes between two steps without a round or an optimizer."""
+
+    counters: Counters
+    settings: list[list[dict[str, Any]]]  # by optimizer
+    objects: dict[str, object]
 
 
 Entry = RoundEntry | StepEntry
+
+
+class Part(TypedDict):
+    """The whole steps that follow the state after ``first_rounds`` rounds."""
+
+    first_rounds: int
+    entries: list[Entry]
+    mark: Mark
+
+
+def make_mark(state: TrainingState) -> Mark:
+    states = {name: target.state_dict() for name, target in state.objects.items()}
+    objects = {name: each for name, each in states.items() if count_nbytes(each) <= _MAX_OBJECT_NBYTES}
+    settings = [_read_settings(optimizer) for optimizer in state.optimizers]
+    return Mark(counters=state.read_counters(), settings=settings, objects=copy.deepcopy(objects))
 
 
 def describe_step(state: TrainingState, index: int) -> StepEntry | None:
@@ -51,12 +75,19 @@ def describe_step(state: TrainingState, index: int) -> StepEntry | None:
         if names:
             factor = _find_factor(averager, names)
             factors[group] = factor if grad_scale is None else factor / float(grad_scale)
-    settings = [_read_settings(group) for group in optimizer.param_groups]
-    return StepEntry(optimizer=index, settings=settings, factors=factors, step=state.step)
+    return StepEntry(optimizer=index, settings=_read_settings(optimizer), factors=factors)
 
 
-def _read_settings(group: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: copy.deepcopy(value) for key, value in group.items() if key != "params"}
+def _read_settings(optimizer: Optimizer) -> list[dict[str, Any]]:
+    return [
+        {key: copy.deepcopy(value) for key, value in group.items() if key != "params"}
+        for group in optimizer.param_groups
+    ]
+
+
+def _write_settings(optimizer: Optimizer, settings: list[dict[str, Any]]) -> None:
+    for group, values in zip(optimizer.param_groups, settings, strict=True):
+        group.update(values)
 
 
 def _find_factor(averager: GradientAverager, names: list[str]) -> float:
@@ -91,8 +122,20 @@ def _list_neighbours(value: Tensor) -> list[float]:
     return neighbours
 
 
-def replay(state: TrainingState, entry: Entry) -> None:
-    """Applies an entry of another node's journal."""
+def replay(state: TrainingState, part: Part) -> None:
+    """Applies a part of another node's journal, unless it continues another state."""
+    if part["first_rounds"] != state.rounds:
+        return
+    for entry in part["entries"]:
+        _replay_entry(state, entry)
+    mark = part["mark"]
+    state.load_counters(mark["counters"])
+    state.load_objects(mark["objects"])
+    for optimizer, settings in zip(state.optimizers, mark["settings"], strict=True):
+        _write_settings(optimizer, settings)
+
+
+def _replay_entry(state: TrainingState, entry: Entry) -> None:
     if "outcome" in entry:
         averager = state.averagers[entry["group"]]  # type: ignore[typeddict-item]
         round_ = RecordedRound(entry["number"], entry["outcome"])  # type: ignore[typeddict-item]
@@ -100,8 +143,7 @@ def replay(state: TrainingState, entry: Entry) -> None:
         state.look_ahead.note_pass()
         return
     optimizer = state.optimizers[entry["optimizer"]]
-    for group, settings in zip(optimizer.param_groups, entry["settings"], strict=True):
-        group.update(settings)
+    _write_settings(optimizer, entry["settings"])
     for name, factor in entry["factors"].items():
         averager = state.averagers[name]
         averager.write_gradients()
@@ -114,4 +156,3 @@ def replay(state: TrainingState, entry: Entry) -> None:
     finally:
         state.is_replaying = False
     state.clear_gradients()
-    state.step = entry["step"]

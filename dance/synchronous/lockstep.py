@@ -51,12 +51,16 @@ class Lockstep:
     Attributes:
         weight: This rank's share in the mean, relative to those of the others.
         in_step: Whether gradients are averaged now.
+        has_averaged: Whether the script has had its gradients in this step; a dropped node gets its own.
+        step_nodes: The nodes whose gradients this step has used so far; none at a dropped node.
     """
 
     def __init__(self, state: TrainingState) -> None:
         self.state = state
         self.weight = 1.0
         self.in_step = False
+        self.has_averaged = False
+        self.step_nodes: tuple[int, ...] = ()
         self._team: Team | None = None
         self._watches = {
             name: GradientWatch(averager.params.values(), partial(self._average, name))
@@ -66,7 +70,6 @@ class Lockstep:
         self._num_rounds: Counter[str] = Counter()  # by group
         self._num_steps: Counter[str] = Counter()  # that have used a new round
         self._rounds_at_step: dict[tuple[int, str], int] = {}  # by optimizer and group
-        self._step_nodes: tuple[int, ...] = ()
         self._num_deviations = 0
         self._groups: list[list[str]] = []  # by optimizer
         self._sizes = [len(list_params(optimizer)) for optimizer in state.optimizers]
@@ -104,25 +107,19 @@ class Lockstep:
             self._rollback.trust_residuals()
 
     def begin_step(self) -> None:
-        self.team.is_between_steps = False
-        self.team.arrived = None
+        self.team.begin_step()
         self.in_step = True
-        self._step_nodes = ()
         for name, watch in self._watches.items():
             watch.expected_params = self.state.averagers[name].active_params.values()
             watch.arm()
 
     def end_step(self) -> None:
         self.in_step = False
-        self.state.steps_by_node.update(self._step_nodes)
-        self._step_nodes = ()
+        self.state.steps_by_node.update(self.step_nodes)
+        self.has_averaged = False
+        self.step_nodes = ()
         for watch in self._watches.values():
             watch.disarm()
-
-    @property
-    def has_averaged(self) -> bool:
-        """Whether gradients have been averaged in this step."""
-        return bool(self._step_nodes)
 
     # ------------------------------------------------------------------------------------------------ rounds
 
@@ -210,6 +207,7 @@ class Lockstep:
             round_ = self._run(
                 f"the gradients of {name}", send, shares=is_due and state.shared_step != state.step
             )
+            self.has_averaged = True
             if round_ is None:
                 return
             self._record(name, round_)
@@ -217,7 +215,7 @@ class Lockstep:
             if averager.is_complete:
                 break
             grads = [param.grad for param in averager.params.values()]
-        self._step_nodes = round_.nodes
+        self.step_nodes = round_.nodes
         state.look_ahead.note_pass()
         self._num_rounds[name] += 1
         self._warn_about_unused_rounds(name)

@@ -11,6 +11,7 @@ import hashlib
 import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from dance.distributed.members import Notes
 from dance.errors import PeerError
@@ -21,6 +22,8 @@ _MIN_EXCHANGE_S = 0.05
 _MAX_GROWTH = 2.0
 _POLL_S = 0.02
 _MAX_POLL_S = 0.25
+_MAX_SILENCE_S = 600.0  # the other node may have been replaced while this one was paused
+_DATA, _END = b"+", b"-"  # the first byte of a burst
 _LENGTH_NBYTES = 8
 _HEAD_NBYTES = _LENGTH_NBYTES + hashlib.sha256().digest_size
 
@@ -44,10 +47,16 @@ class Pipe:
             burst = message[: self._burst_nbytes]
             message = message[len(burst) :]
             start_s = time.monotonic()
-            self._put("burst", bytes(burst))
+            self._put("burst", _DATA + burst)
             self._take("receipt")
             self._num_bursts += 1
             self._resize_burst(len(burst), time.monotonic() - start_s)
+
+    def abort(self) -> None:
+        """Tells the receiver that nothing follows the burst at which `send` has failed."""
+        self._num_bursts += 1
+        with suppress(PeerError):
+            self._put("burst", _END)
 
     def _resize_burst(self, nbytes: int, seconds: float) -> None:
         self._exchange_s = max(min(self._exchange_s, seconds), _MIN_EXCHANGE_S)
@@ -72,9 +81,11 @@ class Pipe:
 
     def _receive_burst(self) -> bytearray:
         burst = self._take("burst")
+        if burst == _END:
+            raise PeerError("the other node has stopped sending")
         self._put("receipt", b"1")
         self._num_bursts += 1
-        return bytearray(burst)
+        return bytearray(burst[1:])
 
     def _put(self, kind: str, value: bytes) -> None:
         try:
@@ -84,7 +95,7 @@ class Pipe:
 
     def _take(self, kind: str) -> bytes:
         start_s = time.monotonic()
-        while self._is_open():
+        while self._is_open() and time.monotonic() - start_s < _MAX_SILENCE_S:
             try:
                 value = self._notes.take(self._make_key(kind))
             except RuntimeError as error:

@@ -25,6 +25,7 @@ class Status:
         first_step: The step at which it has last joined.
         digest: Of its state, until it has trained with the others.
         rates: By group of parameters, whether it is in a round of that group, and the rate of "lowrank".
+        is_feeder: Whether it has served and admitted new nodes so far.
         fed_nodes: Those that have copied its state in the background, and lack only its latest steps.
     """
 
@@ -37,6 +38,7 @@ class Status:
     first_step: int = 0
     digest: str = ""
     rates: Mapping[str, tuple[bool, float]] = field(default_factory=dict)
+    is_feeder: bool = False
     fed_nodes: Collection[int] = ()
 
 
@@ -45,6 +47,8 @@ class Repair:
     """What the nodes of a group do before their next round.
 
     Attributes:
+        feeder: The node that serves and admits new ones. It changes only if it is lost, which ends its feeds.
+        open_rounds: If a leader is within a step, its rounds. No node may then pause before the next round.
         outcome_donors: By node that is one round behind, the one that has the outcome.
         state_donors: By node that lacks the state, the one that sends it.
         deferred: The nodes that lack it while nobody can send it. They join after the present step.
@@ -52,6 +56,8 @@ class Repair:
         rates: Those at which the groups of parameters continue.
     """
 
+    feeder: int
+    open_rounds: int = -1
     outcome_donors: Mapping[int, int] = field(default_factory=dict)
     state_donors: Mapping[int, int] = field(default_factory=dict)
     deferred: Collection[int] = ()
@@ -59,11 +65,15 @@ class Repair:
     rates: Mapping[str, float] = field(default_factory=dict)
 
 
+NEWCOMER = Status(step=0, rounds=0, is_running=False)
+"""All that matters about a new process, as long as another node has the running state."""
+
+
 def plan_start(statuses: Mapping[int, Status]) -> Repair:
     """Gives all nodes the state of the first one that has the latest step."""
     source = max(statuses, key=lambda node: (statuses[node].step, -node))
     receivers = [node for node, status in statuses.items() if status.digest != statuses[source].digest]
-    return Repair(state_donors=dict.fromkeys(receivers, source))
+    return Repair(feeder=source, state_donors=dict.fromkeys(receivers, source))
 
 
 def plan_repair(statuses: Mapping[int, Status], current_nodes: Collection[int]) -> Repair:
@@ -93,6 +103,8 @@ def plan_repair(statuses: Mapping[int, Status], current_nodes: Collection[int]) 
     for name in next(iter(leaders.values())).rates:
         _, rates[name] = max(tuple(status.rates[name]) for status in leaders.values())
     return Repair(
+        feeder=next((node for node in running if statuses[node].is_feeder), min(leaders)),
+        open_rounds=-1 if all(status.is_between_steps for status in leaders.values()) else rounds,
         outcome_donors=outcome_donors,
         state_donors=state_donors,
         deferred=deferred,

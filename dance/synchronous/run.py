@@ -10,6 +10,7 @@ import math
 import sys
 import time
 import warnings
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
@@ -94,7 +95,7 @@ class SynchronousRun:
 
     @property
     def nodes(self) -> tuple[int, ...]:
-        """The nodes that train now; before the first step only this one."""
+        """The nodes that train now. Only this one before its first step, and in a step that drops it."""
         return self._lockstep.team.nodes if self._is_connected else (self.members.node,)
 
     def register(self, **objects: Stateful) -> None:
@@ -145,7 +146,7 @@ class SynchronousRun:
             lockstep.share_all()
             if not lockstep.team.is_away:
                 return False
-        if len(self.nodes) < self._quorum.min_ranks:
+        if self._must_wait():
             self._await_quorum()
             return self.begin_step(total)
         lockstep.begin_step()
@@ -154,9 +155,8 @@ class SynchronousRun:
     def end_step(self) -> None:
         """Ends the step of `begin_step`. It sends nothing."""
         if self._lockstep.in_step:
-            steps_before = self._state.steps_by_node.copy()
+            self.last_nodes = self._lockstep.step_nodes
             self._lockstep.end_step()
-            self.last_nodes = tuple(sorted(self._state.steps_by_node - steps_before))
             self._state.step += 1
 
     def _connect(self) -> None:
@@ -194,6 +194,10 @@ class SynchronousRun:
             "optimizers": [type(optimizer).__name__ for optimizer in state.optimizers],
         }
 
+    def _must_wait(self) -> bool:
+        """Returns whether too few nodes are left. They first complete a step that one of them has begun."""
+        return len(self.nodes) < self._quorum.min_ranks and self._lockstep.team.may_pause
+
     def _await_quorum(self) -> None:
         """Saves, and waits for enough nodes. One that is copying the state is awaited to its end."""
         quorum = self._quorum
@@ -207,7 +211,7 @@ class SynchronousRun:
         if quorum.save is not None:
             quorum.save(self.step)
         deadline_s = time.monotonic() + quorum.wait_s
-        while len(self.nodes) < quorum.min_ranks:
+        while self._must_wait():
             if time.monotonic() > deadline_s and len(self.members.alive()) <= len(self.nodes):
                 self._close(finished=False)
                 saved = (
@@ -259,6 +263,8 @@ class SynchronousRun:
         """
         snapshot = self._lockstep.state_dict()
         snapshot["method"]["step"] = self.steps_done
+        steps_by_node = self._state.steps_by_node + Counter(self._lockstep.step_nodes)
+        snapshot["method"]["steps_by_node"] = dict(steps_by_node)
         return {"version": _VERSION, "state": (snapshot,)}  # checkpoint libraries do not flatten a tuple
 
     def load_state_dict(self, state: Mapping[str, Any], *, with_residuals: bool = True) -> None:

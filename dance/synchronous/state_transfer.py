@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TypeVar, cast
+import logging
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from torch import Tensor
 
 from dance.distributed.members import Group
-from dance.distributed.recovery import lacking, transfer
+from dance.distributed.model_tensors import digest
+from dance.distributed.recovery import receive_state, receive_states, send_state
 from dance.errors import PeerError
 
-_State = TypeVar("_State")
-_OMITTED = "omitted tensor"  # the key of a dictionary that stands for a tensor, and has its path
+_LOG = logging.getLogger("dance.synchronous")
+_OMITTED = "omitted tensor"  # the key of a dictionary that stands for a tensor, and has its checksum
+_MAX_INLINE_NBYTES = 64
 
 
 def map_tensors(tree: object, function: Callable[[str, Tensor], object], path: str = "") -> object:
@@ -36,41 +40,61 @@ def list_tensors(tree: object) -> dict[str, Tensor]:
     return tensors
 
 
-def transfer_state(
-    group: Group, donors: Mapping[int, int], read_state: Callable[[], _State], most_nbytes: int
-) -> _State | None:
-    """Returns the donor's state at a receiver, and None elsewhere. Omitted tensors are the receiver's own."""
-    node = group.nodes[group.message_group.rank()]
-    if node not in donors and node not in donors.values():
-        return None
-    state = read_state()
-    tensors = list_tensors(state)
-    # Equal bytes may have another shape or type.
-    by_label = {_label(path, tensor): tensor for path, tensor in tensors.items()}
-    missing = lacking(group.message_group, group.nodes, donors, by_label)
-
-    def omit_if_known(path: str, tensor: Tensor) -> object:
-        label = _label(path, tensor)
-        return {_OMITTED: label} if missing[label] is None else tensor
-
-    arrived = transfer(
-        group.message_group, group.nodes, donors, lambda: map_tensors(state, omit_if_known), most_nbytes
-    )
-    return None if arrived is None else cast(_State, _restore_omitted(arrived, by_label))
+def count_nbytes(tree: object) -> int:
+    return sum(tensor.nbytes for tensor in list_tensors(tree).values())
 
 
-def _label(path: str, tensor: Tensor) -> str:
-    return f"{path} {tuple(tensor.shape)} {tensor.dtype}"
+def give_state(group: Group, receivers: Sequence[int], state: object, hint: object, most_nbytes: int) -> None:
+    """Sends ``hint`` and the checksums of ``state``, and then the tensors that the receivers ask for."""
+    ranks = [group.nodes.index(receiver) for receiver in receivers]
+    send_state(group.message_group, ranks, {"hint": hint, "outline": map_tensors(state, _omit)})
+    requests = receive_states(group.message_group, ranks, most_nbytes)
+    paths = set().union(*requests)
+    if paths:
+        tensors = {path: tensor for path, tensor in list_tensors(state).items() if path in paths}
+        asking_ranks = [rank for rank, request in zip(ranks, requests, strict=True) if request]
+        send_state(group.message_group, asking_ranks, tensors)
 
 
-def _restore_omitted(tree: object, by_label: Mapping[str, Tensor]) -> object:
+def take_state(group: Group, donor: int, prepare: Callable[[Any], object], most_nbytes: int) -> object:
+    """Returns the state of `give_state`. It shares all equal tensors with the result of ``prepare(hint)``."""
+    rank = group.nodes.index(donor)
+    offer = receive_state(group.message_group, rank, most_nbytes)
+    tensors = list_tensors(prepare(offer["hint"]))
+    missing_paths = []
+
+    def compare(path: str, checksum: int) -> None:
+        if path not in tensors or _compute_checksum(tensors[path]) != checksum:
+            missing_paths.append(path)
+
+    _map_omitted(offer["outline"], compare)
+    send_state(group.message_group, [rank], missing_paths)
+    arrived = receive_state(group.message_group, rank, most_nbytes) if missing_paths else {}
+    if not arrived.keys() >= set(missing_paths):
+        raise PeerError(f"node {donor} has not sent all of its state")
+    _LOG.info("dance: node %d sends %d bytes of tensors while the others wait", donor, count_nbytes(arrived))
+    tensors |= arrived
+    return _map_omitted(offer["outline"], lambda path, _: tensors[path])
+
+
+def _omit(_path: str, tensor: Tensor) -> object:
+    return tensor if tensor.nbytes <= _MAX_INLINE_NBYTES else {_OMITTED: _compute_checksum(tensor)}
+
+
+def _compute_checksum(tensor: Tensor) -> int:
+    """Returns a checksum of the elements, the shape and the type."""
+    return digest(tensor) ^ zlib.crc32(f"{tuple(tensor.shape)} {tensor.dtype}".encode())
+
+
+def _map_omitted(tree: object, function: Callable[[str, int], object], path: str = "") -> object:
+    """Like `map_tensors`, for the checksums in an outline."""
     if type(tree) is dict and _OMITTED in tree:
-        if tree[_OMITTED] not in by_label:
-            raise PeerError(f"a peer's state lacks {tree[_OMITTED]}")
-        return by_label[tree[_OMITTED]]
+        return function(path, tree[_OMITTED])
     if type(tree) is dict:
-        return {key: _restore_omitted(value, by_label) for key, value in tree.items()}
+        return {key: _map_omitted(value, function, f"{path}/{key}") for key, value in tree.items()}
     if type(tree) in (list, tuple):
         assert isinstance(tree, (list, tuple))
-        return type(tree)(_restore_omitted(value, by_label) for value in tree)
+        return type(tree)(
+            _map_omitted(value, function, f"{path}/{index}") for index, value in enumerate(tree)
+        )
     return tree

@@ -14,16 +14,18 @@ from typing import cast
 
 import torch
 
-from dance.distributed.members import Group, OutlierError
+from dance.distributed.connections import estimate_path
+from dance.distributed.group import get_state
+from dance.distributed.members import DroppedError, Group, OutlierError
 from dance.distributed.recovery import AbortError, Recovery, Roster, transfer
 from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.distributed.timeouts import LostPeerError
 from dance.errors import PeerError, RunEndedError
 from dance.synchronous.catch_up import Feeder, catch_up
-from dance.synchronous.journal import Entry, replay
-from dance.synchronous.repair import Repair, Status, plan_repair, plan_start
+from dance.synchronous.journal import Part, replay
+from dance.synchronous.repair import NEWCOMER, Repair, Status, plan_repair, plan_start
 from dance.synchronous.rounds import LiveRound, Outcome, RecordedRound, Round
-from dance.synchronous.state_transfer import map_tensors, transfer_state
+from dance.synchronous.state_transfer import give_state, map_tensors, take_state
 from dance.synchronous.training_state import Snapshot, TrainingState
 
 _LOG = logging.getLogger("dance.synchronous")
@@ -46,7 +48,7 @@ class Team:
 
     Attributes:
         is_between_steps: Whether this node could give its state to another.
-        arrived: The state that this node has received, until its next round.
+        arrived: The state that this node has received, until its next step or round.
         has_joined: Whether it has ever taken the state of a run in progress.
     """
 
@@ -64,9 +66,11 @@ class Team:
         self._has_begun = False
         self._is_dropped = False  # and has not asked to return yet
         self._is_deviant = False
+        self._is_distant = False
         self._needs_repair = False
         self._has_unloaded_state = False
         self._first_step = 0
+        self._open_rounds = -1
         self._pending = ""
         self._last_outcome: Outcome | None = None
         self._missed_outcome: Outcome | None = None
@@ -82,11 +86,16 @@ class Team:
     def is_away(self) -> bool:
         return self._is_dropped or self._has_unloaded_state
 
+    @property
+    def may_pause(self) -> bool:
+        """Whether no other node has begun the next step before the group last changed; equal at all nodes."""
+        return self._state.rounds > self._open_rounds
+
     def run(self, name: str, work: Callable[[Round], None]) -> Round | None:
         """Calls ``work``, which sends a round, until that has ended. Returns None if this node is away."""
         start_s = time.monotonic()
         self._pending = name
-        num_refusals = 0
+        num_failures = 0
         try:
             while not self.is_away:
                 self.arrived = None
@@ -96,14 +105,14 @@ class Team:
                 except (AbortError, RunEndedError):
                     raise
                 except PeerError as error:
-                    failure: PeerError | None = error.with_traceback(None)  # its frames hold the group
+                    failure = error.with_traceback(None)  # its frames hold the group
                 else:
                     self._count(round_)
                     return round_
-                if not isinstance(failure, LostPeerError):  # the group works, but a message was refused
-                    num_refusals += 1
-                    failure = failure if num_refusals > 1 else None
-                self._recover(failure)
+                num_failures += 1
+                # The new group shows who is lost or steps differently, so a diagnosis can wait.
+                can_repair = self._recovery is not None or not isinstance(failure, LostPeerError)
+                self._recover(None if can_repair and num_failures == 1 else failure)
             return None
         finally:
             self._pending = ""
@@ -142,7 +151,11 @@ class Team:
             self._return()
         self.load_arrived()
         if self.feeder is not None:
-            self.feeder.take_snapshots()
+            self.feeder.mark_step()
+
+    def begin_step(self) -> None:
+        self.is_between_steps = False
+        self.arrived = None
 
     def load_arrived(self) -> None:
         """Loads the state that has arrived, also if it has done so before."""
@@ -155,27 +168,39 @@ class Team:
         """Starts all nodes from the most advanced state that a script has loaded."""
         try:
             statuses = self._gather_statuses()
-            self._transfer_state(plan_start(statuses), statuses)
+            repair = plan_start(statuses)
+            self._transfer_state(repair, statuses)
         except (PeerError, RuntimeError) as error:
             if self._recovery is None:
                 raise
             self._recovery.recover(error)
         else:
             self._state.changing.reset()
-            self._start_running()
+            self._start_running(repair)
         self.load_arrived()
 
-    def _start_running(self) -> None:
+    def _start_running(self, repair: Repair) -> None:
         self._has_begun = True
-        if self._recovery is not None and self.feeder is None:
+        self._open_rounds = repair.open_rounds
+        if self._recovery is None:
+            return
+        if self.feeder is None:
             self.feeder = Feeder(self._recovery.members, self._state)
+        if repair.feeder == self.node:
+            self.feeder.is_in_charge = True
+        else:
+            self.feeder.resign()
+
+    @property
+    def _is_feeder(self) -> bool:
+        return self.feeder is not None and self.feeder.is_in_charge
 
     def _has_changed(self) -> bool:
-        """Returns whether to regroup. The first node decides when others join, since it feeds them."""
+        """Returns whether to regroup. The feeder decides when others join, since it must be between steps."""
         if self._recovery is None:
             return False
         members = self._recovery.members
-        admits = self.node == self.nodes[0] and bool(members.waiting())
+        admits = self._is_feeder and bool(members.waiting())
         return admits or bool(members.lost()) or members.is_called()
 
     def _recover(self, error: PeerError | None) -> None:
@@ -186,22 +211,23 @@ class Team:
                 raise error
             self._repair(self._gather_statuses(), self.nodes)
             return
-        members = recovery.members
-        if error is not None and not members.waiting():
-            members.explain(error)  # waits until the heartbeats show what has happened
-        training = members.training()
-        if training and self.node not in training:
-            self._is_dropped = True
-        else:
+        recovery.rejoins = False  # it would make the others wait for the whole state
+        try:
             recovery.recover(error)
+        except DroppedError:
+            self._is_dropped = True
+            self.nodes = (self.node,)
+        finally:
+            recovery.rejoins = True
 
     def _return(self) -> None:
         recovery = self._recovery
         assert recovery is not None
         _LOG.warning("dance: the others have gone on without node %d; it returns", self.node)
-        recovery.members.end_group()
         if self.feeder is not None:
-            self.feeder.forget_all()
+            self.feeder.resign()
+        self.arrived = None
+        self._has_unloaded_state = False
         self._is_deviant = True
         catch_up(recovery.members, self._state)
         self._is_dropped = False
@@ -216,7 +242,10 @@ class Team:
 
     def status(self) -> Mapping[str, object]:
         """Returns this node's report to a new group. `Recovery` calls its progress "round"."""
-        return {**asdict(self._make_status()), "round": self._state.step, "has_begun": self._has_begun}
+        path = estimate_path(None)
+        self._is_distant = self._is_distant or (path is not None and path.is_distant)
+        report = {"round": self._state.step, "has_begun": self._has_begun, "is_distant": self._is_distant}
+        return asdict(self._make_status()) | report
 
     def _make_status(self) -> Status:
         state = self._state
@@ -231,6 +260,7 @@ class Team:
             first_step=self._first_step,
             digest="" if self._has_begun else state.compute_digest(),
             rates={name: (codec.is_interrupted, codec.bits) for name, codec in compressions.items()},
+            is_feeder=self._is_feeder,
             fed_nodes=[] if self.feeder is None else self.feeder.fed_nodes,
         )
 
@@ -249,9 +279,11 @@ class Team:
         self._missed_outcome = None
         if not any(status["has_begun"] for status in roster.statuses.values()):
             return  # the scripts may yet load their checkpoints
-        if len(roster.statuses) == len(roster.nodes):
-            statuses = {node: _parse_status(report) for node, report in roster.statuses.items()}
-        else:
+        is_distant = any(status["is_distant"] for status in roster.statuses.values())
+        get_state(roster.group.message_group).skip_agreements(is_distant=is_distant)
+        statuses = dict.fromkeys(roster.nodes, NEWCOMER)
+        statuses |= {node: _parse_status(report) for node, report in roster.statuses.items()}
+        if not any(statuses[node].is_running for node in roster.current):
             statuses = self._gather_statuses()
         self._repair(statuses, roster.current)
 
@@ -268,6 +300,8 @@ class Team:
         )
         self._transfer_state(repair, statuses)
         self._missed_outcome = outcome
+        if outcome is not None:
+            _LOG.info("dance: node %d takes the outcome of a round that others have completed", self.node)
         self._needs_repair = False
         self._is_deviant = False
         if self.node in repair.state_donors:
@@ -276,9 +310,8 @@ class Team:
             for name, bits in repair.rates.items():
                 self.arrived["method"]["averagers"][name]["compression"]["bits"] = bits
         else:
-            for name, bits in repair.rates.items():
-                self._state.averagers[name].compression.restart_rate(bits)
-        self._start_running()
+            self._state.restart_rates(repair.rates)
+        self._start_running(repair)
 
     def _refuse_dissenters(self, repair: Repair, statuses: Mapping[int, Status]) -> None:
         """Ends the nodes whose scripts step differently. With members, the others regroup."""
@@ -300,21 +333,26 @@ class Team:
     def _transfer_state(self, repair: Repair, statuses: Mapping[int, Status]) -> None:
         donors = repair.state_donors
         self._refuse_newer_state(donors, statuses)
-        fed_donors = {node: donor for node, donor in donors.items() if node in statuses[donor].fed_nodes}
-        for node, donor in fed_donors.items():
-            self._transfer_journal(node, donor)
-        snapshot = transfer_state(self._group, donors, self._state.snapshot, self._state.bound_nbytes())
-        if snapshot is None:
+        most_nbytes = self._state.bound_nbytes() + _MAX_JOURNAL_NBYTES
+        receivers = [node for node, donor in donors.items() if donor == self.node]
+        if receivers:
+            rests = {} if self.feeder is None else {node: self.feeder.take_rest(node) for node in receivers}
+            give_state(self._group, receivers, self._state.snapshot(), rests, most_nbytes)
+        if self.node not in donors:
             return
-        if (
-            not self.is_between_steps
-        ):  # the rest of this step changes the tensors that it shares with this node
-            snapshot = cast(Snapshot, map_tensors(snapshot, lambda _, tensor: tensor.to("cpu", copy=True)))
-        self.arrived = snapshot
+        snapshot = take_state(self._group, donors[self.node], self._replay_rest, most_nbytes)
+        if not self.is_between_steps:  # the rest of this step changes the tensors that it shares
+            snapshot = map_tensors(snapshot, lambda _, tensor: tensor.to("cpu", copy=True))
+        self.arrived = cast(Snapshot, snapshot)
         self._has_unloaded_state = True
         self._last_outcome = None
-        if self.feeder is not None:
-            self.feeder.forget_all()
+
+    def _replay_rest(self, rests: Mapping[int, Part | None]) -> Snapshot:
+        """Replays the steps since this node was last fed, and returns its state."""
+        rest = rests.get(self.node)
+        if rest is not None and self.is_between_steps:
+            replay(self._state, rest)
+        return self._state.snapshot()
 
     def _refuse_newer_state(self, donors: Mapping[int, int], statuses: Mapping[int, Status]) -> None:
         """Ends a new process whose checkpoint is newer than the run that it would join."""
@@ -328,20 +366,6 @@ class Team:
                 f"attach: this rank has a checkpoint of step {self._state.step}, but the others began "
                 f"without it and are at step {run_step}; stop them, and start all together"
             )
-
-    def _transfer_journal(self, receiver: int, donor: int) -> None:
-        """Lets ``receiver`` replay the steps since the last part that ``donor`` has fed it."""
-
-        def take_rest() -> list[Entry]:
-            assert self.feeder is not None
-            return self.feeder.take_rest(receiver)
-
-        group = self._group
-        most_nbytes = self._state.bound_nbytes() + _MAX_JOURNAL_NBYTES
-        entries = transfer(group.message_group, group.nodes, {receiver: donor}, take_rest, most_nbytes)
-        if self.is_between_steps:
-            for entry in entries or ():
-                replay(self._state, entry)
 
 
 def _parse_status(report: Mapping[str, object]) -> Status:

@@ -32,14 +32,19 @@ class Stateful(Protocol):
     def load_state_dict(self, state: Any, /) -> object: ...
 
 
-class MethodSnapshot(TypedDict):
-    """The shared state that belongs to dance."""
+class Counters(TypedDict):
+    """How far the run is."""
 
     step: int
     rounds: int
     shared_step: int
     rates_text: str
     steps_by_node: dict[int, int]
+
+
+class MethodSnapshot(Counters):
+    """The shared state that belongs to dance."""
+
     averagers: dict[str, AveragerState]
     look_ahead: LookAheadSnapshot
     riders: list[object]
@@ -141,25 +146,33 @@ class TrainingState:
         digests = [digest(tensor) for tensor in list_tensors([*shared, method["averagers"]]).values()]
         return hashlib.sha256(repr((self.step, self.rounds, digests)).encode()).hexdigest()[:16]
 
-    def snapshot_method(self) -> MethodSnapshot:
-        return MethodSnapshot(
+    def read_counters(self) -> Counters:
+        return Counters(
             step=self.step,
             rounds=self.rounds,
             shared_step=self.shared_step,
             rates_text=self.rates_text,
             steps_by_node=dict(self.steps_by_node),
-            averagers={name: averager.state_dict() for name, averager in self.averagers.items()},
-            look_ahead=self.look_ahead.state_dict(),
-            riders=[rider.shared_state() for rider in self.riders],
         )
+
+    def load_counters(self, counters: Counters) -> None:
+        self.step = counters["step"]
+        self.rounds = counters["rounds"]
+        self.shared_step = counters["shared_step"]
+        self.rates_text = counters["rates_text"]
+        self.steps_by_node = Counter(counters["steps_by_node"])
+
+    def snapshot_method(self) -> MethodSnapshot:
+        return {
+            **self.read_counters(),
+            "averagers": {name: averager.state_dict() for name, averager in self.averagers.items()},
+            "look_ahead": self.look_ahead.state_dict(),
+            "riders": [rider.shared_state() for rider in self.riders],
+        }
 
     def load_method(self, snapshot: MethodSnapshot) -> None:
         """Loads the state of the method, after that of the optimizers. It clears the residuals."""
-        self.step = snapshot["step"]
-        self.rounds = snapshot["rounds"]
-        self.shared_step = snapshot["shared_step"]
-        self.rates_text = snapshot["rates_text"]
-        self.steps_by_node = Counter(snapshot["steps_by_node"])
+        self.load_counters(snapshot)
         for name, averager in self.averagers.items():
             averager.load_state_dict(snapshot["averagers"][name])
         self.look_ahead.load_state_dict(snapshot["look_ahead"])
@@ -167,14 +180,15 @@ class TrainingState:
             rider.load_shared_state(state)
 
     def snapshot(self, *, only_trained: bool = False) -> Snapshot:
-        """Returns the whole state, or only what the optimizers and the method change."""
-        tensors = self.list_active() if only_trained else self._list_tensors()
-        objects = {} if only_trained else self.objects
+        """Returns the whole state; with ``only_trained`` it lacks the parameters that have no gradients."""
+        tensors = self._list_tensors()
+        if only_trained:
+            tensors = self.list_active() | dict(self.model.named_buffers())
         return Snapshot(
             method=self.snapshot_method(),
             tensors={name: tensor.detach() for name, tensor in tensors.items()},
             optimizers=[optimizer.state_dict() for optimizer in self.optimizers],
-            objects={name: target.state_dict() for name, target in objects.items()},
+            objects={name: target.state_dict() for name, target in self.objects.items()},
         )
 
     def load(self, snapshot: Snapshot) -> None:
@@ -184,10 +198,18 @@ class TrainingState:
             tensors[name].data.copy_(values)
         for optimizer, state in zip(self.optimizers, snapshot["optimizers"], strict=True):
             optimizer.load_state_dict(state)
-        for name in self.objects.keys() & snapshot["objects"].keys():
-            self.objects[name].load_state_dict(snapshot["objects"][name])
+        self.load_objects(snapshot["objects"])
         self.load_method(snapshot["method"])
         self.clear_gradients()
+
+    def load_objects(self, states: Mapping[str, object]) -> None:
+        for name in self.objects.keys() & states.keys():
+            self.objects[name].load_state_dict(states[name])
+
+    def restart_rates(self, rates: Mapping[str, float]) -> None:
+        """Sets the rate of "lowrank" for each group of parameters, and measures the link anew."""
+        for name, bits in rates.items():
+            self.averagers[name].compression.restart_rate(bits)
 
 
 def _name_params(model: nn.Module, optimizers: Sequence[Optimizer]) -> dict[Tensor, str]:

@@ -68,6 +68,10 @@ class Wire:
             self._is_distant = self.world > 1 and agree_on_distance(self._live_group())
         return self._is_distant
 
+    @is_distant.setter
+    def is_distant(self, is_distant: bool) -> None:
+        self._is_distant = is_distant
+
     def update_timeout(self, timeout_s: float | None) -> None:
         """Sets the timeout of the next call; None is that of the group, which a program may have changed."""
         self.timeout_s = timeout_s or get_timeout(self._live_group()).total_seconds()

@@ -9,6 +9,7 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import TypeVar
 
+from dance.distributed.backends import read_appended
 from dance.distributed.sockets import keep_alive
 from dance.distributed.store_logging import without_store_logging
 from dance.distributed.torch_internals import PrefixStore, Store, TCPStore
@@ -91,14 +92,11 @@ class Notes:
         self._call_store(lambda store: store.set(key, text))
 
     def take(self, key: str) -> bytes | None:
-        """Removes a key and returns its bytes, None if nobody has set it."""
-
-        def read_value(store: Store) -> bytes | None:
-            return store.get(key) if store.check([key]) else None
-
-        value = self._call_store(read_value)
-        if value is not None:
-            self._call_store(lambda store: store.delete_key(key))
+        """Empties a key and returns its bytes, None if it had none. That takes one round trip."""
+        value = self._call_store(lambda store: read_appended(store, key))
+        if not value:
+            return None
+        self.set(key, "")
         return value
 
     def get(self, key: str) -> str | None:

@@ -1,4 +1,4 @@
-"""Recovery from lost and returning nodes, for local SGD, gossip and GANs.
+"""Recovery from lost and returning nodes, for synchronous training, local SGD, gossip and GANs.
 
 recovery   `Recovery`: regroups, compares settings, lets a `Replica` repair its state, and retries the round
 transfer   `send_state` and `receive_state`: a checksummed state from one node to another, never a pickle
@@ -17,6 +17,7 @@ with needed_by(__name__):
     from dance.distributed.recovery.transfer import compress_state as compress_state
     from dance.distributed.recovery.transfer import decompress_state as decompress_state
     from dance.distributed.recovery.transfer import lacking, receive_state, send_state, take_finite, transfer
+    from dance.distributed.recovery.transfer import receive_states as receive_states
 
 __all__ = [
     "AbortError",

@@ -38,6 +38,7 @@ from dance.gan.attached.watch import ScriptWatch
 
 if TYPE_CHECKING:
     from dance.gan.attached.checkpoints import Checkpoints
+    from dance.gan.attached.synchronous import SynchronousSite
 
 # The discriminators that a role of this process has trained. A later `attach` may come with new optimizers.
 _TRAINED_DISCRIMINATORS: WeakSet[nn.Module] = WeakSet()
@@ -60,6 +61,7 @@ class RoleBuilder:
         self._sectors = options.sectors or marked_sectors
         self._settings = describe_settings(options, self._all_models)
         self._discriminator_backup: ModelState | None = None
+        self._synchronous_site: SynchronousSite | None = None
         self._progress = Progress()
         self._cluster = None if self.is_alone else Cluster(members, self._settings, options, self._progress)
         self.attendance = None if self._cluster is None else self._cluster.attendance
@@ -98,6 +100,8 @@ class RoleBuilder:
         if self._cluster is None:
             start = Start(status.position, is_exact=False)
         else:
+            if self._options.method.name == "synchronous":
+                self._synchronous_site = self._prepare_synchronous_site(self._cluster)
             start = agree_on_start(
                 status, self._generators, self._discriminators, self._settings, self._cluster
             )
@@ -107,6 +111,13 @@ class RoleBuilder:
             # A new site receives the discriminator of a peer, which `resume` may have to undo.
             self._discriminator_backup = self._discriminators.state_dict()
         return start
+
+    def _prepare_synchronous_site(self, cluster: Cluster) -> SynchronousSite:
+        from dance.gan.attached.synchronous import SynchronousSite  # it loads lowrank
+
+        site = SynchronousSite(self._generators, self._discriminators, self._progress, cluster, self._options)
+        site.catch_up()
+        return site
 
     def _make_status(self) -> Status:
         """Returns the evidence of how far this rank's networks have been trained before `attach`."""
@@ -137,12 +148,9 @@ class RoleBuilder:
             optimizer.zero_grad()
         if self._options.is_model_parallel:
             return self._make_model_parallel_role(self._cluster)
-        if self._options.method.name == "synchronous":
-            from dance.gan.attached.synchronous import SynchronousSite  # it loads lowrank
-
-            return SynchronousSite(
-                self._generators, self._discriminators, self._progress, self._cluster, self._options
-            )
+        if self._synchronous_site is not None:
+            self._synchronous_site.connect()
+            return self._synchronous_site
         from dance.gan.attached.data_parallel import Worker  # it loads local SGD
 
         return Worker(self._generators, self._discriminators, self._progress, self._cluster, self._options)

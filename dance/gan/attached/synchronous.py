@@ -29,6 +29,7 @@ from dance.gan.attached.resumption import Stateful
 from dance.gan.attached.role import MAIN_RANK, Progress, Role
 from dance.gan.attached.stats import RankStats
 from dance.lowrank.settings import LowRankCodec
+from dance.synchronous.catch_up import catch_up
 from dance.synchronous.compression import parse_gradient_codec
 from dance.synchronous.lockstep import Lockstep, LockstepState
 from dance.synchronous.rounds import Round
@@ -91,7 +92,15 @@ class SynchronousSite(Role):
         self._norm = AllSitesNorm(shared_modules, exact=self._exact_layers, add_up=self._add_up_statistics)
         self._state.riders.append(self._norm)
         self._state.kept_equal = self._norm.layers
-        self._lockstep.connect(cluster.recovery, cluster.group)
+
+    def catch_up(self) -> None:
+        """Copies the state of a run in progress while its sites train, before this one enters it."""
+        if self._cluster.recovery is not None:
+            catch_up(self._cluster.recovery.members, self._state)
+
+    def connect(self) -> None:
+        """Begins to train in the group that the ranks have formed."""
+        self._lockstep.connect(self._cluster.recovery, self._cluster.group)
         if self._lockstep.team.has_joined:
             self._follow_run()
 

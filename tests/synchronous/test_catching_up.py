@@ -1,0 +1,125 @@
+"""A node that returns, or a new one, copies the state and replays the missed steps while the others train."""
+
+from __future__ import annotations
+
+import signal
+from dataclasses import replace
+
+import pytest
+import torch
+from plain_loop import ALL, Script, check, running, start
+
+from benchmarks.faults.phases import FEEDER, NEWCOMER
+from dance.errors import RunEndedError
+
+pytestmark = pytest.mark.processes
+slow = pytest.mark.slow
+PAIR = (0, 1)
+HABITS = {
+    "lowrank and a GradScaler": {"codec": "lowrank:bits=1", "has_scaler": True},
+    "no compression": {"has_scaler": True},
+    "the automatic rate": {"codec": "lowrank"},
+    "bfloat16": {"codec": "lowrank:bits=1", "dtype": torch.bfloat16},
+    "a fused optimizer": {"codec": "lowrank:bits=1", "optimizer": "fused", "has_scaler": True},
+    "SGD": {"codec": "lowrank:bits=1", "optimizer": "SGD"},
+    "int8": {"codec": "int8"},
+    "steps that only accumulate": {"codec": "lowrank:bits=1", "accumulates": 3},
+}
+
+
+def start_pair(script, **first):
+    """Starts nodes 0 and 1; the latter reports its third step."""
+    return running(
+        {0: replace(script, **first), 1: replace(script, phase="computing", at_step=3, fault="report")}
+    )
+
+
+@pytest.mark.parametrize(
+    "habit", [pytest.param(habit, marks=slow if index else ()) for index, habit in enumerate(HABITS)]
+)
+def test_the_replay_of_a_new_node_is_exact_so_that_nobody_waits_for_tensors(habit):
+    script = Script(nodes=PAIR, groups=(ALL,), **HABITS[habit])
+    with start_pair(script) as nodes:
+        nodes.next(1)
+        start(nodes, 2, replace(script, burst_s=0.3))
+        results = nodes.next(*ALL)
+    check(script, results)
+    *_, (*_, num_replayed) = results[2].find("it has replayed")
+    assert num_replayed > 0
+    assert results[2].find("while the others wait") == [(0, 0)]
+    assert results[0].computed == list(range(len(results[0].history)))
+
+
+@slow
+def test_two_killed_nodes_return_at_once_and_the_feeder_stays():
+    script = Script(groups=((1,), ALL))
+    victim = replace(script, phase="computing", at_step=4)
+    witness = replace(script, phase="computing", at_step=7, fault="report")
+    with running({0: victim, 1: witness, 2: victim}) as nodes:
+        nodes.next(*ALL)
+        start(nodes, 0, script)
+        start(nodes, 2, replace(script, burst_s=0.7))
+        results = nodes.next(*ALL)
+    check(script, results)
+    assert results[2].find("while the others wait") == [(1, 0)]
+
+
+@slow
+@pytest.mark.parametrize("phase", NEWCOMER)
+def test_the_new_node_is_killed_and_comes_again(phase):
+    script = Script(nodes=PAIR, groups=(ALL,))
+    with start_pair(script) as nodes:
+        nodes.next(1)
+        start(nodes, 2, replace(script, phase=phase, timeout_s=3.0))
+        nodes.next(2)
+        start(nodes, 2, replace(script, timeout_s=3.0))
+        check(script, nodes.next(*ALL))
+
+
+@slow
+@pytest.mark.parametrize("phase", FEEDER)
+def test_the_feeder_is_killed(phase):
+    script = Script(nodes=PAIR, groups=((1, 2),), timeout_s=5.0)
+    with start_pair(script, phase=phase, at_step=2) as nodes:
+        nodes.next(1)
+        start(nodes, 2, replace(script, burst_s=0.1))
+        nodes.next(0)
+        check(script, nodes.next(1, 2))
+
+
+@slow
+def test_a_new_node_that_is_paused_while_it_copies_begins_again():
+    script = Script(nodes=PAIR, groups=(ALL,), timeout_s=3.0)
+    with start_pair(script, phase="forgetting", fault="report") as nodes:
+        nodes.next(1)
+        start(nodes, 2, replace(script, phase="copying", fault="pause"))
+        nodes.next(2, 0)
+        nodes.signal(signal.SIGCONT, 2)
+        results = nodes.next(*ALL)
+    check(script, results)
+    assert len(results[2].find("copies the state")) == 2
+
+
+@slow
+def test_a_node_whose_catch_up_outlasts_the_run_is_told_so():
+    script = Script(nodes=PAIR, total=40, timeout_s=1.5)
+    with start_pair(script) as nodes:
+        nodes.next(1)
+        start(nodes, 2, replace(script, phase="copying", fault="wait"))
+        nodes.next(2)
+        check(script, nodes.next(*PAIR))
+        nodes.tell(None, 2)
+        [error] = nodes.next(2)
+    assert isinstance(error, RunEndedError)
+
+
+@slow
+def test_a_checkpoint_that_is_newer_than_the_run_is_not_given_up(tmp_path):
+    with running({2: Script(nodes=(2,), total=30, step_s=0.0, folder=tmp_path)}) as nodes:
+        nodes.next(2)
+    script = Script(nodes=PAIR, total=29, step_s=0.4)
+    with start_pair(script) as nodes:
+        nodes.next(1)
+        start(nodes, 2, replace(script, folder=tmp_path))
+        assert "has a checkpoint of step 30" in str(nodes.next(2)[0])
+        check(script, nodes.next(*PAIR))
