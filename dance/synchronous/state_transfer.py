@@ -73,6 +73,7 @@ def take_state(group: Group, donor: int, prepare: Callable[[Any], object], most_
     if not arrived.keys() >= set(missing_paths):
         raise PeerError(f"node {donor} has not sent all of its state")
     _LOG.info("dance: node %d sends %d bytes of tensors while the others wait", donor, count_nbytes(arrived))
+    _LOG.debug("dance: the tensors that differed are %s", missing_paths)
     tensors |= arrived
     return _map_omitted(offer["outline"], lambda path, _: tensors[path])
 

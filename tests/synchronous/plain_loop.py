@@ -169,7 +169,7 @@ def record_log():
     handler = logging.StreamHandler()
     handler.addFilter(lambda record: log.append((record.msg, record.args)) or True)
     logging.getLogger("dance").addHandler(handler)
-    logging.getLogger("dance.synchronous").setLevel(logging.INFO)
+    logging.getLogger("dance.synchronous").setLevel(logging.DEBUG)
     return log
 
 
