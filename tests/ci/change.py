@@ -30,6 +30,7 @@ TESTS_OF = {
     "dance/fsdp/": ("fsdp/", "lowrank/", "training/"),
     "dance/local_sgd/": ("local_sgd/", "training/"),
     "dance/lowrank/": ("lowrank/", "integrations/test_trainers_lowrank"),
+    "dance/synchronous/": ("synchronous/", "membership/", "gan/test_attach_synchronous"),
     "csrc/lowrank/": ("lowrank/",),
     "csrc/patches/": ("patches/",),
     "csrc/": ("codecs/",),

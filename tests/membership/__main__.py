@@ -6,23 +6,25 @@ import argparse
 import sys
 import time
 from collections import Counter
+from typing import get_args
 
 from rich.progress import track
 
 from .oracle import Exemption, Invariant
+from .schedule import Replica
 from .simulation import simulate
 
 _MAX_SEEDS_SHOWN = 8
 
 
-def search(seeds: range) -> bool:
+def search(seeds: range, replica: Replica) -> bool:
     """Prints the first failure in full, and then a summary; returns whether all invariants have held."""
     failed_seeds: dict[Invariant, list[int]] = {invariant: [] for invariant in Invariant}
     exemptions: Counter[tuple[Invariant, Exemption]] = Counter()
     num_faults = 0
     start_s = time.process_time()
     for seed in track(seeds, "schedules", refresh_per_second=1):
-        outcome = simulate(seed)
+        outcome = simulate(seed, replica)
         exemptions.update(outcome.exemptions)
         num_faults += outcome.num_faults
         if outcome.violations:
@@ -50,14 +52,17 @@ def main() -> int:
     parser.add_argument(
         "--replay", type=int, nargs="+", metavar="SEED", help="print the traces of these seeds"
     )
+    parser.add_argument(
+        "--replica", choices=get_args(Replica), default="longest", help="what repairs the model of a node"
+    )
     arguments = parser.parse_args()
     if arguments.replay:
-        outcomes = [simulate(seed) for seed in arguments.replay]
+        outcomes = [simulate(seed, arguments.replica) for seed in arguments.replay]
         print(*outcomes, sep="\n\n")
         return int(any(outcome.violations for outcome in outcomes))
     if arguments.schedules < 1:
         parser.error(f"expected --schedules of at least 1, got {arguments.schedules}")
-    return int(not search(range(arguments.first, arguments.first + arguments.schedules)))
+    return int(not search(range(arguments.first, arguments.first + arguments.schedules), arguments.replica))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Simulated gloo: the connections between the nodes of a generation, with one collective, `Mesh.gather`."""
+"""Simulated gloo: the connections between the nodes of a generation, with messages and one collective."""
 
 from __future__ import annotations
 
@@ -66,6 +66,24 @@ class Mesh:
             raise RuntimeError("a connection was closed, or has timed out")
         return [cast(_T, inbox.popleft()) for inbox in self._inboxes.values()]
 
+    def rank(self) -> int:
+        return self.party.nodes.index(self.process.node)
+
+    def send_to(self, node: int, value: object) -> None:
+        if not self.is_interrupted:
+            deliver = partial(self.party.meshes[node].receive, self.process, value)
+            self._network.send(self.process.node, node, deliver)
+
+    def receive_from(self, node: int) -> object:
+        inbox = self._inboxes[node]
+        self.signal.wait_for(
+            lambda: inbox or self.is_interrupted or node in self._closed_nodes, self._timeout_s
+        )
+        if self.is_interrupted or not inbox:
+            self.interrupt()
+            raise RuntimeError("a connection was closed, or has timed out")
+        return inbox.popleft()
+
     def interrupt(self) -> None:
         if not self.is_interrupted:
             self.is_interrupted = True
@@ -91,8 +109,7 @@ class Mesh:
             self.break_group(sender.node)
         elif sender.node not in self._closed_nodes:
             self._inboxes[sender.node].append(value)
-            if self._is_settled():
-                self.signal.notify()
+            self.signal.notify()
 
     def break_group(self, node: int) -> None:
         self._closed_nodes.add(node)

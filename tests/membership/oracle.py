@@ -34,7 +34,7 @@ class Invariant(Enum):
     NEWER_WORK = "newer work never gives way to older work"
     STAYS_ENDED = "an ended run stays ended for nodes that lack its last work"
     TOLD = "late nodes, and no others, are told that the run has ended"
-    EQUAL_STEPS = "all nodes have the same step"
+    EQUAL_STEPS = "all nodes have the same step and state"
     COMPLETES = "once all is healed, the run completes"
     NO_CRASH = "only documented errors are raised"
 

@@ -28,6 +28,7 @@ class InterruptError(Exception):
 @dataclass
 class Disk:
     history: History = ()
+    rounds: int = 0  # of a synchronous run
     is_full: bool = False
 
 

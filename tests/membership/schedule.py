@@ -5,6 +5,9 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 from enum import Enum
+from typing import Literal
+
+Replica = Literal["longest", "synchronous"]  # the toy of `program`, or the product's `Team`
 
 TIMEOUT_S = 2.0  # of heartbeats
 MESSAGE_TIMEOUT_S = 10.0
@@ -54,6 +57,7 @@ class Fault:
 @dataclass(frozen=True, kw_only=True)
 class Schedule:
     seed: int
+    replica: Replica
     nodes: range
     leader: int | None  # the run cannot train without it, like a model parallel GAN
     steps: int
@@ -67,7 +71,7 @@ class Schedule:
     is_resumable: bool  # whether the nodes finish without knowing that the run is complete
 
 
-def draw_schedule(seed: int) -> Schedule:
+def draw_schedule(seed: int, replica: Replica) -> Schedule:
     rng = random.Random(seed)
     nodes = range(rng.choice((2, 2, 2, 3, 3, 3, 3, 4, 5)))
     steps = rng.randint(4, 16)
@@ -76,8 +80,9 @@ def draw_schedule(seed: int) -> Schedule:
     kinds = rng.choices(list(Kind), [_WEIGHTS.get(kind, 1) for kind in Kind], k=4)
     return Schedule(
         seed=seed,
+        replica=replica,
         nodes=nodes,
-        leader=rng.choice((None, None, None, 0)),
+        leader=rng.choice((None, None, None, 0 if replica == "longest" else None)),
         steps=steps,
         save_every=rng.randint(1, 3),
         full_disks=tuple(node for node in nodes if rng.random() < 0.3),

@@ -16,9 +16,10 @@ from .mesh import Meshes
 from .network import STORE, Network
 from .oracle import Exemption, Invariant, Oracle
 from .program import Disk, InterruptError, Program
-from .schedule import MESSAGE_TIMEOUT_S, Fault, Kind, Schedule, draw_schedule
+from .schedule import MESSAGE_TIMEOUT_S, Fault, Kind, Replica, Schedule, draw_schedule
 from .store import Server
 from .substitutes import substitute
+from .synchronous import SynchronousProgram
 
 _RESTART_S = 1.0  # of a process that has exited with an error
 
@@ -26,6 +27,7 @@ _RESTART_S = 1.0  # of a process that has exited with an error
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
     seed: int
+    replica: Replica
     violations: dict[Invariant, str]
     exemptions: set[tuple[Invariant, Exemption]]
     num_faults: int
@@ -36,13 +38,12 @@ class Outcome:
         return f"seed {self.seed}: {next(iter(self.violations.values()), 'all invariants hold')}"
 
     def __str__(self) -> str:
-        return "\n".join(
-            [*self.trace, self.verdict, f"replay: python -m tests.membership --replay {self.seed}"]
-        )
+        command = f"python -m tests.membership --replica {self.replica} --replay {self.seed}"
+        return "\n".join([*self.trace, self.verdict, f"replay: {command}"])
 
 
-def simulate(seed: int) -> Outcome:
-    return Simulation(draw_schedule(seed)).run()
+def simulate(seed: int, replica: Replica = "longest") -> Outcome:
+    return Simulation(draw_schedule(seed, replica)).run()
 
 
 class Simulation:
@@ -77,6 +78,7 @@ class Simulation:
             oracle.fail(Invariant.NO_CRASH, repr(error))
         return Outcome(
             seed=self._schedule.seed,
+            replica=self._schedule.replica,
             violations=oracle.violations,
             exemptions=oracle.exemptions,
             num_faults=self._num_faults,
@@ -128,7 +130,8 @@ class Simulation:
         previous = self._programs.get(node)
         if node in self._late_nodes or (previous and (previous.process.is_alive or previous.is_done)):
             return
-        program = Program(
+        program_type = SynchronousProgram if self._schedule.replica == "synchronous" else Program
+        program = program_type(
             process=Process(node),
             schedule=self._schedule,
             disk=self._disks[node],

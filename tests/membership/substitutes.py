@@ -11,17 +11,18 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
+from . import synchronous
 from .clock import Event, Lock, Thread
 from .mesh import Meshes
 from .store import PrefixStore, Server, TCPStore
 
-_PACKAGES = ("dance.distributed.members.", "dance.distributed.recovery.")
+_PACKAGES = ("dance.distributed.members.", "dance.distributed.recovery.", "dance.synchronous.")
 
 
 def make_substitutes(server: Server, meshes: Meshes) -> dict[str, object]:
     """Returns the substitutes by the names under which the product imports the originals."""
     clock = server.network.clock
-    return {
+    return synchronous.make_substitutes() | {
         "time": clock,
         "threading": SimpleNamespace(
             Thread=partial(Thread, clock),
