@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from signal import SIGCONT, SIGSTOP
 from typing import Literal, get_args
 
+from benchmarks.faults import phases
 from benchmarks.faults.observed import ObservedRun
-from benchmarks.faults.scripts import EPOCH_STEPS, Method, Script
+from benchmarks.faults.scripts import EPOCH_STEPS, SYNCHRONOUS_METHODS, Method, Script
 from benchmarks.testbed.namespaces import Testbed
 
-FaultKind = Literal[
+_CommonKind = Literal[
     "kill",
     "double kill",
     "kill while joining",
@@ -25,9 +26,16 @@ FaultKind = Literal[
     "restart, oldest first",
     "restart with the store",
 ]
+_SynchronousKind = Literal["kill in a repair", "newcomer lost in a catch-up", "feeder lost in a catch-up"]
+FaultKind = Literal[_CommonKind, _SynchronousKind]
 Moment = Literal["first step", "between", "last step"]
 
 _LAST_KINDS: tuple[FaultKind, ...] = ("late return", "double kill", "pause", "cut", "restart of all")
+_PHASES_BY_KIND = {
+    "kill in a repair": phases.REPAIR,
+    "newcomer lost in a catch-up": phases.NEWCOMER,
+    "feeder lost in a catch-up": phases.FEEDER,
+}
 _FINAL_EPOCHS = 3  # so that all nodes learn of the end before it
 
 
@@ -37,6 +45,7 @@ class Fault:
     moment: Moment
     victim: int
     seed: int  # of its delays, and of the order of restarts
+    phase: str = ""  # of a synchronous run, in which it strikes
 
 
 def draw_faults(seed: int, method: Method, num_nodes: int, count: int) -> list[Fault]:
@@ -45,12 +54,29 @@ def draw_faults(seed: int, method: Method, num_nodes: int, count: int) -> list[F
     faults = []
     for index in range(count):
         moment: Moment = "first step" if index == 0 else "last step" if index == count - 1 else "between"
-        kind = rng.choice(_LAST_KINDS if moment == "last step" else get_args(FaultKind))
+        kind = rng.choice(_LAST_KINDS if moment == "last step" else get_args(_CommonKind))
         # Model parallel sites cannot go on without the generator, which node 0 has.
         needs_survivors = kind not in ("kill", "pause", "cut")
         victim = rng.randrange(int(method == "model-parallel" and needs_survivors), num_nodes)
         faults.append(Fault(kind=kind, moment=moment, victim=victim, seed=rng.getrandbits(32)))
+    if method in SYNCHRONOUS_METHODS:
+        faults[1:-1] = _assign_phases(faults[1:-1], seed)
     return faults
+
+
+def _assign_phases(faults: Sequence[Fault], seed: int) -> list[Fault]:
+    """Moves every second fault into a repair or a catch-up, and the others into a phase of a step.
+
+    Runs with consecutive seeds take the phases in turn.
+    """
+    steps = list(phases.STEP)
+    others = [(kind, phase) for kind in get_args(_SynchronousKind) for phase in _PHASES_BY_KIND[kind]]
+    assigned = []
+    for number, fault in enumerate(faults, start=seed * len(faults)):
+        turn, is_in_step = divmod(number, 2)
+        kind, phase = (fault.kind, steps[turn % len(steps)]) if is_in_step else others[turn % len(others)]
+        assigned.append(replace(fault, kind=kind, phase=phase))
+    return assigned
 
 
 class Injector:
@@ -88,6 +114,9 @@ class Injector:
 
     def _await_moment(self, fault: Fault) -> None:
         run = self._run
+        if fault.phase in phases.STEP:
+            self._spring_trap([fault.victim], fault.phase, lambda: None)
+            return
         if fault.moment == "between":
             self._sleep_up_to(EPOCH_STEPS * self._script.step_s)
             return
@@ -98,6 +127,18 @@ class Injector:
             self._script.get_halt_file(fault.victim, epoch, EPOCH_STEPS - 1).touch()
         run.await_reports([fault.victim], "halted", counts=lambda report: report.epoch == epoch)
         run.sleep(0.2)  # it freezes after its report
+
+    def _spring_trap(self, nodes: Sequence[int], phase: str, provoke: Callable[[], None]) -> int:
+        """Returns the one of ``nodes`` that has frozen in ``phase``, after ``provoke`` has led there."""
+        start_s = time.monotonic()
+        for node in nodes:
+            self._script.get_trap_file(node, phase).touch()
+        provoke()
+        node = self._run.await_halt(after_s=start_s)
+        for other in nodes:
+            self._script.get_trap_file(other, phase).unlink(missing_ok=True)
+        self._run.sleep(0.2)  # it freezes after its report
+        return node
 
     def _apply(self, fault: Fault) -> None:
         run = self._run
@@ -116,6 +157,17 @@ class Injector:
                     self._sleep_up_to(1.0)
                     run.start(victim)
                     self._sleep_up_to(1.5)
+            case "kill in a repair":
+                second = self._spring_trap(others[:1], fault.phase, lambda: run.kill(victim))
+                run.kill(second)
+                self._await_survivors(fault, [victim, second])
+                run.start(victim)
+                run.start(second)
+            case "newcomer lost in a catch-up" | "feeder lost in a catch-up":
+                run.kill(victim)
+                run.await_epoch(others)
+                suspects = [victim] if fault.phase in phases.NEWCOMER else others
+                self._kill_or_pause(self._spring_trap(suspects, fault.phase, lambda: run.start(victim)))
             case "late return":
                 self._kill_for_long(fault, [victim])
             case "double kill":
@@ -144,6 +196,15 @@ class Injector:
                     self._kill_store()
                     run.start_store()
                 self._restart([victim, *others])
+
+    def _kill_or_pause(self, frozen_node: int) -> None:
+        if self._rng.random() < 0.3:
+            self._run.sleep(2.0 * self._script.timeout_s)
+            self._run.signal(SIGCONT, frozen_node)
+        else:
+            self._run.kill(frozen_node)
+            self._sleep_up_to(1.0)
+            self._run.start(frozen_node)
 
     def _kill_for_long(self, fault: Fault, victims: Sequence[int]) -> None:
         for victim in victims:

@@ -36,10 +36,18 @@ Train = Callable[..., None]  # (store's address, its port, node, nodes, say)
 class Run:
     """Nodes 0 to ``num_nodes`` - 1 that run ``train``, and a store on a machine of its own.
 
-    In ``bed`` each has a network namespace; the store is at the node after the last.
+    In ``bed`` each has a network namespace; the store is at the node after the last. The modules
+    ``preloaded`` are imported once for all processes.
     """
 
-    def __init__(self, train: Train, num_nodes: int, bed: Testbed | Loopback, **options: Any) -> None:
+    def __init__(
+        self,
+        train: Train,
+        num_nodes: int,
+        bed: Testbed | Loopback,
+        preloaded: Sequence[str] = (),
+        **options: Any,
+    ) -> None:
         context = multiprocessing.get_context("forkserver")
         assert isinstance(context, ForkServerContext)
         context.set_forkserver_preload(
@@ -49,6 +57,7 @@ class Run:
                 "dance.gossip",
                 "dance.gan.runner.engine",
                 "benchmarks.faults.scripts",
+                *preloaded,
             ]
         )
         self._context, self._train, self._bed, self._options = context, train, bed, options

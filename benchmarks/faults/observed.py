@@ -69,6 +69,12 @@ class ObservedRun(Run):
             time.sleep(1.0)
             raise RunError(f"nodes {sorted(find_missing_nodes())} have not {kinds[0]} after {_HANG_S:g} s")
 
+    def await_halt(self, *, after_s: float) -> int:
+        """Returns the next node that freezes by itself."""
+        if not self.listen(lambda: bool(self.list_reports("halted", after_s=after_s)), _HANG_S):
+            raise RunError(f"no node has halted after {_HANG_S:g} s")
+        return self.list_reports("halted", after_s=after_s)[0].node
+
     def await_epoch(self, nodes: Collection[int]) -> None:
         """Waits until exactly ``nodes`` have ended an epoch together."""
         self.await_reports(

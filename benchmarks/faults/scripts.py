@@ -11,8 +11,9 @@ import signal
 import time
 import traceback
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
@@ -20,18 +21,22 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+import dance.synchronous
+from benchmarks.faults.phases import PHASES, set_trap
 from dance.distributed.members import Members
 from dance.elastic import Checkpoints
 from dance.errors import RunEndedError
 from dance.gan import attach
 from dance.local_sgd import LocalSGD
 
-Method = Literal["local SGD", "model-parallel", "data-parallel"]
+Method = Literal["local SGD", "model-parallel", "data-parallel", "lowrank", "synchronous GAN"]
 Kind = Literal["started", "attached", "step", "halted", "saved", "finished", "told", "warned", "failed"]
 Say = Callable[[int, Sequence[int], "Report"], None]
 
+SYNCHRONOUS_METHODS = ("lowrank", "synchronous GAN")
 EPOCH_STEPS = 4  # an epoch of local SGD is one round
 _WIDTH = 8
+_ENDLESS = 10**9
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,6 +55,15 @@ class Script:
     def get_halt_file(self, node: int, epoch: int, batch: int) -> Path:
         """Returns the file that makes ``node`` freeze in that step, once."""
         return self.folder / f"halt-{node}-{epoch}-{batch}"
+
+    def get_trap_file(self, node: int, phase: str) -> Path:
+        """Returns the file that makes ``node`` freeze in that phase of a synchronous run, once."""
+        return self.folder / f"trap-{node}-{phase}"
+
+    def count_steps(self) -> int:
+        """Returns the steps of the run, as far as its end is known."""
+        epochs = [int(path.name.removeprefix("end-")) for path in self.folder.glob("end-*")]
+        return EPOCH_STEPS * min(epochs, default=_ENDLESS)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,8 +124,15 @@ def train(address: str, port: int, node: int, nodes: Sequence[int], say: Say, sc
         store = dist.TCPStore(address, port, is_master=False, wait_for_workers=False)
         trainer.report("started")
         members = Members(store, node, nodes, timeout_s=script.timeout_s)
+        if script.method in SYNCHRONOUS_METHODS:
+            for phase in PHASES:
+                set_trap(phase, partial(_remove, script.get_trap_file(node, phase)), trainer.halt)
         if script.method == "local SGD":
             trainer.train_local_sgd(members)
+        elif script.method == "lowrank":
+            trainer.train_low_rank(members)
+        elif script.method == "synchronous GAN":
+            trainer.train_gan(members, "data-parallel", method="synchronous")
         else:
             trainer.train_gan(members, script.method)
     except RunEndedError:
@@ -144,7 +165,30 @@ class _Trainer:
                     self.report("saved", local.round, local.steps, local.nodes)
         self.report("finished", local.round, local.steps)
 
-    def train_gan(self, members: Members, layout: Literal["model-parallel", "data-parallel"]) -> None:
+    def train_low_rank(self, members: Members) -> None:
+        model = self._model
+        with closing(dance.synchronous.attach(model, self._optimizer, members=members)) as run:
+            checkpoints = Checkpoints(self._disk, model=model, optimizer=self._optimizer, run=run)
+            checkpoints.resume()
+            self.report("attached")
+            was_alone = False
+            while run.begin_step(self._script.count_steps()):
+                self._begin_step(*divmod(run.step, EPOCH_STEPS), run.step)
+                _descend(self._optimizer, model(torch.randn(4, _WIDTH)) - 0.5)
+                run.end_step()
+                is_dropped = len(run.nodes) == 1 and not was_alone  # it has ended this one step by itself
+                was_alone = len(run.nodes) == 1
+                if run.step % EPOCH_STEPS == 0 and not is_dropped:
+                    checkpoints.save(run.step)
+                    self.report("saved", run.step // EPOCH_STEPS, run.step, run.nodes)
+        self.report("finished", run.step // EPOCH_STEPS, run.step)
+
+    def train_gan(
+        self,
+        members: Members,
+        layout: Literal["model-parallel", "data-parallel"],
+        method: Literal["auto", "synchronous"] = "auto",
+    ) -> None:
         generator = self._model
         discriminator = nn.Linear(_WIDTH, 1)
         d_optimizer = torch.optim.SGD(discriminator.parameters(), lr=0.01)
@@ -154,6 +198,7 @@ class _Trainer:
             discriminator,
             self._optimizer,
             d_optimizer,
+            method=method,
             layout=layout,
             members=members,
             main_has_data=True,
@@ -173,12 +218,13 @@ class _Trainer:
 
     def _begin_step(self, epoch: int, batch: int, step: int) -> None:
         self.report("step", epoch, step)
-        halt_file = self._script.get_halt_file(self._node, epoch, batch)
-        if halt_file.exists():
-            halt_file.unlink()
-            self.report("halted", epoch, step)
-            signal.raise_signal(signal.SIGSTOP)
+        if _remove(self._script.get_halt_file(self._node, epoch, batch)):
+            self.halt(epoch, step)
         time.sleep(self._script.step_s)
+
+    def halt(self, epoch: int = 0, step: int = 0) -> None:
+        self.report("halted", epoch, step)
+        signal.raise_signal(signal.SIGSTOP)
 
     def report(
         self, kind: Kind, epoch: int = 0, step: int = 0, nodes: Sequence[int] = (), error: str = ""
@@ -204,6 +250,14 @@ class _Trainer:
         if kind != "step":
             print(f"{report.time_s:.2f} {kind}: epoch {epoch}, step {step}, {nodes} {digest}", flush=True)
         self._say(epoch, nodes, report)
+
+
+def _remove(path: Path) -> bool:
+    """Returns whether the file was there."""
+    with suppress(FileNotFoundError):
+        path.unlink()
+        return True
+    return False
 
 
 def _descend(optimizer: torch.optim.Optimizer, errors: Tensor) -> None:

@@ -3,9 +3,10 @@
     python -m benchmarks.faults.sequences --out benchmarks/results/faults_sequences.json
     python -m benchmarks.faults.sequences --seed 7 --runs 1 --logs logs      # repeats one run
 
-Runs use local SGD and both layouts of `gan.attach` in turn, with four or five processes and checkpoints. Each
-has a fault at its first step and one at its last. After every fault all nodes must train together again, with
-equal models and steps, and with all work that was saved. A node that comes after the end must be told so.
+Runs use the methods in turn, with four or five processes and checkpoints. Each has a fault at its first step
+and one at its last. In a synchronous run the others strike in the phases of a step, a repair or a catch-up.
+After every fault all nodes must train together again, with equal models and steps, and with all work that was
+saved. A node that comes after the end must be told so.
 A seed fixes the faults and their delays, but not the timing of the processes.
 A wait of more than a minute counts as a hang, so lower `--jobs` on a busy machine.
 """
@@ -25,6 +26,7 @@ from typing import get_args
 from benchmarks.faults.history import find_violations
 from benchmarks.faults.injector import Fault, FaultKind, Injector, Moment, draw_faults
 from benchmarks.faults.observed import ObservedRun, RunError
+from benchmarks.faults.phases import PHASES
 from benchmarks.faults.scripts import Method, Script
 from benchmarks.faults.trial import Trial
 from benchmarks.findings import Findings, findings, say
@@ -32,7 +34,6 @@ from benchmarks.markdown import table
 from benchmarks.testbed.namespaces import Testbed, why_unavailable
 from benchmarks.testbed.ranks import end_on_sigterm
 
-_METHODS: tuple[Method, ...] = get_args(Method)
 _STEP_S = 0.15
 
 
@@ -40,6 +41,7 @@ _STEP_S = 0.15
 class Config(Trial):
     """How many runs there are; their seeds count up from `seed`."""
 
+    methods: tuple[Method, ...] = get_args(Method)
     runs: int = 20
     faults: int = 10
     """Faults in each run."""
@@ -57,6 +59,7 @@ class _Outcome:
     method: Method
     kind: FaultKind
     moment: Moment
+    phase: str
     victim: int
     seconds: float
     violation: str  # empty if nothing was lost
@@ -86,8 +89,8 @@ def main() -> int:
 
 def _try_sequence(config: Config, seed: int) -> list[_Outcome]:
     """Returns the outcome of each fault of a run, up to the first violation."""
-    method = _METHODS[seed % len(_METHODS)]
-    num_nodes = 4 + seed % 2
+    method = config.methods[seed % len(config.methods)]
+    num_nodes = 4 + seed // len(config.methods) % 2
     faults = draw_faults(seed, method, num_nodes, config.faults)
     outcomes = []
     with TemporaryDirectory() as folder, Testbed(num_nodes + 1, rate_mbps=100.0) as bed:
@@ -103,6 +106,7 @@ def _try_sequence(config: Config, seed: int) -> list[_Outcome]:
                     method=method,
                     kind=fault.kind,
                     moment=fault.moment,
+                    phase=fault.phase,
                     victim=fault.victim,
                     seconds=round(time.monotonic() - start_s, 1),
                     violation=violation,
@@ -128,19 +132,21 @@ def _try_fault(run: ObservedRun, injector: Injector, fault: Fault) -> str:
 
 
 def _summarize(results: Findings) -> str:
-    selections = {kind: {"kind": kind} for kind in get_args(FaultKind)}
+    methods = results.values("method")
+    selections = {kind: {"kind": kind} for kind in get_args(FaultKind) if results.of(kind=kind)}
     selections["**all**"] = {}
     selections |= {f"of these, at the {moment}": {"moment": moment} for moment in ("first step", "last step")}
+    selections |= {f"of these, {phase}": {"phase": phase} for phase in PHASES if results.of(phase=phase)}
     rows = []
     for name, fields in selections.items():
         row = [name]
-        for method in _METHODS:
+        for method in methods:
             num_survived = len(results.of(method=method, violation="", **fields))
             row.append(f"{num_survived} of {len(results.of(method=method, **fields))}")
         rows.append(row)
     paragraphs = [
         f"Nothing was lost in {len(results.of(violation=''))} of {len(results.records)} faults.",
-        table(["fault", *_METHODS], rows, left=1),
+        table(["fault", *methods], rows, left=1),
     ]
     template = "Seed {seed}, {method}, {kind} ({moment}): {violation}"
     paragraphs += [template.format(**record) for record in results.records if record["violation"]]
