@@ -60,6 +60,7 @@ MODULES = [
     "dance.distributed.members",
     "dance.ddp",
     "dance.fsdp",
+    "dance.synchronous",
     "dance.local_sgd",
     "dance.gossip",
     "dance.elastic",
@@ -83,6 +84,10 @@ METHODS = {
     "ErrorFeedback": "encode, residual, velocity, begin_step, forget_step, state_dict, load_state_dict",
     "Packet": "dtype, payload, nbytes, indices, check_finite, header, to_bytes, from_bytes, from_parts",
     "CompressionState": f"codec, stats, rescale, {STATE}",
+    "SynchronousRun": (
+        "steps, begin_step, end_step, register, step, steps_done, weight, nodes, stats, close, state_dict, "
+        "load_state_dict"
+    ),
     "LocalSGD": f"step, sync, stats, add_optimizer, done, in_sync, members, nodes, close, rejoin, {STATE}",
     "dance.fsdp.Compression": f"detach, {STATE}",
     "CallStats": "found_nonfinite, check_finite",

@@ -187,6 +187,13 @@ def elastic_local_sgd(printed: list[str]) -> None:
         assert float(ended.removeprefix("accuracy ")) > 0.8
 
 
+def elastic_lowrank(printed: list[str]) -> None:
+    assert printed[0] == printed[1]
+    steps, accuracy = printed[0].splitlines()
+    assert steps == "steps by node: {0: 100, 1: 100}"
+    assert float(accuracy.removeprefix("accuracy ")) > 0.8
+
+
 def trainer_gpt2(printed: list[str]) -> None:
     assert Path(printed[0].rpartition("the model is in ")[2].strip(), "model.safetensors").is_file()
 
@@ -234,6 +241,7 @@ CHECKS = {
         local_sgd_mlp,
         elastic_training,
         elastic_local_sgd,
+        elastic_lowrank,
         trainer_gpt2,
         table_sites,
         translation_sites,

@@ -109,6 +109,39 @@ def test_any_program_runs_with_a_site_of_two_ranks(sites: Sites) -> None:
     assert found == [[0, 0, 1, "--help"], [1, 0, 2, "--help"], [1, 1, 2, "--help"]]
 
 
+_SYNCHRONOUS = """
+import time, torch, dance.synchronous
+from dance.distributed.members import Members
+
+model = torch.nn.Linear(64, 64)
+optimizer = torch.optim.AdamW(model.parameters())
+run = dance.synchronous.attach(model, optimizer, members=Members.from_env())
+for step in run.steps(10**6):
+    model(torch.randn(8, 64)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    print(f"nodes {run.nodes}, step {step}: {model.weight.sum().item()}", flush=True)
+    time.sleep(0.1)
+"""
+
+
+def test_a_synchronous_run_survives_a_site_that_then_catches_up(sites: Sites) -> None:
+    Path("program.py").write_text(_SYNCHRONOUS)
+    main(["invite", sites.address, "a"])
+    for name in ("a", "hub"):
+        sites.start(name, "join", f"{name}.invitation", "program.py")
+    sites.until(lambda: "step 3:" in log("a"))
+    sites.kill("a")
+    sites.until(lambda: "nodes (0,)" in log("hub"))
+    sites.start("a", "join", "a.invitation", "program.py")
+    sites.until(lambda: log("a").count("nodes (0, 1), step") > 3)
+    lines = [line for line in log("a").splitlines() if line.startswith("nodes (0, 1), step")]
+    assert lines[1] in log("hub")
+    assert "it has replayed" in log("a")
+    sites.kill("a")
+    sites.kill("hub")
+
+
 def test_a_hub_without_torch_ends_with_an_error(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
     main(["invite", sites.address, "a"])
     Path("torch.py").write_text("raise ImportError('no torch here')")

@@ -172,6 +172,7 @@ EXAMPLES = {
     "demo": Program([_alone("examples/demo.py --epochs 2", "fresh")], quantities=_COMPLETION, is_slow=True),
     "digits_as_png": _example("digits_as_png.py photos", 1, _PRINTED),
     "elastic_local_sgd": _example("elastic_local_sgd.py --rounds 2 --every 4", 2, None),
+    "elastic_lowrank": _example("elastic_lowrank.py --steps 8", 2, None),
     "elastic_training": _example("elastic_training.py --steps 6 --every 3", 2, None),
     "exchange_ring": _example("exchange_ring.py", 1, _PRINTED),
     "follow_weights": _with_gpt2("follow_weights.py --steps 2"),
