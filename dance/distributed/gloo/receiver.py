@@ -203,8 +203,9 @@ class Receiver:
             self._has_stuck_threads = True
             self._failure = self._failure or self._wire.fail_as_ended(self._identity.collective)
 
-    def _notify(self) -> None:
-        if self._changed is not None:
+    def _notify(self, *, is_complete: bool) -> None:
+        """Wakes the collective's thread, which waits only for all sources together, or for a failure."""
+        if self._changed is not None and (is_complete or self._failure is not None):
             self._changed.notify_all()
 
     def _receive_inline(self) -> None:
@@ -220,7 +221,7 @@ class Receiver:
         with self._lock:
             self._failure = self._failure or failure
             self._num_receiving -= 1
-            self._notify()
+            self._notify(is_complete=self._num_receiving == 0)
 
     def _receive_messages(self, source: int, messages: Sequence[Incoming]) -> None:
         """Waits for the messages of ``source`` in order, and times, checks and delivers each one."""
@@ -358,7 +359,7 @@ class Receiver:
                 self._num_accepting -= 1
                 if is_accepted:
                     self._num_arrived[key] = self._num_arrived.get(key, 0) + 1
-                self._notify()
+                self._notify(is_complete=self.has_arrived(*key))
         return True
 
     def _drain(self, message: Incoming, raw_header: bytes | None) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 import torch
@@ -114,14 +114,13 @@ class Sender:
         deaf_peers = self._checker.mismatched_peers | self._checker.refusing_peers
         targets = self._works.keys() - deaf_peers
         if self._wire.waiters.is_interruptible:
-            # The group may be destroyed meanwhile, which can leave a wait stuck in gloo. So other threads
-            # wait, and ``run`` returns False in that case.
-            tasks = {target: partial(self._wait_for_target, target) for target in targets}
+            # The group may be destroyed meanwhile, which can leave a wait stuck in gloo. So another thread
+            # waits, and ``run`` returns False in that case.
+            tasks = {min(targets): partial(self._wait_for_targets, targets)} if targets else {}
             if not self._wire.waiters.run(tasks):
                 raise self._wire.fail_as_ended(self._identity.collective)
         else:
-            for target in targets:
-                self._wait_for_target(target)
+            self._wait_for_targets(targets)
         if self._errors:
             raise self._errors[0]
         if len(targets) < len(self._works):
@@ -163,6 +162,10 @@ class Sender:
     def _post(self, data: torch.Tensor, target: int, tag: int) -> None:
         work = self._wire.post("send", data, target, tag)
         self._works.setdefault(target, []).append(work)
+
+    def _wait_for_targets(self, targets: Iterable[int]) -> None:
+        for target in targets:
+            self._wait_for_target(target)
 
     def _wait_for_target(self, target: int) -> None:
         try:
