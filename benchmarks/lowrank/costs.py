@@ -4,7 +4,8 @@
 
 Arithmetic is given in tokens: three matrix products per layer on so many tokens take as long. It is measured
 in turn with those products, as `dance bench` times it, and as the CPU time that the whole hook adds to a step
-without communication. Memory is the kernel's peak resident size, beyond that of plain DDP.
+without communication in the same round; figures are medians over the rounds.
+Memory is the kernel's peak resident size, beyond that of plain DDP.
 The part `small` gives the CPU time of a step of an MLP with 100,000 weights, at its floor of 1 bit.
 """
 
@@ -14,7 +15,7 @@ import argparse
 import statistics
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -31,7 +32,9 @@ _SHAPES = [torch.Size(shape) for shape in ((2304, 768), (768, 768), (3072, 768),
 _BLOCK_NUMEL = sum(shape.numel() for shape in _SHAPES)
 _TOKENS = 1024
 _MEMORY_BLOCKS = (12, 30)
-_SMALL_STEPS = 20  # timed together
+_SMALL_STEPS = 16  # timed together; one of so many messages is announced
+_ROUNDS = 9
+_SMALL_ROUNDS = 21
 _PARTS = ("tokens", "small", "memory")
 _Result = TypeVar("_Result")
 
@@ -93,18 +96,27 @@ def _measure_tokens(codec: str) -> dict[str, float]:
         "the hook": _prepare_step(_Blocks(1), codec),
     }
     tokens: dict[str, list[float]] = {name: [] for name in works}
-    for _ in range(7):
+    for work in works.values():
+        _measure_cpu_s(work)  # DDP regroups its buckets, and memory is touched for the first time
+    for _ in range(_ROUNDS):
         token_s = 3 * _measure_cpu_s(lambda: [batch @ weight.T for batch, weight in operands]) / _TOKENS
         for name, work in works.items():
             tokens[name].append(_measure_cpu_s(work) / token_s)
-    return {name: statistics.median(values) for name, values in tokens.items()}
+    base_tokens = tokens.pop("no communication")
+    medians = {"arithmetic": statistics.median(tokens.pop("arithmetic"))}
+    return medians | {name: _find_excess(values, base_tokens) for name, values in tokens.items()}
+
+
+def _find_excess(values: Sequence[float], bases: Sequence[float]) -> float:
+    return statistics.median(value - base for value, base in zip(values, bases, strict=True))
 
 
 def _measure_small_steps_s() -> list[float]:
-    """Returns the CPU time of a step without communication, with plain DDP, and with the hook."""
+    """Returns the CPU time of a step without communication, and what plain DDP and the hook add."""
     steps = [_prepare_step(_SmallNetwork(), codec) for codec in ("nothing", None, "lowrank:bits=1")]
-    rounds = [[_measure_cpu_s(step, _SMALL_STEPS) for step in steps] for _ in range(7)]
-    return [statistics.median(times_s) for times_s in zip(*rounds, strict=True)]
+    rounds = [[_measure_cpu_s(step, _SMALL_STEPS) for step in steps] for _ in range(_SMALL_ROUNDS)]
+    base_s, plain_s, hook_s = zip(*rounds, strict=True)
+    return [statistics.median(base_s), _find_excess(plain_s, base_s), _find_excess(hook_s, base_s)]
 
 
 def _measure_peak(num_blocks: int, codec: str | None) -> int:
@@ -126,15 +138,14 @@ def _run_at_ranks(function: Callable[[], _Result]) -> _Result:
 def _print_tokens(codec: str) -> None:
     tokens = _run_at_ranks(partial(_measure_tokens, codec))
     print(f"arithmetic: {tokens.pop('arithmetic'):.0f} tokens")
-    base_tokens = tokens.pop("no communication")
     for name, step_tokens in tokens.items():
-        print(f"{name} adds {step_tokens - base_tokens:.0f} tokens to a step without communication")
+        print(f"{name} adds {step_tokens:.0f} tokens to a step without communication")
 
 
 def _print_small_steps() -> None:
     base_s, plain_s, hook_s = _run_at_ranks(_measure_small_steps_s)
-    plain_ms = 1e3 * (plain_s - base_s)
-    hook_ms = 1e3 * (hook_s - base_s)
+    plain_ms = 1e3 * plain_s
+    hook_ms = 1e3 * hook_s
     print(
         f"100,000 weights: to a step of {1e3 * base_s:.2f} ms plain DDP adds {plain_ms:.2f} ms, "
         f"and the hook {hook_ms:.2f} ms, {hook_ms / plain_ms:.1f} times as much"
