@@ -414,6 +414,7 @@ class CompressionState(HasRankState):
         It holds the state of a policy, including that of "auto", but not the codec: residuals fit any.
         """
         self._forget_nonfinite_step()
+        self.low_rank.read_last_step()
         policy_state = None
         if hasattr(self._codec, "state_dict"):
             policy_state = (self._codec.state_dict(),)  # checkpoint libraries do not flatten a tuple

@@ -275,6 +275,7 @@ class Compression(HasRankState):
             return wrap_snapshot(shards) if shards else {}
         if self._nonfinite_calls:
             self.forget_step()
+        self.low_rank.read_last_step()
         state = unwrap_snapshot(self.feedback.make_snapshot(copy_to_host))
         residuals: dict[str, torch.Tensor] = {}
         steps: dict[str, int] = {}

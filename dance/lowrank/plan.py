@@ -10,7 +10,9 @@ import torch
 from dance.codecs import _native
 from dance.distributed.streams import upload
 from dance.lowrank.products import BatchedProducts
+from dance.lowrank.tiles import TileState
 
+Sources = dict[str, _native.LowRankSource]  # by parameter name
 _VERDICT_FIELDS = 3  # Verdict in csrc/lowrank/message.h
 
 
@@ -37,20 +39,30 @@ class Message:
     held: Sequence[torch.Tensor]
 
 
-@dataclass(frozen=True, kw_only=True)
 class Plan:
-    """The ``layout`` of a message in even or in odd steps, and its ``table`` on the device that computes."""
+    """The ``layout`` of a message in even or in odd steps. It keeps the arrays of its sources alive."""
 
-    layout: _native.LowRankLayout
-    table: torch.Tensor
-    names: Sequence[str]  # of the layout's sources
-    world: int
-    held: object  # the residuals and states whose addresses the table has
+    def __init__(
+        self,
+        sources: Sources,
+        residuals: list[torch.Tensor],
+        states: list[TileState],
+        *,
+        parity: int,
+        world: int,
+    ) -> None:
+        self.layout = _native.LowRankLayout([*sources.values()], parity=parity, count_bits=world.bit_length())
+        self.names = list(sources)
+        self.residuals = residuals
+        self._states = states
+        self._world = world
+        table = torch.frombuffer(self.layout.copy_table(), dtype=torch.int64)
+        self._table = upload(table, residuals[0].device)
 
     def allocate(self, grads: Sequence[torch.Tensor], *, weight: float, seed: int) -> Message:
         """Returns the memory for one step of the flat ``grads``, which enter the sum times ``weight``."""
         layout = self.layout
-        device = self.table.device
+        device = self._table.device
         addresses = torch.tensor([bucket.data_ptr() for bucket in grads], dtype=torch.int64, device="cpu")
         addresses = upload(addresses, device)
         factors = torch.empty(layout.factor_numel, dtype=torch.float32, device=device)
@@ -64,11 +76,11 @@ class Plan:
         passes = _native.LowRankPasses(
             num_tiles=layout.num_tiles,
             numel=layout.numel,
-            count_bits=self.world.bit_length(),
+            count_bits=self._world.bit_length(),
             seed=seed % (1 << 32),
             weight=weight,
-            share=1.0 / self.world,
-            tiles=self.table.data_ptr(),
+            share=1.0 / self._world,
+            tiles=self._table.data_ptr(),
             grads=addresses.data_ptr(),
             verdicts=verdicts.data_ptr(),
             reports=reports.data_ptr(),
@@ -81,6 +93,8 @@ class Plan:
             device=factors.get_device(),
             stream=torch.cuda.current_stream(device).cuda_stream if factors.is_cuda else 0,
         )
+        arrays = bases, local_factors, factors
+        products = BatchedProducts(layout, passes, *arrays) if factors.is_cuda else passes
         return Message(
             grads=grads,
             factors=factors,
@@ -90,8 +104,6 @@ class Plan:
             reports=reports,
             verdicts=verdicts,
             passes=passes,
-            products=BatchedProducts(layout, passes, bases, local_factors, factors)
-            if factors.is_cuda
-            else passes,
-            held=(self.table, addresses, scales, row_peaks),
+            products=products,
+            held=(self._table, addresses, scales, row_peaks),
         )

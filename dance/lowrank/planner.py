@@ -9,9 +9,8 @@ import torch
 
 from dance.codecs import DTYPES, _native
 from dance.distributed.request import format_dtype
-from dance.distributed.streams import upload
 from dance.lowrank.budget import Budget
-from dance.lowrank.plan import Plan
+from dance.lowrank.plan import Plan, Sources
 from dance.lowrank.tiles import TileState
 
 
@@ -55,6 +54,12 @@ class Planner:
             self.states[name].lifetimes = None
         self._drop_plans(names)
 
+    def restart(self, plan: Plan) -> None:
+        """Clears the residuals of a message, and all that its tiles have learned."""
+        torch._foreach_zero_(plan.residuals)
+        self.states = {name: state for name, state in self.states.items() if name not in plan.names}
+        self._drop_plans(set(plan.names))
+
     def drop_all_plans(self) -> None:
         """Lets go of the residuals, which another codec may move."""
         self._plans.clear()
@@ -63,24 +68,14 @@ class Planner:
         self._plans = {key: plans for key, plans in self._plans.items() if names.isdisjoint(key)}
 
     def _make_plans(self, buckets: Sequence[Gradients], density: float, world: int) -> list[Plan]:
-        sources: dict[str, _native.LowRankSource] = {}
+        sources: Sources = {}
         for number, bucket in enumerate(buckets):
             sources |= self._describe_bucket(bucket, number, density)
-        held = [bucket.residuals for bucket in buckets], [self.states[name] for name in sources]
-        plans = []
-        for parity in (0, 1):
-            layout = _native.LowRankLayout(
-                list(sources.values()), parity=parity, count_bits=world.bit_length()
-            )
-            table = upload(
-                torch.frombuffer(layout.copy_table(), dtype=torch.int64), buckets[0].residuals[0].device
-            )
-            plans.append(Plan(layout=layout, table=table, names=list(sources), world=world, held=held))
-        return plans
+        residuals = [residual for bucket in buckets for residual in bucket.residuals]
+        states = [self.states[name] for name in sources]
+        return [Plan(sources, residuals, states, parity=parity, world=world) for parity in (0, 1)]
 
-    def _describe_bucket(
-        self, bucket: Gradients, number: int, density: float
-    ) -> dict[str, _native.LowRankSource]:
+    def _describe_bucket(self, bucket: Gradients, number: int, density: float) -> Sources:
         """Prepares the states of a bucket's parameters, and returns where the core finds their arrays."""
         sources = {}
         offset = 0

@@ -42,21 +42,17 @@ class BatchedProducts:
         for rows, columns, rank, sends_rows, first_tile, count, basis_start, start in layout.list_runs():
             factor_length, basis_length = (rows, columns) if sends_rows else (columns, rows)
             basis = _view(bases, basis_start, (count, rank, basis_length))
-            factor_shape = (count, rank or rows, factor_length)
-            arrays = [
-                basis,
-                _view(local_factors, start, factor_shape),
-                _view(mean_factors, start, factor_shape),
-            ]
+            local_factor = _view(local_factors, start, (count, rank or rows, factor_length))
+            mean_factor = _view(mean_factors, start, local_factor.shape)
             if rank > 0:
                 self._grams.append((basis, _view(mean_factors, start, (count, rank, rank))))
             size = max(1, _MAX_STACK_NUMEL // (rows * columns)) if rank > 0 else count
-            for index, parts in enumerate(zip(*[array.split(size) for array in arrays], strict=True)):
+            splits = [torch.split(array, size) for array in (basis, local_factor, mean_factor)]
+            for index, parts in enumerate(zip(*splits, strict=True)):
                 shape = (len(parts[0]), rows, columns)
                 self._stacks.append(_Stack(first_tile + index * size, shape, rank == 0, sends_rows, *parts))
-        self._scratch_numel = max(
-            [0] + [math.prod(stack.shape) for stack in self._stacks if not stack.is_whole]
-        )
+        numels = [math.prod(stack.shape) for stack in self._stacks if not stack.is_whole]
+        self._scratch_numel = max(numels, default=0)
 
     def compute_grams(self) -> None:
         for bases, grams in self._grams:
@@ -80,7 +76,7 @@ class BatchedProducts:
             )
 
 
-def _view(array: torch.Tensor, start: int, shape: tuple[int, int, int]) -> torch.Tensor:
+def _view(array: torch.Tensor, start: int, shape: tuple[int, ...]) -> torch.Tensor:
     return array[start : start + math.prod(shape)].view(shape)
 
 

@@ -16,7 +16,7 @@ from torch.futures import Future
 
 from dance.codecs import _native
 from dance.codecs.packet import derive_seed
-from dance.distributed.call_stats import NonFiniteCalls
+from dance.distributed.call_stats import CallStats
 from dance.distributed.request import NONE, Request, make_bundle
 from dance.distributed.staging import working_device
 from dance.distributed.streams import Download, SideStream, refuse_capture
@@ -63,7 +63,6 @@ class _Transfer:
     buckets: Sequence[_Bucket]
     plan: Plan
     message: Message
-    errors: torch.Tensor  # on the device of the all-reduce
     work: Work
 
 
@@ -72,7 +71,7 @@ class Reducer:
 
     A step is `begin_step`, a `start` for each bucket, and `finish_step`. All arithmetic runs within these
     calls, in the current stream. A message that is not finite at some rank becomes NaN at all ranks and keeps
-    its state, so no copy of the residuals is needed for a skipped step.
+    its state. The other messages of that step start anew, so no copy of the residuals is needed.
 
     Args:
         snapshot: A result of `state_dict` to continue from. The link is measured anew.
@@ -97,8 +96,7 @@ class Reducer:
         self._transfers: deque[_Transfer] = deque()
         self._masks = MaskWatch()
         # What the last step has found. It is read in the next one, so that the host need not wait for a GPU.
-        self._nonfinite = NonFiniteCalls()
-        self._verdicts: list[tuple[Plan, Download]] = []
+        self._verdicts: list[tuple[Plan, Download, CallStats]] = []
 
     @property
     def encoding(self) -> Encoding:
@@ -117,7 +115,7 @@ class Reducer:
         refuse_capture(device)
         self._message_ends = message_ends
         self._numel = 0
-        self._read_last_step()
+        self.read_last_step()
         self.rate.begin_step(settings.bits, floor_bits, peers, working_device(device))
         if self.encoding.is_plain:
             self._planner.drop_all_plans()
@@ -155,7 +153,6 @@ class Reducer:
 
         # NCCL takes no CPU tensors, even if the CPU has to compute.
         device = working_device(gradients[0].values.device)
-        errors = message.errors.to(device)
         request = Request(
             collective="all_reduce",
             inputs=[
@@ -167,7 +164,7 @@ class Reducer:
             op=dist.ReduceOp.SUM,
             async_op=True,
             is_awaited=is_awaited,
-            errors=errors,
+            errors=message.errors,
             seed=self._derive_seed(peers.seed),
             nonfinite="zero",
             hierarchical=peers.hierarchical,
@@ -175,9 +172,7 @@ class Reducer:
             window_nbytes=_WINDOW_NBYTES if self.rate.follows_link else None,  # such calls are always timed
         )
         work = peers.submit(request)
-        self._transfers.append(
-            _Transfer(buckets=buckets, plan=plan, message=message, errors=errors, work=work)
-        )
+        self._transfers.append(_Transfer(buckets=buckets, plan=plan, message=message, work=work))
         # A call that NCCL has only enqueued counts as done. Waiting for the newest would leave the link idle.
         while len(self._transfers) > 1 and self._transfers[0].work.get_future().done():
             self._complete(self._transfers.popleft())
@@ -200,7 +195,7 @@ class Reducer:
         while self._transfers:
             with suppress(RuntimeError, PeerError):  # the error that ended the step
                 self._transfers.popleft().work.wait()
-        self._nonfinite.clear()
+        self._verdicts = []
         self.rate = Rate(self.rate.bits)
 
     def _complete(self, transfer: _Transfer) -> None:
@@ -213,12 +208,10 @@ class Reducer:
             # These copies do nothing if the gradients' own device computes.
             message.factors.copy_(factors)
             message.reports.copy_(reports)
-            message.errors.copy_(transfer.errors)
             expand(message)
             for bucket, grads in zip(transfer.buckets, message.grads, strict=True):
                 bucket.gradients.values.copy_(grads)
-        self._verdicts.append((transfer.plan, Download(message.verdicts)))
-        self._nonfinite.add(stats)
+        self._verdicts.append((transfer.plan, Download(message.verdicts), stats))
         self.rate.add_call(stats)
         # Without compression the gradients would have been sent, and not their factors.
         grads_nbytes = sum([grads.nbytes for grads in message.grads])
@@ -227,12 +220,14 @@ class Reducer:
         for bucket in transfer.buckets:
             bucket.future.set_result(bucket.gradients.values)
 
-    def _read_last_step(self) -> None:
+    def read_last_step(self) -> None:
+        """Acts on what the last step has found; call it before saving the residuals."""
         num_tiles = 0
         num_outliers = 0
         has_unused_matrix = False
-        while self._verdicts:  # the latest first: after it, none has to be waited for
-            plan, verdicts = self._verdicts.pop()
+        results = self._verdicts
+        self._verdicts = []
+        for plan, verdicts, _ in reversed(results):  # after the latest, none has to be waited for
             outliers, is_any_unused, fully_used = plan.layout.read_verdicts(verdicts.wait().data_ptr())
             num_tiles += plan.layout.num_tiles
             num_outliers += outliers
@@ -246,9 +241,12 @@ class Reducer:
                 num_outliers,
                 num_tiles,
             )
-        if self._nonfinite:
+        finite_plans = [plan for plan, _, stats in results if not stats.found_nonfinite()]
+        if len(finite_plans) < len(results):
             self._step -= 1  # the next step takes its place
-            self._nonfinite.clear()
+            for plan in finite_plans:  # they have taken in a skipped step, at too high a loss scale
+                _LOG.info("dance: a step was not finite; lowrank clears the residuals that took it in")
+                self._planner.restart(plan)
         elif has_unused_matrix and self._derive_seed(0) % _STEPS_PER_SLIP == 0:
             self._step += 1  # or a matrix that is used in every second step would always send one side
 
@@ -262,6 +260,6 @@ class Reducer:
 
     def state_dict(self) -> ReducerSnapshot:
         """Returns copies of all state but the residuals, on the CPU."""
-        self._read_last_step()
+        self.read_last_step()
         tiles = {name: vars(state.copy_to(_CPU)) for name, state in self._planner.states.items()}
         return {"step": self._step, "bits": self.rate.bits, "tiles": tiles}

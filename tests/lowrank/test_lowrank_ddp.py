@@ -155,6 +155,35 @@ def skip_a_step():
     return is_nan and torch.equal(script.train(range(3, 6)), Script(rules={"*.bias": "none"}).train(range(6)))
 
 
+def overflow_in_one_message():
+    """A loss scale that starts far too high overflows only in the embedding, whose bucket comes last."""
+    script, twin = Script(), Script()
+    hook = script.model.embedding.weight.register_hook(lambda grad: grad * torch.inf)
+    for loss_scale in (2000, 1000):  # DDP's first step has a single bucket
+        script.model.zero_grad()
+        (script.compute_loss(script.ddp, 2, dist.get_rank()) * loss_scale).backward()
+    hook.remove()
+    assert script.model.head.weight.grad.isfinite().all()
+    saved = script.state.state_dict()["residuals"]["residuals"]
+    norms = []
+    for each in (script, twin):
+        each.backward(2)
+        norms.append(each.model.head.weight.grad.norm())
+    return bool(saved["head.weight"].any()), float(norms[0] / norms[1])
+
+
+def count_calls_with_a_vote():
+    """Returns the calls of the fourth step, in which ranks vote, and of the fifth, which reads the vote."""
+    script = Script(codec="lowrank")
+    script.train(range(3))
+    calls = [script.state.stats()["calls"]]
+    for factor in (torch.inf, 1.0):
+        script.model.zero_grad()
+        (script.compute_loss(script.ddp, 3, 0) * factor).backward()
+        calls.append(script.state.stats()["calls"])
+    return calls[1] - calls[0], calls[2] - calls[1]
+
+
 def count_outliers():
     script = Script()
     for step in range(8):
@@ -276,6 +305,8 @@ def run_scripts(rank, world):
     results["lost"]["automatic"] = measure_lost_gradient("plain", "lowrank")
     results["residual"] = measure_largest_residual()
     results["skips"] = skip_a_step()
+    results["overflow"] = overflow_in_one_message()
+    results["vote"] = count_calls_with_a_vote()
     results["outliers"] = count_outliers()
     results["pair"] = resume_on_two_ranks()
     results["bits"] = {bits: count_bits(bits) for bits in (0.25, 1, 4)}
@@ -311,6 +342,18 @@ def test_no_gradient_is_lost(habit):
 
 def test_a_step_that_is_not_finite_leaves_no_trace():
     assert all(collect("skips"))
+
+
+def test_a_skipped_step_is_not_delivered_later():
+    """Its residual would be hundreds of gradients. Without it, only the packets differ."""
+    for has_saved_residual, growth in collect("overflow"):
+        assert not has_saved_residual
+        assert growth < 3
+
+
+def test_a_vote_needs_no_call_of_its_own_and_survives_an_overflow():
+    for with_vote, without_vote in collect("vote"):
+        assert with_vote == without_vote
 
 
 def test_all_ranks_count_a_bad_batch_of_one():
@@ -359,6 +402,7 @@ def test_a_lost_peer_raises_and_leaves_the_weights():
 def run_gpu_scripts(rank):
     assert measure_lost_gradient("plain", "lowrank") < 36 * 2**-23
     assert skip_a_step()
+    assert overflow_in_one_message()[1] < 3
     return [train_and_resume(habit) for habit in GPU_HABITS]
 
 
