@@ -7,6 +7,7 @@ mean over the sites, with the same shares, of each sum in the backward pass.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Any, Protocol
 
 import torch
@@ -24,7 +25,7 @@ class Call(Protocol):
         """Returns what `join_sums` would add to ``sums``, or None for nothing."""
 
 
-class Normalize(torch.autograd.Function):
+class _Normalize(torch.autograd.Function):
     """Normalizes ``batch`` by the ``moments`` of all sites, which depend on it."""
 
     @staticmethod
@@ -79,7 +80,7 @@ def _differentiate_in_graph(
     grad = grad.to(moments.dtype)
     squares = (values - moments[0].view(shape)).square()
     own_moments = torch.stack([values.mean(dims), squares.mean(dims)])
-    mean, variance = _Joined.apply(own_moments, moments, call, f"{stage} moments")
+    mean, variance = _join(own_moments, moments, call, f"{stage} moments")
     inverse_std = (variance + eps).rsqrt()
     normalized = (values - mean.view(shape)) * inverse_std.view(shape)
 
@@ -87,7 +88,7 @@ def _differentiate_in_graph(
     # A penalty differentiates the sum of the scores, not their mean, so these sums grow with the batch.
     own_means = own_sums / count_values(batch)
     means = call.join_sums(stage, own_means.detach())
-    shift, slope = _Joined.apply(own_means, means, call, f"{stage} sums")
+    shift, slope = _join(own_means, means, call, f"{stage} sums")
     centered = grad - torch.addcmul(shift.view(shape), normalized, slope.view(shape))
     grad_batch = centered * (weight * inverse_std).view(shape)
     return grad_batch.to(batch.dtype), own_sums[1], own_sums[0]
@@ -106,6 +107,10 @@ class _Joined(torch.autograd.Function):
     @once_differentiable
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         return ctx.call.join_sums(ctx.stage, grad), None, None, None
+
+
+_join: Callable[[Tensor, Tensor, Call, str], Tensor] = _Joined.apply
+normalize: Callable[[Tensor, Tensor, Tensor | None, Tensor, float, Call], Tensor] = _Normalize.apply
 
 
 def count_values(batch: Tensor) -> int:

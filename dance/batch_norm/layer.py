@@ -15,10 +15,11 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch._compile import _disable_dynamo
 from torch.nn import functional as F  # noqa: N812
 from torch.overrides import TorchFunctionMode
 
-from dance.batch_norm.function import Normalize, count_values
+from dance.batch_norm.function import count_values, normalize
 from dance.batch_norm.loss_scale import LOSS_SCALE
 from dance.batch_norm.offset import Offset
 from dance.batch_norm.places import Places
@@ -144,8 +145,7 @@ class SharedLayer:
             self.idle_steps = 0
         weight = ones if weight is None else weight.to(ones.dtype)
         bias = None if bias is None else bias.to(ones.dtype)
-        output: Tensor = Normalize.apply(input, weight, bias, call.moments, eps, call)
-        return output
+        return normalize(input, weight, bias, call.moments, eps, call)
 
     def _fits(self, batch: Tensor) -> bool:
         if batch.shape[1] != self.channels:
@@ -248,7 +248,7 @@ class _Forward:
         self.layer = layer
         self.is_active = True
         self._module = layer.module
-        self._forward = layer.module.forward
+        self._forward: Callable[..., object] = layer.module.forward
         self.__wrapped__ = layer.module.forward  # gives `inspect` the signature
 
     def __call__(self, *args: object, **kwargs: object) -> object:
@@ -256,7 +256,7 @@ class _Forward:
             return self._forward(*args, **kwargs)
         return self._train(*args, **kwargs)
 
-    @torch._disable_dynamo  # unlike the public decorator, it does not import the compiler at once
+    @_disable_dynamo  # unlike the public decorator, it does not import the compiler at once
     def _train(self, *args: object, **kwargs: object) -> object:
         with _Replacement(self.layer.normalize):
             return self._forward(*args, **kwargs)

@@ -133,7 +133,8 @@ class Layout:
 
     def load_state_dict(self, state: LayoutState) -> None:
         keys = [Key(*key) for key in state["keys"]]
-        parts = state["pairs"].cpu().split([self._channels[key.layer] for key in keys], dim=1) if keys else ()
+        sizes = [self._channels[key.layer] for key in keys]
+        parts = torch.split(state["pairs"].cpu(), sizes, dim=1) if keys else ()
         self._centers = {key: part.numpy().copy() for key, part in zip(keys, parts, strict=True)}
         self._rounds = state["rounds"]
         self._has_table = state["has_table"]

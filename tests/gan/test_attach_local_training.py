@@ -296,21 +296,29 @@ def train_as_member(extra_steps, port, rank, say, hear):
     os.environ["WORLD_SIZE"] = "3"
     torch.manual_seed(rank)
     members = Members(dist.TCPStore("127.0.0.1", port), rank, range(3), timeout_s=30.0)
-    generator = Normalizer()
-    gan, optimizer = attach_generator(
-        generator, torch.optim.Adam, "auto", members=members, extra_steps=extra_steps
-    )
+    generator, discriminator = Normalizer(), nn.Linear(50, 50).requires_grad_(False)
+    optimizer = torch.optim.Adam(generator.parameters(), 0.02)
+    optimizers = optimizer, torch.optim.Adam(discriminator.parameters())
+    generator.codebook = nn.Parameter(torch.zeros(()), requires_grad=False)
+    options = {"layout": "data-parallel", "members": members, "extra_steps": extra_steps}
+    gan = attach(generator, discriminator, *optimizers, **options)
     for epoch in range(4):
         for index, _ in enumerate(gan.batches(range(15))):
             outputs = generator(gan.randn(8, 4), torch.full((8,), rank))
             descend(optimizer, (outputs - 1).square().mean())
+            generator.codebook.data.lerp_(torch.tensor(float(rank)), 0.5)
             if (rank, epoch, index) == (2, 1, 3):
                 say("trains")
                 hear()
             if (rank, epoch, index) == (1, 2, 0):
                 say("has gone on")
                 wait_for(members.waiting)
-    result = generator.bias.tolist(), gan.stats()["nodes"]
+    result = (
+        generator.bias.tolist(),
+        gan.stats()["nodes"],
+        generator.codebook.item(),
+        generator.running_var.tolist(),
+    )
     gan.close()
     say(result)
 
@@ -327,3 +335,4 @@ def test_a_site_is_killed_and_returns_without_its_corrections(extra_steps):
     assert first == second == returned
     assert returned[1] == (0, 1, 2)
     assert all(0.3 < bias < 1.7 for bias in returned[0])
+    assert returned[3][4:] == pytest.approx([2 / 9] * 3, rel=0.5 if extra_steps else 0.05)

@@ -306,7 +306,7 @@ def skewed(rank, differ):
 @pytest.mark.parametrize("differ", [False, True])
 def test_averaging_warns_of_skewed_data(differ):
     assert len({*results("skewed", differ)}) == 1
-    assert sum('layout="model-parallel"' in line for line in said("skewed", differ)) == differ
+    assert sum('method="synchronous"' in line for line in said("skewed", differ)) == differ
 
 
 @each_layout((0, 0, 1, 2), (5, 7, 6, 7))

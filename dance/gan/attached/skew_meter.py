@@ -95,6 +95,6 @@ def warn_about_skew(
         warnings.warn(
             f"attach: the sites pull apart (skew {measured_skew:.2f}). If their data differ, expect worse "
             f"samples than from central training, because {', and '.join(reasons)}. Pass "
-            'method="synchronous", which steps on the mean gradient of all sites',
+            'method="synchronous", which steps on the mean gradient of all sites, or layout="model-parallel"',
             stacklevel=5,
         )

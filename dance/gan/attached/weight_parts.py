@@ -25,7 +25,7 @@ class WeightParts:
     def __init__(self, module: nn.Module, weights: Tensor, tensor_sizes: Sequence[int]) -> None:
         self._sizes = _join_small(tensor_sizes)
         self._parts = {}
-        for index, view in enumerate(weights.split(self._sizes)):
+        for index, view in enumerate(torch.split(weights, self._sizes)):
             name = _WHOLE if len(self._sizes) == 1 else f"{_WHOLE}_{index:05}"
             self._parts[name] = nn.Parameter(view)
             module.register_parameter(name, self._parts[name])
@@ -43,7 +43,7 @@ class WeightParts:
         for part, is_moving in zip(self._parts.values(), is_known.tolist(), strict=True):
             part.requires_grad_(is_moving)
         if not is_known.all():
-            is_known |= torch.stack([piece.any() for piece in change.split(self._sizes)]).cpu()
+            is_known |= torch.stack([piece.any() for piece in torch.split(change, self._sizes)]).cpu()
         self.is_moving.copy_(is_known)
 
     def divide_snapshot(
@@ -70,7 +70,7 @@ class WeightParts:
     def _divide(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         if _WHOLE not in tensors:
             return {}
-        return dict(zip(self._parts, tensors[_WHOLE].split(self._sizes), strict=True))
+        return dict(zip(self._parts, torch.split(tensors[_WHOLE], self._sizes), strict=True))
 
 
 def _join_small(tensor_sizes: Sequence[int]) -> list[int]:
