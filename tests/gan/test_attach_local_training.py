@@ -302,7 +302,7 @@ def train_as_member(extra_steps, port, rank, say, hear):
     generator.codebook = nn.Parameter(torch.zeros(()), requires_grad=False)
     options = {"layout": "data-parallel", "members": members, "extra_steps": extra_steps}
     gan = attach(generator, discriminator, *optimizers, **options)
-    for epoch in range(4):
+    for epoch in range(5):
         for index, _ in enumerate(gan.batches(range(15))):
             outputs = generator(gan.randn(8, 4), torch.full((8,), rank))
             descend(optimizer, (outputs - 1).square().mean())
