@@ -1,15 +1,15 @@
 """BatchNorm that sees the batches of all sites. The package knows no transport (docs/batch_norm.md).
 
-BatchNorm reduces a batch to *pairs* of vectors with a value per channel: the *moments* (mean and variance)
-in the forward pass, and two *sums* in each backward pass. A site uses its own pair plus an *offset*: the
-amount by which the mean pair of all sites has lately differed from its own. Both terms of an offset are
+BatchNorm reduces a batch to a *channel pair*, two vectors with a value per channel: the moments (mean and
+variance) in the forward pass, and two sums in each backward pass. A site uses its own pair plus an *offset*:
+the amount by which the mean pair of all sites has lately differed from its own. Both terms of an offset are
 from the same steps, so whatever moves all sites alike cancels, and an old offset stays good.
 
-A layer has other offsets for each *call*, such as those on real and on generated images. The *summary* is
-the vector of a site's recent pairs, and a *round* replaces it by its mean over the sites.
+A layer has other offsets for each call, such as those on real and on generated images. The *norm summary* is
+the vector of a site's recent pairs, and each round replaces it by its mean over the sites.
 
-In reading order: `offset` (one pair), `function` (the passes), `places` (the names of calls),
-`loss_scale`, `layer`, `summary` (the layout of a round), `all_sites` (the interface), and `heads`.
+In reading order: `offset` (one pair), `function` (the passes), `places` (the names of calls), `loss_scale`,
+`layer`, `summary` (the layout of a round), `all_sites` (the interface), and `heads`.
 """
 
 from dance.batch_norm.all_sites import AllSitesNorm, NormState

@@ -1,7 +1,7 @@
 """Names the place in the script from which a network is called, alike at all sites.
 
-A place is the text of the calling lines, so paths and line numbers may differ. It leaves out the lines within
-the networks, those of torch and dance, and whatever has started the function that attached the networks.
+The name hashes the text of the calling lines, so paths and line numbers may differ. It leaves out the lines
+of the networks, those of torch and dance, and whatever has started the function that attached the networks.
 """
 
 from __future__ import annotations
