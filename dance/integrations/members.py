@@ -1,4 +1,4 @@
-"""Trainers with ``members``: each node's trainer is a single process, and only local SGD connects them."""
+"""Trainers with ``members``: each node's trainer is a single process, and only dance connects them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from accelerate import Accelerator
 from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType
 
+from dance.distributed import trainer_group
 from dance.distributed.torch_internals import Store, get_store
+from dance.integrations.patching import warn
 
 # Keeps the stores of destroyed default groups alive, because the nodes may still meet at their server.
 _STORES: list[Store] = []
@@ -20,13 +22,19 @@ def leave_default_group(accelerator: Accelerator) -> None:
             f"attach: with members every node holds the whole model, got {accelerator.distributed_type.value}"
             "; leave members out, and restart with torchrun --max-restarts from the last checkpoint"
         )
+    trainer_group.release()
+    if trainer_group.is_late():
+        warn(
+            "the ranks have formed a process group before Members.from_env(), so a node that starts "
+            "again would wait for it in vain; call Members.from_env() before TrainingArguments or Accelerator"
+        )
     if dist.is_initialized() and dist.get_world_size() > 1:
         _STORES.append(get_store())
         dist.barrier()
         dist.destroy_process_group()
     # Without a default group, the group of the nodes would become it, and only its rank 0 would save.
     if not dist.is_initialized():
-        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
+        trainer_group.init_own_group()
     for state in (PartialState(), AcceleratorState()):
         vars(state).update(num_processes=1, process_index=0, local_process_index=0)
         vars(state).update(distributed_type=DistributedType.NO)

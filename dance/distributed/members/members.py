@@ -23,6 +23,7 @@ from dance.distributed.members.proposal import Expulsion, Proposer
 from dance.distributed.members.records import History
 from dance.distributed.members.seat import Group, Seat, pause_polling
 from dance.distributed.torch_internals import Store
+from dance.distributed.trainer_group import expect_trainer
 from dance.errors import PeerError
 
 _POLL_S = 0.01
@@ -93,7 +94,9 @@ class Members:
         world_size = max(int(os.environ["WORLD_SIZE"]), rank + 1)
         nodes = set(range(world_size)) - get_withdrawn_ranks()  # those are no longer invited to the run
         nodes.add(rank)
-        return cls(host.join(rank), rank, nodes, timeout_s=timeout_s, joins=joins)
+        members = cls(host.join(rank), rank, nodes, timeout_s=timeout_s, joins=joins)
+        expect_trainer(all_start=not members.joins and len(nodes) == world_size)
+        return members
 
     @property
     def joins(self) -> bool:
