@@ -9,23 +9,27 @@ Terms:
 - To *sync* is to average the ranks' models now, outside of the schedule.
 - Ranks have *own data* if their datasets differ. Each then reads all of its dataset instead of a part.
 
-With ``members`` the trainer is a single process at each node, and only local SGD connects the nodes.
+With ``members`` the trainer is a single process at each node, and only dance connects the nodes: by local
+SGD, or without ``every`` by the adapters in `synchronous`.
 """
 
 from __future__ import annotations
 
 from importlib import import_module
-from typing import Any, Literal
+from typing import Any, Literal, overload
 
 from dance.errors import needed_by
 
 with needed_by(__name__):
+    from dance.distributed.members import Members
     from dance.integrations.any_program.compression import Compression, compress_all
     from dance.integrations.any_program.traffic import Traffic
     from dance.integrations.attachment import Attachment
     from dance.integrations.run import Run
+    from dance.integrations.synchronous.attachment import SynchronousAttachment
+    from dance.integrations.synchronous.node import Options
 
-__all__ = ["Attachment", "Compression", "Traffic", "attach", "compress_all"]
+__all__ = ["Attachment", "Compression", "SynchronousAttachment", "Traffic", "attach", "compress_all"]
 
 # The adapter module of each trainer class, keyed by library and class name so that no library is imported.
 _ADAPTERS = {
@@ -34,6 +38,18 @@ _ADAPTERS = {
     ("lightning", "Trainer"): "lightning",
     ("pytorch_lightning", "Trainer"): "lightning",
 }
+
+
+@overload
+def attach(
+    trainer: Any, codec: Any = None, *, every: None = None, members: Members, **options: Any
+) -> SynchronousAttachment: ...
+
+
+@overload
+def attach(
+    trainer: Any, codec: Any = None, *, every: int | Literal["auto"] | None = None, **options: Any
+) -> Attachment: ...
 
 
 def attach(
@@ -57,7 +73,9 @@ def attach(
         every: Optimizer steps in a round of local SGD, or "auto".
         **options: Those of `dance.local_sgd.LocalSGD` with ``every``, else of `dance.ddp.CompressionState`
             or, for a model under FSDP2, of `dance.fsdp.attach`. And ``own_data``: whether each rank reads all
-            of its dataset; by default ranks divide their datasets if these have the same examples.
+            of its dataset; by default ranks divide their datasets if these have the same examples. With
+            ``members`` and without ``every``, those of `dance.synchronous.attach`: the run then sends
+            "lowrank" gradients by default, and survives lost nodes.
 
     Returns:
         The attachment, which has the figures of the run and can average the ranks' models on demand.
@@ -69,10 +87,23 @@ def attach(
     adapter = _find_adapter(trainer)
     if getattr(trainer, "_dance_attachment", None) is not None:
         raise ValueError("attach: this trainer is attached already; call attach once for each")
-    run = Run(codec, every, options)
-    import_module(adapter).install(trainer, run)
-    trainer._dance_attachment = run
-    return run
+    if options.get("members") is None:
+        options.pop("members", None)
+    has_members = "members" in options
+    if has_members and adapter == "lightning":
+        raise ValueError(
+            "attach: members work with transformers and Accelerate; under Lightning restart with torchrun "
+            "--max-restarts, and resume from the last checkpoint"
+        )
+    attachment: Attachment
+    if has_members and every is None:
+        module = import_module(f"{__name__}.synchronous.{adapter}")
+        attachment = module.install(trainer, Options.parse(codec, options))
+    else:
+        attachment = Run(codec, every, options)
+        import_module(f"{__name__}.{adapter}").install(trainer, attachment)
+    trainer._dance_attachment = attachment
+    return attachment
 
 
 def _find_adapter(trainer: object) -> str:
@@ -81,7 +112,7 @@ def _find_adapter(trainer: object) -> str:
         library, _, _ = cls.__module__.partition(".")
         adapter = _ADAPTERS.get((library, cls.__name__))
         if adapter is not None:
-            return f"{__name__}.{adapter}"
+            return adapter
     raise ValueError(
         "attach: expected a transformers.Trainer, an accelerate.Accelerator or a Lightning Trainer, got "
         f"{type(trainer).__name__}; in a loop of your own use dance.ddp.attach or dance.local_sgd.LocalSGD"

@@ -41,11 +41,6 @@ def install(trainer: Trainer, run: Run) -> None:
     base_class = next(cls for cls in reversed(type(trainer).__mro__) if cls.__name__ == "Trainer")
     package, _, _ = base_class.__module__.partition(".trainer")
     strategies = import_module(f"{package}.strategies")
-    if run.members is not None:  # the option for processes that may leave or join
-        raise ValueError(
-            "attach: members work with transformers and Accelerate; under Lightning restart with torchrun "
-            "--max-restarts, and resume from the last checkpoint"
-        )
     if isinstance(trainer.strategy, strategies.SingleDeviceStrategy):
         warn_if_launched("pass strategy='ddp', and as `devices` the number of processes on a machine")
         return

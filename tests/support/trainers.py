@@ -51,6 +51,11 @@ def at_ranks(function: Callable[..., Any], *args: Any, world: int = 2, site: int
     return _host().submit(_forked, function, args, world, site or world).result()
 
 
+def in_host(function: Callable[..., Any], *args: Any) -> Any:
+    """Returns ``function(*args)`` from the process that has imported the trainers, and may fork."""
+    return _host().submit(function, *args).result()
+
+
 @cache
 def _host() -> ProcessPoolExecutor:
     return ProcessPoolExecutor(1, forkserver(), _import_libraries)

@@ -1,0 +1,18 @@
+"""Trainers with ``members`` and without ``every``: adapters of a `dance.synchronous.SynchronousRun`.
+
+Each node's trainer is a single process, which evaluates and saves by itself.
+
+    attachment     `SynchronousAttachment`, which the user gets
+    transformers   the adapter for a Trainer
+    accelerate     the adapter for an Accelerator
+    node           the run, its data and its file in checkpoints, for both adapters
+    schedule       which node trains on which batches
+    readers        read the batches at given positions from a loader
+    checkpoints    a node's folder, and its file in a checkpoint
+
+Terms:
+
+- A *position* counts the batches of a loader over all epochs.
+- A *slot* is the batches of one node in one step. It is named by the position of the first.
+- Nodes have the same *source* if they read the same batches at the same positions. They divide it.
+"""

@@ -1,0 +1,158 @@
+"""The adapter for `accelerate.Accelerator`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from accelerate import Accelerator
+from accelerate.utils import DistributedType, send_to_device
+from torch import nn
+
+from dance.integrations import report
+from dance.integrations.members import leave_default_group
+from dance.integrations.patching import around, before, check_library
+from dance.integrations.synchronous import checkpoints
+from dance.integrations.synchronous.attachment import SynchronousAttachment
+from dance.integrations.synchronous.node import Node, Options
+
+_REQUIRED_ATTRIBUTES = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects", "step")
+
+
+def install(accelerator: Accelerator, options: Options) -> SynchronousAttachment:
+    check_library("accelerate", accelerator, _REQUIRED_ATTRIBUTES)
+    has_prepared = accelerator._models or accelerator._dataloaders
+    if has_prepared and accelerator.distributed_type != DistributedType.NO:
+        raise ValueError(
+            "attach: prepare has tied a model or a loader to ranks that may be lost; with members, call "
+            "attach before prepare"
+        )
+    leave_default_group(accelerator)
+    return _AcceleratorAttachment(accelerator, options)
+
+
+class _AcceleratorAttachment(SynchronousAttachment):
+    """Drives the script's loop. What the accelerator has prepared by then is the state of the run."""
+
+    def __init__(self, accelerator: Accelerator, options: Options) -> None:
+        super().__init__(options)
+        self._accelerator = accelerator
+        self._number = options.members.node
+        self._has_looped = False
+        project = accelerator.project_configuration
+        if project.automatic_checkpoint_naming:
+            project.project_dir = str(checkpoints.get_node_folder(project.project_dir, self._number))
+        self._loaded_folder = ""
+        accelerator.register_load_state_pre_hook(self._before_load)
+        around(accelerator, "load_state")(self._load_state)
+        around(accelerator, "save_state")(self._save_state)
+        around(accelerator, "log")(self._log)
+        before(accelerator, "backward", self._check_loop)
+        before(accelerator, "end_training", self._close)
+
+    def _start(self) -> Node:
+        """Returns the node, which the first call makes."""
+        if self._node is not None:
+            return self._node
+        accelerator = self._accelerator
+        if not accelerator._models or not accelerator._optimizers:
+            raise ValueError(
+                "attach: pass the model and its optimizer to accelerator.prepare before the loop"
+            )
+        models = nn.ModuleList(accelerator._models)
+        node = Node(self._settings, models, accelerator._optimizers, accelerator.gradient_accumulation_steps)
+        self._adopt(node)
+        return node
+
+    def steps(self, total: int) -> Iterator[int]:
+        for step in self._loop(total):
+            yield step
+            if self._accelerator.gradient_state.in_dataloader and not self._settings.own_data:
+                self.notices.warn_once(
+                    "with members a prepared loader is not divided, so nodes may train on equal batches; "
+                    "loop over attached.batches(loader, steps), or pass own_data=True if their data differs"
+                )
+
+    def batches(self, loader: Iterable[Any], steps: int) -> Iterator[Any]:
+        accelerator = self._accelerator
+        node = self._start()
+        if self._has_looped:
+            raise ValueError("attach: a run has one loop over batches(); evaluate and save within it")
+        node.open_data(loader, accelerator.dataloader_config.data_seed or 0)
+        for _ in self._loop(steps):
+            batches = node.read_batches()
+            device = getattr(loader, "device", None)  # a prepared loader has one
+            yield from batches if device is None else send_to_device(batches, device)
+
+    def _loop(self, total: int) -> Iterator[int]:
+        accelerator = self._accelerator
+        node = self._start()
+        if not self._has_looped:
+            objects = [*accelerator._schedulers, *accelerator._custom_objects, accelerator.scaler]
+            named_objects = {f"dance_{index}": each for index, each in enumerate(objects) if each is not None}
+            node.run.register(**named_objects)
+            self._has_looped = True
+        while node.run.begin_step(total):
+            accelerator.step = 0  # counts the batches that `accumulate` has seen
+            try:
+                yield node.run.step
+            finally:
+                node.end_step()
+
+    def _check_loop(self) -> None:
+        if not self._has_looped:
+            raise ValueError(
+                "attach: with members the run drives the loop, or else this node would train alone; write "
+                "`for batch in attached.batches(loader, steps):` or `for step in attached.steps(steps):`"
+            )
+
+    def _close(self) -> None:
+        if self._node is None:
+            self._settings.members.close()
+        else:
+            self._node.close()
+
+    def _log(
+        self, original: Callable[..., None], values: Mapping[str, object], *args: object, **kwargs: object
+    ) -> None:
+        if self._node is not None:
+            takes_texts = all(tracker.name in report.TEXT_TRACKERS for tracker in self._accelerator.trackers)
+            values = {**values, **self._node.make_log_entries(texts=takes_texts)}
+        original(values, *args, **kwargs)
+
+    def _save_state(
+        self, original: Callable[..., Path], output_dir: str | None = None, *args: object, **kwargs: object
+    ) -> Path:
+        """Saves into this node's folder. The node file comes last, and so marks a complete checkpoint."""
+        if output_dir is not None:
+            output_dir = str(checkpoints.get_node_folder(output_dir, self._number))
+            checkpoints.remove(output_dir)
+        folder = original(output_dir, *args, **kwargs)
+        node = self._start()
+        node.write_checkpoint(folder)
+        node.record_checkpoint()
+        return folder
+
+    def _before_load(self, _models: object, folder: str) -> None:
+        self._loaded_folder = folder
+
+    def _load_state(
+        self, original: Callable[..., None], input_dir: str | None = None, *args: object, **kwargs: object
+    ) -> None:
+        """Loads the latest complete checkpoint that any node has saved for ``input_dir``."""
+        if input_dir is not None:
+            folder = Path(input_dir).expanduser()
+            folders = [folder, *folder.glob(checkpoints.NODE_FOLDERS)]
+            input_dir = str(checkpoints.find_latest(folders, self._number) or folder)
+        original(input_dir, *args, **kwargs)
+        if self._has_looped:  # as when the script returns to its best model
+            return
+        state = checkpoints.read(self._loaded_folder)
+        if state is None:
+            self.notices.warn_once(
+                f"{self._loaded_folder} is incomplete, or not of a run with members, so the steps and the "
+                "data begin at 0"
+            )
+        else:
+            self._start().load(state)

@@ -1,0 +1,295 @@
+"""The adapter for `transformers.Trainer` and its subclasses.
+
+A step of the run begins when the trainer asks for its batches. The trainer takes the data for a stream of
+unknown length, and is told when an epoch has ended, since that depends on how many nodes have trained.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from fractions import Fraction
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate.utils import send_to_device
+from transformers import Trainer, TrainerCallback, TrainingArguments
+from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
+
+from dance.integrations import report
+from dance.integrations.members import leave_default_group
+from dance.integrations.patching import after, around, check_library
+from dance.integrations.synchronous import checkpoints
+from dance.integrations.synchronous.attachment import SynchronousAttachment
+from dance.integrations.synchronous.node import Node, Options
+
+_REQUIRED_ATTRIBUTES = (
+    "_save_checkpoint",
+    "_load_optimizer_and_scheduler",
+    "get_batch_samples",
+    "get_resumed_dataloader",
+    "set_initial_training_values",
+)
+_Batches = tuple[list[Any], Any]  # and the number of their tokens, if the loss is divided by it
+
+
+def install(trainer: Trainer, options: Options) -> SynchronousAttachment:
+    check_library("transformers", trainer, _REQUIRED_ATTRIBUTES)
+    _check_arguments(trainer.args, options)
+    leave_default_group(trainer.accelerator)
+    return _TrainerAttachment(trainer, options)
+
+
+def _check_arguments(args: TrainingArguments, options: Options) -> None:
+    if args.max_steps <= 0:
+        raise ValueError("attach: with members all nodes must end at the same step; set max_steps")
+    if args.load_best_model_at_end:
+        raise ValueError(
+            "attach: load_best_model_at_end=True fails at a node that was away at the best step; set only "
+            "metric_for_best_model, and load the checkpoint of trainer.state.best_global_step yourself"
+        )
+    if args.auto_find_batch_size:
+        raise ValueError(
+            "attach: auto_find_batch_size=True would restart one node alone; set per_device_train_batch_size"
+        )
+    if options.save is not None:
+        raise ValueError("attach: a Trainer saves by itself when too few nodes are left; leave save out")
+
+
+class _TrainerAttachment(SynchronousAttachment):
+    """Keeps a node's trainer at the step of the run."""
+
+    def __init__(self, trainer: Trainer, options: Options) -> None:
+        super().__init__(replace(options, save=self._save_for_quorum))
+        self._trainer = trainer
+        self._checkpoint: str | None = None
+        self._is_in_step = False
+        self._has_own_weights = False  # since the others have taken the last step without this node
+        args = trainer.args
+        self._shared_folder = Path(args.output_dir)
+        args.output_dir = str(checkpoints.get_node_folder(args.output_dir, options.members.node))
+        trainer.callback_handler.callbacks.insert(0, _Callback(self._start, self._end_step))
+        after(trainer.callback_handler, "on_step_end", self._skip_own_weights)
+        around(trainer, "train")(self._train)
+        around(trainer, "set_initial_training_values")(lambda original, args, _: original(args, iter(())))
+        around(trainer, "get_resumed_dataloader")(lambda _, loader, _num_batches: loader)
+        around(trainer, "get_batch_samples")(self._get_batch_samples)
+        around(trainer, "_load_optimizer_and_scheduler")(self._load_optimizer)
+        around(trainer, "_save_checkpoint")(self._save_checkpoint)
+        around(trainer, "log")(self._log)
+
+    @property
+    def _started_node(self) -> Node:
+        assert self._node is not None
+        return self._node
+
+    def _train(
+        self,
+        original: Callable[..., object],
+        resume_from_checkpoint: object = None,
+        *args: object,
+        **kwargs: object,
+    ) -> object:
+        if self._node is not None:
+            raise ValueError("attach: this node has left its members; make new ones, and a new trainer")
+        if resume_from_checkpoint is True:
+            resume_from_checkpoint = self._find_checkpoint()
+        try:
+            result = original(resume_from_checkpoint, *args, **kwargs)
+        except BaseException:
+            self._close()  # while the exception is handled, so that the run does not count as finished
+            raise
+        self._close()
+        return result
+
+    def _close(self) -> None:
+        if self._node is not None:
+            self._node.close()
+
+    def _start(self, loader: Iterable[Any]) -> None:
+        trainer = self._trainer
+        args = trainer.args
+        node = Node(self._settings, trainer.model, [trainer.optimizer], args.gradient_accumulation_steps)
+        self._adopt(node)
+        node.run.register(dance_scheduler=trainer.lr_scheduler, dance_trainer=_Decisions(trainer))
+        if trainer.accelerator.scaler is not None:
+            node.run.register(dance_scaler=trainer.accelerator.scaler)
+        node.open_data(loader, args.seed if args.data_seed is None else args.data_seed)
+        assert node.source is not None
+        for name in ("logging_strategy", "eval_strategy", "save_strategy"):
+            if node.source.length is None and getattr(args, name) == "epoch":
+                raise ValueError(f"attach: with members a stream without a length needs {name}='steps'")
+        if self._checkpoint is not None:
+            self._resume(node, self._checkpoint)
+
+    # ------------------------------------------------------------------------------------------------- steps
+
+    def _get_batch_samples(
+        self, original: Callable[..., _Batches], _batches: object, num_batches: int, device: object
+    ) -> _Batches:
+        """Begins a step, and returns the batches that the schedule gives this node."""
+        trainer = self._trainer
+        if not self._is_in_step and not self._begin_step():
+            trainer.control.should_training_stop = True
+            return [], None
+        node = self._started_node
+        batches = send_to_device(node.read_batches(), device)
+        batches, num_tokens = original(iter(batches), num_batches, device)
+        if num_tokens is not None and trainer.args.average_tokens_across_devices:
+            # Each node divides its loss by its own tokens, so the weighted mean is that over all tokens.
+            num_tokens = torch.as_tensor(num_tokens).clamp(min=1)
+            node.run.weight = float(num_tokens.max())
+        return batches, num_tokens
+
+    def _begin_step(self) -> bool:
+        self._is_in_step = self._started_node.run.begin_step(self._trainer.state.max_steps)
+        self._follow_run()
+        return self._is_in_step
+
+    def _follow_run(self) -> None:
+        """Sets the trainer to the step of the run. Its mean losses count only the steps taken here."""
+        trainer = self._trainer
+        node = self._started_node
+        missed_steps = node.run.step - trainer.state.global_step
+        trainer.state.global_step += missed_steps
+        trainer._globalstep_last_logged += missed_steps
+        trainer._initial_global_step += missed_steps
+        assert node.source is not None
+        if node.source.length is None:
+            trainer.state.epoch = node.run.step / trainer.state.max_steps  # as for any stream
+        else:
+            trainer.state.epoch = float(node.schedule.epoch)
+
+    def _end_step(self) -> None:
+        """Ends the step before the trainer decides whether to log, evaluate, save or stop."""
+        node = self._started_node
+        epoch = int(node.schedule.epoch)
+        node.end_step()
+        self._is_in_step = False
+        self._has_own_weights = not node.run.last_nodes
+        if int(node.schedule.epoch) > epoch:
+            self._trainer.control.should_epoch_stop = True
+        self._follow_run()
+        if node.run.step >= self._trainer.state.max_steps:
+            self._has_own_weights = self._begin_step()  # it leaves all nodes with equal weights and buffers
+
+    def _skip_own_weights(self) -> None:
+        if self._has_own_weights:
+            self._trainer.control.should_evaluate = False
+            self._trainer.control.should_save = False
+
+    def _log(
+        self, original: Callable[..., None], logs: dict[str, object], *args: object, **kwargs: object
+    ) -> None:
+        """Adds the statistics of the run to the logs of training, but not to those of evaluations."""
+        if self._node is not None and ("loss" in logs or "train_loss" in logs):
+            trackers = self._trainer.args.report_to or ()
+            takes_texts = all(tracker in report.TEXT_TRACKERS for tracker in trackers)
+            logs = logs | self._node.make_log_entries(texts=takes_texts)
+        original(logs, *args, **kwargs)
+
+    # ------------------------------------------------------------------------------------------- checkpoints
+
+    def _find_checkpoint(self) -> str | None:
+        """Returns the latest complete checkpoint of any node that this one can see; of several, its own."""
+        folders = [Path(self._trainer.args.output_dir)]
+        if not self._settings.members.training():  # or else the others may remove theirs at any time
+            folders += [self._shared_folder, *self._shared_folder.glob(checkpoints.NODE_FOLDERS)]
+        steps = {}
+        for folder in folders:
+            for path in folder.glob(f"{PREFIX_CHECKPOINT_DIR}-*/{TRAINER_STATE_NAME}"):  # it is written last
+                with suppress(OSError, ValueError):
+                    steps[path.parent] = json.loads(path.read_text())["global_step"]
+        if not steps:
+            report.say(f"{folders[0]} has no checkpoint; this node starts from the others' state, or anew")
+            return None
+        return str(max(steps, key=steps.__getitem__))
+
+    def _load_optimizer(self, original: Callable[..., None], folder: str | None) -> None:
+        self._checkpoint = folder
+        original(folder)
+
+    def _resume(self, node: Node, folder: str) -> None:
+        node_state = checkpoints.read(folder)
+        if node_state is None:
+            self._resume_without_members(node, folder)
+        else:
+            node.load(node_state)
+        node.run.step = self._trainer.state.global_step  # a callback may save before the optimizer's step
+
+    def _resume_without_members(self, node: Node, folder: str) -> None:
+        state = self._trainer.state
+        self.notices.warn_once(
+            f"{folder} is not of a run with members. The run resumes from its model, optimizer and epoch, "
+            "with zero residuals"
+        )
+        assert node.source is not None
+        if node.source.length is not None:
+            node.schedule.first_position = round((state.epoch or 0.0) * node.source.length)
+            node.schedule.epoch = Fraction(node.schedule.first_position, node.source.length)
+
+    def _save_checkpoint(self, original: Callable[..., None], model: object, trial: object) -> None:
+        trainer = self._trainer
+        folder = Path(trainer.args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
+        if self._node is None or trainer.args.save_only_model:
+            original(model, trial)
+            return
+        (folder / TRAINER_STATE_NAME).unlink(missing_ok=True)
+        folder.mkdir(parents=True, exist_ok=True)
+        self._node.write_checkpoint(folder)
+        original(model, trial)
+        self._node.record_checkpoint()
+
+    def _save_for_quorum(self, _step: int) -> None:
+        trainer = self._trainer
+        self._follow_run()
+        trainer._save_checkpoint(trainer.model, None)
+        trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
+
+
+class _Callback(TrainerCallback):  # type: ignore[misc]
+    """Reports the events of the trainer that the adapter needs, before all other callbacks."""
+
+    def __init__(self, start: Callable[[Iterable[Any]], None], end_step: Callable[[], None]) -> None:
+        self._start = start
+        self._end_step = end_step
+
+    def on_train_begin(self, *_: object, train_dataloader: Iterable[Any], **_objects: object) -> None:
+        self._start(train_dataloader)
+
+    def on_step_end(self, *_: object, **_objects: object) -> None:
+        self._end_step()
+
+
+class _Decisions:
+    """What a trainer remembers of its evaluations. A returning node needs it to stop with the others."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = trainer
+
+    def _list_callbacks(self) -> dict[str, ExportableState]:
+        callbacks = self._trainer.callback_handler.callbacks
+        return {type(each).__name__: each for each in callbacks if isinstance(each, ExportableState)}
+
+    def state_dict(self) -> dict[str, Any]:
+        state = self._trainer.state
+        callbacks = self._list_callbacks()
+        return {
+            "best_metric": None if state.best_metric is None else float(state.best_metric),
+            "best_global_step": state.best_global_step,
+            "callbacks": {name: each.state().get("attributes", {}) for name, each in callbacks.items()},
+        }
+
+    def load_state_dict(self, decisions: Mapping[str, Any]) -> None:
+        state = self._trainer.state
+        if state.best_global_step != decisions["best_global_step"]:
+            state.best_model_checkpoint = None
+        state.best_metric = decisions["best_metric"]
+        state.best_global_step = decisions["best_global_step"]
+        for name, callback in self._list_callbacks().items():
+            vars(callback).update(decisions["callbacks"].get(name, {}))
