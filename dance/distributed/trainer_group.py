@@ -2,7 +2,7 @@
 
 They form that group when the script builds its ``Accelerator`` or ``TrainingArguments``, which is before
 `dance.integrations.attach`. It needs all ranks at once, and a store at the port that the members use. Where
-that cannot succeed, they get a *stand-in*: a default group of this process alone.
+that cannot succeed, a default group of this process alone stands in for it.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ Each node's trainer is a single process, which evaluates and saves by itself.
 
 Terms:
 
-- A *position* counts the batches of a loader over all epochs.
-- A *slot* is the batches of one node in one step. It is named by the position of the first.
-- Nodes have the same *source* if they read the same batches at the same positions. They divide it.
+- A *batch position* counts the batches of a loader over all epochs.
+- A *data slot* is the batches of one node in one step. It is named by the position of the first.
+- Nodes have the same *data source* if they read the same batches at the same positions. They divide it.
 """
