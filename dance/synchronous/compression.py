@@ -12,7 +12,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from dance.codecs import Codec, Like, Uncompressed, codec
-from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.call_stats import CallStats
 from dance.distributed.device_packets import coding_device
 from dance.distributed.request import Request, is_policy, make_bundle
@@ -26,7 +25,6 @@ from dance.lowrank.settings import LowRankCodec, is_low_rank
 from dance.synchronous.rounds import Round
 
 GradientCodec: TypeAlias = LowRankCodec | Codec
-_KEY = "gradients"
 
 
 def parse_gradient_codec(setting: Like | LowRankCodec) -> GradientCodec:
@@ -159,25 +157,26 @@ def _send_plain(vector: Vector, share: float, plain_codec: Codec, round_: Round)
     """Sends whole gradients. If one is not finite, all become NaN at all ranks, and the residual stays."""
     values = vector.gradients.values
     values.mul_(share)
-    feedback = None
-    if vector.residual is not None:
-        values.add_(vector.residual)
-        feedback = ErrorFeedback(plain_codec)
-        feedback.put("residual", _KEY, torch.zeros_like(values))
+    residual = vector.residual
+    if residual is not None:
+        values.add_(residual)
+    errors = None if residual is None or isinstance(plain_codec, Uncompressed) else torch.zeros_like(values)
     request = Request(
         collective="all_reduce",
-        inputs=[make_bundle(values, plain_codec, _KEY)],
+        inputs=[make_bundle(values, plain_codec, "gradients")],
         op=dist.ReduceOp.SUM,
-        feedback=feedback,
+        errors=errors,
         seed=round_.number,
         nonfinite="zero",
-        two_hops=feedback is not None,
+        two_hops=errors is not None,
     )
     round_.send(request)
     if round_.stats.found_nonfinite():
         values.fill_(torch.nan)
-    elif vector.residual is not None and feedback is not None:
-        vector.residual.copy_(feedback.residual(_KEY))
+    elif residual is not None and errors is not None:
+        residual.copy_(errors)
+    elif residual is not None:
+        residual.zero_()
 
 
 def _send_factors(round_: Round, request: Request) -> Work:

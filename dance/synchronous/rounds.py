@@ -96,7 +96,9 @@ class LiveRound(Round):
         else:
             bundles = [*request.inputs, *bundles]
         # Only packets have headers, by which ranks notice that they are in different rounds.
-        request = replace(request, inputs=bundles, async_op=True, allows_direct=False, hierarchical=False)
+        request = replace(
+            request, inputs=bundles, async_op=True, is_awaited=True, allows_direct=False, hierarchical=False
+        )
         try:
             work = submit(request, group.message_group)
             assert work is not None

@@ -335,10 +335,10 @@ def test_other_changes_are_averaged_or_repaired_and_frozen_weights_never_travel(
 
 
 def train_on_gpus(rank):
+    if rank:
+        simulated_gpu.start(simulated_gpu.build())
     results = []
     for device in ("cpu", "cuda:0" if rank else "cpu"):
-        if device != "cpu":
-            simulated_gpu.start(simulated_gpu.build())
         torch.manual_seed(rank)
         g, d = mlp(4, 64, 64).to(device), mlp(64, 64, 1).to(device)
         g_adam, d_adam = own_gans.adams(g, d)
@@ -371,3 +371,33 @@ def train_without_data(rank):
 
 def test_a_rank_without_data_is_refused():
     run_ranks(train_without_data, 2)
+
+
+def sum_gradients(rank, _world):
+    """With SGD at a rate of 1, the change of the weights is the sum of what was delivered."""
+    results = {}
+    for codec in ("sign", "lowrank:bits=0.5", "lowrank:bits=8", "lowrank:bits=32"):
+        g, d = nn.Linear(48, 48, bias=False), nn.Linear(1, 1)
+        nn.init.zeros_(g.weight)
+        g_sgd, d_sgd = (torch.optim.SGD(each.parameters(), 1.0) for each in (g, d))
+        gan = attach(g, d, g_sgd, d_sgd, method="synchronous", codec=codec)
+        grads = torch.randn(12, SITES, 48, 48, generator=torch.Generator().manual_seed(0))
+        for grad in gan.batches(grads[:, rank]):
+            descend(g_sgd, (g.weight * grad).sum())
+        state = gan.state_dict()["role"]["lockstep"]
+        [residual] = state["residuals"].values()
+        ahead = sum(state["method"]["look_ahead"]["updates"].values())
+        results[codec] = ahead - g.weight.detach(), residual, grads.mean(1).sum(0)
+        gan.close()
+    return results
+
+
+@pytest.mark.parametrize("codec", ["sign", "lowrank:bits=0.5", "lowrank:bits=8", "lowrank:bits=32"])
+def test_what_is_not_delivered_stays_in_the_residuals(codec):
+    results = [each[codec] for each in run_once(sum_gradients, SITES)]
+    delivered, _, total = results[0]
+    unsent = sum(residual for _, residual, _ in results)
+    torch.testing.assert_close(
+        delivered + unsent, total, rtol=0, atol=1e-4
+    )  # 12 roundings of values below 20
+    assert (unsent.abs().max() > 0) == (codec != "lowrank:bits=32")

@@ -6,7 +6,7 @@ import logging
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from torch.optim import Optimizer
 
@@ -14,9 +14,6 @@ from dance.gan.attached.method import Choice, Method, resolve_method
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.stats import RankStats
 from dance.gan.noise.sectors import Sectors
-
-if TYPE_CHECKING:
-    from dance.gan.attached.resumption import Stateful
 
 LOG = logging.getLogger("dance.gan")
 MAIN_RANK = 0
@@ -118,7 +115,7 @@ class Role:
         """
         return method
 
-    def share_objects(self, objects: Mapping[str, Stateful]) -> None:
+    def share_objects(self, objects: Mapping[str, object]) -> None:
         """Takes the objects that the script has registered, in case a site that joins should copy them."""
 
     def begin_epoch(self, length: int, weight: float) -> int | None:

@@ -25,7 +25,6 @@ from dance.gan.attached.arguments import Options
 from dance.gan.attached.method import Method
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster
-from dance.gan.attached.resumption import Stateful
 from dance.gan.attached.role import MAIN_RANK, Progress, Role
 from dance.gan.attached.stats import RankStats
 from dance.lowrank.settings import LowRankCodec
@@ -121,7 +120,7 @@ class SynchronousSite(Role):
             details.append("tensors that change without a gradient are averaged")
         return replace(method, details=(*method.details, *details))
 
-    def share_objects(self, objects: Mapping[str, Stateful]) -> None:
+    def share_objects(self, objects: Mapping[str, object]) -> None:
         """Lets a site that joins copy the schedulers, the loss scale and moving averages."""
         for name, target in objects.items():
             if isinstance(target, (LRScheduler, GradScaler, nn.Module)):
