@@ -2,10 +2,11 @@
 
 It needs no DDP wrapper. `dance.gan.attach` builds its method "synchronous" on the same `Lockstep`.
 
+Steps count the passes of the script's loop, which may have several optimizer steps, and so several rounds.
+
 Terms:
 
-- A *step* is one pass of the script's loop, and may have several optimizer steps.
-- A *round* is one all-reduce. Its *outcome* is what a node needs to apply it without having received it.
+- The *outcome* of a round is what a node needs to apply it without having received it.
 - A *rider* is a small state that is averaged every few steps, within a round that goes anyway.
 
 The modules, in order:

@@ -1,4 +1,4 @@
-"""A round is one all-reduce: a message of gradients, and the small tensors that it carries along.
+"""The all-reduce of a round: a message of gradients, and the small tensors that it carries along.
 
 Nothing changes before it has ended, so an interrupted round can be repeated. If it has ended at some nodes,
 the others take its `Outcome` from one of them, and run the same code on a `RecordedRound`.
