@@ -45,7 +45,7 @@ FEEDER = {
     "taking the snapshot": _Call(catch_up._Feed, "mark", "before"),
     "sending the snapshot": _Call(Pipe, "_resize_burst", "after"),
     "sending the journal": _Call(catch_up._Feed, "take_part", "after"),
-    "admitting": _Call(catch_up.Feeder, "take_rest", "before"),
+    "admitting": _Call(catch_up.Feeder, "take_rests", "before"),
     "giving the rest": _Call(state_transfer, "receive_states", "before"),
     "admitted": _Call(team, "give_state", "after"),
 }

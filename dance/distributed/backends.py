@@ -33,7 +33,7 @@ _KEY = "addresses"
 _MIN_POLL_S = 0.005
 _MAX_POLL_S = 0.1
 _HANDSHAKES_FACTOR = 3.0  # extends the time to connect, once all ranks have come
-_MAX_SERIAL_RANKS = 4  # so few handshakes gain nothing from overlapping
+_MAX_SERIAL_RANKS = 3  # so few handshakes gain nothing from overlapping
 _MAX_VALUE_NBYTES = 1 << 20
 
 

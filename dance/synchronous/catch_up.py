@@ -1,7 +1,8 @@
 """Lets a node copy the state of a run while the others train on.
 
 One node of the group *feeds* it: a thread sends a snapshot, and then the journal since that snapshot.
-Only when the new node is a few steps behind does it ask to join. The regrouping then has little to transfer.
+Only when the new node is a few steps behind does it ask to join. Those steps, its `Tail`, travel while the
+nodes regroup, so that the new group has little to transfer.
 
 Nothing depends on this for correctness: that regrouping compares all tensors, and sends those that differ.
 """
@@ -13,9 +14,9 @@ import math
 import threading
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import cast
+from typing import TypedDict, cast
 
 from dance.distributed.members import Members, Notes
 from dance.distributed.recovery import compress_state, decompress_state
@@ -32,6 +33,13 @@ _MAX_TRIES = 3
 _REPORT_S = 5.0
 _MIN_BACKLOG_NBYTES = 1 << 28  # a journal may grow to this, or to the size of the snapshot
 _SHRINKING = 0.7  # while each part of the journal is at most this share of the last, waiting pays
+
+
+class Rest(TypedDict):
+    """The steps that a node still lacks when it is in the group."""
+
+    follows_tail: bool
+    part: Part | None
 
 
 def _make_request_key(node: int) -> str:
@@ -53,6 +61,8 @@ class _Feed:
         self._lock = threading.Lock()
         self._snapshot: Snapshot | None = None
         self._has_begun = threading.Event()
+        self._tail: Part | None = None
+        self._has_tail = threading.Event()
         self._part: Part | None = None  # that the next message has
         self._step_entries: list[Entry] = []  # since its mark
         self._backlog_nbytes = 0
@@ -93,12 +103,21 @@ class _Feed:
                 self._backlog_nbytes = 0
         return part
 
+    def send_tail(self) -> None:
+        if self.has_sent_all and not self._has_tail.is_set():
+            self._tail = self.take_part()
+            self._has_tail.set()
+
+    def take_rest(self) -> Rest:
+        return Rest(follows_tail=self._has_tail.is_set(), part=self.take_part())
+
     def stop(self) -> None:
         with self._lock:
             self.is_recording = False
             self._part = None
             self._step_entries = []
             self._has_begun.set()
+            self._has_tail.set()
 
     def run(self) -> None:
         try:
@@ -108,6 +127,8 @@ class _Feed:
             self._pipe.send(data)
             del data
             self._send_journal()
+            self._has_tail.wait()
+            self._pipe.send(compress_state(self._tail))
         except (PeerError, ValueError) as error:
             _LOG.info("dance: node %d no longer copies the state: %s", self._node, error)
             self.stop()
@@ -143,7 +164,7 @@ class Feeder:
 
     @property
     def fed_nodes(self) -> list[int]:
-        """The nodes that lack only the result of `take_rest`."""
+        """The nodes that lack only their tail and the result of `take_rests`."""
         return [node for node, feed in self._feeds.items() if feed.has_sent_all and feed.is_recording]
 
     def mark_step(self) -> None:
@@ -163,13 +184,17 @@ class Feeder:
             if feed.is_recording:
                 feed.record(entry)
 
-    def take_rest(self, node: int) -> Part | None:
-        """Returns the steps that ``node`` lacks, and ends its feed. Call it between two steps."""
+    def send_tails(self) -> None:
+        """Call it between two steps, before the regrouping that admits nodes."""
         self.mark_step()
-        feed = self._feeds.get(node)
-        part = feed.take_part() if feed is not None and feed.has_sent_all else None
-        self.forget(node)
-        return part
+        for feed in self._feeds.values():
+            feed.send_tail()
+
+    def take_rests(self, nodes: Collection[int]) -> dict[int, Rest]:
+        """Returns what those of ``nodes`` lack that were fed. Call it between two steps."""
+        self.mark_step()
+        feeds = self._feeds
+        return {node: feeds[node].take_rest() for node in nodes if node in feeds and feeds[node].has_sent_all}
 
     def forget(self, node: int) -> None:
         self._replace_feed(node, None)
@@ -220,7 +245,32 @@ class Feeder:
         notes.set(name, str(self._members.node))
 
 
-def catch_up(members: Members, state: TrainingState) -> None:
+class Tail:
+    """Receives the last part of a feed in a thread."""
+
+    def __init__(self, pipe: Pipe, most_nbytes: int) -> None:
+        self._pipe = pipe
+        self._part: Part | None = None
+        self._thread = threading.Thread(
+            target=self._receive, args=(most_nbytes,), name="dance-tail", daemon=True
+        )
+        self._thread.start()
+
+    def _receive(self, most_nbytes: int) -> None:
+        with suppress(PeerError):
+            data = self._pipe.receive(most_nbytes, lambda *_: None)
+            self._part = cast("Part | None", decompress_state(data, most_nbytes))
+
+    def wait(self) -> Part | None:
+        """Returns the part; None if the feed has failed."""
+        self._thread.join()
+        return self._part
+
+    def close(self) -> None:
+        self._pipe.is_closed = True
+
+
+def catch_up(members: Members, state: TrainingState) -> Tail | None:
     """Brings ``state`` close to that of a run in progress, if this node is outside of one.
 
     It leaves a state alone that is newer than the run's.
@@ -229,19 +279,20 @@ def catch_up(members: Members, state: TrainingState) -> None:
     for _ in range(_MAX_TRIES):
         training = members.training()
         if not training or members.node in training:
-            return
+            return None
         name = f"catch-up/{uuid.uuid4().hex[:12]}"
         feeder = _ask_for_feed(members, notes, name)
         if feeder is None:
-            return
+            return None
         try:
-            _follow_feed(members, Pipe(notes, name, _make_liveness_check(members, feeder)), feeder, state)
+            return _follow_feed(
+                members, Pipe(notes, name, _make_liveness_check(members, feeder)), feeder, state
+            )
         except PeerError as error:
             _LOG.warning(
                 "dance: node %d could not copy the state of node %d: %s", members.node, feeder, error
             )
-        else:
-            return
+    return None
 
 
 def _make_liveness_check(members: Members, node: int) -> Callable[[], bool]:
@@ -262,7 +313,7 @@ def _ask_for_feed(members: Members, notes: Notes, name: str) -> int | None:
     return None
 
 
-def _follow_feed(members: Members, pipe: Pipe, feeder: int, state: TrainingState) -> None:
+def _follow_feed(members: Members, pipe: Pipe, feeder: int, state: TrainingState) -> Tail | None:
     node = members.node
     most_nbytes = state.bound_nbytes() + 2 * _MIN_BACKLOG_NBYTES
     start_s = time.monotonic()
@@ -279,11 +330,11 @@ def _follow_feed(members: Members, pipe: Pipe, feeder: int, state: TrainingState
     if snapshot is None:
         raise PeerError("it has stopped before it took a snapshot")
     if snapshot["method"]["step"] < state.step:
-        return
+        return None
     try:
         state.load(snapshot)
     except (KeyError, RuntimeError, TypeError, ValueError):  # the regrouping says which setting differs
-        return
+        return None
     del snapshot
     first_step = state.step
     is_last = False
@@ -299,3 +350,4 @@ def _follow_feed(members: Members, pipe: Pipe, feeder: int, state: TrainingState
             time.monotonic() - start_s,
             state.step - first_step,
         )
+    return Tail(pipe, most_nbytes)

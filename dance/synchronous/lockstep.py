@@ -22,6 +22,7 @@ from dance.distributed.recovery import Recovery
 from dance.lowrank.rollback import RollbackWatch
 from dance.plan import direct_nbytes
 from dance.step_hooks import register_inner_pre_hook
+from dance.synchronous.catch_up import Tail
 from dance.synchronous.gradient_watch import GradientWatch
 from dance.synchronous.journal import RoundEntry, describe_step
 from dance.synchronous.riders import find_deviants, make_fingerprint_table
@@ -93,9 +94,11 @@ class Lockstep:
         assert self._team is not None
         return self._team
 
-    def connect(self, recovery: Recovery | None, group: Group | None = None) -> None:
+    def connect(
+        self, recovery: Recovery | None, group: Group | None = None, tail: Tail | None = None
+    ) -> None:
         """Joins the nodes of a ``recovery`` that this node has entered, or those of a fixed ``group``."""
-        self._team = Team(self.state, recovery, group)
+        self._team = Team(self.state, recovery, group, tail)
         if recovery is not None:
             recovery.attach(self._team)
         self._team.load_arrived()

@@ -29,9 +29,10 @@ _HEAD_NBYTES = _LENGTH_NBYTES + hashlib.sha256().digest_size
 
 
 class Pipe:
-    """One end of the stream ``name``. Its calls raise PeerError once ``is_open`` returns False."""
+    """One end of the stream ``name``. Its calls raise PeerError once it is closed, or ``is_open`` says no."""
 
     def __init__(self, notes: Notes, name: str, is_open: Callable[[], bool]) -> None:
+        self.is_closed = False
         self._notes = notes
         self._name = name
         self._is_open = is_open
@@ -95,7 +96,7 @@ class Pipe:
 
     def _take(self, kind: str) -> bytes:
         start_s = time.monotonic()
-        while self._is_open() and time.monotonic() - start_s < _MAX_SILENCE_S:
+        while not self.is_closed and self._is_open() and time.monotonic() - start_s < _MAX_SILENCE_S:
             try:
                 value = self._notes.take(self._make_key(kind))
             except RuntimeError as error:

@@ -167,9 +167,9 @@ class SynchronousRun:
         saved_step = self.step
         if saved_step:
             self.members.record_checkpoint(saved_step)
-        catch_up(self.members, self._state)
+        tail = catch_up(self.members, self._state)
         recovery.enter()
-        self._lockstep.connect(recovery)
+        self._lockstep.connect(recovery, tail=tail)
         self._is_connected = True
         self._lockstep.meet()
         look_ahead = "" if self._state.look_ahead.length == 0 else ", and a look-ahead in the optimizer"

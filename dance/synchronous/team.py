@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import cast
 
@@ -21,8 +21,8 @@ from dance.distributed.recovery import AbortError, Recovery, Roster, transfer
 from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.distributed.timeouts import LostPeerError
 from dance.errors import PeerError, RunEndedError
-from dance.synchronous.catch_up import Feeder, catch_up
-from dance.synchronous.journal import Part, replay
+from dance.synchronous.catch_up import Feeder, Rest, Tail, catch_up
+from dance.synchronous.journal import replay
 from dance.synchronous.repair import NEWCOMER, Repair, Status, plan_repair, plan_start
 from dance.synchronous.rounds import LiveRound, Outcome, RecordedRound, Round
 from dance.synchronous.state_transfer import give_state, map_tensors, take_state
@@ -46,13 +46,22 @@ class Traffic:
 class Team:
     """The nodes of a run: those of a ``recovery`` that this node has entered, or those of a fixed ``group``.
 
+    ``tail`` is the result of the node's `catch_up`.
+
     Attributes:
         is_between_steps: Whether this node could give its state to another.
         arrived: The state that this node has received, until its next step or round.
         has_joined: Whether it has ever taken the state of a run in progress.
     """
 
-    def __init__(self, state: TrainingState, recovery: Recovery | None, group: Group | None = None) -> None:
+    def __init__(
+        self,
+        state: TrainingState,
+        recovery: Recovery | None,
+        group: Group | None = None,
+        tail: Tail | None = None,
+    ) -> None:
+        self._tail = tail
         self.traffic = Traffic()
         self.is_between_steps = True
         self.arrived: Snapshot | None = None
@@ -146,6 +155,8 @@ class Team:
         while not self._has_begun:
             self._begin()
         if self._needs_repair or self._has_changed():
+            if self.feeder is not None:
+                self.feeder.send_tails()
             self._recover(None)
         while self._is_dropped:
             self._return()
@@ -182,6 +193,7 @@ class Team:
     def _start_running(self, repair: Repair) -> None:
         self._has_begun = True
         self._open_rounds = repair.open_rounds
+        self._close_tail()
         if self._recovery is None:
             return
         if self.feeder is None:
@@ -229,11 +241,17 @@ class Team:
         self.arrived = None
         self._has_unloaded_state = False
         self._is_deviant = True
-        catch_up(recovery.members, self._state)
+        self._tail = catch_up(recovery.members, self._state)
         self._is_dropped = False
         recovery.recover()
 
+    def _close_tail(self) -> None:
+        if self._tail is not None:
+            self._tail.close()
+            self._tail = None
+
     def close(self) -> None:
+        self._close_tail()
         if self.feeder is not None:
             self.feeder.close()
             self.feeder = None
@@ -336,8 +354,7 @@ class Team:
         most_nbytes = self._state.bound_nbytes() + _MAX_JOURNAL_NBYTES
         receivers = [node for node, donor in donors.items() if donor == self.node]
         if receivers:
-            rests = {} if self.feeder is None else {node: self.feeder.take_rest(node) for node in receivers}
-            give_state(self._group, receivers, self._state.snapshot(), rests, most_nbytes)
+            self._give_state(receivers, most_nbytes)
         if self.node not in donors:
             return
         snapshot = take_state(self._group, donors[self.node], self._replay_rest, most_nbytes)
@@ -347,11 +364,24 @@ class Team:
         self._has_unloaded_state = True
         self._last_outcome = None
 
-    def _replay_rest(self, rests: Mapping[int, Part | None]) -> Snapshot:
+    def _give_state(self, receivers: Sequence[int], most_nbytes: int) -> None:
+        feeder = self.feeder
+        rests = {} if feeder is None else feeder.take_rests(receivers)
+        try:
+            give_state(self._group, receivers, self._state.snapshot(), rests, most_nbytes)
+        finally:
+            if feeder is not None:
+                for node in receivers:
+                    feeder.forget(node)
+
+    def _replay_rest(self, rests: Mapping[int, Rest]) -> Snapshot:
         """Replays the steps since this node was last fed, and returns its state."""
         rest = rests.get(self.node)
-        if rest is not None and self.is_between_steps:
-            replay(self._state, rest)
+        if rest is not None and self._tail is not None and self.is_between_steps:
+            tail = self._tail.wait() if rest["follows_tail"] else None
+            for part in filter(None, (tail, rest["part"])):
+                replay(self._state, part)
+            self._close_tail()
         return self._state.snapshot()
 
     def _refuse_newer_state(self, donors: Mapping[int, int], statuses: Mapping[int, Status]) -> None:

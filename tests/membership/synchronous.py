@@ -141,9 +141,9 @@ class SynchronousProgram(Program):
         recovery = Recovery(
             members, "toy", {}, wait_s=self.schedule.wait_s, check=self._check, report=self._log
         )
-        catch_up(members, cast(Any, state))
+        tail = catch_up(members, cast(Any, state))
         recovery.enter()
-        team = _ObservedTeam(cast(Any, state), recovery)
+        team = _ObservedTeam(cast(Any, state), recovery, tail=tail)
         team.oracle = self.oracle
         try:
             recovery.attach(team)

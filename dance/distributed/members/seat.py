@@ -33,6 +33,7 @@ from dance.errors import DanceError, PeerError
 _LOG = logging.getLogger("dance.members")
 _MAX_POLL_S = 1.0  # between calls of `unless`, and at most between polls of the store
 _POLL_S = 0.01
+_ADMISSION_S = 3.0  # for which a node that joins polls without backing off
 _RETRY_S = 0.5  # between tries to reach the store
 
 
@@ -108,7 +109,7 @@ class Seat:
         self._has_group = False
         self.is_over = False
         self._outage = ""  # why the group is over, if the store was silent
-        self._store: Store | None = None  # the connection on which nodes regroup
+        self._store: Store | None = self.meeting.connect()  # the connection on which nodes regroup
         self.expulsion = Expulsion(after=-1, reasons={})
         self.heartbeats = Heartbeats(self.meeting, node, timeout_s, self._check_group)
         self.joins = joins or self.heartbeats.generation.number > 0
@@ -242,7 +243,8 @@ class Seat:
                 attempt.error = error
                 return
             self.heartbeats.hurry()
-            pause_polling(attempt.start_s, asked_s)
+            # A node that joins learns of its admission by polling, while all others wait for it.
+            pause_polling(attempt.start_s + (_ADMISSION_S if self.joins else 0.0), asked_s)
 
     def _poll(self, store: Store, attempt: _Attempt) -> bool:
         """Connects, or asks for the next generation, or proposes it. Returns False if it can only wait."""

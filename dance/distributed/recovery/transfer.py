@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.distributed import ProcessGroup, Work
+from torch.distributed import ProcessGroup
 
 from dance.base.packing import pack, unpack
 from dance.codecs.coding import decode, encode
@@ -90,8 +90,14 @@ def send_state(group: ProcessGroup, ranks: Sequence[int], state: object) -> None
     """Sends ``state`` (see `dance.base.packing.pack`) to ``ranks``. Raises PeerError if one is lost."""
     packed = bytearray(compress_state(state))
     head = bytearray(len(packed).to_bytes(_LENGTH_NBYTES, "little") + hashlib.sha256(packed).digest())
-    _move(group, group.send, dict.fromkeys(ranks, head), is_first=True)
-    _move(group, group.send, dict.fromkeys(ranks, packed), is_first=False)
+
+    def send(rank: int) -> None:
+        head_work, *works = [group.send([chunk], rank, _TAG) for chunk in (*_split(head), *_split(packed))]
+        head_work.wait()
+        for work in works:
+            work.wait(_CHUNK_TIMEOUT)
+
+    _run_for_peers(group, ranks, send)
 
 
 def receive_state(group: ProcessGroup, rank: int, most_nbytes: int) -> Any:
@@ -102,14 +108,24 @@ def receive_state(group: ProcessGroup, rank: int, most_nbytes: int) -> Any:
 def receive_states(group: ProcessGroup, ranks: Sequence[int], most_nbytes: int) -> list[Any]:
     """Like `receive_state`, from all of ``ranks`` at once."""
     heads = {rank: bytearray(_HEAD_NBYTES) for rank in ranks}
-    _move(group, group.recv, heads, is_first=True)
-    bodies = {}
-    for rank, head in heads.items():
-        size = int.from_bytes(head[:_LENGTH_NBYTES], "little")
+    bodies: dict[int, bytearray] = {}
+
+    def receive(rank: int) -> None:
+        # gloo sends only to a posted receive, so this saves a round trip. A shorter message fits too.
+        first_chunk = bytearray(_CHUNK_NBYTES)
+        chunks = (*_split(heads[rank]), *_split(first_chunk))
+        head_work, first_work = [group.recv([chunk], rank, _TAG) for chunk in chunks]
+        head_work.wait()
+        size = int.from_bytes(heads[rank][:_LENGTH_NBYTES], "little")
         if not 0 < size <= most_nbytes:
             raise PeerError(f"rank {rank} announced a state of {size} bytes; expected at most {most_nbytes}")
-        bodies[rank] = bytearray(size)
-    _move(group, group.recv, bodies, is_first=False)
+        body = bodies[rank] = bytearray(size)
+        works = [group.recv([chunk], rank, _TAG) for chunk in _split(body)[1:]]
+        for work in (first_work, *works):
+            work.wait(_CHUNK_TIMEOUT)
+        memoryview(body)[:_CHUNK_NBYTES] = first_chunk[:size]
+
+    _run_for_peers(group, ranks, receive)
     return [_parse_state(rank, heads[rank], bodies[rank], most_nbytes) for rank in ranks]
 
 
@@ -149,36 +165,30 @@ def _decompress(compressed: bytearray, most_nbytes: int) -> bytearray:
     return data
 
 
-def _move(
-    group: ProcessGroup,
-    operation: Callable[[list[torch.Tensor], int, int], Work],
-    data_by_rank: Mapping[int, bytearray],
-    *,
-    is_first: bool,
-) -> None:
-    """Sends or receives all chunks at once. The first message may wait for the group's whole timeout.
+def _split(data: bytearray) -> tuple[torch.Tensor, ...]:
+    return tuple(torch.split(torch.frombuffer(data, dtype=torch.uint8), _CHUNK_NBYTES))
+
+
+def _run_for_peers(group: ProcessGroup, ranks: Sequence[int], task: Callable[[int], None]) -> None:
+    """Calls ``task`` for all ``ranks`` at once. Raises PeerError if one fails.
 
     Threads wait for gloo, which does not end a half-received message when its sender is lost.
     """
-    errors: list[RuntimeError] = []
+    errors: list[Exception] = []
 
-    def move_chunks(rank: int) -> None:
+    def run(rank: int) -> None:
         try:
-            chunks = torch.split(torch.frombuffer(data_by_rank[rank], dtype=torch.uint8), _CHUNK_NBYTES)
-            works = [operation([chunk], rank, _TAG) for chunk in chunks]
-            for work in works:
-                if is_first:
-                    work.wait()
-                else:
-                    work.wait(_CHUNK_TIMEOUT)
-        except RuntimeError as error:
-            errors.append(error)
+            task(rank)
+        except Exception as error:
+            errors.append(error.with_traceback(None))  # its frames hold the group
 
     waiters = Waiters(group)
     try:
-        is_complete = waiters.run({rank: partial(move_chunks, rank) for rank in data_by_rank})
+        is_complete = waiters.run({rank: partial(run, rank) for rank in ranks})
     finally:
         waiters.close()
+    if errors and not isinstance(errors[0], RuntimeError):
+        raise errors[0]
     if errors or not is_complete:
         reason = str(errors[0]).partition("\n")[0] if errors else "the process group has ended"
         raise PeerError(f"a state did not get through: {reason}")

@@ -28,7 +28,7 @@ from dance.gan.attached.network import Cluster
 from dance.gan.attached.role import MAIN_RANK, Progress, Role
 from dance.gan.attached.stats import RankStats
 from dance.lowrank.settings import LowRankCodec
-from dance.synchronous.catch_up import catch_up
+from dance.synchronous.catch_up import Tail, catch_up
 from dance.synchronous.compression import parse_gradient_codec
 from dance.synchronous.lockstep import Lockstep, LockstepState
 from dance.synchronous.rounds import Round
@@ -74,6 +74,7 @@ class SynchronousSite(Role):
         self._cluster = cluster
         self._codec = parse_gradient_codec(options.gradient_codec)
         self._epoch = _Epoch()
+        self._tail: Tail | None = None
         self._has_left = False  # the loop, by a break or an exception
         self._has_warned_about_optimizer = False
 
@@ -95,11 +96,11 @@ class SynchronousSite(Role):
     def catch_up(self) -> None:
         """Copies the state of a run in progress while its sites train, before this one enters it."""
         if self._cluster.recovery is not None:
-            catch_up(self._cluster.recovery.members, self._state)
+            self._tail = catch_up(self._cluster.recovery.members, self._state)
 
     def connect(self) -> None:
         """Begins to train in the group that the ranks have formed."""
-        self._lockstep.connect(self._cluster.recovery, self._cluster.group)
+        self._lockstep.connect(self._cluster.recovery, self._cluster.group, self._tail)
         if self._lockstep.team.has_joined:
             self._follow_run()
 
