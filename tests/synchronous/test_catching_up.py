@@ -44,8 +44,8 @@ def test_the_replay_of_a_new_node_is_exact_so_that_nobody_waits_for_tensors(habi
         start(nodes, 2, replace(script, burst_s=0.3))
         results = nodes.next(*ALL)
     check(script, results)
-    *_, (*_, num_replayed) = results[2].find("it has replayed")
-    assert num_replayed > 0
+    (_, step, _, num_replayed), *_ = results[2].find("it has replayed")
+    assert results[2].computed[0] > step - num_replayed  # the step of its snapshot
     assert results[2].find("while the others wait") == [(0, 0)]
     assert results[0].computed == list(range(len(results[0].history)))
 
