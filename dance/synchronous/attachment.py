@@ -55,7 +55,7 @@ def attach(
         for step in run.steps(1000):
             ...
     """
-    optimizers = list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
+    optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
     _check_model(model, optimizers)
     if not isinstance(members, Members):
         raise ValueError(f"attach: expected members such as Members.from_env(), got {members!r}")

@@ -58,7 +58,8 @@ class Vector:
         device = coding_device(next(iter(params.values())).device)
 
         def view_as_params(flat: Tensor) -> list[Tensor]:
-            return [part.view(shape) for part, shape in zip(flat.split(sizes), shapes, strict=True)]
+            parts = flat.split_with_sizes(sizes)
+            return [part.view(shape) for part, shape in zip(parts, shapes, strict=True)]
 
         values = torch.zeros(sum(sizes), dtype=torch.float32, device=device)
         residual = torch.zeros_like(values) if has_residual else None

@@ -169,7 +169,7 @@ class Lockstep:
         round_.carry("fingerprints", fingerprints)
         work(round_)
 
-        means = (sums[1:] / sums[0]).split([len(summary) for summary in summaries])
+        means = (sums[1:] / sums[0]).split_with_sizes([len(summary) for summary in summaries])
         for rider, mean in zip(state.riders, means, strict=True):
             rider.update(mean)
         if state.changing.names and not untrained_before:

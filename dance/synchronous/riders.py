@@ -80,7 +80,7 @@ class ChangingTensors:
     def update(self, mean: Tensor) -> None:
         tensors = self._source.list_untrained()
         selected = self._select(tensors)
-        flags, *parts = mean.split([len(tensors), *(tensor.numel() for tensor in selected)])
+        flags, *parts = mean.split_with_sizes([len(tensors), *(tensor.numel() for tensor in selected)])
         for tensor, values in zip(selected, parts, strict=True):
             tensor.data.copy_(values.view(tensor.shape))
         self._names = [name for name, flag in zip(tensors, flags.tolist(), strict=True) if flag]

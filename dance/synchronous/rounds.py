@@ -108,7 +108,7 @@ class LiveRound(Round):
         except RuntimeError as error:
             raise LostPeerError(str(error)) from None
         self.stats = work.stats()
-        sums = cargo.cpu().split([len(values) for values in self._cargo.values()])
+        sums = cargo.cpu().split_with_sizes([len(values) for values in self._cargo.values()])
         for values, total in zip(self._cargo.values(), sums, strict=True):
             values.copy_(total)
 

@@ -89,7 +89,7 @@ class Notes:
         self._has_connected = False
 
     def set(self, key: str, text: str | bytes) -> None:
-        self._call_store(lambda store: store.set(key, text))
+        self._call_store(lambda store: store.set(key, text))  # type: ignore[arg-type]
 
     def take(self, key: str) -> bytes | None:
         """Empties a key and returns its bytes, None if it had none. That takes one round trip."""
