@@ -21,7 +21,7 @@ SITE_DIGITS = [[0, 6, 8], [1, 4, 7, 9], [2, 3, 5]]
 
 rank = int(os.environ.get("RANK", os.environ.get("SLURM_PROCID", 0)))
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="data-parallel")
+parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], help="default: synchronous")
 parser.add_argument("--site", type=int, default=rank, help="whose digits to use")
 parser.add_argument("--seed", type=int, default=0)
 options = parser.parse_args()
@@ -51,8 +51,15 @@ g_optimizer = torch.optim.Adam(generator.parameters(), 4e-3, (0.5, 0.999))
 d_optimizer = torch.optim.Adam(discriminator.parameters(), 4e-3, (0.5, 0.999))
 
 # `attach` makes the sites train these networks together. With `main_has_data`, rank 0 is a site too.
+method = "auto" if options.layout else "synchronous"
 gan = dance.gan.attach(
-    generator, discriminator, g_optimizer, d_optimizer, layout=options.layout, main_has_data=True
+    generator,
+    discriminator,
+    g_optimizer,
+    d_optimizer,
+    method=method,
+    layout=options.layout,
+    main_has_data=True,
 )
 for _ in range(15):
     for batch in gan.batches(loader):  # one epoch, which is equally long at all sites

@@ -401,3 +401,15 @@ def test_what_is_not_delivered_stays_in_the_residuals(codec):
         delivered + unsent, total, rtol=0, atol=1e-4
     )  # 12 roundings of values below 20
     assert (unsent.abs().max() > 0) == (codec != "lowrank:bits=32")
+
+
+def read_batches_in_advance(rank):
+    game = Game(rank)
+    gan = attach(game.g, game.d, game.g_adam, game.d_adam, method="synchronous")
+    list(gan.batches(range(3)))
+    with pytest.warns(UserWarning, match="outside of the loop over gan.batches"):
+        plain(game, 0)
+
+
+def test_a_step_outside_of_the_loop_gets_a_warning():
+    run_ranks(read_batches_in_advance, 2)

@@ -18,7 +18,9 @@ from dance.gan.noise.sectors import Sectors
 LOG = logging.getLogger("dance.gan")
 MAIN_RANK = 0
 # Two remedies that many error messages end with.
-USE_DATA_PARALLEL = 'pass layout="data-parallel" to attach, which keeps a whole GAN at every site'
+USE_DATA_PARALLEL = (
+    'pass method="synchronous" or layout="data-parallel" to attach, which keep a whole GAN at every site'
+)
 GIVE_MAIN_DATA = "pass main_has_data=True to attach, and give rank 0 a loader"
 
 

@@ -77,6 +77,7 @@ class SynchronousSite(Role):
         self._tail: Tail | None = None
         self._has_left = False  # the loop, by a break or an exception
         self._has_warned_about_optimizer = False
+        self._has_warned_about_step = False
 
         self._state = TrainingState(
             _join_networks(generators, discriminators),
@@ -92,6 +93,7 @@ class SynchronousSite(Role):
         self._norm = AllSitesNorm(shared_modules, exact=self._exact_layers, add_up=self._add_up_statistics)
         self._state.riders.append(self._norm)
         self._state.kept_equal = self._norm.layers
+        self._handles = [each.register_step_pre_hook(self._before_step) for each in self.models.optimizers]
 
     def catch_up(self) -> None:
         """Copies the state of a run in progress while its sites train, before this one enters it."""
@@ -231,6 +233,16 @@ class SynchronousSite(Role):
         sums = self._lockstep.add_up("the statistics of a BatchNorm", partial(_return, parts))
         return values if sums is None else sums.double().view(2, -1).sum(0).to(values.device)
 
+    def _before_step(self, *_: object) -> None:
+        is_outside = not self._lockstep.in_step and not self._state.is_replaying
+        if is_outside and self.progress.step > 0 and not self._has_warned_about_step:
+            self._has_warned_about_step = True
+            warnings.warn(
+                "attach: an optimizer steps outside of the loop over gan.batches, so this site trains alone. "
+                "Step within that loop and read no batches in advance, or call gan.close() first",
+                stacklevel=4,
+            )
+
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
         if not self._has_warned_about_optimizer:
             self._has_warned_about_optimizer = True
@@ -269,6 +281,8 @@ class SynchronousSite(Role):
         )
 
     def close(self, *, failed: bool) -> None:
+        for handle in self._handles:
+            handle.remove()
         self._lockstep.close()
         self._norm.remove()
         self._cluster.close(finished=not failed)
