@@ -14,6 +14,8 @@ from dance.synchronous.lockstep import Lockstep
 from dance.synchronous.pipe import Pipe
 from dance.synchronous.rounds import LiveRound
 
+_MAX_SINGLE_SENDS = 16  # a node that adds up no part of a tiny message never sends to several peers
+
 
 @dataclass(frozen=True)
 class _Call:
@@ -56,6 +58,7 @@ def set_trap(phase: str, is_due: Callable[[], bool], strike: Callable[[], None])
     """Makes this process call ``strike`` whenever it is in ``phase`` and ``is_due`` returns True."""
     call = PHASES[phase]
     original = getattr(call.owner, call.name)
+    num_single_sends = 0
 
     def strike_around(*args: Any, **kwargs: Any) -> Any:
         if call.moment == "before" and is_due():
@@ -68,7 +71,9 @@ def set_trap(phase: str, is_due: Callable[[], bool], strike: Callable[[], None])
     def strike_within(
         sender: Sender, message: Outgoing, targets: Sequence[int], *args: Any, **kwargs: Any
     ) -> None:
-        if len(targets) > 1 and is_due():
+        nonlocal num_single_sends
+        num_single_sends = 0 if len(targets) > 1 else num_single_sends + 1
+        if (len(targets) > 1 or num_single_sends > _MAX_SINGLE_SENDS) and is_due():
             original(sender, message, targets[:1], *args, **kwargs)
             strike()
             targets = targets[1:]
