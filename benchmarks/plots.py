@@ -114,21 +114,6 @@ def quality_by_bytes(results: Path) -> Figure:
     return figure
 
 
-def gan_by_bytes(results: Path) -> Figure:
-    """Returns the Fréchet distance of each method of training a GAN over the bytes of a site."""
-    stored = _read(results / "own_gan.json")
-    figure = _figure("A GAN of two MLPs at 16 small sites: quality by bytes", stored, 4.2)
-    by_sites = _grouped(_grouped(stored["records"], "study")["mlp"], "sites")
-    methods = {}
-    for method, records in _grouped(by_sites[1] + by_sites[16], "method").items():
-        if method != "slow-sites":
-            methods[f"dance, {method}" if "parallel" in method else method] = records
-    axes = figure.subplots()
-    _by_bytes(axes, methods, "distance")
-    axes.set(xlabel="MB per site", ylabel="Fréchet distance (lower is better)", ylim=(0, None))
-    return figure
-
-
 def wide_area(results: Path) -> Figure:
     """Returns bars of the share of time in which each method trains, with the range of the runs."""
     stored = _read(results / "wide_area_training.json")
@@ -190,7 +175,6 @@ PLOTS: Sequence[Callable[[Path], Figure]] = (
     kernels,
     time_by_link,
     quality_by_bytes,
-    gan_by_bytes,
     wide_area,
     loss_by_time,
 )

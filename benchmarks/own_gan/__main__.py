@@ -1,10 +1,14 @@
 """Image quality and bytes of `dance.gan.attach`, beside central training, pooling, FL-GAN and MD-GAN.
 
-    python -m benchmarks.own_gan                    all missing runs, seed 0 first; hours; downloads DINOv2
-    python -m benchmarks.own_gan --only mlp --sites 16 --methods model-parallel --seeds 0 --again
-    python -m benchmarks.own_gan --report           only the tables and the picture
+    python -m benchmarks.own_gan --photographs flower_photos     all missing runs; two hours of one core
+    python -m benchmarks.own_gan --only dcgan --sites 4 --methods synchronous --seeds 0 --again
+    python -m benchmarks.own_gan --report                        only the tables and the picture
 
 Each finished run is added to `--out`, and is skipped from then on. Pass `--again` after you change the code.
+
+It downloads DINOv2, and needs `dance data fetch fashion-mnist` and `dance data fetch mnist`. The study
+`residual` takes the dandelions, roses and sunflowers of TensorFlow's flower_photos (CC BY 2.0): unpack
+https://storage.googleapis.com/download.tensorflow.org/example_images/flower_photos.tgz and pass the folder.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ import torch
 from torch.multiprocessing.spawn import ProcessException
 
 from benchmarks.findings import RESULTS, say
+from benchmarks.own_gan.images import MIN_PHOTOGRAPHS, list_photographs
 from benchmarks.own_gan.records import COMMAND, read_records, store_record
 from benchmarks.own_gan.report import write_report
 from benchmarks.own_gan.runs import Run
@@ -38,18 +43,20 @@ class Config:
     """The studies to run."""
     methods: tuple[str, ...] = tuple(METHODS)
     """The methods to run, in the studies that have them."""
-    sites: tuple[int, ...] = (1, 4, 16, 64)
+    sites: tuple[int, ...] = (1, 4, 5, 10, 16, 64)
     """The numbers of sites to run, in the studies that have them; central training has 1."""
     seeds: tuple[int, ...] = ()
     """Seeds in place of those of each study."""
     steps: int | None = None
     """Steps in place of those of each study; such runs get tables of their own."""
+    photographs: Path | None = None
+    """The folder of flower_photos, for the study `residual`."""
     again: bool = False
     """Repeat and replace runs that are stored."""
     report: bool = False
     """Train nothing."""
     runs: Path | None = None
-    """The folder of trained generators and the classifier; None: own_gan in dance's cache."""
+    """The folder of trained generators; None: own_gan in dance's cache."""
     out: Path = RESULTS / "own_gan.json"
     """The results file; the tables and the picture are written beside it."""
 
@@ -80,6 +87,15 @@ def _check_config(config: Config) -> None:
             sys.exit(f"--methods: unknown method {method!r}; choose from {', '.join(METHODS)}")
     if config.steps is not None and config.steps < _MIN_STEPS:
         sys.exit(f"--steps: expected at least {_MIN_STEPS}, got {config.steps}")
+    needs_photographs = any(STUDIES[study].task.data == "flowers" for study in config.only)
+    if needs_photographs and not config.report:
+        count = len(list_photographs(config.photographs)) if config.photographs else 0
+        if count < MIN_PHOTOGRAPHS:
+            sys.exit(
+                f"--photographs: found {count} flowers in {config.photographs}, expected at least "
+                f"{MIN_PHOTOGRAPHS:,}; pass the folder of flower_photos (see --help), or choose other "
+                "studies with --only"
+            )
 
 
 def _select_runs(config: Config) -> Iterator[Run]:
@@ -88,7 +104,9 @@ def _select_runs(config: Config) -> Iterator[Run]:
         study = STUDIES[name]
         if method in study.methods_by_sites.get(sites, ()):
             task = replace(study.task, sites=sites, steps=config.steps or study.task.steps)
-            for seed in config.seeds or study.seeds:
+            if task.data == "flowers":
+                task = replace(task, photographs=config.photographs)
+            for seed in config.seeds or study.list_seeds(method):
                 yield Run(name, task, method, seed, folder)
 
 
@@ -104,7 +122,7 @@ def _measure(run: Run, config: Config) -> bool:
         return False
     record = run.score(outcome)
     store_record(record, config.out)
-    say(f"distances {record.distance_curve}, {record.timings['cpu_s']:.0f} s of CPU")
+    say(f"{record.scores}, {record.timings['cpu_s']:.0f} s of CPU")
     return True
 
 

@@ -2,17 +2,17 @@
 
     python -m benchmarks.own_gan.link         about four minutes
 
-The tutorial's DCGAN trains at four sites in the model parallel layout. All five ranks are behind links of the
+The study's DCGAN trains at four sites in the model parallel layout. All five ranks are behind links of the
 same rate, which changes after each phase. The codecs take turns, so that a busy machine slows all alike.
 """
 
 from __future__ import annotations
 
+import itertools
 import statistics
 import sys
 import time
-import warnings
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +22,9 @@ import torch.distributed as dist
 import dance
 from benchmarks.findings import RESULTS, findings, heading, say
 from benchmarks.markdown import table, write_page
-from benchmarks.own_gan.images import draw_batches
-from benchmarks.own_gan.tutorial import load_site_images, make_tutorial_gan
+from benchmarks.own_gan.gans import make_gan
+from benchmarks.own_gan.images import divide_train_images
+from benchmarks.own_gan.studies import STUDIES
 from benchmarks.testbed.namespaces import Testbed
 from benchmarks.testbed.ranks import end_on_sigterm
 from benchmarks.testbed.trial import Parent, at_rank, trial
@@ -53,19 +54,19 @@ class Config:
 def measure(work: dict[str, Any], parent: Parent) -> None:
     """At every rank. The G-Node notes the time of each step, and the sites stop by the clock."""
     rank, seconds = dist.get_rank(), work["phase_s"] * len(work["mbps"])
-    warnings.filterwarnings("ignore", "attach: the discriminator has BatchNorm")
-    images = load_site_images(rank - 1, _SITES)
+    task = replace(STUDIES["dcgan"].task, sites=_SITES)
+    images = divide_train_images(task)[rank - 1]
     for codec in work["codecs"] * work["turns"]:
-        nets, times = make_tutorial_gan(), list[float]()
+        nets, times = make_gan(task, seed=0), list[float]()
         nets.g_adam.register_step_post_hook(lambda *_, times=times: times.append(time.monotonic()))
         gan = dance.gan.attach(nets.g, nets.d, nets.g_adam, nets.d_adam, codec=codec)
-        for real in gan.batches(draw_batches(images, _BATCH, 2) if rank else None):  # first calls are slow
-            nets.step(real)
+        for _ in gan.batches(range(2) if rank else None):  # first calls are slow
+            nets.step(images.draw(_BATCH))
         parent.ask({})
         dist.barrier()
         start_s = time.monotonic()
-        for real in gan.batches(draw_batches(images, _BATCH, 10**9) if rank else None):
-            nets.step(real)
+        for _ in gan.batches(itertools.count() if rank else None):
+            nets.step(images.draw(_BATCH))
             if time.monotonic() > start_s + seconds:
                 break
         gan.close()
@@ -96,9 +97,7 @@ def main() -> int:
     best = max(statistics.mean(each) for codec, each in steps.items() if codec != "auto")
     rows = [[f"`{k}`", ", ".join(map(str, v)), f"{statistics.mean(v) / best:.2f}"] for k, v in steps.items()]
     columns = ["codec", "steps in each run", "share of the best fixed codec"]
-    write_page(
-        config.out, "The tutorial's DCGAN over a changing link", heading(found), table(columns, rows, left=1)
-    )
+    write_page(config.out, "A DCGAN over a changing link", heading(found), table(columns, rows, left=1))
     return 0
 
 

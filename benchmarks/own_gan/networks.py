@@ -1,98 +1,182 @@
-"""The networks, and the training step that all methods share."""
+"""The generator and the discriminator of each task."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from itertools import pairwise
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import softplus
 
-from benchmarks.own_gan.images import SIDE
-from benchmarks.own_gan.tasks import Task
+NOISE_SIZE = 64
+CLASSES = 10
+_SLOPE = 0.2
+_DCGAN_WIDTH = 16
+_RESIDUAL_WIDTH = 16
+_PIX2PIX_WIDTH = 16
 
-NOISE_SIZE = 32
-_DCGAN_WIDTH = 8
-_BETAS = (0.5, 0.99)
-
-
-class Gan:
-    """Both networks with their optimizers. ``randn`` draws the noise."""
-
-    def __init__(
-        self, g: nn.Module, d: nn.Module, learning_rate: float, noise_size: int = NOISE_SIZE
-    ) -> None:
-        self.g = g
-        self.d = d
-        self.g_adam = torch.optim.Adam(g.parameters(), learning_rate, _BETAS, fused=True)
-        self.d_adam = torch.optim.Adam(d.parameters(), learning_rate, _BETAS, fused=True)
-        self.randn: Callable[..., Tensor] = torch.randn
-        self._noise_size = noise_size
-
-    def generate(self, count: int) -> Tensor:
-        images: Tensor = self.g(self.randn(count, self._noise_size))
-        return images
-
-    def step(self, real: Tensor) -> None:
-        fake = self.generate(len(real))
-        self.step_discriminator(real, fake)
-        self.step_generator(self.compute_generator_loss(fake))
-
-    def step_discriminator(self, real: Tensor, fake: Tensor) -> None:
-        losses = softplus(-self.d(real)) + softplus(self.d(fake.detach()))
-        self.d_adam.zero_grad()
-        torch.autograd.backward(losses.mean())
-        self.d_adam.step()
-
-    def compute_generator_loss(self, fake: Tensor) -> Tensor:
-        self.d.requires_grad_(False)  # saves gradients that nothing uses
-        loss = softplus(-self.d(fake)).mean()
-        self.d.requires_grad_(True)
-        return loss
-
-    def step_generator(self, loss: Tensor) -> None:
-        self.g_adam.zero_grad()
-        torch.autograd.backward(loss)
-        self.g_adam.step()
+Networks = tuple[nn.Module, nn.Module]
 
 
-def make_gan(task: Task, seed: int) -> Gan:
-    """Seeds torch, and returns new networks."""
-    torch.manual_seed(seed)
-    g_layers, d_layers = _make_mlp_layers() if task.network == "mlp" else _make_dcgan_layers()
-    g = _join_layers(g_layers, keeps_batch_norm=task.g_batch_norm)
-    d = _join_layers(d_layers, keeps_batch_norm=task.d_batch_norm)
-    return Gan(g, d, task.learning_rate)
-
-
-def _join_layers(layers: list[nn.Module], *, keeps_batch_norm: bool) -> nn.Module:
-    if not keeps_batch_norm:
-        layers = [layer for layer in layers if not isinstance(layer, nn.BatchNorm1d | nn.BatchNorm2d)]
-    return nn.Sequential(*layers)
-
-
-def _make_mlp_layers() -> tuple[list[nn.Module], list[nn.Module]]:
-    g = [*_make_dense_layers(NOISE_SIZE, 128, 256, SIDE**2), nn.Tanh(), nn.Unflatten(1, (1, SIDE, SIDE))]
-    d = [nn.Flatten(), *_make_dense_layers(SIDE**2, 128, 64, 1)]
+def make_dcgan() -> Networks:
+    """For 28 grey pixels, with BatchNorm in both networks."""
+    width = _DCGAN_WIDTH
+    g = nn.Sequential(
+        nn.Linear(NOISE_SIZE, 4 * width * 4 * 4, bias=False),
+        nn.Unflatten(1, (4 * width, 4, 4)),
+        nn.BatchNorm2d(4 * width),
+        nn.ReLU(),
+        _make_up(4 * width, 2 * width, kernel=3),
+        _make_up(2 * width, width),
+        nn.ConvTranspose2d(width, 1, 4, 2, 1),
+        nn.Tanh(),
+    )
+    d = nn.Sequential(
+        nn.Conv2d(1, width, 4, 2, 1),
+        nn.LeakyReLU(_SLOPE),
+        _make_down(width, 2 * width),
+        _make_down(2 * width, 4 * width, kernel=3),
+        nn.Flatten(),
+        nn.Linear(4 * width * 4 * 4, 1),
+    )
     return g, d
 
 
-def _make_dense_layers(*widths: int) -> list[nn.Module]:
+def make_residual() -> Networks:
+    """For 24 colour pixels, without normalization."""
+    width = _RESIDUAL_WIDTH
+    g = nn.Sequential(
+        nn.Linear(NOISE_SIZE, 2 * width * 6 * 6),
+        nn.Unflatten(1, (2 * width, 6, 6)),
+        _Residual(2 * width),
+        nn.ConvTranspose2d(2 * width, width, 4, 2, 1),
+        _Residual(width),
+        nn.LeakyReLU(_SLOPE),
+        nn.ConvTranspose2d(width, 3, 4, 2, 1),
+        nn.Tanh(),
+    )
+    d = nn.Sequential(
+        nn.Conv2d(3, width, 4, 2, 1),
+        nn.LeakyReLU(_SLOPE),
+        nn.Conv2d(width, 2 * width, 4, 2, 1),
+        _Residual(2 * width),
+        nn.LeakyReLU(_SLOPE),
+        nn.Conv2d(2 * width, 4 * width, 3, 2, 1),
+        nn.LeakyReLU(_SLOPE),
+        nn.Flatten(),
+        nn.Linear(4 * width * 3 * 3, 1),
+    )
+    return g, d
+
+
+def make_pix2pix() -> Networks:
+    """For 28 grey pixels, with BatchNorm in both networks."""
+    return _UNet(_PIX2PIX_WIDTH), _PatchDiscriminator(_PIX2PIX_WIDTH)
+
+
+def make_conditional() -> Networks:
+    """MLPs for 32 grey pixels and their classes, with BatchNorm in the generator."""
+    return _ConditionalGenerator(32), _ProjectionDiscriminator(32)
+
+
+def make_mlps(*, batch_norm: bool = False) -> Networks:
+    """For 28 grey pixels."""
+    g = [*_make_dense(NOISE_SIZE, 128, 256, batch_norm=batch_norm), *_make_picture(256, 28)]
+    d = [nn.Flatten(), *_make_dense(28 * 28, 128, 64, batch_norm=batch_norm), nn.Linear(64, 1)]
+    return nn.Sequential(*g), nn.Sequential(*d)
+
+
+class _Residual(nn.Module):
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.branch = nn.Sequential(
+            nn.LeakyReLU(_SLOPE),
+            nn.Conv2d(width, width, 3, 1, 1),
+            nn.LeakyReLU(_SLOPE),
+            nn.Conv2d(width, width, 3, 1, 1),
+        )
+
+    def forward(self, maps: Tensor) -> Tensor:
+        change: Tensor = self.branch(maps)
+        return maps + change
+
+
+class _UNet(nn.Module):
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.to_14 = nn.Sequential(nn.Conv2d(1, width, 4, 2, 1), nn.LeakyReLU(_SLOPE))
+        self.to_7 = _make_down(width, 2 * width)
+        self.middle = nn.Sequential(
+            _make_down(2 * width, 4 * width, kernel=3), _make_up(4 * width, 2 * width, kernel=3)
+        )
+        self.from_7 = _make_up(4 * width, width)
+        self.from_14 = nn.ConvTranspose2d(2 * width, 1, 4, 2, 1)
+
+    def forward(self, drawings: Tensor) -> Tensor:
+        large = self.to_14(drawings)
+        small = self.to_7(large)
+        maps = self.from_7(torch.cat([self.middle(small), small], 1))
+        return torch.tanh(self.from_14(torch.cat([maps, large], 1)))
+
+
+class _PatchDiscriminator(nn.Module):
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.layers = nn.Sequential(
+            nn.Conv2d(2, width, 4, 2, 1),
+            nn.LeakyReLU(_SLOPE),
+            _make_down(width, 2 * width),
+            nn.Conv2d(2 * width, 1, 3),
+        )
+
+    def forward(self, pixels: Tensor, drawings: Tensor) -> Tensor:
+        logits: Tensor = self.layers(torch.cat([pixels, drawings], 1))
+        return logits
+
+
+class _ConditionalGenerator(nn.Module):
+    def __init__(self, side: int) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(CLASSES, 32)
+        dense = _make_dense(NOISE_SIZE + 32, 128, 256, batch_norm=True)
+        self.layers = nn.Sequential(*dense, *_make_picture(256, side))
+
+    def forward(self, noise: Tensor, labels: Tensor) -> Tensor:
+        pixels: Tensor = self.layers(torch.cat([noise, self.embedding(labels)], 1))
+        return pixels
+
+
+class _ProjectionDiscriminator(nn.Module):
+    """Miyato and Koyama 2018."""
+
+    def __init__(self, side: int) -> None:
+        super().__init__()
+        self.layers = nn.Sequential(nn.Flatten(), *_make_dense(side**2, 128, 128, batch_norm=False))
+        self.head = nn.Linear(128, 1 + CLASSES)
+
+    def forward(self, pixels: Tensor, labels: Tensor) -> Tensor:
+        logits: Tensor = self.head(self.layers(pixels))
+        return logits[:, :1] + logits.gather(1, 1 + labels[:, None])
+
+
+def _make_down(before: int, after: int, kernel: int = 4) -> nn.Module:
+    convolution = nn.Conv2d(before, after, kernel, 2, 1, bias=False)
+    return nn.Sequential(convolution, nn.BatchNorm2d(after), nn.LeakyReLU(_SLOPE))
+
+
+def _make_up(before: int, after: int, kernel: int = 4) -> nn.Module:
+    convolution = nn.ConvTranspose2d(before, after, kernel, 2, 1, bias=False)
+    return nn.Sequential(convolution, nn.BatchNorm2d(after), nn.ReLU())
+
+
+def _make_dense(*widths: int, batch_norm: bool) -> list[nn.Module]:
     layers: list[nn.Module] = []
-    for before, after in pairwise(widths[:-1]):
-        layers += [nn.Linear(before, after), nn.BatchNorm1d(after), nn.LeakyReLU(0.2)]
-    return [*layers, nn.Linear(widths[-2], widths[-1])]
+    for before, after in pairwise(widths):
+        layers.append(nn.Linear(before, after))
+        if batch_norm:
+            layers.append(nn.BatchNorm1d(after))
+        layers.append(nn.LeakyReLU(_SLOPE))
+    return layers
 
 
-def _make_dcgan_layers() -> tuple[list[nn.Module], list[nn.Module]]:
-    """The feature maps have sides of 4, 7 and 14 pixels."""
-    narrow = _DCGAN_WIDTH
-    wide = 2 * _DCGAN_WIDTH
-    g: list[nn.Module] = [nn.Linear(NOISE_SIZE, 16 * wide), nn.Unflatten(1, (wide, 4, 4))]
-    g += [nn.BatchNorm2d(wide), nn.ReLU(), nn.ConvTranspose2d(wide, narrow, 3, 2, 1)]
-    g += [nn.BatchNorm2d(narrow), nn.ReLU(), nn.ConvTranspose2d(narrow, 1, 4, 2, 1), nn.Tanh()]
-    d: list[nn.Module] = [nn.Conv2d(1, narrow, 4, 2, 1), nn.LeakyReLU(0.2)]
-    d += [nn.Conv2d(narrow, wide, 3, 2, 1), nn.BatchNorm2d(wide), nn.LeakyReLU(0.2)]
-    d += [nn.Flatten(), nn.Linear(16 * wide, 1)]
-    return g, d
+def _make_picture(width: int, side: int) -> list[nn.Module]:
+    return [nn.Linear(width, side**2), nn.Tanh(), nn.Unflatten(1, (1, side, side))]

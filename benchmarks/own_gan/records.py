@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import base64
 import fcntl
+import io
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
+
+import torch
+from PIL import Image
+from torch import Tensor
 
 from benchmarks.findings import Findings, load, machine, save
 
@@ -25,21 +31,27 @@ class Record:
     method: str
     seed: int
     date: str
-    distance: float
-    distance_curve: list[float]
-    last_distance: float
-    auc: float
-    kid: float | None
+    scores: dict[str, float]
     nbytes: float
-    generator_nbytes: int
     timings: dict[str, float]
-    warning_steps: dict[str, int]
+    notes: list[str]
     preview: str
-    """The pixels of the first samples of seed 0, in base64."""
+    """Samples of seed 0, side by side, as a PNG file in base64."""
 
     @property
     def key(self) -> RunKey:
         return self.study, self.steps, self.sites, self.method, self.seed
+
+
+def encode_preview(samples: Tensor) -> str:
+    strip = (127.5 * (torch.cat(list(samples), 2) + 1)).round().byte()
+    buffer = io.BytesIO()
+    Image.fromarray(strip.permute(1, 2, 0).squeeze(2).numpy()).save(buffer, "png")
+    return base64.b64encode(buffer.getvalue()).decode()
+
+
+def decode_preview(preview: str) -> Image.Image:
+    return Image.open(io.BytesIO(base64.b64decode(preview))).convert("RGB")
 
 
 def read_records(path: Path) -> dict[RunKey, Record]:

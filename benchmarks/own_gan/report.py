@@ -2,44 +2,53 @@
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Sequence
 from itertools import groupby
+from math import hypot
 from pathlib import Path
 from statistics import mean
 
-import numpy as np
-
 from benchmarks.findings import heading, load
 from benchmarks.markdown import table, write_page
-from benchmarks.own_gan.images import SIDE
-from benchmarks.own_gan.records import Record, read_records
+from benchmarks.own_gan.records import Record, decode_preview, read_records
 from benchmarks.own_gan.studies import CENTRAL, METHODS, STUDIES
 
 _LEGEND = """\
-The minutes are CPU time. The sites divide 800 images of Fashion-MNIST at 14 pixels: 16 sites have two classes
-each, and other numbers cut the images sorted by class. Within a study all methods have the same networks,
-optimizers, steps and real images per step. Samples come from a moving average of the generator, in `eval()`
-mode and with `torch.randn`. Figures are means over the seeds shown, and parentheses hold the single seeds.
+The minutes are the CPU time of training. Unless a study says otherwise, the sites have equal parts of the
+images sorted by class. All methods of a study have the same networks, losses, optimizers, steps and real
+images per step. Samples come from a moving average of the generator, in `eval()` mode and with
+`torch.randn`. Figures are means over the seeds shown, and parentheses hold the single seeds.
 
-- `model-parallel` and `data-parallel` are dance with `gan.randn`, data at rank 0, and no other option. Their
-  codecs adapt to the loopback interface. The `-coarse` rows fix those of a slow link.
-- `slow-sites` is the model parallel layout with `extra_steps=8`. After 5 % of the steps a quarter of the
-  sites become four times slower. "Speed kept" compares rank 0 after and before that.
-- `fl-gan` averages every 25 steps, `md-gan` swaps discriminators after each epoch, and `pooled` sites train
-  alone and pool their samples. These send float32.
-- Distance is the Fréchet distance of 4,000 samples to 4,000 test images in a small classifier's features,
-  averaged over 80, 90 and 100 % of the steps. Ratio divides it by the mean of central training. The curve
-  has it after 40, 60, 80, 90 and 100 %, and "last" for the final generator without the moving average.
-- KID is that of `dance evaluate`, in the features of DINOv2, for 200 final samples of seed 0.
-- AUC is how well the distance to the nearest sample tells training images from test images; 0.5 is chance.
+- `model-parallel` is dance's default with `gan.randn`; `ac-gan` and the layout `data-parallel` use that noise
+  too. They have the codecs of a slow link: `int4` for images, `eden` at 2 bits for feedback, at 3 bits for
+  averaged weights, and at 1 bit for gossip.
+- `synchronous` has plain noise and `lowrank` at 1 bit, the rate of a slow link for these networks.
+- `fl-gan` averages both networks every 10 steps, `md-gan` swaps discriminators after each epoch, and `pooled`
+  sites train alone and pool their samples. These are simulated, and send float32.
+- KID compares 1,000 final samples with 1,000 held-out images in the features of DINOv2 at 56 pixels. Its
+  standard error is that of the samples, not of the training.
+- Distance is the Fréchet distance to 2,000 held-out images (1,000 flowers) in the features of a small
+  classifier that ships with dance, averaged over 80, 90 and 100 % of the steps. Halfway is that after 50 %.
+- Error is the mean absolute difference from the target, with pixels from -1 to 1.
+- A ratio divides by the mean of central training. Lower is better, except for accuracies.
 - MB per site are the bytes that all nodes send, divided by the sites. For dance the kernel counts them.
-  Size is that of all generators that sampling needs.
-- Rank 0's CPU time is per site and step, and includes the networks and its own work as a site."""
-_TIMINGS = {
-    "main_cpu_ms": ("rank 0, CPU ms", ".2f"),
-    "main_threads": ("rank 0, threads", ".0f"),
-    "speed_share": ("speed kept", ".0%"),
+  Round trips per step follow from each protocol, and are not measured."""
+_SCORES = {
+    "kid": ("KID", ".2f"),
+    "distance": ("distance", ".1f"),
+    "error": ("error", ".3f"),
+    "halfway_distance": ("halfway", ".1f"),
+    "logistic": ("logistic regression, %", ".1f"),
+    "mlp": ("MLP, %", ".1f"),
+    "cnn": ("CNN, %", ".1f"),
+}
+_RATIOS = ("kid", "distance", "error")
+# Tables 1 and 2 of "Diffusion Federated Dataset", by the scores above.
+_PUBLISHED = {
+    "FedGAN": (71.7, 72.4, 73.6),
+    "FedDiffuse": (78.2, 77.5, 78.8),
+    "PRISM": (43.1, 41.4, 45.3),
+    "DfD": (78.5, 78.1, 78.9),
 }
 
 
@@ -52,10 +61,11 @@ def write_report(path: Path) -> None:
     parts = [heading(results), _LEGEND]
     for (study, steps), group in groupby(records, lambda record: (record.study, record.steps)):
         study_records = list(group)
-        parts += [f"## {study}, {steps:,} steps", STUDIES[study].description]
-        parts += [_make_table(study_records), _list_warnings(study_records), _list_missing(study_records)]
+        parts += [f"## {study}, {steps:,} steps of {STUDIES[study].task.total_batch:,} images"]
+        parts += [STUDIES[study].description, _make_table(study_records)]
+        parts += [_list_notes(study_records), _list_missing(study_records)]
     write_page(path, "Your own GAN over sites", *parts)
-    pictured = [record for record in records if record.preview and record.study != "cost"]
+    pictured = [record for record in records if record.preview]
     if pictured:
         _draw_picture(pictured, path.with_suffix(".png"))
 
@@ -66,45 +76,52 @@ def _rank_record(record: Record) -> tuple[int, ...]:
 
 
 def _make_table(records: Sequence[Record]) -> str:
-    central_distances = [record.distance for record in records if record.method == CENTRAL]
+    central_runs = [record for record in records if record.method == CENTRAL]
     rows = []
     for _, runs in groupby(records, lambda record: (record.sites, record.method)):
-        rows.append(_make_row(list(runs), central_distances))
-    columns = [column for column in rows[0] if any(row[column] for row in rows)]
-    return table(columns, [[row[column] for column in columns] for row in rows], left=1)
+        rows.append(_make_row(list(runs), central_runs))
+    if STUDIES[records[0].study].measure == "accuracy":
+        titles = [_SCORES[name][0] for name in ("logistic", "mlp", "cnn")]
+        for method, scores in _PUBLISHED.items():
+            cells = dict(zip(titles, map(str, scores), strict=True))
+            rows.append({"method": f"{method}, published", "sites": "10"} | cells)
+    columns = list(rows[0])
+    return table(columns, [[row.get(column, "") for column in columns] for row in rows], left=1)
 
 
-def _make_row(runs: Sequence[Record], central_distances: Sequence[float]) -> dict[str, str]:
+def _make_row(runs: Sequence[Record], central_runs: Sequence[Record]) -> dict[str, str]:
     first = runs[0]
-    distance = mean(run.distance for run in runs)
-    single_distances = ", ".join(f"{run.distance:.1f}" for run in runs)
-    curve = np.mean([run.distance_curve for run in runs], axis=0)
-    warned_runs = sum(bool(run.warning_steps) for run in runs)
-    row = {
-        "method": first.method,
-        "sites": str(first.sites),
-        "seeds": ", ".join(str(run.seed) for run in runs),
-        "distance": f"{distance:.1f} ({single_distances})" if len(runs) > 1 else single_distances,
-        "ratio": f"{distance / mean(central_distances):.2f}" if central_distances else "",
-        "MB per site": f"{mean(run.nbytes for run in runs) / 1e6:.1f}",
-        "warned": f"{warned_runs} of {len(runs)}" if "main_cpu_ms" in first.timings else "",
-        "KID": "" if first.kid is None else f"{first.kid:.2f}",
-        "AUC": f"{mean(run.auc for run in runs):.2f}",
-        "size, MB": f"{first.generator_nbytes / 1e6:.2f}",
-        "curve": ", ".join(f"{point:.1f}" for point in curve),
-        "last": f"{mean(run.last_distance for run in runs):.1f}",
-    }
-    for name, (title, form) in _TIMINGS.items():
-        row[title] = format(mean(run.timings[name] for run in runs), form) if name in first.timings else ""
+    row = {"method": first.method, "sites": str(first.sites)}
+    row["seeds"] = ", ".join(str(run.seed) for run in runs)
+    for name, (title, form) in _SCORES.items():
+        if name in first.scores:
+            row[title] = _format_score(runs, name, form)
+            if name in _RATIOS and central_runs:
+                row[f"{title}, ratio"] = f"{_average(runs, name) / _average(central_runs, name):.2f}"
+    row["MB per site"] = f"{mean(run.nbytes for run in runs) / 1e6:.1f}"
+    row["round trips"] = f"{METHODS[first.method].round_trips:g}"
+    if STUDIES[first.study].measure == "cost":
+        row["rank 0, CPU ms per site and step"] = f"{mean(run.timings['main_cpu_ms'] for run in runs):.2f}"
+        row["rank 0, threads"] = f"{first.timings['main_threads']:.0f}"
     return row
 
 
-def _list_warnings(records: Sequence[Record]) -> str:
-    lines = []
-    for record in records:
-        for text, step in record.warning_steps.items():
-            lines.append(f"- {record.method}, {record.sites} sites, seed {record.seed}, step {step}: {text}")
-    return "\n".join(lines)
+def _format_score(runs: Sequence[Record], name: str, form: str) -> str:
+    text = format(_average(runs, name), form)
+    if name == "kid":
+        text += f" ± {hypot(*(run.scores['kid_error'] for run in runs)) / len(runs):{form}}"
+    if len(runs) > 1 and name != "halfway_distance":
+        text += f" ({', '.join(format(run.scores[name], form) for run in runs)})"
+    return text
+
+
+def _average(runs: Sequence[Record], name: str) -> float:
+    return mean(run.scores[name] for run in runs)
+
+
+def _list_notes(records: Sequence[Record]) -> str:
+    lines = [f"- {each.method}, {each.sites} sites: {note}" for each in records for note in each.notes]
+    return "\n".join(dict.fromkeys(lines))
 
 
 def _list_missing(records: Sequence[Record]) -> str:
@@ -116,12 +133,13 @@ def _list_missing(records: Sequence[Record]) -> str:
 
 
 def _draw_picture(records: Sequence[Record], path: Path) -> None:
-    """Draws the first samples of each run, with a column for each study."""
+    """Draws samples of each run, with a column for each study."""
     from matplotlib.figure import Figure  # every rank imports this module, and matplotlib loads slowly
 
     columns = list(dict.fromkeys((record.study, record.steps) for record in records))
-    rows = sorted({(record.sites, record.method) for record in records})
-    figure = Figure(figsize=(2 + 2.6 * len(columns), 0.4 + 0.36 * len(rows)), layout="constrained")
+    ordered = sorted(records, key=lambda record: (record.sites, list(METHODS).index(record.method)))
+    rows = list(dict.fromkeys((record.sites, record.method) for record in ordered))
+    figure = Figure(figsize=(2 + 4 * len(columns), 0.4 + 0.48 * len(rows)), layout="constrained")
     panels = figure.subplots(len(rows), len(columns), squeeze=False)
     for axes in panels.flat:
         axes.set(xticks=[], yticks=[], frame_on=False)
@@ -131,7 +149,6 @@ def _draw_picture(records: Sequence[Record], path: Path) -> None:
         label = method if sites == 1 else f"{method}, {sites} sites"
         axes.set_ylabel(label, rotation=0, ha="right", va="center")
     for record in records:
-        samples = np.frombuffer(base64.b64decode(record.preview), np.uint8).reshape(-1, SIDE, SIDE)
         axes = panels[rows.index((record.sites, record.method)), columns.index((record.study, record.steps))]
-        axes.imshow(np.hstack(list(samples)), cmap="gray_r", vmin=0, vmax=255)
+        axes.imshow(decode_preview(record.preview))
     figure.savefig(path, dpi=90)

@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-import base64
 import hashlib
-import statistics
 import time
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 
+import torch
 from torch import Tensor
 
-from benchmarks.own_gan.outcome import Outcome, count_bytes
-from benchmarks.own_gan.records import Record, RunKey
-from benchmarks.own_gan.scores import Scorer, draw_samples
+from benchmarks.own_gan.accuracy import measure_accuracies
+from benchmarks.own_gan.images import Images, divide_train_images, load_test_images
+from benchmarks.own_gan.networks import CLASSES
+from benchmarks.own_gan.outcome import Outcome
+from benchmarks.own_gan.records import Record, RunKey, encode_preview
+from benchmarks.own_gan.scores import draw_samples, score_samples
 from benchmarks.own_gan.studies import METHODS, STUDIES
 from benchmarks.own_gan.tasks import Task
 
-_SCORED_SNAPSHOTS = 3  # a GAN's scores swing, so the last ones are averaged
 _PREVIEW_IMAGES = 10
-_KID_SITES = (1, 16)
-_make_scorer = cache(Scorer)
+_CLASSIFIER_SAMPLES = 10_000
 
 
 @dataclass(frozen=True)
@@ -46,19 +45,13 @@ class Run:
         path = self.folder / f"{self.name}_{digest[:8]}.pt"
         if again or not path.exists():
             start_s = time.process_time()
-            outcome = METHODS[self.method](self.task, self.seed)
+            outcome = METHODS[self.method].train(self.task, self.seed)
             outcome.timings.setdefault("cpu_s", time.process_time() - start_s)
             outcome.save(path)
         return Outcome.load(path)
 
     def score(self, outcome: Outcome) -> Record:
-        scorer = _make_scorer(self.folder)
-        curve = []
-        for index, snapshot in enumerate(outcome.snapshots):
-            samples = draw_samples(self.task, snapshot, seed=index)
-            curve.append(round(scorer.compute_distance(samples), 2))
-        last_samples = draw_samples(self.task, outcome.last_generators)
-        has_kid = STUDIES[self.study].has_kid and self.seed == 0 and self.task.sites in _KID_SITES
+        has_preview = self.seed == 0 and STUDIES[self.study].is_pictured
         return Record(
             study=self.study,
             steps=self.task.steps,
@@ -66,19 +59,32 @@ class Run:
             method=self.method,
             seed=self.seed,
             date=time.strftime("%Y-%m-%d"),
-            distance=statistics.mean(curve[-_SCORED_SNAPSHOTS:]),
-            distance_curve=curve,
-            last_distance=scorer.compute_distance(last_samples),
-            auc=scorer.compute_auc(samples),
-            kid=scorer.compute_kid(samples) if has_kid else None,
+            scores={name: round(score, 4) for name, score in self._compute_scores(outcome).items()},
             nbytes=outcome.nbytes,
-            generator_nbytes=count_bytes(*outcome.last_generators),
             timings=outcome.timings,
-            warning_steps=outcome.warning_steps,
-            preview=_encode_preview(samples) if self.seed == 0 else "",
+            notes=outcome.notes,
+            preview=encode_preview(self._draw_preview(outcome)) if has_preview else "",
         )
 
+    def _compute_scores(self, outcome: Outcome) -> dict[str, float]:
+        measure = STUDIES[self.study].measure
+        if measure == "quality":
+            return score_samples(self.task, outcome.snapshots)
+        if measure == "accuracy":
+            return measure_accuracies(self._draw_labelled_images(outcome), load_test_images(self.task))
+        return {}
 
-def _encode_preview(samples: Tensor) -> str:
-    pixels = (127.5 * (samples[:_PREVIEW_IMAGES] + 1)).round().byte()
-    return base64.b64encode(pixels.numpy().tobytes()).decode()
+    def _draw_labelled_images(self, outcome: Outcome) -> Images:
+        """Returns the training images if the method has no generator."""
+        if not outcome.snapshots:
+            return divide_train_images(self.task)[0]
+        labels = torch.arange(_CLASSIFIER_SAMPLES) % CLASSES
+        return Images(draw_samples(self.task, outcome.snapshots[-1], labels), labels)
+
+    def _draw_preview(self, outcome: Outcome) -> Tensor:
+        """Returns evenly spaced samples, so that all classes and all pooled generators appear."""
+        test = load_test_images(self.task)
+        stride = len(test) // _PREVIEW_IMAGES
+        if not outcome.snapshots:
+            return test.pixels[stride // 2 :: stride]
+        return draw_samples(self.task, outcome.snapshots[-1], test.conditions)[stride // 2 :: stride]

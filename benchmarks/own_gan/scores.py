@@ -1,38 +1,40 @@
-"""Scores of generators that are sampled with `torch.randn` in `eval()` mode."""
+"""Scores of generators that are sampled with `torch.randn` in `eval()` mode, against held-out images."""
 
 from __future__ import annotations
 
+import hashlib
 import io
-from functools import cached_property
-from pathlib import Path
+from functools import cache
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.own_gan import images
-from benchmarks.own_gan.networks import make_gan
+from benchmarks.own_gan.gans import make_gan
 from benchmarks.own_gan.outcome import Snapshot
 from benchmarks.own_gan.tasks import Task
 from dance.base.files import write_atomic
-from dance.gan.metrics.judge import Judge
+from dance.data import cache_dir
+from dance.gan.metrics.judge import check_judge, compare_features
+from dance.gan.metrics.network import FeatureNetwork, cached_network, features_of, photograph_network
+from dance.gan.models.pretrained import normalize_for_imagenet
 
-_SAMPLES = 4000
-_KID_IMAGES = 200
-_CLASSIFIER_STEPS = 1000
+_KID_IMAGES = 1000
+_KID_SIDE = 56
+_BATCH = 100
 
 
 @torch.no_grad()
-def draw_samples(task: Task, snapshot: Snapshot, seed: int = 0) -> Tensor:
-    """Returns equally many samples of each generator, shuffled."""
-    gan = make_gan(task, seed)
+def draw_samples(task: Task, snapshot: Snapshot, conditions: Tensor) -> Tensor:
+    """Returns a sample for each condition. Several generators each take their part, as their sites did."""
+    gan = make_gan(task, seed=0)
     gan.g.eval()
-    parts = []
-    for state in snapshot:
+    samples: list[Tensor] = []
+    for state, part in zip(snapshot, conditions.tensor_split(len(snapshot)), strict=True):
         gan.g.load_state_dict(state)
-        parts.append(gan.generate(_SAMPLES // len(snapshot)))
-    samples = torch.cat(parts)
-    return samples[torch.randperm(len(samples))]
+        samples += map(gan.generate, part.split(_BATCH))
+    return torch.cat(samples).contiguous()
 
 
 def compute_frechet_distance(first: Tensor, second: Tensor) -> float:
@@ -44,54 +46,68 @@ def compute_frechet_distance(first: Tensor, second: Tensor) -> float:
     return float(mean_term + (first_covariance + second_covariance).trace() - 2 * eigenvalues.sqrt().sum())
 
 
-def compute_membership_auc(samples: Tensor, members: Tensor, strangers: Tensor) -> float:
-    """Returns the probability that a member is closer to its nearest sample than a stranger is."""
-    member_distances = torch.cdist(members.flatten(1), samples.flatten(1)).amin(1)
-    stranger_distances = torch.cdist(strangers.flatten(1), samples.flatten(1)).amin(1)
-    return float((member_distances[:, None] < stranger_distances).float().mean())
+def score_samples(task: Task, snapshots: list[Snapshot]) -> dict[str, float]:
+    """Returns KID for the last snapshot, and the mean distance of all but the first, since GANs swing."""
+    test = images.load_test_images(task)
+    network = _load_feature_network(task.data)
+    real_features = features_of(network, test.pixels)
+    distances = []
+    for snapshot in snapshots:
+        samples = draw_samples(task, snapshot, test.conditions)
+        distances.append(compute_frechet_distance(features_of(network, samples), real_features))
+    halfway, *late = distances
+    scores = {"distance": sum(late) / len(late), "halfway_distance": halfway}
+    if task.network == "pix2pix":
+        scores["error"] = float(functional.l1_loss(samples, test.pixels))
+    return scores | _compute_kid(samples, test.pixels)
 
 
-class Scorer:
-    """Compares samples with the test images. Its classifier is trained once, and kept in ``folder``."""
-
-    def __init__(self, folder: Path) -> None:
-        (self._train_images,) = images.divide_train_images(1)
-        self._test_images = images.select_test_images()
-        self._encoder = _load_classifier(folder / "classifier.pt")[:-1].requires_grad_(False)
-        self._test_features = self._encoder(self._test_images)
-
-    def compute_distance(self, samples: Tensor) -> float:
-        return compute_frechet_distance(self._encoder(samples), self._test_features)
-
-    def compute_auc(self, samples: Tensor) -> float:
-        return compute_membership_auc(samples, self._train_images, self._test_images)
-
-    def compute_kid(self, samples: Tensor) -> float:
-        return self._judge.evaluate(samples[:_KID_IMAGES]).kid
-
-    @cached_property
-    def _judge(self) -> Judge:
-        return Judge(None, self._test_images, count=_KID_IMAGES)
+def _compute_kid(samples: Tensor, real: Tensor) -> dict[str, float]:
+    """Where there are enough, the two sets take alternate rows, so that no sample meets its own target."""
+    stride = len(real) // _KID_IMAGES
+    real_features = _extract_real_features(real[::stride])
+    scores = compare_features(real_features, _extract_features(samples[stride - 1 :: stride]))
+    return {"kid": scores["kid"], "kid_error": scores["kid_error"]}
 
 
-def _load_classifier(path: Path) -> nn.Sequential:
-    torch.manual_seed(0)
-    layers: list[nn.Module] = [nn.Conv2d(1, 24, 4, 2, 1), nn.ReLU(), nn.Flatten()]
-    layers += [nn.Linear(24 * (images.SIDE // 2) ** 2, 64), nn.ReLU(), nn.Linear(64, images.CLASSES)]
-    classifier = nn.Sequential(*layers)
+def _extract_real_features(pixels: Tensor) -> Tensor:
+    path = (
+        cache_dir() / "own_gan" / f"features_{hashlib.sha256(pixels.numpy().tobytes()).hexdigest()[:16]}.pt"
+    )
     if not path.exists():
-        _train_classifier(classifier)
+        path.parent.mkdir(parents=True, exist_ok=True)
         buffer = io.BytesIO()
-        torch.save(classifier.state_dict(), buffer)
+        torch.save(_extract_features(pixels), buffer)
         write_atomic(path, buffer.getvalue())
-    classifier.load_state_dict(torch.load(path))
-    return classifier
+    features: Tensor = torch.load(path)
+    return features
 
 
-def _train_classifier(classifier: nn.Module) -> None:
-    inputs, labels = images.load_dataset()
-    adam = torch.optim.Adam(classifier.parameters(), 3e-3)
-    for rows in torch.randint(len(inputs), (_CLASSIFIER_STEPS, 64)):
-        adam.zero_grad()
-        torch.autograd.backward(functional.cross_entropy(classifier(inputs[rows]), labels[rows]))
-        adam.step()
+@torch.no_grad()
+def _extract_features(pixels: Tensor) -> Tensor:
+    """Returns DINOv2's features, shuffled, because KID's standard error compares consecutive parts."""
+    order = torch.randperm(len(pixels), generator=torch.Generator().manual_seed(0))
+    rounded = (127.5 * (pixels[order] + 1)).round() / 127.5 - 1
+    features = []
+    for batch in rounded.split(_BATCH):
+        enlarged = functional.interpolate(batch, (_KID_SIDE, _KID_SIDE), mode="bilinear", antialias=True)
+        features.append(_load_dinov2()(pixel_values=normalize_for_imagenet(enlarged)).pooler_output)
+    return torch.cat(features)
+
+
+@cache
+def _load_dinov2() -> nn.Module:
+    from transformers import Dinov2Model  # every rank imports this module, and transformers loads slowly
+
+    network: nn.Module = Dinov2Model.from_pretrained(check_judge())
+    return network.eval()
+
+
+@cache
+def _load_feature_network(data: str) -> FeatureNetwork:
+    """Returns a classifier that ships with dance."""
+    if data == "flowers":
+        return photograph_network()
+    name = "mnist" if data == "mnist" else "fashion-mnist"
+    network, _ = cached_network(images.load_dataset(name), seed=0, folder=None, on_training=None)
+    return network

@@ -23,10 +23,10 @@ class Stack(nn.Module):
             if tensor.dim() == 3:  # a linear layer's weight, in the layout that its gradient will have
                 tensor.data = tensor.data.mT.contiguous().mT
 
-    def forward(self, inputs: Tensor) -> Tensor:
+    def forward(self, *inputs: Tensor) -> Tensor:
         call = torch.vmap(partial(torch.func.functional_call, self.network, tie_weights=False))
         state = self.network.state_dict(keep_vars=True)
-        outputs: Tensor = call(state, inputs.unflatten(0, (self._copies, -1)))
+        outputs: Tensor = call(state, tuple(each.unflatten(0, (self._copies, -1)) for each in inputs))
         return outputs.flatten(0, 1)
 
     def average(self) -> dict[str, Tensor]:

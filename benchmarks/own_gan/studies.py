@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import Literal
 
 from benchmarks.own_gan import rivals
 from benchmarks.own_gan.attached import Attached
@@ -11,16 +12,40 @@ from benchmarks.own_gan.outcome import Outcome
 from benchmarks.own_gan.tasks import Task
 
 CENTRAL = "central"
-METHODS: dict[str, Callable[[Task, int], Outcome]] = {
-    CENTRAL: rivals.train_central,
-    "model-parallel": Attached("model-parallel"),
-    "data-parallel": Attached("data-parallel"),
-    "slow-sites": Attached("model-parallel", extra_steps=8, slowdown=4),
-    "model-parallel-coarse": Attached("model-parallel", codec="eden:bits=1"),
-    "data-parallel-coarse": Attached("data-parallel", codec="eden:bits=3"),
-    "fl-gan": rivals.train_fl_gan,
-    "md-gan": rivals.train_md_gan,
-    "pooled": rivals.train_pooled,
+REAL = "real"
+_SLOW_LINK = "eden:bits=1"  # gives each kind of tensor its coarsest safe codec, as "auto" does on a slow link
+_FLOOR = "lowrank:bits=1"  # the lowest rate that "auto" takes for networks as narrow as these
+
+
+@dataclass(frozen=True)
+class Method:
+    train: Callable[[Task, int], Outcome]
+    round_trips: float = 0.0
+    """How often a step waits for an answer from another machine."""
+
+
+def _make_model_parallel(*without: str) -> Method:
+    return Method(Attached(sectors=True, codec=_SLOW_LINK, without=without), 1)
+
+
+def _make_data_parallel(*without: str) -> Method:
+    return Method(Attached(sectors=True, layout="data-parallel", codec=_SLOW_LINK, without=without), 0.1)
+
+
+METHODS = {
+    REAL: Method(lambda task, seed: Outcome(snapshots=[])),
+    CENTRAL: Method(rivals.train_central),
+    "model-parallel": _make_model_parallel(),
+    "without-moments": _make_model_parallel("moments"),
+    "without-blending": _make_model_parallel("blending"),
+    "synchronous": Method(Attached(sectors=False, method="synchronous", codec=_FLOOR), 2),
+    "ac-gan": Method(Attached(sectors=True, method="ac-gan", codec=_SLOW_LINK), 2),
+    "data-parallel": _make_data_parallel(),
+    "without-drift": _make_data_parallel("drift"),
+    "without-scaled-rates": _make_data_parallel("scaled_rates"),
+    "fl-gan": Method(rivals.train_fl_gan, 1 / rivals.FL_GAN_EVERY),
+    "md-gan": Method(rivals.train_md_gan, 1),
+    "pooled": Method(rivals.train_pooled),
 }
 
 
@@ -29,42 +54,72 @@ class Study:
     description: str
     task: Task
     methods_by_sites: dict[int, tuple[str, ...]]
-    seeds: tuple[int, ...] = (0,)
-    has_kid: bool = False
+    measure: Literal["quality", "accuracy", "cost"] = "quality"
+    central_seeds: tuple[int, ...] = (0, 1, 2)
+    is_pictured: bool = True
+
+    def list_seeds(self, method: str) -> tuple[int, ...]:
+        return self.central_seeds if method == CENTRAL else (0,)
 
 
-_COMPARED = ("model-parallel", "data-parallel", "fl-gan", "md-gan", "pooled")
-_COARSE = ("model-parallel-coarse", "data-parallel-coarse")
-_ROWS: dict[int, tuple[str, ...]] = {1: (CENTRAL,), 4: _COMPARED, 16: _COMPARED}
-_MLP = Task(network="mlp", steps=3000, total_batch=256, learning_rate=1e-3, ema_weight=0.005)
-_DCGAN = Task(network="dcgan", steps=500, total_batch=128, learning_rate=2e-3, ema_weight=0.02)
+_RIVALS = ("fl-gan", "md-gan", "pooled")
+_FROM_NOISE = ("model-parallel", "synchronous", *_RIVALS)
+_FROM_IMAGES = ("synchronous", *_RIVALS)
+_MLP = Task(data="mnist", network="mlp", steps=1000, total_batch=80, learning_rate=1e-3)
 STUDIES = {
-    "mlp": Study(
-        "MLPs without BatchNorm.",
+    "dcgan": Study(
+        "A DCGAN with BatchNorm in both networks, on 3,200 images of Fashion-MNIST at 28 pixels.",
+        Task(data="fashion-mnist", network="dcgan", steps=600, total_batch=64, learning_rate=2e-3),
+        {1: (CENTRAL,), 4: (*_FROM_NOISE, "ac-gan", "data-parallel"), 16: _FROM_NOISE},
+    ),
+    "residual": Study(
+        "Residual networks without normalization, with lazy R1 and DiffAugment, on 1,238 photographs of "
+        "three kinds of flowers at 24 pixels.",
+        Task(data="flowers", network="residual", steps=800, total_batch=32, learning_rate=2e-3),
+        {1: (CENTRAL,), 4: _FROM_NOISE, 16: _FROM_NOISE},
+    ),
+    "pix2pix": Study(
+        "A U-Net and a patch discriminator, both with BatchNorm, which turn drawings of edges into 3,200 "
+        "images of Fashion-MNIST at 28 pixels. Each pooled generator gets the test drawings of its classes.",
+        Task(data="edges", network="pix2pix", steps=400, total_batch=32, learning_rate=2e-3),
+        {1: (CENTRAL,), 4: _FROM_IMAGES, 16: _FROM_IMAGES},
+    ),
+    "published": Study(
+        "Conditional MLPs on 3,000 images of MNIST at 32 pixels, which ten sites divide by a Dirichlet "
+        "distribution of 0.1.",
+        Task(data="mnist-dirichlet", network="conditional", steps=1200, total_batch=320, learning_rate=1e-3),
+        {1: (REAL, CENTRAL), 10: ("model-parallel",)},
+        measure="accuracy",
+        central_seeds=(0,),
+    ),
+    "rules": Study(
+        "MLPs without BatchNorm on 3,200 images of MNIST. A row `without` lacks a rule of the layout above.",
         _MLP,
-        _ROWS | {4: (*_COMPARED, "slow-sites", *_COARSE), 16: (*_COMPARED, "slow-sites", *_COARSE)},
-        seeds=(0, 1, 2),
-        has_kid=True,
+        {
+            1: (CENTRAL,),
+            5: (
+                "model-parallel",
+                "without-moments",
+                "data-parallel",
+                "without-drift",
+                "without-scaled-rates",
+            ),
+        },
+        central_seeds=(0,),
+        is_pictured=False,
     ),
-    "mlp-bn-g": Study(
-        "MLPs with BatchNorm in the generator.", replace(_MLP, g_batch_norm=True), _ROWS, seeds=(0, 1, 2)
-    ),
-    "dcgan": Study("A small DCGAN without BatchNorm. It stops before training levels off.", _DCGAN, _ROWS),
-    "dcgan-bn": Study(
-        "That DCGAN with BatchNorm in both networks.",
-        replace(_DCGAN, g_batch_norm=True, d_batch_norm=True),
-        _ROWS,
-        has_kid=True,
-    ),
-    "mlp-bn": Study(
-        "MLPs with BatchNorm in both networks.",
-        replace(_MLP, g_batch_norm=True, d_batch_norm=True),
-        _ROWS,
-        seeds=(0, 1, 2),
+    "rules-bn": Study(
+        "Those MLPs with BatchNorm in both networks.",
+        replace(_MLP, network="mlp-bn"),
+        {1: (CENTRAL,), 5: ("model-parallel", "without-blending")},
+        central_seeds=(0,),
+        is_pictured=False,
     ),
     "cost": Study(
-        "The cost of rank 0 at 64 sites, with the plain MLPs. The run is too short for good samples.",
-        replace(_MLP, steps=100, total_batch=1024),
+        "The cost of rank 0 at 64 sites, with the MLPs without BatchNorm.",
+        replace(_MLP, steps=50, total_batch=1024),
         {64: ("model-parallel",)},
+        measure="cost",
+        is_pictured=False,
     ),
 }

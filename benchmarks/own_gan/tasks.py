@@ -1,22 +1,22 @@
-"""A task: which networks train, at how many sites, and for how long."""
+"""A task: which networks train on which images, at how many sites, and for how long."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Literal
 
 
 @dataclass(frozen=True, kw_only=True)
 class Task:
-    network: Literal["mlp", "dcgan"]
+    data: Literal["fashion-mnist", "edges", "flowers", "mnist", "mnist-dirichlet"]
+    network: Literal["dcgan", "residual", "pix2pix", "conditional", "mlp", "mlp-bn"]
     steps: int
     total_batch: int
     learning_rate: float
-    ema_weight: float
-    """The weight of the newest generator in the moving average that is sampled."""
-    g_batch_norm: bool = False
-    d_batch_norm: bool = False
     sites: int = 1
+    photographs: Path | None = None
+    """The folder of the data "flowers"."""
 
     @property
     def site_batch(self) -> int:
