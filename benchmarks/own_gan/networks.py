@@ -137,7 +137,7 @@ class _ConditionalGenerator(nn.Module):
     def __init__(self, side: int) -> None:
         super().__init__()
         self.embedding = nn.Embedding(CLASSES, 32)
-        dense = _make_dense(NOISE_SIZE + 32, 128, 256, batch_norm=True)
+        dense = _make_dense(NOISE_SIZE + 32, 256, 256, batch_norm=True)
         self.layers = nn.Sequential(*dense, *_make_picture(256, side))
 
     def forward(self, noise: Tensor, labels: Tensor) -> Tensor:
@@ -150,7 +150,7 @@ class _ProjectionDiscriminator(nn.Module):
 
     def __init__(self, side: int) -> None:
         super().__init__()
-        self.layers = nn.Sequential(nn.Flatten(), *_make_dense(side**2, 128, 128, batch_norm=False))
+        self.layers = nn.Sequential(nn.Flatten(), *_make_dense(side**2, 256, 128, batch_norm=False))
         self.head = nn.Linear(128, 1 + CLASSES)
 
     def forward(self, pixels: Tensor, labels: Tensor) -> Tensor:

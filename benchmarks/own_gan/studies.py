@@ -13,7 +13,9 @@ from benchmarks.own_gan.tasks import Task
 
 CENTRAL = "central"
 REAL = "real"
-_SLOW_LINK = "eden:bits=1"  # gives each kind of tensor its coarsest safe codec, as "auto" does on a slow link
+# What "auto" takes on a slow link. A mean of discriminators has 3 bits on any link.
+_SLOW_LINK = {"input": "int8", "image": "int4", "feedback": "eden:bits=2", "model": "eden:bits=3"}
+_SLOW_GOSSIP = _SLOW_LINK | {"discriminator": "eden:bits=1"}
 _FLOOR = "lowrank:bits=1"  # the lowest rate that "auto" takes for networks as narrow as these
 
 
@@ -39,7 +41,7 @@ METHODS = {
     "without-moments": _make_model_parallel("moments"),
     "without-blending": _make_model_parallel("blending"),
     "synchronous": Method(Attached(sectors=False, method="synchronous", codec=_FLOOR), 2),
-    "ac-gan": Method(Attached(sectors=True, method="ac-gan", codec=_SLOW_LINK), 2),
+    "ac-gan": Method(Attached(sectors=True, method="ac-gan", codec=_SLOW_GOSSIP), 2.5),
     "data-parallel": _make_data_parallel(),
     "without-drift": _make_data_parallel("drift"),
     "without-scaled-rates": _make_data_parallel("scaled_rates"),
@@ -87,7 +89,7 @@ STUDIES = {
     "published": Study(
         "Conditional MLPs on 3,000 images of MNIST at 32 pixels, which ten sites divide by a Dirichlet "
         "distribution of 0.1.",
-        Task(data="mnist-dirichlet", network="conditional", steps=1200, total_batch=320, learning_rate=1e-3),
+        Task(data="mnist-dirichlet", network="conditional", steps=1300, total_batch=320, learning_rate=2e-3),
         {1: (REAL, CENTRAL), 10: ("model-parallel",)},
         measure="accuracy",
         central_seeds=(0,),
