@@ -1,6 +1,6 @@
 """Image quality and bytes of `dance.gan.attach`, beside central training, pooling, FL-GAN and MD-GAN.
 
-    python -m benchmarks.own_gan --photographs flower_photos     all missing runs; two hours of one core
+    python -m benchmarks.own_gan --photographs flower_photos     all missing runs; three hours of one core
     python -m benchmarks.own_gan --only dcgan --sites 4 --methods synchronous --seeds 0 --again
     python -m benchmarks.own_gan --report                        only the tables and the picture
 

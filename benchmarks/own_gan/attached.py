@@ -35,6 +35,17 @@ class _SiteReport:
         self.notes.append(str(message))
 
 
+def describe_run(stats: dict[str, Any]) -> str:
+    """Returns the rules and codecs that rank 0 has used, and its all-reduces if it counts them."""
+    method = stats["method"]
+    rules = [name for name, value in method.items() if value is True]
+    phrases = [f"sharing by {method['sharing']}", f"BatchNorm {method['batch_norm']}", *rules]
+    phrases += [f"{kind} in {codec}" for kind, codec in sorted(stats["codecs"].items())]
+    if "rounds" in stats:
+        phrases.append(f"{stats['rounds'] / stats['steps']:.2f} all-reduces per step")
+    return ", ".join(phrases)
+
+
 class Attached:
     """A way to call `attach`: its ``options``, and whether the noise is `gan.randn`. Rank 0 is a site."""
 
@@ -92,7 +103,7 @@ class Attached:
         dist.barrier()  # no socket closes before it is counted
         if gan.is_main:
             average.update(task.steps)
-            outcome = Outcome(average.snapshots, notes=[repr(gan.stats())])
+            outcome = Outcome(average.snapshots, notes=[describe_run(gan.stats())])
             outcome.timings["main_cpu_ms"] = 1e3 * step_cpu_s / task.sites
             outcome.timings["main_threads"] = len(os.listdir("/proc/self/task"))
             outcome.save(folder / "outcome.pt")

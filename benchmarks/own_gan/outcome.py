@@ -27,7 +27,7 @@ class Outcome:
     """The bytes that all nodes have sent, divided by the sites."""
     timings: dict[str, float] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
-    """What dance has said about its method, and its warnings."""
+    """The rules and codecs of dance, and its warnings."""
 
     def save(self, path: Path) -> None:
         buffer = io.BytesIO()
