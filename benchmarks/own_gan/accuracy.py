@@ -48,7 +48,7 @@ def _predict_by_network(network: nn.Module, train: Images, pixels: Tensor) -> Te
     batches = (train.draw(_BATCH) for _ in range(_STEPS))
     losses = (functional.cross_entropy(network(_rescale(each.pixels)), each.conditions) for each in batches)
     fit(network, losses, _STEPS, _LEARNING_RATE)
-    return torch.cat([network(_rescale(batch)).argmax(1) for batch in pixels.split(_BATCH)])
+    return torch.cat([network(_rescale(batch)).argmax(1) for batch in torch.split(pixels, _BATCH)])
 
 
 def _rescale(pixels: Tensor) -> Tensor:

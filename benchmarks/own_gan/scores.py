@@ -33,7 +33,7 @@ def draw_samples(task: Task, snapshot: Snapshot, conditions: Tensor) -> Tensor:
     samples: list[Tensor] = []
     for state, part in zip(snapshot, conditions.tensor_split(len(snapshot)), strict=True):
         gan.g.load_state_dict(state)
-        samples += map(gan.generate, part.split(_BATCH))
+        samples += map(gan.generate, torch.split(part, _BATCH))
     return torch.cat(samples).contiguous()
 
 
@@ -89,7 +89,7 @@ def _extract_features(pixels: Tensor) -> Tensor:
     order = torch.randperm(len(pixels), generator=torch.Generator().manual_seed(0))
     rounded = (127.5 * (pixels[order] + 1)).round() / 127.5 - 1
     features = []
-    for batch in rounded.split(_BATCH):
+    for batch in torch.split(rounded, _BATCH):
         enlarged = functional.interpolate(batch, (_KID_SIDE, _KID_SIDE), mode="bilinear", antialias=True)
         features.append(_load_dinov2()(pixel_values=normalize_for_imagenet(enlarged)).pooler_output)
     return torch.cat(features)

@@ -26,7 +26,7 @@ class Stack(nn.Module):
     def forward(self, *inputs: Tensor) -> Tensor:
         call = torch.vmap(partial(torch.func.functional_call, self.network, tie_weights=False))
         state = self.network.state_dict(keep_vars=True)
-        outputs: Tensor = call(state, tuple(each.unflatten(0, (self._copies, -1)) for each in inputs))
+        outputs: Tensor = call(state, tuple(torch.unflatten(each, 0, (self._copies, -1)) for each in inputs))
         return outputs.flatten(0, 1)
 
     def average(self) -> dict[str, Tensor]:

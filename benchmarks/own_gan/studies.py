@@ -88,7 +88,9 @@ STUDIES = {
     ),
     "published": Study(
         "Conditional MLPs on 3,000 images of MNIST at 32 pixels, which ten sites divide by a Dirichlet "
-        "distribution of 0.1.",
+        "distribution of 0.1. Classifiers learn from 10,000 samples, and are tested on real images. The "
+        "published rows are from tables 1 and 2 of Diffusion Federated Dataset, with 10,000 steps, and with "
+        "other generators and classifiers; logistic regression compares best.",
         Task(data="mnist-dirichlet", network="conditional", steps=1300, total_batch=320, learning_rate=2e-3),
         {1: (REAL, CENTRAL), 10: ("model-parallel",)},
         measure="accuracy",
