@@ -13,7 +13,9 @@ from torch.nn.functional import one_hot
 
 from dance.distributed.members import Members
 from dance.gan import attach
+from dance.gan.attached.method import Choice, resolve_method
 from dance.gan.noise.labels import LabelCounts, count_labels, group_sites
+from dance.gan.noise.sectors import Sectors
 
 SAMPLES = 4000
 MAX_OFFSET = 5 / SAMPLES**0.5  # of a mean, in each dimension; that of a sector is above 0.3
@@ -109,3 +111,14 @@ def test_a_late_site_gets_its_part_of_the_noise_within_the_epoch():
         running.start(2)
         means = torch.tensor(running.next(0, 1, 2))
     assert means.mean(0).abs().max() < MAX_OFFSET
+
+
+def test_a_run_of_version_0_6_keeps_its_sectors_through_later_checkpoints():
+    choice = Choice(name="auto", layout="model-parallel")
+    sectors = Sectors()
+    sectors.is_used = True
+    assert resolve_method(choice, sectors).label_groups
+    sectors.load_state_dict({"weights": {0: 1.0, 1: 1.0}, "is_used": True, "is_halved": False})
+    resumed = Sectors()
+    resumed.load_state_dict(sectors.state_dict())
+    assert not resolve_method(choice, resumed).label_groups

@@ -3,6 +3,7 @@
 import logging
 import os
 import signal
+import time
 from functools import partial
 
 import faults
@@ -115,18 +116,28 @@ def test_another_method_is_named(tmp_path):
     run_ranks(check_changes, 3, tmp_path)
 
 
+def has_come(members, options):
+    return 2 in (members.alive() if options == SYNCHRONOUS else members.waiting())
+
+
 def script(options, port, node, say, hear):
     os.environ["WORLD_SIZE"] = "3"
     members = Members(dist.TCPStore("127.0.0.1", port), node, range(3), timeout_s=30.0)
+    steps_without = []
 
     def pause(gan):
         if node == 1 and gan.step in (10, 30):
             say(gan.step)
             if hear() == "wait for a site":
-                wait_for(members.waiting)
+                wait_for(partial(has_come, members, options))
+        # A synchronous site catches up between the others' steps, so they must go on, but not to the end.
+        if node == 1 and options == SYNCHRONOUS and gan.step > 30 and 2 not in gan.stats()["nodes"]:
+            steps_without.append(gan.step)
+            time.sleep(2.0)
 
     try:
-        say(train(node, 60, on_batch=pause, members=members, **options)[0]["step_shares"])
+        shares = train(node, 60, on_batch=pause, members=members, **options)[0]["step_shares"]
+        say((shares, len(steps_without)))
     except PeerError as error:
         say(str(error))
 
@@ -159,8 +170,9 @@ def test_the_steps_that_a_site_has_missed_are_counted(options):
         assert running.next(1) == [30]
         running.start(2)
         running.tell("wait for a site", 1)
-        for shares in running.next(0, 1):
+        (first_shares, _), (second_shares, catch_up_steps) = running.next(0, 1)
+        for shares in (first_shares, second_shares):
             # The loss and the return each take effect within two rounds.
             assert shares[1] == 1
-            assert 60 * shares[2] == pytest.approx(40, abs=6)
+            assert 60 * shares[2] == pytest.approx(40 - catch_up_steps, abs=6)
         running.next(2)

@@ -126,12 +126,13 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
         kind = "halves" if is_old else "directions"
     sharing = _choose_sharing(choice, kind)
     has_directions = kind == "directions" and choice.layout == "model-parallel"
+    follows_labels = sectors is not None and sectors.follows_labels
     corrects_steps = sharing == "local-sgd" and choice.every is None and not is_old
     return Method(
         name=choice.name,
         layout=choice.layout,
         sectors=kind,
-        label_groups=has_directions and "label_groups" not in choice.without,
+        label_groups=has_directions and follows_labels and "label_groups" not in choice.without,
         sharing=sharing,
         every=choice.every or (1 if sharing in ("gossip", "gradients") else AVERAGE_EVERY),
         moments=sharing == "mean" and "moments" not in choice.without,

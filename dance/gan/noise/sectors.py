@@ -29,7 +29,8 @@ class SectorState(TypedDict):
     weights: dict[int, float]
     is_used: bool
     is_halved: bool  # missing before version 0.6
-    unlike_sites: list[int]  # these two are missing before version 0.7
+    follows_labels: bool  # these three are missing before version 0.7
+    unlike_sites: list[int]
     labels: dict[str, Any]
 
 
@@ -42,6 +43,8 @@ class Sectors:
         self.rank = rank
         self.weights = {} if weights is None else dict(weights)
         """The weight of each site. A site that is lost keeps its entry, so that no sector moves."""
+        self.follows_labels = True
+        """Whether labels may change the division; a run of version 0.6 keeps the one that it knows."""
         self.labels = LabelCounts(calls=0, rows=0, counts={})
         self.unlike_sites: list[int] = []
         """The sites whose labels differ from this one's. The others divide the whole noise without them."""
@@ -110,6 +113,7 @@ class Sectors:
             "weights": dict(self.weights),
             "is_used": self.is_used,
             "is_halved": self.is_halved,
+            "follows_labels": self.follows_labels,
             "unlike_sites": list(self.unlike_sites),
             "labels": asdict(self.labels),
         }
@@ -123,6 +127,7 @@ class Sectors:
         """Loads how the run draws its noise, but not its sites."""
         self.is_used = state["is_used"]
         self.is_halved = state.get("is_halved", True)
+        self.follows_labels = state.get("follows_labels", False)
         if "labels" in state:
             self.unlike_sites = list(state["unlike_sites"])
             self.labels = LabelCounts(**state["labels"])
