@@ -2,6 +2,7 @@
 
 import copy
 import pickle
+from functools import partial
 
 import pytest
 import simulated_gpu
@@ -32,7 +33,12 @@ def test_it_equals_batch_norm_over_the_batch_and_other_rows(shape, affine):
     outputs = normalize_blended(layer, batch, share=8 / 32)
     torch.testing.assert_close(outputs, whole[:8])
     weights = torch.randn_like(outputs)
-    torch.testing.assert_close(*(torch.autograd.grad(rows, batch, weights) for rows in (outputs, whole[:8])))
+    differentiate = partial(torch.autograd.grad, inputs=batch, retain_graph=True)
+    torch.testing.assert_close(*(differentiate(rows, grad_outputs=weights) for rows in (outputs, whole[:8])))
+    slopes = [
+        differentiate(rows, grad_outputs=weights, create_graph=True)[0] for rows in (outputs, whole[:8])
+    ]
+    torch.testing.assert_close(*(differentiate(slope.square().sum()) for slope in slopes))
     torch.testing.assert_close(
         layer.running_mean, 0.9 * mean + 0.1 * batch.transpose(0, 1).flatten(1).mean(1)
     )

@@ -9,12 +9,14 @@ in for the rows of the other sites.
 from __future__ import annotations
 
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 
 import torch
 from torch import Tensor, nn
 
 from dance.batch_norm import find_layers_before_head
+from dance.batch_norm.function import normalize
 from dance.gan.attached.forward_stub import ForwardStub, override_attribute
 from dance.gan.attached.method import Choice, may_blend, resolve_method
 from dance.gan.attached.model_set import ModelSet
@@ -68,33 +70,37 @@ class BlendedNorms:
         return nn.BatchNorm1d.forward(layer, input)
 
 
+@dataclass(frozen=True)
+class _BlendedCall:
+    """The other rows have no gradient, so each sum of the backward pass counts by the batch's ``share``."""
+
+    share: float
+
+    def join_sums(self, stage: str, sums: Tensor) -> Tensor:
+        return sums * self.share
+
+    def exchange_for_offset(self, stage: str, sums: Tensor) -> Tensor:
+        return sums * (self.share - 1.0)
+
+
 def normalize_blended(layer: nn.BatchNorm1d, batch: Tensor, share: float) -> Tensor:
     """Normalizes ``batch`` as a ``share`` of a larger one, whose other rows have the running statistics."""
     assert layer.running_mean is not None
     assert layer.running_var is not None
     dtype = torch.promote_types(batch.dtype, torch.float32)
-    features = batch.to(dtype).transpose(1, -1)
-    batch_variance, batch_mean = torch.var_mean(features.flatten(0, -2), dim=0, correction=0)
-    other_mean = layer.running_mean.to(dtype, copy=True)
-    other_variance = layer.running_var.to(dtype, copy=True)
-    _update_statistics(layer, batch_mean.detach(), batch_variance.detach())
+    running = [layer.running_mean.data, layer.running_var.data]
+    dims = [0, *range(2, batch.ndim)]
+    batch_variance, batch_mean = torch.var_mean(batch.detach().to(dtype), dim=dims, correction=0)
+    other_moments = torch.stack(running).to(dtype)
+    difference = torch.stack([batch_mean, batch_variance]).sub_(other_moments)
+    moments = other_moments.add_(difference, alpha=share)
+    moments[1].addcmul_(difference[0], difference[0], value=share * (1 - share))
 
-    mean = torch.lerp(other_mean, batch_mean, share)
-    variance = torch.lerp(other_variance, batch_variance, share)
-    variance = variance + share * (1 - share) * (batch_mean - other_mean).square()
-    outputs = (features - mean) * torch.rsqrt(variance + layer.eps)
-    if layer.weight is not None:
-        outputs = outputs * layer.weight
-    if layer.bias is not None:
-        outputs = outputs + layer.bias
-    return outputs.transpose(1, -1).to(batch.dtype)
-
-
-def _update_statistics(layer: nn.BatchNorm1d, mean: Tensor, variance: Tensor) -> None:
-    """Moves the running statistics. They now enter the training, so an overflow must not stay in them."""
-    for running, latest in ((layer.running_mean, mean), (layer.running_var, variance)):
-        assert running is not None
-        updated = torch.lerp(running, latest.to(running.dtype), _MOMENTUM)
-        running.data.copy_(torch.where(updated.isfinite(), updated, running))
+    # The running statistics enter the training, so an overflow must not stay in them.
+    torch._foreach_add_(running, difference.nan_to_num_(0.0, 0.0, 0.0).unbind(), alpha=_MOMENTUM)
     if layer.num_batches_tracked is not None:
         layer.num_batches_tracked.add_(1)
+
+    weight = torch.ones_like(batch_mean) if layer.weight is None else layer.weight.to(dtype)
+    bias = None if layer.bias is None else layer.bias.to(dtype)
+    return normalize(batch, weight, bias, moments, layer.eps, _BlendedCall(share))
