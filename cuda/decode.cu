@@ -1,5 +1,7 @@
 // The general kernels that decode dense payloads. A warp takes one span at a time (decode.h), and each lane holds eight
 // elements of a row.
+//
+// Oracle: csrc/cpu/decode.h. Test: tests/codecs/test_ptx.py.
 #include "cuda/check.h"
 #include "cuda/decode.h"
 

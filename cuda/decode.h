@@ -1,5 +1,7 @@
 // How a warp decodes dense payloads. It works on one span at a time, row by row, and each lane holds eight elements of
 // the row (elements.h).
+//
+// Oracle: csrc/cpu/decode.h. Test: tests/codecs/test_ptx.py.
 #pragma once
 
 #include "cuda/dense.h"

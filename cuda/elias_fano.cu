@@ -5,6 +5,8 @@
 // vector, a scan ranks the parts, and each lane then decodes the ones of one word. No result depends on thread order.
 //
 // The file also has the kernels for indices that are sent as offsets in blocks, or drawn from a seed.
+//
+// Oracle: csrc/cpu/elias_fano.cpp. Test: tests/codecs/test_ptx.py.
 #include "cuda/elias_fano.h"
 
 #include "cuda/check.h"

@@ -1,4 +1,6 @@
 // Encodes arrays with the dense codecs: whole.cu takes what it can, and the kernel of encode.h takes the remainder.
+//
+// Oracle: csrc/cpu/encode.h. Test: tests/codecs/test_ptx.py.
 #include "cuda/check.h"
 #include "cuda/encode.h"
 

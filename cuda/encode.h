@@ -3,6 +3,8 @@
 // A warp encodes one span (decode.h) at a time, and each lane holds eight elements of a row (elements.h). There are up
 // to three passes over the rows: for the largest magnitude, for the sum, and for the codes. A span of one row stays in
 // registers. Longer spans are read again in each pass, from the L1 and L2 caches.
+//
+// Oracle: csrc/cpu/encode.h. Test: tests/codecs/test_ptx.py.
 #pragma once
 
 #include <type_traits>

@@ -1,5 +1,7 @@
 // The kernels of randk, whose indices are known in advance. One gathers the values at those indices. The other passes
 // over the whole array, to update the residual and to report non-finite values.
+//
+// Oracle: csrc/cpu/sparse.cpp. Test: tests/codecs/test_ptx.py.
 #include "cuda/check.h"
 #include "cuda/elements.h"
 #include "cuda/select.h"

@@ -1,5 +1,7 @@
 // The kernels of `lossless` packets (patches.h). One thread block codes one plain chunk (plain_chunks.h). A payload is
 // a sequence of chunks, each behind a frame that gives its size. Unlike patches, packets have no digests.
+//
+// Oracle: csrc/patches/arrays.cpp. Test: tests/patches/test_patches_cuda.py.
 #include <algorithm>
 
 #include "cuda/check.h"

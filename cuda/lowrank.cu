@@ -1,5 +1,7 @@
 // The teams that run the passes of csrc/lowrank on a GPU: a warp for each row of a tile, or a thread block for each
 // tile. Neighbouring threads take neighbouring elements, so all accesses to large arrays are coalesced.
+//
+// Oracle: csrc/lowrank/kernels.cpp. Test: tests/codecs/test_ptx.py.
 #include "cuda/check.h"
 #include "cuda/lowrank.h"
 #include "lowrank/row_passes.h"

@@ -1,4 +1,6 @@
 // The gossip step on the GPU: x += step_size * (neighbour_sum - reference).
+//
+// Oracle: csrc/cpu/kernels.cpp. Test: tests/codecs/test_ptx.py.
 #include "cuda/backend.h"
 #include "cuda/check.h"
 #include "cuda/elements.h"

@@ -2,6 +2,8 @@
 // block needs W words for one field, word w holds that field of elements w, w + W, w + 2 W, ... in consecutive slots.
 // A slot is as wide as the field, and slot 0 has the lowest bits. The words of wider fields come first, and hold the
 // higher bits of the code.
+//
+// Oracle: csrc/cpu/packing.h. Test: tests/codecs/test_ptx.py.
 #pragma once
 
 #include "codecs/dense.h"

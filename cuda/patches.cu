@@ -3,6 +3,8 @@
 // Lane l takes elements l, l + 32, ... of the chunk. A step is the difference between the new and the old bits of an
 // element, and elements are grouped into classes by their old exponent. Lane 0 alone reads and writes the sequential
 // bit streams. In dense chunks, each lane runs one of 32 interleaved rANS coders.
+//
+// Oracle: csrc/patches/arrays.cpp. Test: tests/patches/test_patches_cuda.py.
 #include "cuda/check.h"
 #include "cuda/patches.h"
 #include "cuda/plain_decode.h"

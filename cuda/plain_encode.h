@@ -1,5 +1,7 @@
 // Encodes a plain chunk, with the bytes of csrc/patches/plain.h. All threads of a thread block call these functions
 // together, and each takes packs of sixteen bytes. plain_chunks.h describes planes, levels and rows.
+//
+// Oracle: csrc/patches/plain.h. Test: tests/patches/test_patches_cuda.py.
 #pragma once
 
 #include <cstdint>

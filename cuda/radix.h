@@ -1,6 +1,8 @@
 // Radix select within a thread block: finds the k-th largest of 31-bit keys, one digit at a time from the top. Each
 // thread holds some keys in registers. For each digit, the threads count the keys that match the digits found so far
 // into a histogram in shared memory, and pick the bin that holds the k-th key.
+//
+// Oracle: csrc/cpu/select.cpp. Test: tests/codecs/test_ptx.py.
 #pragma once
 
 #include "cuda/warp.h"

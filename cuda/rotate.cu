@@ -1,5 +1,7 @@
 // The kernels of codecs with kRotates (codecs/eden.h). A warp takes one block of 1024 elements at a time, and keeps it
 // in registers: lane l holds elements l, l + 32, ... (stripes.h).
+//
+// Oracle: csrc/cpu/rotate.h. Test: tests/codecs/test_ptx.py.
 #include <type_traits>
 
 #include "cuda/check.h"

@@ -2,6 +2,8 @@
 // is position l + 32 j of the block.
 //
 // The format computes modulo 2^16, and registers have 32 bits. Values are narrowed only where they can overflow.
+//
+// Oracle: csrc/cpu/rotate.h. Test: tests/codecs/test_ptx.py.
 #pragma once
 
 #include "cuda/stripes.h"

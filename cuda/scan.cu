@@ -1,4 +1,6 @@
 // The exclusive prefix sum of scan.h. There are few parts, so a single thread block scans them all.
+//
+// Oracle: csrc/cpu/sparse.cpp. Test: tests/codecs/test_ptx.py.
 #include "cuda/scan.h"
 
 #include "cuda/check.h"

@@ -17,6 +17,8 @@
 // tile with a non-finite element; with feedback, write_chosen then reads the tile again to update it.
 //
 // With feedback and float32, memory traffic is 12 bytes per element, plus 8 per candidate for each pass over the pool.
+//
+// Oracle: csrc/cpu/select.cpp. Test: tests/codecs/test_ptx.py.
 #include "cuda/select.h"
 
 #include "cuda/check.h"

@@ -3,6 +3,8 @@
 // One thread block takes one block. With T threads, thread i holds the keys of elements i, i + T, i + 2 T, ... They
 // stay on the chip, so that x and the state are read once, and the state is written in the same pass. The threads find
 // the k-th key (radix.h), and prefix sums of their ballots give each chosen element its position in the output.
+//
+// Oracle: csrc/cpu/sparse.cpp. Test: tests/codecs/test_ptx.py.
 #include "cuda/check.h"
 #include "cuda/elements.h"
 #include "cuda/radix.h"

@@ -1,5 +1,7 @@
 // The sparse codecs on the GPU. Encoding selects elements into scratch memory, codes their indices, and encodes their
 // values with a dense codec. Where only the device knows how many are sent, launches are sized for the maximum.
+//
+// Oracle: csrc/cpu/sparse.cpp. Test: tests/codecs/test_ptx.py.
 #include "cuda/sparse.h"
 
 #include <cmath>

@@ -8,6 +8,8 @@
 //
 // The four 8-bit codes of a run fill one word. Codes of 4 bits or 1 bit are interleaved (packing.h), so that those of a
 // run lie in four neighbouring words, and in the same slot of each: at the same offset, counted in codes.
+//
+// Oracle: csrc/cpu/encode.h. Test: tests/codecs/test_ptx.py.
 #include <cmath>
 
 #include "cuda/check.h"

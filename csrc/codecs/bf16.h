@@ -1,4 +1,6 @@
 // bf16: a cast to bfloat16, round to nearest even, saturating at its largest finite value.
+//
+// Oracle: tests/reference/elementwise.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "base/half.h"

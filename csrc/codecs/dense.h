@@ -13,6 +13,8 @@
 // - valid(code, levels): whether an encoder makes this code
 //
 // Drivers (csrc/cpu, cuda) loop over blocks and know nothing else about a codec.
+//
+// Oracle: tests/reference/dense.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "base/host_device.h"

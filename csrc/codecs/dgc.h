@@ -1,4 +1,6 @@
 // dgc: about the k largest elements: those above a threshold found from a sample, k to 2k of them (Lin et al. 2018).
+//
+// Oracle: tests/reference/selectors.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "codecs/sparse.h"

@@ -1,6 +1,8 @@
 // eden: a random rotation makes the elements of any block look normally distributed, and each is then rounded to the
 // nearest of a few levels that suit that distribution (Vargaftik et al. 2022). The rotation works on integers modulo
 // 2^16: they give the same bits everywhere, and a vector holds twice as many of them as floats.
+//
+// Oracle: tests/reference/eden.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "base/random.h"

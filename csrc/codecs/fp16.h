@@ -1,4 +1,6 @@
 // fp16: a cast to IEEE binary16, round to nearest even, saturating at 65504.
+//
+// Oracle: tests/reference/elementwise.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "base/half.h"

@@ -1,4 +1,6 @@
 // fp8: e4m3 or e5m2 floats (OCP OFP8) of the values divided by one float32 scale a block.
+//
+// Oracle: tests/reference/fp8.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "base/minifloat.h"

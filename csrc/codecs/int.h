@@ -1,5 +1,7 @@
 // int8, int4, int2: equal steps between -max|x| and max|x| of a block, one float32 scale a block (Dettmers 2016,
 // block-wise), rounded to nearest or at random.
+//
+// Oracle: tests/reference/integers.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "base/random.h"

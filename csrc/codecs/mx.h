@@ -1,4 +1,6 @@
 // mxfp8, mxfp4: blocks of 32 small floats that share a power of two (OCP Microscaling Formats (MX) specification v1.0).
+//
+// Oracle: tests/reference/mx.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "base/minifloat.h"

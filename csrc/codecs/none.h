@@ -1,4 +1,6 @@
 // none: the elements as they are, the codec that is always a candidate.
+//
+// Oracle: tests/reference/elementwise.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "codecs/dense.h"

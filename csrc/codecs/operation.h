@@ -1,4 +1,6 @@
 // What the drivers of all backends are asked to do: the operations, their arrays, and what happens to one element.
+//
+// Oracle: tests/reference/operations.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "base/dtype.h"

@@ -1,5 +1,7 @@
 // qsgd: a chosen number of levels between -m and m, rounded at random, where m is the largest magnitude or the
 // Euclidean norm of a block (Alistarh et al. 2017).
+//
+// Oracle: tests/reference/integers.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "base/random.h"

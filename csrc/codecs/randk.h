@@ -1,4 +1,6 @@
 // randk: one element of each of k strata, drawn by the seed, so that no indices are sent (Stich et al. 2018).
+//
+// Oracle: tests/reference/selectors.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "codecs/sparse.h"

@@ -1,4 +1,6 @@
 // sign: one bit an element and the mean magnitude of the block as its scale (Karimireddy et al. 2019, EF-SignSGD).
+//
+// Oracle: tests/reference/sign.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "codecs/dense.h"

@@ -5,6 +5,8 @@
 //   id, name
 //   kFixedSize    whether the number of values follows from numel and the parameters alone
 //   kSeeded       whether the indices follow from the seed, so that none are sent
+//
+// Oracle: tests/reference/sparse.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "base/random.h"

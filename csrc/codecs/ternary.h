@@ -1,5 +1,7 @@
 // ternary: -1, 0 or 1 times one and a half mean magnitudes of the block, whichever is nearest (after the ternary weight
 // networks of Li & Liu 2016).
+//
+// Oracle: tests/reference/ternary.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "codecs/dense.h"

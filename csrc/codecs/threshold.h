@@ -1,4 +1,6 @@
 // threshold: every element whose magnitude reaches a value (Strom 2015).
+//
+// Oracle: tests/reference/selectors.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "codecs/sparse.h"

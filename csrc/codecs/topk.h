@@ -1,4 +1,6 @@
 // topk: the k elements of largest magnitude, exactly, ties to the lower index (Aji & Heafield 2017; Stich et al. 2018).
+//
+// Oracle: tests/reference/selectors.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "codecs/sparse.h"

@@ -1,5 +1,7 @@
 // The decode half of the CPU driver, and the check of received codes. Included by kernels.cpp alone, once for each CPU
 // target.
+//
+// Oracle: tests/reference/operations.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "codecs/operation.h"

@@ -1,4 +1,6 @@
 // Runs the dense codecs on several CPU threads, for whole arrays and for the values of sparse packets.
+//
+// Oracle: tests/reference/dense.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "codec_api.h"

@@ -1,4 +1,6 @@
 // Indices in the code of Elias and Fano: writing, checking and reading them (codecs/sparse.h says how they lie).
+//
+// Oracle: tests/reference/elias_fano.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include <cstring>

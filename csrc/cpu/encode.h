@@ -3,6 +3,8 @@
 //
 // A thread takes a range of blocks, and encodes them in groups that stay in the L1 cache. The template parameter
 // kFixedSize is the block size if that is known at compile time, and 0 if the argument n gives it.
+//
+// Oracle: tests/reference/operations.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "codecs/operation.h"

@@ -1,6 +1,8 @@
 // Hand-vectorized loops over a full block of 256, with AVX2 or AVX-512, for codecs whose encode accepts vectors. From
 // the plain loops in encode.h, GCC 12 makes 1.3 to 2 times as many instructions, and those leave memory idle while they
 // encode a group of 2,048 elements.
+//
+// Oracle: tests/reference/operations.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include <type_traits>

@@ -1,5 +1,7 @@
 // The CPU driver of all dense codecs, and mix. Compiled once for each target of cmake/cpu_targets.cmake with
 // DANCE_TARGET set; plain loops that the compiler vectorises for that target.
+//
+// Oracle: tests/reference/operations.py. Test: tests/codecs/test_bits.py.
 #include "cpu/kernels.h"
 
 #include "codecs/list.h"

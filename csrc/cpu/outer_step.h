@@ -1,4 +1,6 @@
 // The two passes of a round of local SGD over float32 weights, with dense codecs.
+//
+// Oracle: the separate operations of csrc/codec_api.h. Test: tests/codecs/test_outer_step.py.
 #pragma once
 
 #include <cstdint>

@@ -1,5 +1,7 @@
 // Codes of less than a byte in 32-bit words: word w of a block holds elements w, w + W, w + 2W, ... (docs/format.md).
 // Included by kernels.cpp alone, once for each CPU target.
+//
+// Oracle: tests/reference/packing.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include <type_traits>

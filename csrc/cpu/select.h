@@ -1,4 +1,6 @@
 // Selects the largest elements of a whole array. The result is exact, and independent of the number of threads.
+//
+// Oracle: tests/reference/selectors.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "codec_api.h"

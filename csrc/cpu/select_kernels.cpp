@@ -1,5 +1,7 @@
 // The loops of the sparse codecs' selectors. Compiled once for each target of cmake/cpu_targets.cmake with DANCE_TARGET
 // set; plain loops that the compiler vectorises for that target.
+//
+// Oracle: tests/reference/selectors.py. Test: tests/codecs/test_bits.py.
 #include "cpu/select_kernels.h"
 
 #include "cpu/cache_line.h"

@@ -1,4 +1,6 @@
 // Sparse codecs on the CPU: which elements are sent, how their indices are coded, and where received ones go.
+//
+// Oracle: tests/reference/sparse.py. Test: tests/codecs/test_bits.py.
 #pragma once
 
 #include "codec_api.h"

@@ -1,4 +1,6 @@
 // CRC32C, the Castagnoli checksum (RFC 3720, appendix B.4).
+//
+// Oracle: tests/reference/frame.py. Test: tests/codecs/test_golden.py.
 #pragma once
 
 #include <cstddef>

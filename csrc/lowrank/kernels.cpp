@@ -1,4 +1,6 @@
 // The passes of low-rank gradients for a team of one thread. Compiled, and so vectorised, once for each CPU target.
+//
+// Oracle: tests/support/lowrank_oracle.py. Test: tests/lowrank/test_lowrank_algorithm.py.
 #include "lowrank/kernels.h"
 
 #include "cpu/target.h"

@@ -2,6 +2,8 @@
 //
 // A product adds its terms in order, by fused multiply-add where the target has it. So its bits are the same on all
 // targets only if its terms are small integers.
+//
+// Oracle: dance/lowrank/products.py. Test: tests/lowrank/test_lowrank_algorithm.py.
 #pragma once
 
 #include <cstdint>

@@ -1,5 +1,7 @@
 // The matrix products of a tile on the CPU, joined with the passes over its rows. They work in blocks of rows, so no
 // whole matrix is stored between them, and the next block arrives from memory during the arithmetic of this one.
+//
+// Oracle: dance/lowrank/products.py. Test: tests/lowrank/test_lowrank_algorithm.py.
 #pragma once
 
 #include "lowrank/kernels.h"

@@ -1,5 +1,7 @@
 // The two passes over whole gradients, for CPU and GPU. A team takes one row of a tile: one thread of a CPU, or a warp,
 // whose lanes take every 32nd column.
+//
+// Oracle: tests/support/lowrank_oracle.py. Test: tests/lowrank/test_lowrank_algorithm.py.
 #pragma once
 
 #include "lowrank/message.h"

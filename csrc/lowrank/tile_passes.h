@@ -1,6 +1,8 @@
 // The passes over factors, for CPU and GPU. A team takes one tile: one thread of a CPU, or a thread block. Each thread
 // takes every Team::kSize-th position, in all directions. Sums over positions form a fixed tree in `team.terms`, which
 // has kMaxSide floats, so teams of any size get the same bits.
+//
+// Oracle: tests/support/lowrank_oracle.py. Test: tests/lowrank/test_lowrank_algorithm.py.
 #pragma once
 
 #include "lowrank/message.h"

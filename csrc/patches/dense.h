@@ -1,5 +1,7 @@
 // Dense chunks: the step of every element goes through one of 32 interleaved rANS coders (Duda 2013, Giesen 2014), with
 // the frequencies of its class.
+//
+// Oracle: tests/reference/lossless.py. Test: tests/patches/test_payloads.py.
 #pragma once
 
 #include "patches/bits.h"

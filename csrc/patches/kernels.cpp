@@ -1,4 +1,6 @@
 // Encodes and decodes one chunk; compiled once for each CPU target.
+//
+// Oracle: tests/reference/lossless.py. Test: tests/patches/test_payloads.py.
 #include "patches/kernels.h"
 
 #include "cpu/target.h"

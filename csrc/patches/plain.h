@@ -1,6 +1,8 @@
 // Plain chunks, which need no base. The elements are split into planes, one for each of their bytes. A plane gives its
 // three commonest bytes 2-bit codes, and the fourth code escapes to a next level, which is coded in the same way. On
 // exponents this comes within a few percent of their entropy.
+//
+// Oracle: tests/reference/lossless.py. Test: tests/patches/test_payloads.py.
 #pragma once
 
 #include "patches/scan.h"

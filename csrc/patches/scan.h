@@ -1,4 +1,6 @@
 // The single pass over a chunk's memory, which computes its digest, its classes, and the positions of its changes.
+//
+// Oracle: tests/reference/lossless.py. Test: tests/patches/test_payloads.py.
 #pragma once
 
 #include "patches/kernels.h"

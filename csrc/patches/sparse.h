@@ -1,5 +1,7 @@
 // Sparse chunks. Elements are grouped into classes by their old exponent, and each class is written as a list (bits.h)
 // of its steps, most of which are zero. An element is identified by its rank among the members of its class.
+//
+// Oracle: tests/reference/lossless.py. Test: tests/patches/test_payloads.py.
 #pragma once
 
 #include "patches/bits.h"
