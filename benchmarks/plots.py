@@ -2,7 +2,8 @@
 
     python -m benchmarks.plots          reads benchmarks/results, writes docs/images
 
-Each plot names the command, the machine and the version that gave its results.
+Each plot names the command, the machine and the version that gave its results. A plot without stored
+results is skipped.
 """
 
 from __future__ import annotations
@@ -242,7 +243,12 @@ def main(arguments: Sequence[str]) -> int:
     with matplotlib.rc_context(STYLE):
         for plot in PLOTS:
             path = parsed.out / f"{plot.__name__}.{parsed.format}"
-            plot(RESULTS).savefig(path, metadata={"Date": None} if parsed.format == "svg" else None)
+            try:
+                figure = plot(RESULTS)
+            except FileNotFoundError as error:
+                print(f"skipped {path.name}: run the benchmark that writes {error.filename}")
+                continue
+            figure.savefig(path, metadata={"Date": None} if parsed.format == "svg" else None)
             print(f"wrote {path}")
     return 0
 

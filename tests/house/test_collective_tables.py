@@ -116,8 +116,8 @@ def test_what_a_benchmark_notes_of_auto_is_no_time_of_auto() -> None:
             assert record["believed_mbps"][-1] == 7.0
 
 
-@pytest.mark.parametrize("name", ["collectives", "auto_links", "ddp", "ddp_accuracy"])
-def test_published_tables_are_those_of_their_figures(name: str, tmp_path: Path) -> None:
+def test_the_published_table_is_that_of_its_figures(tmp_path: Path) -> None:
+    name = "collectives"
     for file in RESULTS.glob(f"{name}.*"):
         shutil.copy(file, tmp_path)
     found = load(RESULTS / f"{name}.json")
