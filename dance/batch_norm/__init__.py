@@ -8,7 +8,7 @@ from the same steps, so whatever moves all sites alike cancels, and an old offse
 A layer has other offsets for each call, such as those on real and on generated images. The *norm summary* is
 the vector of a site's recent pairs, and each round replaces it by its mean over the sites.
 
-In reading order: `offset` (one pair), `function` (the passes), `places` (the names of calls), `loss_scale`,
+In reading order: `function` (the passes), `offset` (one pair), `places` (the names of calls), `loss_scale`,
 `layer`, `summary` (the layout of a round), `all_sites` (the interface), and `heads`.
 """
 

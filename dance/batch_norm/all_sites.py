@@ -12,7 +12,6 @@ from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from dance.batch_norm.layer import RUNNING, BatchNorm, SharedLayer, is_moments
-from dance.batch_norm.loss_scale import LOSS_SCALE
 from dance.batch_norm.offset import OffsetState, Pair
 from dance.batch_norm.places import Places
 from dance.batch_norm.summary import Key, Layout, LayoutState, Vector
@@ -58,7 +57,6 @@ class AllSitesNorm:
         norms = [part for part in parts if _is_local_norm(part)]
         if norms:
             _check_parts(parts)
-            LOSS_SCALE.watch()
         places = Places(parts)
         self.layers: Sequence[nn.Module] = norms
         self._layers = [SharedLayer(norm, places, add_up if norm in exact else None) for norm in norms]

@@ -2,17 +2,24 @@
 
 Moments and losses of the sites count by the sites' shares. The gradient of that weighted loss needs the
 mean over the sites, with the same shares, of each sum in the backward pass.
+
+Every operation costs a GPU a launch. So a pair stays two vectors, as torch's kernels return it, and one
+``_foreach`` operation computes several vectors.
 """
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
-from collections.abc import Callable
-from typing import Any, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol, TypeAlias
 
 import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
+from torch.nn import functional as F  # noqa: N812
+
+Vectors: TypeAlias = Sequence[Tensor] | Tensor  # with a value per channel; a matrix has them as its rows
 
 
 class Call(Protocol):
@@ -21,7 +28,7 @@ class Call(Protocol):
     def join_sums(self, stage: str, sums: Tensor) -> Tensor:
         """Returns the mean of ``sums`` over the sites, or its estimate."""
 
-    def exchange_for_offset(self, stage: str, sums: Tensor) -> Tensor | None:
+    def exchange_for_offset(self, stage: str, sums: Vectors) -> Tensor | None:
         """Returns what `join_sums` would add to ``sums``, or None for nothing."""
 
 
@@ -30,15 +37,18 @@ class _Normalize(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, batch: Tensor, weight: Tensor, bias: Tensor | None, moments: Tensor, eps: float, call: Call
+        ctx: Any, batch: Tensor, weight: Tensor, bias: Tensor | None, moments: Vectors, eps: float, call: Call
     ) -> Tensor:
         ctx.save_for_backward(batch, weight)
         ctx.moments = moments
         ctx.eps = eps
         ctx.call = call
         ctx.passes = Counter()
-        mean, variance = moments.unbind()
-        return torch.native_batch_norm(batch, weight, bias, mean, variance, False, 0.0, eps)[0]
+        mean, variance = moments
+        output, _, inverse_std = torch.native_batch_norm(batch, weight, bias, mean, variance, False, 0.0, eps)
+        is_returned = batch.is_cuda and inverse_std.numel() > 0  # the CPU's kernel keeps it to itself
+        ctx.inverse_std = inverse_std if is_returned else (variance + eps).rsqrt_()
+        return output
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
@@ -47,35 +57,43 @@ class _Normalize(torch.autograd.Function):
         kind = "graph" if torch.is_grad_enabled() else "backward"
         stage = f"{kind} {ctx.passes[kind]}"
         ctx.passes[kind] += 1
-        differentiate = _differentiate_in_graph if torch.is_grad_enabled() else _differentiate
-        grads = differentiate(grad, batch, weight, ctx.moments, ctx.eps, ctx.call, stage)
+        if torch.is_grad_enabled():
+            grads = _differentiate_in_graph(grad, batch, weight, ctx.moments, ctx.eps, ctx.call, stage)
+        else:
+            statistics = (*ctx.moments, ctx.inverse_std)
+            grads = _differentiate(grad, batch, weight, statistics, ctx.eps, ctx.call, stage)
         needed = [grad if needs else None for grad, needs in zip(grads, ctx.needs_input_grad, strict=False)]
         return *needed, None, None, None
 
 
 def _differentiate(
-    grad: Tensor, batch: Tensor, weight: Tensor, moments: Tensor, eps: float, call: Call, stage: str
+    grad: Tensor, batch: Tensor, weight: Tensor, statistics: Vectors, eps: float, call: Call, stage: str
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Returns the gradients of batch, weight and bias. torch's kernel subtracts this site's own sums."""
-    mean, variance = moments.unbind()
-    inverse_std = (variance + eps).rsqrt_()
+    mean, variance, inverse_std = statistics
     grad_batch, grad_weight, grad_bias = torch.ops.aten.native_batch_norm_backward.default(
         grad, batch, weight, None, None, mean, inverse_std, True, eps, [True, True, True]
     )
-    offset = call.exchange_for_offset(stage, torch.stack([grad_bias, grad_weight]))
+    ones = get_ones(len(mean), mean.dtype, mean.device)
+    # The sums are copies, because the gradients become the script's, which may change them.
+    *sums, gain = torch._foreach_mul([grad_bias, grad_weight, weight], [ones, ones, inverse_std])
+    offset = call.exchange_for_offset(stage, sums)
     if offset is not None:
-        shift, slope = (offset * inverse_std.mul_(weight)).unbind()
-        correction = torch.native_batch_norm(batch, slope, shift, mean, variance, False, 0.0, eps)[0]
-        grad_batch.sub_(correction, alpha=1 / count_values(batch))
+        shift, slope = offset
+        correction = F.batch_norm(batch, mean, variance, slope, shift, eps=eps)
+        grad_batch.addcmul_(
+            correction, gain.view(-1, *[1] * (batch.ndim - 2)), value=-1 / count_values(batch)
+        )
     return grad_batch, grad_weight, grad_bias
 
 
 def _differentiate_in_graph(
-    grad: Tensor, batch: Tensor, weight: Tensor, moments: Tensor, eps: float, call: Call, stage: str
+    grad: Tensor, batch: Tensor, weight: Tensor, moments: Vectors, eps: float, call: Call, stage: str
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Does the same by operations that can be differentiated once more."""
     dims = [0, *range(2, batch.ndim)]
     shape = [-1] + [1] * (batch.ndim - 2)
+    moments = torch.stack([*moments])
     values = batch.to(moments.dtype)
     grad = grad.to(moments.dtype)
     squares = (values - moments[0].view(shape)).square()
@@ -110,7 +128,14 @@ class _Joined(torch.autograd.Function):
 
 
 _join: Callable[[Tensor, Tensor, Call, str], Tensor] = _Joined.apply
-normalize: Callable[[Tensor, Tensor, Tensor | None, Tensor, float, Call], Tensor] = _Normalize.apply
+normalize: Callable[[Tensor, Tensor, Tensor | None, Vectors, float, Call], Tensor] = _Normalize.apply
+
+
+@functools.cache
+def get_ones(channels: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Returns a vector that nobody may change."""
+    with torch.inference_mode(False):
+        return torch.ones(channels, dtype=dtype, device=device)
 
 
 def count_values(batch: Tensor) -> int:

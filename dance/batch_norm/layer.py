@@ -19,7 +19,7 @@ from torch._compile import _disable_dynamo
 from torch.nn import functional as F  # noqa: N812
 from torch.overrides import TorchFunctionMode
 
-from dance.batch_norm.function import count_values, normalize
+from dance.batch_norm.function import Vectors, count_values, get_ones, normalize
 from dance.batch_norm.loss_scale import LOSS_SCALE
 from dance.batch_norm.offset import Offset
 from dance.batch_norm.places import Places
@@ -45,8 +45,9 @@ class _Call:
 
     layer: SharedLayer
     name: int
-    own_moments: Tensor
-    moments: Tensor
+    own_moments: Vectors
+    moments: Vectors
+    unbiased_variance: Tensor
     is_exact: bool
     is_single: bool
 
@@ -54,17 +55,18 @@ class _Call:
         offset = self.exchange_for_offset(stage, sums)
         return sums if offset is None else sums + offset
 
-    def exchange_for_offset(self, stage: str, sums: Tensor) -> Tensor | None:
-        scale = LOSS_SCALE.read(sums)
-        offset = self._find_difference(stage, sums if scale is None else sums / scale)
+    def exchange_for_offset(self, stage: str, sums: Vectors) -> Tensor | None:
+        scale = LOSS_SCALE.read(sums[0])
+        offset = self._find_difference(stage, sums if scale is None else torch._foreach_div([*sums], scale))
         return offset if scale is None or offset is None else offset * scale
 
-    def _find_difference(self, stage: str, sums: Tensor) -> Tensor | None:
+    def _find_difference(self, stage: str, sums: Vectors) -> Tensor | None:
         if self.is_exact:
+            sums = torch.stack([*sums])
             return self.layer.average(sums)[0].to(sums.dtype) - sums
         offset = self.layer.find_offset(zlib.crc32(stage.encode(), self.name) & ~1)
         offset.record(sums, is_single=self.is_single)
-        return offset.apply(sums, is_single=True) - sums if self.is_single else offset.get_offset(sums)
+        return offset.find_difference(sums, is_single=self.is_single)
 
 
 class SharedLayer:
@@ -80,12 +82,12 @@ class SharedLayer:
         self._add_up = add_up
         self._repeats: Counter[int] = Counter()
         self._calls: deque[_Call] = deque(maxlen=_MAX_RECOMPUTED_CALLS)
-        self._constants: tuple[Tensor, ...] = ()
         if isinstance(vars(module).get("forward"), _Forward):  # of an earlier run
             vars(module)["forward"].layer.remove()
         self._earlier_forward = vars(module).get("forward")
         self._stub = _Forward(self)
         vars(module)["forward"] = self._stub
+        self.set_active(True)
 
     def remove(self) -> None:
         attributes = vars(self.module)
@@ -93,10 +95,14 @@ class SharedLayer:
             del attributes["forward"]
             if self._earlier_forward is not None:
                 attributes["forward"] = self._earlier_forward
-        self._stub.is_active = False  # for a wrapper that has kept it
+        self.set_active(False)  # for a wrapper that has kept it
 
     def set_active(self, is_active: bool) -> None:
         self._stub.is_active = is_active
+        if is_active:
+            LOSS_SCALE.watch(self)
+        else:
+            LOSS_SCALE.release(self)
 
     def find_offset(self, name: int) -> Offset:
         """Returns the offset of this name, which is new if the layer has none."""
@@ -129,22 +135,18 @@ class SharedLayer:
         """Stands in for ``F.batch_norm``, whose arguments it has."""
         if not training or not self._fits(input):
             return F.batch_norm(input, running_mean, running_var, weight, bias, training, momentum, eps)
-        batch = input.detach()
-        ones, unused_mean, unused_variance = self._get_constants(batch)
-        own = torch.stack(torch.batch_norm_update_stats(batch, unused_mean, unused_variance, 1.0))
-        count = count_values(batch)
+        dtype = torch.float64 if input.dtype == torch.float64 else torch.float32
+        own = _compute_moments(input.detach(), dtype)
         call = self._find_recomputed_call(own)
         if call is None:
-            call, variance = self._begin_call(own, count)
+            call = self._begin_call(own, count_values(input))
             self._calls.append(call)
-        else:
-            variance = _unbias(call.moments, own, count)
         if running_mean is not None and running_var is not None:
-            latest = [call.moments[0].to(running_mean.dtype), variance.to(running_var.dtype)]
+            latest = [call.moments[0].to(running_mean.dtype), call.unbiased_variance.to(running_var.dtype)]
             torch._foreach_lerp_([running_mean.data, running_var.data], latest, momentum)
             self.idle_steps = 0
-        weight = ones if weight is None else weight.to(ones.dtype)
-        bias = None if bias is None else bias.to(ones.dtype)
+        weight = get_ones(self.channels, dtype, input.device) if weight is None else weight.to(dtype)
+        bias = None if bias is None else bias.to(dtype)
         return normalize(input, weight, bias, call.moments, eps, call)
 
     def _fits(self, batch: Tensor) -> bool:
@@ -156,27 +158,19 @@ class SharedLayer:
             )
         return batch.shape[1] == self.channels and batch.numel() > 0
 
-    def _get_constants(self, batch: Tensor) -> tuple[Tensor, ...]:
-        """Returns ones, and two buffers whose dtype makes torch compute moments in at least float32."""
-        dtype = torch.promote_types(batch.dtype, torch.float32)
-        constants = self._constants
-        if not constants or constants[0].device != batch.device or constants[0].dtype != dtype:
-            with torch.inference_mode(False):
-                self._constants = tuple(batch.new_ones(self.channels, dtype=dtype) for _ in range(3))
-        return self._constants
-
-    def _find_recomputed_call(self, own: Tensor) -> _Call | None:
+    def _find_recomputed_call(self, own: Vectors) -> _Call | None:
         """Returns the call that activation checkpointing repeats now: the latest with these moments."""
         if not self._calls or torch._C._current_graph_task_id() == -1:
             return None
         if len(self._calls) == 1:
             return self._calls[0]
         calls = list(reversed(self._calls))
-        differences = torch.stack([call.own_moments for call in calls]) - own
+        vectors = torch.stack([vector for call in calls for vector in call.own_moments])
+        differences = vectors.view(len(calls), 2, -1) - torch.stack([*own])
         return calls[int(differences.abs().sum((1, 2)).nan_to_num(torch.inf).argmin())]
 
-    def _begin_call(self, own: Tensor, count: int) -> tuple[_Call, Tensor]:
-        """Returns the call with the moments of all sites, and the unbiased variance."""
+    def _begin_call(self, own: Vectors, count: int) -> _Call:
+        """Returns the call with the moments of all sites."""
         LOSS_SCALE.note_forward()
         place = self._places.find()
         repeat = self._repeats[place] % _MAX_REPEATS
@@ -185,21 +179,20 @@ class SharedLayer:
         # A call without gradients may be one site's alone, as for samples, and so waits for nobody.
         is_exact = self._add_up is not None and _expects_backward()
         if is_exact:
-            moments, variance = self._join_exactly(own, count)
+            *moments, unbiased_variance = self._join_exactly(own, count)
         else:
             offset = self.find_offset(name)
             offset.record(own, is_single=count == 1)
-            moments = offset.apply(own, is_single=count == 1)
-            variance = _unbias(moments, own, count)
-        return _Call(self, name, own, moments, is_exact, count == 1), variance
+            *moments, unbiased_variance = offset.join_moments(own, count)
+        return _Call(self, name, own, moments, unbiased_variance, is_exact, count == 1)
 
-    def _join_exactly(self, own: Tensor, count: int) -> tuple[Tensor, Tensor]:
-        own_mean, own_variance = own.double()
+    def _join_exactly(self, own: Vectors, count: int) -> Vectors:
+        own_mean, own_variance = torch.stack([*own]).double()
         powers = torch.stack([own_mean, own_variance + own_mean.square()])
         (mean, square), inverse_count = self.average(powers, count)
         variance = (square - mean.square()).clamp(min=0)
         unbiased = variance / (1 - inverse_count).clamp(min=0.5)
-        return torch.stack([mean, variance]).to(own.dtype), unbiased
+        return torch.stack([mean, variance, unbiased]).to(own[0].dtype)
 
     def average(self, pair: Tensor, count: int = 1) -> tuple[Tensor, Tensor]:
         """Returns the mean of ``pair`` over the sites, and 1 over the effective total of their ``count``."""
@@ -211,9 +204,10 @@ class SharedLayer:
         return (total[2:] / total[0]).view(pair.shape), total[1] / total[0].square()
 
 
-def _unbias(moments: Tensor, own: Tensor, count: int) -> Tensor:
-    """Returns the variance of all sites, plus the part that subtracting the batch's mean has removed."""
-    return torch.add(moments[1], own[1], alpha=1 / max(count - 1, 1))
+def _compute_moments(batch: Tensor, dtype: torch.dtype) -> Vectors:
+    """Returns mean and variance. The CPU computes them in ``dtype`` only if it gets such buffers to fill."""
+    unused = (None, None) if batch.dtype == dtype else batch.new_empty((2, batch.shape[1]), dtype=dtype)
+    return torch.batch_norm_update_stats(batch, unused[0], unused[1], 1.0)
 
 
 def _expects_backward() -> bool:

@@ -1,7 +1,7 @@
 """Finds the loss scale of a backward pass, whose sums must be comparable between steps and between sites.
 
 A script does not hand its GradScaler to dance, and the gradients do not show it. So `GradScaler.scale` is
-wrapped, once any BatchNorm sees all sites. A pass counts as scaled if that method was called after the latest
+wrapped while any BatchNorm sees all sites. A pass counts as scaled if that method was called after the latest
 forward pass.
 """
 
@@ -18,13 +18,16 @@ from torch.amp.grad_scaler import GradScaler
 
 class _LossScale:
     def __init__(self) -> None:
-        self._plain_scale: Callable[..., Any] | None = None
+        self._watchers: weakref.WeakSet[object] = weakref.WeakSet()
+        self._plain_scale: Callable[..., Any] = GradScaler.scale
+        self._wrapper: Callable[..., Any] | None = None
         self._scaler: weakref.ref[GradScaler] | None = None
         self._value: Tensor | None = None
 
-    def watch(self) -> None:
-        """Wraps the method, if that is not done yet. The wrapper changes no result."""
-        if self._plain_scale is not None:
+    def watch(self, watcher: object) -> None:
+        """Wraps the method until all watchers are released. The wrapper changes no result."""
+        self._watchers.add(watcher)
+        if self._wrapper is not None:
             return
         plain_scale = self._plain_scale = GradScaler.scale
 
@@ -34,7 +37,14 @@ class _LossScale:
             self._value = None
             return plain_scale(scaler, outputs)
 
-        GradScaler.scale = scale  # type: ignore[method-assign,assignment]
+        GradScaler.scale = self._wrapper = scale  # type: ignore[method-assign,assignment]
+
+    def release(self, watcher: object) -> None:
+        """Restores the method after the last watcher, unless that would remove a wrapper around ours."""
+        self._watchers.discard(watcher)
+        if not self._watchers and GradScaler.scale is self._wrapper:
+            GradScaler.scale = self._plain_scale  # type: ignore[method-assign]
+            self._wrapper = None
 
     def note_forward(self) -> None:
         self._scaler = None
@@ -42,7 +52,7 @@ class _LossScale:
     def read(self, like: Tensor) -> Tensor | None:
         """Returns the scale as a scalar on the device of ``like``, or None if this pass has none."""
         scaler = None if self._scaler is None else self._scaler()
-        if scaler is None or self._plain_scale is None:
+        if scaler is None:
             return None
         if self._value is None or self._value.device != like.device:
             self._value = self._plain_scale(scaler, like.new_ones(()))

@@ -11,6 +11,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dance.batch_norm.function import Vectors
+
 Pair: TypeAlias = NDArray[np.float64]  # of shape (2, channels)
 
 _RATE = 0.1  # the weight of the latest batch in the recent pair
@@ -28,7 +30,7 @@ class OffsetState(TypedDict):
 
 @dataclass(frozen=True)
 class _Record:
-    pair: Tensor
+    pair: Vectors
     lacks_variance: bool
 
 
@@ -44,30 +46,40 @@ class Offset:
         self._recent = np.zeros((2, channels))
         self._terms = np.zeros((3, 2, channels))  # the gain, the offset, and the pair of all sites
         self._device_terms: tuple[Tensor, ...] = ()
+        self._gains_by_count: dict[int, list[Tensor]] = {}
 
-    def record(self, pair: Tensor, *, is_single: bool) -> None:
+    def record(self, pair: Vectors, *, is_single: bool) -> None:
         """Keeps the ``pair`` of a batch. ``is_single`` says that it had one value per channel."""
         self._records.append(_Record(pair, is_single and self._is_moments))
         self.idle_steps = 0
 
-    def get_offset(self, like: Tensor) -> Tensor | None:
-        """Returns the offset, or None before the first round."""
-        return self._get_terms(like)[1] if self._has_offset else None
-
-    def apply(self, pair: Tensor, *, is_single: bool) -> Tensor:
-        """Returns the estimate of the pair of all sites."""
+    def find_difference(self, sums: Vectors, *, is_single: bool) -> Tensor | None:
+        """Returns the estimate of the sums of all sites minus ``sums``, or None before the first round."""
         if not self._has_offset:
-            return pair
-        gain, offset, joined = self._get_terms(pair)
-        if is_single:  # subtracting its own mean would leave nothing of the sample
-            return joined
-        return torch.addcmul(offset, gain, pair)
+            return None
+        _, offset, joined = self._get_terms(sums[0])
+        return joined - torch.stack([*sums]) if is_single else offset
+
+    def join_moments(self, moments: Vectors, count: int) -> Vectors:
+        """Returns the estimates of the mean, the variance and the unbiased variance of all sites."""
+        mean, variance = moments
+        bias = 1 / max(count - 1, 1)  # the part of the batch's variance that subtracting its mean has removed
+        if not self._has_offset:
+            return mean, variance, variance * (1 + bias)
+        gain, offset, joined = self._get_terms(mean)
+        if count == 1:  # subtracting its own mean would leave nothing of the sample
+            return *joined, joined[1]
+        if count not in self._gains_by_count:
+            self._gains_by_count[count] = [*gain, gain[1] + bias]
+        gains = self._gains_by_count[count]
+        return torch._foreach_addcmul([*offset, offset[1]], gains, [mean, variance, variance])
 
     def _get_terms(self, like: Tensor) -> tuple[Tensor, ...]:
         terms = self._device_terms
         if not terms or terms[0].device != like.device or terms[0].dtype != like.dtype:
             with torch.inference_mode(False):
                 self._device_terms = torch.from_numpy(self._terms).to(like).unbind()
+            self._gains_by_count.clear()
         return self._device_terms
 
     def compute_recent(self) -> Pair | None:
@@ -75,7 +87,8 @@ class Offset:
         records = list(self._records)
         self._records.clear()
         if records:
-            pairs = torch.stack([record.pair for record in records]).cpu().double().numpy()
+            vectors = torch.stack([vector for record in records for vector in record.pair])
+            pairs = vectors.cpu().double().numpy().reshape(len(records), 2, -1)
             for record, pair, is_finite in zip(records, pairs, np.isfinite(pairs).all((1, 2)), strict=True):
                 if is_finite:
                     self._add(pair, lacks_variance=record.lacks_variance)

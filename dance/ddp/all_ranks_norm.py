@@ -49,7 +49,7 @@ class AllRanksNorm:
         if dist.get_rank(ddp.process_group) == 0:
             _LOG.warning(
                 f"dance.ddp: {len(self._norm.layers)} BatchNorm layers see the batches of all {world} ranks, "
-                f"by offsets that travel every {_EVERY} steps"
+                f"by offsets that travel every {_EVERY} steps; GradScaler.scale is wrapped to read its scale"
             )
 
     def start_round(self, step: int, group: dist.ProcessGroup | None, device: torch.device) -> None:

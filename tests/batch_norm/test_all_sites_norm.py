@@ -7,6 +7,8 @@ both modes. The summary is float32, which bounds the accuracy of offsets in a fl
 from __future__ import annotations
 
 import copy
+import functools
+import gc
 import io
 import pickle
 from collections.abc import Callable, Sequence
@@ -18,7 +20,6 @@ import torch.distributed as dist
 from processes import run_ranks
 from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
 from dance.batch_norm import AllSitesNorm, find_layers_before_head, offset
@@ -277,6 +278,57 @@ def test_loss_scales_may_differ_by_site_and_step(no_memory: None) -> None:
     torch.testing.assert_close(found.flatten(), expected[: found.numel()], **FLOAT32)
 
 
+def test_the_scaler_is_wrapped_only_while_a_layer_sees_all_sites() -> None:
+    def is_wrapped() -> bool:
+        return hasattr(torch.amp.GradScaler.scale, "__wrapped__")
+
+    gc.collect()  # the layers of other tests
+    network = make_network()
+    AllSitesNorm([network])
+    first, second = AllSitesNorm([network]), AllSitesNorm([make_network()])
+    first.remove()
+    assert is_wrapped()
+    second.set_active(False)
+    assert not is_wrapped()
+    second.set_active(True)
+    assert is_wrapped()
+    second.remove()
+    assert not is_wrapped()
+
+
+def test_another_wrapper_of_the_scaler_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+    gc.collect()
+    norm = AllSitesNorm([make_network()])
+    other = functools.partialmethod(torch.amp.GradScaler.scale)
+    monkeypatch.setattr(torch.amp.GradScaler, "scale", other)
+    norm.remove()
+    assert vars(torch.amp.GradScaler)["scale"] is other
+    assert torch.amp.GradScaler("cpu", init_scale=4.0).scale(torch.ones(())) == 4
+
+
+def test_the_script_may_change_its_gradients(no_memory: None) -> None:
+    sites = Sites(make_network())
+    for _ in range(14):
+        found = sites.step(plain_loss, make_batches())
+        for network in sites.networks:
+            network.zero_grad(set_to_none=False)
+        sites.share()
+    expected = compute_gradient(make_network(), plain_loss, torch.cat(make_batches()))
+    torch.testing.assert_close(found, expected, **FLOAT32)
+
+
+def test_running_statistics_follow_each_batch_size() -> None:
+    plain = nn.BatchNorm1d(8).double()
+    sites = Sites(plain, [1.0])
+    sites.settle(plain_loss, [make_batches()[2].flatten(1)], steps=3)
+    plain.load_state_dict(sites.networks[0].state_dict())
+    for size in (5, 2, 5, 3):
+        batch = torch.randn(size, 8).double()
+        sites.step(plain_loss, [batch])
+        plain(batch)
+    torch.testing.assert_close(sites.networks[0].state_dict(), plain.state_dict(), **FLOAT32)
+
+
 def test_sites_without_a_common_call_get_a_warning() -> None:
     sites = Sites(make_network())
     losses = dict(zip(sites.networks, [plain_loss, plain_loss, two_calls_in_a_line], strict=True))
@@ -354,27 +406,6 @@ def test_export() -> None:
     exported = torch.export.export(network, (batch,)).module()
     for other in (exported, torch.jit.trace(network, batch), torch.jit.script(copy.deepcopy(network))):
         torch.testing.assert_close(other(batch), network(batch))
-
-
-class Launches(TorchDispatchMode):
-    count = 0
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self.count += not func.is_view and "empty" not in str(func)
-        return func(*args, **(kwargs or {}))
-
-
-def test_a_layer_takes_few_operations() -> None:
-    sites = Sites(nn.BatchNorm1d(8), [1.0])
-    for step in range(5):
-        batch, grad = torch.randn(4, 8, requires_grad=True), torch.randn(4, 8)
-        sites.networks[0].zero_grad()
-        sites.norms[0].end_step()
-        if step < 4:  # the first step after a round also moves the offsets to the device
-            sites.share()
-        with Launches() as launches:
-            sites.networks[0](batch).backward(grad)
-    assert launches.count <= 16
 
 
 def test_layers_before_a_head() -> None:

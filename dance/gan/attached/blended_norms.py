@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from dance.batch_norm import find_layers_before_head
-from dance.batch_norm.function import normalize
+from dance.batch_norm.function import Vectors, normalize
 from dance.gan.attached.forward_stub import ForwardStub, override_attribute
 from dance.gan.attached.method import Choice, may_blend, resolve_method
 from dance.gan.attached.model_set import ModelSet
@@ -79,8 +79,8 @@ class _BlendedCall:
     def join_sums(self, stage: str, sums: Tensor) -> Tensor:
         return sums * self.share
 
-    def exchange_for_offset(self, stage: str, sums: Tensor) -> Tensor:
-        return sums * (self.share - 1.0)
+    def exchange_for_offset(self, stage: str, sums: Vectors) -> Tensor:
+        return torch.stack([*sums]) * (self.share - 1.0)
 
 
 def normalize_blended(layer: nn.BatchNorm1d, batch: Tensor, share: float) -> Tensor:
