@@ -7,6 +7,7 @@ parameter the ranks that have a gradient.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import TypedDict
 
@@ -25,6 +26,7 @@ class AveragerState(TypedDict):
 
     idle_rounds: dict[str, int]  # of the active parameters
     total_weight: float
+    loss_scale: float | None  # states that were saved without it are read as None
     compression: ReducerSnapshot
 
 
@@ -33,12 +35,14 @@ class GradientAverager:
 
     Attributes:
         is_complete: Whether the last round has delivered all gradients.
+        loss_scale: That of the residuals, if it is known.
     """
 
     def __init__(self, params: Mapping[str, Tensor], codec: GradientCodec) -> None:
         self.params = dict(params)
         self.compression = Compression(codec)
         self.is_complete = False
+        self.loss_scale: float | None = None
         self._idle_rounds: dict[str, int] = {}
         self._total_weight = 1.0  # of the last round
         self._vector: Vector | None = None
@@ -59,6 +63,17 @@ class GradientAverager:
     @property
     def residuals(self) -> dict[str, Tensor]:
         return {} if self._vector is None else self._vector.list_residuals()
+
+    def follow_loss_scale(self, loss_scale: float | None) -> None:
+        """Converts the residuals, and the magnitudes that the codec expects, to the next gradients' scale."""
+        if loss_scale is None or not 0.0 < loss_scale < math.inf:
+            return
+        if self.loss_scale is not None and loss_scale != self.loss_scale:
+            factor = loss_scale / self.loss_scale
+            self.compression.rescale(factor)
+            if self._vector is not None and self._vector.residual is not None:
+                self._vector.residual.mul_(factor)
+        self.loss_scale = loss_scale
 
     @torch.no_grad()
     def average(self, grads: Sequence[Tensor | None], weight: float, round_: Round) -> None:
@@ -129,6 +144,7 @@ class GradientAverager:
         return AveragerState(
             idle_rounds=dict(self._idle_rounds),
             total_weight=self._total_weight,
+            loss_scale=self.loss_scale,
             compression=self.compression.state_dict(),
         )
 
@@ -138,6 +154,7 @@ class GradientAverager:
             name: state["idle_rounds"][name] for name in self.params if name in state["idle_rounds"]
         }
         self._total_weight = state["total_weight"]
+        self.loss_scale = state.get("loss_scale")
         self.compression.load_state_dict(state["compression"])
         self._vector = None
         self._used_names = set()

@@ -32,6 +32,7 @@ _ANSWER_S = 10.0  # after which a node concludes that the others have not begun 
 _MAX_TRIES = 3
 _REPORT_S = 5.0
 _MIN_BACKLOG_NBYTES = 1 << 28  # a journal may grow to this, or to the size of the snapshot
+_MISFITS = (AttributeError, KeyError, RuntimeError, TypeError, ValueError)  # of another model's state
 _SHRINKING = 0.7  # while each part of the journal is at most this share of the last, waiting pays
 
 
@@ -129,7 +130,7 @@ class _Feed:
             self._send_journal()
             self._has_tail.wait()
             self._pipe.send(compress_state(self._tail))
-        except (PeerError, ValueError) as error:
+        except Exception as error:  # whatever it is, the other node must not wait for this thread
             _LOG.info("dance: node %d no longer copies the state: %s", self._node, error)
             self.stop()
             self._pipe.abort()
@@ -333,7 +334,7 @@ def _follow_feed(members: Members, pipe: Pipe, feeder: int, state: TrainingState
         return None
     try:
         state.load(snapshot)
-    except (KeyError, RuntimeError, TypeError, ValueError):  # the regrouping says which setting differs
+    except _MISFITS:  # the regrouping says which setting differs
         return None
     del snapshot
     first_step = state.step

@@ -110,6 +110,10 @@ class Compression:
         """Measures the link anew from the next live round, at ``bits``. All nodes of a new group call it."""
         self._restart_bits = bits
 
+    def rescale(self, factor: float) -> None:
+        """Expects gradients that are ``factor`` times as large; the caller scales the residuals."""
+        self._reducer.rescale(factor)
+
     def send(self, vector: Vector, share: float, round_: Round) -> None:
         """Replaces the gradients by the sum of ``share`` times them. If that raises, no residual changes."""
         if not isinstance(self.settings, LowRankCodec):

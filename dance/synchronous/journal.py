@@ -8,6 +8,7 @@ out when it joins. A `Mark` follows whole steps, so that a replay always ends in
 from __future__ import annotations
 
 import copy
+import logging
 from typing import Any, TypedDict
 
 import torch
@@ -19,6 +20,7 @@ from dance.synchronous.rounds import Outcome, RecordedRound
 from dance.synchronous.state_transfer import count_nbytes
 from dance.synchronous.training_state import Counters, TrainingState, list_params
 
+_LOG = logging.getLogger("dance.synchronous")
 _SAMPLED_NUMEL = 1024
 _MAX_OBJECT_NBYTES = 1024  # of tensors; larger objects are compared when the node joins
 _ULPS = (0, 1, -1, 2, -2)  # by which a factor may differ from its estimate
@@ -27,6 +29,7 @@ _ULPS = (0, 1, -1, 2, -2)  # by which a factor may differ from its estimate
 class RoundEntry(TypedDict):
     group: str
     number: int
+    loss_scale: float | None
     outcome: Outcome
 
 
@@ -123,22 +126,34 @@ def _list_neighbours(value: Tensor) -> list[float]:
 
 
 def replay(state: TrainingState, part: Part) -> None:
-    """Applies a part of another node's journal, unless it continues another state."""
+    """Applies a part of another node's journal, unless it continues another state.
+
+    A replay fails at a node with other settings, or if the optimizer needs its script. No later part then
+    applies. When the node joins, it learns which setting differs, or gets the tensors that do.
+    """
     if part["first_rounds"] != state.rounds:
         return
+    try:
+        _replay_part(state, part)
+    except Exception as error:  # the optimizer and the objects are the script's
+        _LOG.warning("dance: this node cannot replay the steps that it has missed: %r", error)
+
+
+def _replay_part(state: TrainingState, part: Part) -> None:
     for entry in part["entries"]:
         _replay_entry(state, entry)
     mark = part["mark"]
-    state.load_counters(mark["counters"])
     state.load_objects(mark["objects"])
     for optimizer, settings in zip(state.optimizers, mark["settings"], strict=True):
         _write_settings(optimizer, settings)
+    state.load_counters(mark["counters"])
 
 
 def _replay_entry(state: TrainingState, entry: Entry) -> None:
     if "outcome" in entry:
         averager = state.averagers[entry["group"]]  # type: ignore[typeddict-item]
         round_ = RecordedRound(entry["number"], entry["outcome"])  # type: ignore[typeddict-item]
+        averager.follow_loss_scale(entry["loss_scale"])  # type: ignore[typeddict-item]
         averager.average([None] * len(averager.params), 0.0, round_)
         state.look_ahead.note_pass()
         return

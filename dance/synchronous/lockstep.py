@@ -204,7 +204,9 @@ class Lockstep:
         if self._rollback.begin_pass():
             for each in state.averagers.values():
                 each.load_residuals({})
-        is_due = state.step < SHARE_EVERY or state.step % SHARE_EVERY == 0
+        averager.follow_loss_scale(state.read_loss_scale())
+        # A step that only accumulates has no round, so the riders take the next one.
+        is_due = state.step < SHARE_EVERY or state.step // SHARE_EVERY != state.shared_step // SHARE_EVERY
         while True:
             send = partial(averager.average, grads, self.weight)
             round_ = self._run(
@@ -229,7 +231,10 @@ class Lockstep:
         self.team.traffic.raw_bytes += direct_nbytes("all_reduce", nbytes, len(round_.nodes))
         feeder = self.team.feeder
         if feeder is not None and round_.outcome is not None:
-            feeder.record(RoundEntry(group=name, number=round_.number, outcome=round_.outcome))
+            entry = RoundEntry(
+                group=name, number=round_.number, loss_scale=averager.loss_scale, outcome=round_.outcome
+            )
+            feeder.record(entry)
 
     def _warn_about_unused_rounds(self, name: str) -> None:
         is_wasteful = self._num_steps[name] < _MIN_STEPS_PER_ROUND * _WATCHED_ROUNDS

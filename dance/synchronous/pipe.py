@@ -54,9 +54,10 @@ class Pipe:
             self._resize_burst(len(burst), time.monotonic() - start_s)
 
     def abort(self) -> None:
-        """Tells the receiver that nothing follows the burst at which `send` has failed."""
-        self._num_bursts += 1
+        """Tells the receiver that nothing follows, whether or not it has taken the present burst."""
         with suppress(PeerError):
+            self._put("burst", _END)
+            self._num_bursts += 1
             self._put("burst", _END)
 
     def _resize_burst(self, nbytes: int, seconds: float) -> None:

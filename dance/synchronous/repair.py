@@ -70,8 +70,11 @@ NEWCOMER = Status(step=0, rounds=0, is_running=False)
 
 
 def plan_start(statuses: Mapping[int, Status]) -> Repair:
-    """Gives all nodes the state of the first one that has the latest step."""
-    source = max(statuses, key=lambda node: (statuses[node].step, -node))
+    """Gives all nodes the state of the first one that has the latest step.
+
+    A dropped node may have saved the step that it ended alone. It then has fewer rounds than the others.
+    """
+    source = max(statuses, key=lambda node: (statuses[node].step, statuses[node].rounds, -node))
     receivers = [node for node, status in statuses.items() if status.digest != statuses[source].digest]
     return Repair(feeder=source, state_donors=dict.fromkeys(receivers, source))
 

@@ -15,14 +15,17 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
+import torch
 from torch.optim import Optimizer
 
+from dance.batch_norm.loss_scale import LOSS_SCALE
 from dance.distributed.connections import link_stats
 from dance.distributed.members import Members
 from dance.distributed.recovery import AbortError, Recovery
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.catch_up import catch_up
 from dance.synchronous.lockstep import Lockstep, LockstepState
+from dance.synchronous.state_transfer import describe_unsendable
 from dance.synchronous.team import Traffic
 from dance.synchronous.training_state import Stateful, TrainingState
 
@@ -58,6 +61,8 @@ class SynchronousRun:
         self._is_connected = False
         self._is_closed = False
         self._warns_outside_step = True
+        self._has_checked_scaler = False
+        LOSS_SCALE.watch()
         self._handles = [
             optimizer.register_step_pre_hook(self._before_step) for optimizer in state.optimizers
         ]
@@ -164,6 +169,8 @@ class SynchronousRun:
         recovery = Recovery(
             self.members, "attach", self._describe_settings(), wait_s=_REGROUP_S, report=_LOG.warning
         )
+        if refusal := describe_unsendable(self._state.snapshot()):
+            warnings.warn(f"attach: no node can join or return: {refusal}", stacklevel=4)
         saved_step = self.step
         if saved_step:
             self.members.record_checkpoint(saved_step)
@@ -225,12 +232,23 @@ class SynchronousRun:
             self._lockstep.meet()
 
     def _before_step(self, _optimizer: Optimizer, *_: object) -> None:
+        if self._lockstep.in_step and not self._has_checked_scaler:
+            self._check_scaler()
         if self._warns_outside_step and not self._lockstep.in_step and not self._state.is_replaying:
             self._warns_outside_step = False
             warnings.warn(
                 "attach: an optimizer steps outside of the loop over run.steps(), so this node trains alone; "
                 "write `for step in run.steps(total):`",
                 stacklevel=3,
+            )
+
+    def _check_scaler(self) -> None:
+        self._has_checked_scaler = True
+        if not self._state.list_scalers() and LOSS_SCALE.read(torch.empty(0, device="cpu")) is not None:
+            warnings.warn(
+                "attach: a GradScaler scales the loss, but is not registered. The residuals cannot follow "
+                "its scale, and a returning node would have another one; call run.register(scaler=scaler)",
+                stacklevel=4,
             )
 
     def stats(self) -> dict[str, Any]:

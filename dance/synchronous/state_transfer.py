@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import Tensor
 
+from dance.base.packing import pack
 from dance.distributed.members import Group
 from dance.distributed.model_tensors import digest
 from dance.distributed.recovery import receive_state, receive_states, send_state
@@ -17,6 +18,10 @@ from dance.errors import PeerError
 _LOG = logging.getLogger("dance.synchronous")
 _OMITTED = "omitted tensor"  # the key of a dictionary that stands for a tensor, and has its checksum
 _MAX_INLINE_NBYTES = 64
+
+
+class UnsendableError(ValueError):
+    """The donor's state has a value that cannot be sent."""
 
 
 def map_tensors(tree: object, function: Callable[[str, Tensor], object], path: str = "") -> object:
@@ -44,9 +49,21 @@ def count_nbytes(tree: object) -> int:
     return sum(tensor.nbytes for tensor in list_tensors(tree).values())
 
 
+def describe_unsendable(state: object) -> str:
+    """Returns which value of ``state`` cannot be sent, and the remedy; "" if all can."""
+    try:
+        pack(map_tensors(state, lambda *_: None))
+    except ValueError as error:
+        return str(error)
+    return ""
+
+
 def give_state(group: Group, receivers: Sequence[int], state: object, hint: object, most_nbytes: int) -> None:
     """Sends ``hint`` and the checksums of ``state``, and then the tensors that the receivers ask for."""
     ranks = [group.nodes.index(receiver) for receiver in receivers]
+    if refusal := describe_unsendable(state):  # it ends the receivers, and not the run
+        send_state(group.message_group, ranks, {"refusal": refusal})
+        return
     send_state(group.message_group, ranks, {"hint": hint, "outline": map_tensors(state, _omit)})
     requests = receive_states(group.message_group, ranks, most_nbytes)
     paths = set().union(*requests)
@@ -60,6 +77,8 @@ def take_state(group: Group, donor: int, prepare: Callable[[Any], object], most_
     """Returns the state of `give_state`. It shares all equal tensors with the result of ``prepare(hint)``."""
     rank = group.nodes.index(donor)
     offer = receive_state(group.message_group, rank, most_nbytes)
+    if "refusal" in offer:
+        raise UnsendableError(f"attach: node {donor} cannot send its state: {offer['refusal']}")
     tensors = list_tensors(prepare(offer["hint"]))
     missing_paths = []
 

@@ -25,7 +25,7 @@ from dance.synchronous.catch_up import Feeder, Rest, Tail, catch_up
 from dance.synchronous.journal import replay
 from dance.synchronous.repair import NEWCOMER, Repair, Status, plan_repair, plan_start
 from dance.synchronous.rounds import LiveRound, Outcome, RecordedRound, Round
-from dance.synchronous.state_transfer import give_state, map_tensors, take_state
+from dance.synchronous.state_transfer import UnsendableError, give_state, map_tensors, take_state
 from dance.synchronous.training_state import Snapshot, TrainingState
 
 _LOG = logging.getLogger("dance.synchronous")
@@ -245,6 +245,11 @@ class Team:
         self._is_dropped = False
         recovery.recover()
 
+    def _leave(self) -> None:
+        """Lets the others go on at once, before this node raises an error."""
+        if self._recovery is not None:
+            self._recovery.members.close(finished=False)
+
     def _close_tail(self) -> None:
         if self._tail is not None:
             self._tail.close()
@@ -340,8 +345,7 @@ class Team:
             if status.pending:
                 nodes_by_round.setdefault(status.pending, []).append(node)
         places = "; ".join(f"ranks {nodes} are at {name}" for name, nodes in nodes_by_round.items())
-        if self._recovery is not None:
-            self._recovery.members.close(finished=False)
+        self._leave()
         raise ValueError(
             f"attach: the ranks step differently: {places}. All must take the same optimizer steps at the "
             "same learning rates, read the same gradients, and leave the loop together. So decide by the "
@@ -357,7 +361,11 @@ class Team:
             self._give_state(receivers, most_nbytes)
         if self.node not in donors:
             return
-        snapshot = take_state(self._group, donors[self.node], self._replay_rest, most_nbytes)
+        try:
+            snapshot = take_state(self._group, donors[self.node], self._replay_rest, most_nbytes)
+        except UnsendableError:
+            self._leave()
+            raise
         if not self.is_between_steps:  # the rest of this step changes the tensors that it shares
             snapshot = map_tensors(snapshot, lambda _, tensor: tensor.to("cpu", copy=True))
         self.arrived = cast(Snapshot, snapshot)
@@ -390,8 +398,7 @@ class Team:
             return
         run_step = statuses[donors[self.node]].step
         if self._state.step > run_step:
-            if self._recovery is not None:
-                self._recovery.members.close(finished=False)
+            self._leave()
             raise ValueError(
                 f"attach: this rank has a checkpoint of step {self._state.step}, but the others began "
                 f"without it and are at step {run_step}; stop them, and start all together"

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol, TypedDict, runtime_checkable
 
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.distributed.model_tensors import digest
@@ -127,6 +128,16 @@ class TrainingState:
     def _list_tensors(self) -> dict[str, Tensor]:
         return self.params | dict(self.model.named_buffers())  # a layer may replace its buffers
 
+    def list_scalers(self) -> list[GradScaler]:
+        """Returns the enabled GradScalers among the objects."""
+        scalers = dict.fromkeys(each for each in self.objects.values() if isinstance(each, GradScaler))
+        return [scaler for scaler in scalers if scaler.is_enabled()]
+
+    def read_loss_scale(self) -> float | None:
+        """Returns the scale of the gradients; None without a GradScaler, or if there are several."""
+        scalers = self.list_scalers()
+        return scalers[0].get_scale() if len(scalers) == 1 else None
+
     def clear_gradients(self) -> None:
         for param in self.params.values():
             param.grad = None
@@ -140,9 +151,14 @@ class TrainingState:
         return _STATE_OVERHEAD_NBYTES + sum(sizes)
 
     def compute_digest(self) -> str:
-        """Returns a text that is equal at nodes which can continue together. Buffers may differ."""
+        """Returns a text that is equal at nodes which can continue together.
+
+        The buffers that a checkpoint has may differ. Each process makes the others anew, perhaps at random.
+        """
+        saved_names = self.model.state_dict().keys()
+        buffers = {name: buffer for name, buffer in self.model.named_buffers() if name not in saved_names}
         method = self.snapshot_method()
-        shared = [self.params, [optimizer.state_dict() for optimizer in self.optimizers]]
+        shared = [self.params, buffers, [optimizer.state_dict() for optimizer in self.optimizers]]
         digests = [digest(tensor) for tensor in list_tensors([*shared, method["averagers"]]).values()]
         return hashlib.sha256(repr((self.step, self.rounds, digests)).encode()).hexdigest()[:16]
 
@@ -195,12 +211,23 @@ class TrainingState:
         """Continues from another node's `snapshot`. Objects that only one of the nodes has are left alone."""
         tensors = self._list_tensors()
         for name, values in snapshot["tensors"].items():
-            tensors[name].data.copy_(values)
+            if name in self.params or (name in tensors and tensors[name].shape == values.shape):
+                tensors[name].data.copy_(values)
+            else:
+                self._replace_buffer(name, values)
         for optimizer, state in zip(self.optimizers, snapshot["optimizers"], strict=True):
             optimizer.load_state_dict(state)
         self.load_objects(snapshot["objects"])
         self.load_method(snapshot["method"])
         self.clear_gradients()
+
+    def _replace_buffer(self, name: str, values: Tensor) -> None:
+        """Sets a buffer that has grown at another node, or is None here, as a cache of positions may be."""
+        layer_name, _, buffer_name = name.rpartition(".")
+        layer = self.model.get_submodule(layer_name)
+        candidates = [layer.get_buffer(buffer_name), *layer.parameters(), *self.params.values()]
+        device = next(tensor.device for tensor in candidates if tensor is not None)
+        setattr(layer, buffer_name, values.to(device, copy=True))
 
     def load_objects(self, states: Mapping[str, object]) -> None:
         for name in self.objects.keys() & states.keys():

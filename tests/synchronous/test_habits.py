@@ -1,0 +1,194 @@
+"""What scripts do beside the plain loop: loss scales, accumulation, buffers and unusual objects."""
+
+from __future__ import annotations
+
+import math
+import time
+import warnings
+from dataclasses import dataclass, replace
+from fractions import Fraction
+
+import pytest
+import torch
+import torch.distributed as dist
+from plain_loop import ALL, Script, check, running, start
+from torch import nn
+
+import dance.synchronous
+from dance.distributed.members import Members
+from dance.synchronous.repair import Status, plan_start
+
+pytestmark = pytest.mark.processes
+slow = pytest.mark.slow
+PAIR = (0, 1)
+
+
+def make_members(port, node, nodes=PAIR):
+    store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
+    return Members(store, node, nodes, timeout_s=10.0, joins=node not in nodes)
+
+
+def train_with_scales(port, node, say, hear):
+    """Says the weights, and the warnings about the scaler."""
+    codec, scales, registers = hear()
+    torch.manual_seed(node)
+    model = nn.Sequential(nn.Linear(48, 64), nn.Tanh(), nn.Linear(64, 48))
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    scaler = torch.amp.GradScaler("cpu", scales[0])
+    run = dance.synchronous.attach(model, optimizer, members=make_members(port, node), codec=codec)
+    if registers:
+        run.register(scaler=scaler)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for step in run.steps(12):
+            rows = torch.randn(8, 48)
+            optimizer.zero_grad()
+            scaler.scale((model(rows) - rows).square().sum(1).mean()).backward()
+            scaler.step(optimizer)
+            scaler.update(scales[(step + 1) % len(scales)])
+    run.close()
+    weights = nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
+    say((weights, [str(each.message) for each in caught if "GradScaler" in str(each.message)]))
+
+
+def run_with_scales(*arguments):
+    with running(dict.fromkeys(PAIR, arguments), train_with_scales) as nodes:
+        (weights, messages), _ = nodes.next(*PAIR)
+    return torch.from_numpy(weights), messages
+
+
+@pytest.mark.parametrize("codec", ["lowrank:bits=1", pytest.param("sign", marks=slow)])
+def test_a_changing_loss_scale_changes_no_weight(codec):
+    steady, _ = run_with_scales(codec, [64.0], True)
+    changing, messages = run_with_scales(codec, [64.0, 1024.0, 1024.0, 4.0], True)
+    assert torch.equal(changing, steady)  # powers of two round nothing
+    assert not messages
+
+
+@slow
+def test_a_scaler_that_is_not_registered_is_reported():
+    _, [message] = run_with_scales("lowrank:bits=1", [64.0], False)
+    assert "run.register(scaler=scaler)" in message
+
+
+@slow
+def test_weights_are_checked_although_every_tenth_step_only_accumulates():
+    script = Script(total=24, accumulates=2, step_s=0.0)
+    scripts = dict.fromkeys(ALL, script)
+    scripts[2] = replace(script, phase="computing", at_step=12, fault="drift")
+    with running(scripts) as nodes:
+        nodes.next(2)
+        results = nodes.next(*ALL)
+    [(cause,)] = results[0].find("They now take the state")
+    assert "ranks [2] differ from the others' in step 21" in cause
+    assert results[0].weights == results[2].weights
+
+
+def test_a_restart_prefers_the_run_to_the_step_that_a_dropped_node_has_saved():
+    alone = Status(step=100, rounds=100, is_running=False, digest="alone")
+    together = Status(step=100, rounds=101, is_running=False, digest="together")
+    assert plan_start({0: alone, 1: together, 2: together}).state_donors == {0: 1}
+
+
+@slow
+@pytest.mark.parametrize("setting", [{"codec": "int8"}, {"optimizer": "SGD"}], ids=str)
+def test_a_new_node_with_other_settings_is_told_which(setting):
+    script = Script(nodes=PAIR, groups=(ALL,), codec="lowrank:bits=1")
+    with running({0: script, 1: replace(script, phase="computing", at_step=3, fault="report")}) as nodes:
+        nodes.next(1)
+        start(nodes, 2, replace(script, burst_s=0.3, **setting))
+        [error] = nodes.next(2)
+        assert f"has other settings: {next(iter(setting))}" in str(error)
+        start(nodes, 2, script)
+        check(script, nodes.next(*ALL))
+
+
+class Features(nn.Module):
+    """Has random frequencies that no checkpoint holds, and two caches that training fills."""
+
+    def __init__(self, seed):
+        super().__init__()
+        torch.manual_seed(0)
+        self.linear = nn.Linear(8, 8)
+        torch.manual_seed(seed)
+        self.register_buffer("frequencies", torch.randn(8), persistent=False)
+        self.register_buffer("grown", torch.zeros(2))
+        self.register_buffer("made", None)
+
+    def forward(self, rows):
+        if self.made is None:
+            self.grown = torch.arange(8.0)
+            self.made = torch.ones(8)
+        return self.linear(torch.sin(rows * self.frequencies + self.grown) * self.made)
+
+
+class ClosureSGD(torch.optim.SGD):
+    def step(self, closure):
+        return super().step(closure)
+
+
+@dataclass
+class End:
+    step: float = math.inf
+    note: object = None
+
+    def state_dict(self):
+        return dict(vars(self))
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+def train_features(port, node, say, hear):
+    """Trains until three nodes have taken part, or until another process has come and gone."""
+    habit = hear()
+    model = Features(seed=node if habit == "random buffers" else 0)
+    optimizer = (ClosureSGD if habit == "closures" else torch.optim.SGD)(model.parameters(), 0.01)
+    members = make_members(port, node)
+    run = dance.synchronous.attach(model, optimizer, members=members, codec="none")
+    end = End(note=Fraction(1, 3) if habit == "an unsendable object" else None)
+    run.register(end=end)
+    has_seen_third = False
+    try:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            while run.begin_step(end.step):
+                time.sleep(0.02)
+                optimizer.zero_grad()
+                optimizer.step(lambda: model(torch.randn(4, 8)).square().mean().backward())
+                run.end_step()
+                if run.step == 3 and node == 0:
+                    say("training")
+                if len(run.last_nodes) == 3:
+                    end.step = min(end.step, run.step + 2)
+                if has_seen_third and 2 not in members.alive():
+                    end.step = min(end.step, 100 * (run.step // 100 + 2))
+                has_seen_third |= 2 in members.alive()
+    except ValueError as error:
+        say(error)
+        return
+    run.close()
+    tensors = [tensor.tolist() for tensor in (*model.parameters(), *model.buffers())]
+    say((tensors, [str(each.message) for each in caught]))
+
+
+@slow
+@pytest.mark.parametrize("habit", ["caches", "random buffers", "closures"])
+def test_a_new_node_ends_with_the_tensors_of_the_others(habit):
+    with running(dict.fromkeys(PAIR, habit), train_features) as nodes:
+        nodes.next(0)
+        start(nodes, 2, habit)
+        first, second, third = (tensors for tensors, _ in nodes.next(*ALL))
+    assert first == second == third
+
+
+@slow
+def test_a_state_that_cannot_be_sent_ends_the_new_node_and_not_the_run():
+    habit = "an unsendable object"
+    with running(dict.fromkeys(PAIR, habit), train_features) as nodes:
+        nodes.next(0)
+        start(nodes, 2, habit)
+        error, (first, messages), (second, _) = nodes.next(2, *PAIR)
+    assert "['end']['note'] is a Fraction" in str(error)
+    assert any("no node can join or return" in message for message in messages)
+    assert first == second
