@@ -62,7 +62,7 @@ class SynchronousRun:
         self._is_closed = False
         self._warns_outside_step = True
         self._has_checked_scaler = False
-        LOSS_SCALE.watch()
+        LOSS_SCALE.watch(self)
         self._handles = [
             optimizer.register_step_pre_hook(self._before_step) for optimizer in state.optimizers
         ]
@@ -244,6 +244,7 @@ class SynchronousRun:
 
     def _check_scaler(self) -> None:
         self._has_checked_scaler = True
+        LOSS_SCALE.release(self)
         if not self._state.list_scalers() and LOSS_SCALE.read(torch.empty(0, device="cpu")) is not None:
             warnings.warn(
                 "attach: a GradScaler scales the loss, but is not registered. The residuals cannot follow "
@@ -321,6 +322,7 @@ class SynchronousRun:
             return
         self._is_closed = True
         atexit.unregister(self._close_at_exit)
+        LOSS_SCALE.release(self)
         for handle in self._handles:
             handle.remove()
         self._lockstep.close()

@@ -16,6 +16,8 @@ from torch import nn
 
 import dance.synchronous
 from dance.distributed.members import Members
+from dance.synchronous.averager import GradientAverager
+from dance.synchronous.compression import parse_gradient_codec
 from dance.synchronous.repair import Status, plan_start
 
 pytestmark = pytest.mark.processes
@@ -63,6 +65,17 @@ def test_a_changing_loss_scale_changes_no_weight(codec):
     changing, messages = run_with_scales(codec, [64.0, 1024.0, 1024.0, 4.0], True)
     assert torch.equal(changing, steady)  # powers of two round nothing
     assert not messages
+
+
+def test_residuals_that_were_saved_without_a_scale_have_that_of_the_next_step():
+    averager = GradientAverager({"weight": torch.zeros(4)}, parse_gradient_codec("lowrank"))
+    state = averager.state_dict() | {"idle_rounds": {"weight": 0}}
+    del state["loss_scale"]
+    averager.load_state_dict(state)
+    averager.load_residuals({"weight": torch.ones(4)})
+    for scale, expected in ((1024.0, 1.0), (512.0, 0.5)):
+        averager.follow_loss_scale(scale)
+        assert averager.residuals["weight"].tolist() == [expected] * 4
 
 
 @slow
