@@ -90,3 +90,25 @@ def check_codebook(rank):
 @pytest.mark.processes
 def test_a_parameter_that_the_forward_pass_updates_is_named_unless_it_is_shared():
     run_ranks(check_codebook, 2)
+
+
+def check_codebook_of_one_site(rank):
+    """The last site's codebook grows by 1 in each of its first five batches. Site 1 is not its neighbour."""
+    torch.manual_seed(rank)
+    generator, head, codebook = mlp(4, 6), mlp(6, 1), Codebook()
+    discriminator = nn.Sequential(codebook, head)
+    g_adam, d_adam = adams(generator, discriminator)
+    gan = attach(generator, discriminator, g_adam, d_adam, main_has_data=True, every=1, codec="none")
+    for step in gan.batches(range(30)):
+        if rank == 3 and step < 5:
+            codebook.centre.data += 1
+        descend(d_adam, head(generator(torch.randn(8, 4)).detach()).mean())
+    gan.close()
+    return codebook.centre.detach()
+
+
+@pytest.mark.processes
+def test_gossip_shares_a_parameter_that_changes_at_one_site_only():
+    # Gossip keeps the mean. On this ring a round takes a third off the differences, which begin below 5.
+    for centre in run_ranks(check_codebook_of_one_site, 4):
+        torch.testing.assert_close(centre, torch.full((6,), 5 / 4), rtol=0, atol=0.01)

@@ -15,6 +15,7 @@ from dance.codecs.packet import Packet
 from dance.distributed.pcie import are_finite
 from dance.distributed.recovery import Roster
 from dance.gan.attached import weights
+from dance.gan.attached.frozen_weights import FrozenWeights
 from dance.gan.attached.links import Links, Part
 from dance.gan.attached.method import Method
 from dance.gan.attached.model_set import ModelSet
@@ -33,6 +34,7 @@ class GossipState(TypedDict):
     sites: list[int]  # the ring
     knows_copies: bool
     node: Mapping[str, object]  # the state dict of the `GossipNode`
+    moving: list[int]  # those of `FrozenWeights`; older states lack them
 
 
 class DiscriminatorGossip:
@@ -47,6 +49,7 @@ class DiscriminatorGossip:
         """This site's weight, relative to the largest one; it scales what the site learns."""
         self._models = models
         self._links = links
+        self._frozen = FrozenWeights(models)
         self._is_disabled = method.sharing != "gossip"  # which leaves only the backup against NaN
         self._every = 1 if self._is_disabled else method.every
         self._node: GossipNode | None = None  # None while there is no other site
@@ -79,6 +82,7 @@ class DiscriminatorGossip:
 
     def _make_node(self, theta: torch.Tensor, sites: Sequence[int]) -> Sequence[int]:
         """Starts a new gossip node from ``theta`` on the ring of ``sites``, and returns its neighbours."""
+        self._frozen.forget_neighbours()
         graph = ring(len(sites))
         # All sites need one step size, and each may choose the coarsest codec.
         step_size = min(_STEP_SIZE, default_step_size(self._links.codecs.get_coarsest(KIND), graph))
@@ -131,7 +135,10 @@ class DiscriminatorGossip:
         packet = next(iter(node.encode().values()))  # all neighbours get the same one
         data = pack_packet(packet)
         self._knows_copies = True
-        messages = {peer: [Part(data)] for peer in node.peers}  # by default a part is sent as it is
+        parts = [Part(data)]  # by default a part is sent as it is
+        if news := self._frozen.take_news():
+            parts.append(Part(news))
+        messages = {peer: list(parts) for peer in node.peers}
         self._links.send(messages, saved_nbytes=node.theta.nbytes - len(data), is_gossip=True)
 
     def finish_round(self) -> None:
@@ -156,22 +163,8 @@ class DiscriminatorGossip:
             node.theta.copy_(weights.flatten(parameters))
         else:
             node.theta.add_(change, alpha=self.change_scale)
-            self._keep_frozen_weights(node.theta, change)
+            self._frozen.restore(node.theta, change)
             weights.assign(parameters, node.theta)
-
-    def _keep_frozen_weights(self, theta: torch.Tensor, change: torch.Tensor) -> None:
-        """Undoes the error that a codec has spread from trained weights to frozen ones in the same block.
-
-        A script may also switch ``requires_grad`` off between its steps, so that alone does not tell.
-        """
-        trained = {parameter for optimizer in self._models.optimizers for parameter in optimizer.state}
-        start = 0
-        for parameter in self._models.trained_parameters():
-            span = slice(start, start + parameter.numel())
-            start = span.stop
-            if not parameter.requires_grad and parameter not in trained:
-                own_values = weights.flatten([parameter], theta.device)
-                theta[span] = torch.where(change[span].any(), theta[span], own_values)
 
     def _receive_packets(self, numel: int) -> dict[int, Packet]:
         """Waits for the pending packets, and returns them by neighbour.
@@ -193,6 +186,11 @@ class DiscriminatorGossip:
     def _receive_packet(self, peer: int, numel: int) -> Packet | None:
         """Returns the validated packet of ``peer``, of ``numel`` weights, or None if the peer has stopped."""
         message = self._links.receive(peer, is_gossip=True)
+        match message:
+            case [packet_bytes, list(news)] if all(isinstance(index, int) for index in news):
+                num_parameters = len(self._models.trained_parameters())
+                self._frozen.add_moving(index for index in news if 0 <= index < num_parameters)
+                message = [packet_bytes]
         data = message[0] if len(message) == 1 else message
         return None if data is None else unpack_packet(data, numel, peer)
 
@@ -206,6 +204,7 @@ class DiscriminatorGossip:
             "sites": list(node.ids),
             "knows_copies": self._knows_copies,
             "node": node.state_dict(),
+            "moving": sorted(self._frozen.moving),
         }
 
     def load_state_dict(self, state: GossipState | None) -> None:
@@ -217,6 +216,7 @@ class DiscriminatorGossip:
             node.theta.copy_(state["theta"])
             node.load_state_dict(state["node"])
             self._knows_copies = state["knows_copies"]
+            self._frozen.add_moving(state.get("moving", ()))
         else:  # other neighbours: the first packets are then uncompressed
             node.theta.copy_(weights.flatten(self._models.trained_parameters()))
             self._knows_copies = False
