@@ -1,6 +1,8 @@
 """The sectors of the sites that have a class add up to all of the noise, also after a site has joined."""
 
+import logging
 import os
+from unittest import mock
 
 import faults
 import pytest
@@ -13,6 +15,7 @@ from torch.nn.functional import one_hot
 
 from dance.distributed.members import Members
 from dance.gan import attach
+from dance.gan.attached.division import Division
 from dance.gan.attached.method import Choice, resolve_method
 from dance.gan.noise.labels import LabelCounts, count_labels, group_sites
 from dance.gan.noise.sectors import Sectors
@@ -69,7 +72,10 @@ def train(rank, classes, epochs=2, state=None, on_batch=lambda gan: None, **opti
     for _ in range(gan.epoch, epochs):
         for _ in gan.batches(range(12)):
             on_batch(gan)
-            descend(g_adam, discriminator(generator(gan.randn(8, 4), torch.full((8,), classes[rank]))).mean())
+            descend(
+                g_adam,
+                discriminator(generator(gan.randn(8, 4), labels=torch.full((8,), classes[rank]))).mean(),
+            )
             noise = gan.randn(SAMPLES, 4)
     state = gan.state_dict()
     gan.close()
@@ -89,6 +95,26 @@ def test_each_class_is_trained_on_all_noise():
     assert grouped[[0, 2]].mean(0).abs().max() < MAX_OFFSET < grouped[0].abs().max()
     for means in others:
         assert means.mean(0).abs().max() < MAX_OFFSET < means[1].abs().max()
+
+
+def check_data_parallel_labels(rank):
+    """Local SGD has sectors and says so. The remedy has none, even if it continues that run."""
+    with mock.patch.object(logging.getLogger("dance.gan"), "warning") as log:
+        sector_mean, state = train(rank, [0, 1], 1, layout="data-parallel")
+        mean, state = train(rank, [0, 1], state=state, method="synchronous")
+    assert sum("takes labels" in call.args[0] for call in log.call_args_list) == (rank == 0)
+    assert mean.abs().max() < MAX_OFFSET < sector_mean.abs().max()
+    assert state["method"]["sectors"] is None
+
+
+@pytest.mark.processes
+def test_local_sgd_names_the_method_that_trains_each_class_on_all_noise():
+    run_ranks(check_data_parallel_labels, 2)
+
+
+def test_a_site_that_was_lost_before_a_resume_stays_unlike():
+    division = Division({0: 1.0, 1: 1.0, 2: 1.0}, 1.0, unlike_sites=[1])
+    assert division.merge_unlike_sites([2, 3]) == [1, 3]
 
 
 def script(port, node, say, hear):

@@ -14,6 +14,7 @@ from own_gans import adams, d_loss, descend, mlp
 from processes import run_ranks, wait_for
 from torch import nn
 
+from dance.codecs import Eden
 from dance.distributed.members import Members
 from dance.errors import PeerError
 from dance.gan import attach
@@ -72,6 +73,11 @@ METHODS = [
     ({"norm": nn.BatchNorm1d, "batch_norm": "local"}, {"blending": False, "batch_norm": "local"}),
     ({"norm": nn.BatchNorm1d, "method": "ac-gan"}, {"sharing": "gossip", "blending": False}),
     ({"norm": OnTwoGpus}, {"sharing": "mean", "batch_norm": "local", "blending": False}),
+    ({"codec": "int8"}, {"sharing": "mean", "details": []}),
+    (
+        {"codec": "eden:bits=1"},
+        {"details": [f"the changes travel as {Eden(bits=1)}, but their mean as {Eden(bits=3)}"]},
+    ),
     (DATA_PARALLEL, {"sectors": "directions", "sharing": "local-sgd", "drift": True, "scaled_rates": True}),
     (DATA_PARALLEL | {"without": ["drift"]}, {"drift": False, "scaled_rates": True}),
 ]
@@ -99,6 +105,44 @@ def test_all_ranks_have_the_same_method():
     assert others == [first, first]
 
 
+class OnOneGpu(OnTwoGpus):
+    def __init__(self, width):
+        super().__init__(width)
+        self.device_ids = [0]
+
+
+def check_unlike_wrappers(rank, folder):
+    """Every replica of `nn.DataParallel` would call a ``forward`` that its original has as an attribute."""
+    layers = []
+
+    def norm(width):
+        layers.append((nn.BatchNorm1d, OnTwoGpus, OnOneGpu)[rank](width))
+        return layers[-1]
+
+    def check_layer(_gan):
+        assert rank != 1 or "forward" not in vars(layers[-1].module)
+
+    options = {"norm": norm, "on_batch": check_layer, "main_has_data": True, "codec": "none"}
+    for extra in ({}, {"without": "blending"}, DATA_PARALLEL):
+        stats, _, lines = train(rank, 32, **options, **extra)
+        expected = "local" if rank == 1 or not extra else "all-sites"
+        assert (stats["method"]["batch_norm"], stats["steps"]) == (expected, 32)
+        assert stats["method"]["blending"] == (rank != 1 and not extra)
+        assert sum("within nn.DataParallel" in line for line in lines) == (rank == 1)
+
+    # Ranks with replicas have once saved their option as "local".
+    options = {"norm": OnTwoGpus, "main_has_data": True, "codec": "sign", **DATA_PARALLEL}
+    _, saved, _ = train(rank, 12, checkpoints=folder, batch_norm="local", **options)
+    _, resumed, _ = train(rank, 12, checkpoints=folder, **options)
+    _, expected, _ = train(rank, 12, saved, batch_norm="local", **options)
+    torch.testing.assert_close(resumed["role"]["tensors"], expected["role"]["tensors"], rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_ranks_may_differ_in_their_wrappers_and_gpus(tmp_path):
+    run_ranks(check_unlike_wrappers, 3, tmp_path)
+
+
 def check_changes(rank, folder):
     _, state, _ = train(rank, checkpoints=folder)
     assert CheckpointFiles(folder, rank).read_newest().method == state["method"]
@@ -116,11 +160,11 @@ def test_another_method_is_named(tmp_path):
     run_ranks(check_changes, 3, tmp_path)
 
 
-def has_come(members, options):
-    return 2 in (members.alive() if options == SYNCHRONOUS else members.waiting())
+def has_come(members, options, victim):
+    return victim in (members.alive() if options == SYNCHRONOUS else members.waiting())
 
 
-def script(options, port, node, say, hear):
+def script(options, victim, port, node, say, hear):
     os.environ["WORLD_SIZE"] = "3"
     members = Members(dist.TCPStore("127.0.0.1", port), node, range(3), timeout_s=30.0)
     steps_without = []
@@ -129,15 +173,15 @@ def script(options, port, node, say, hear):
         if node == 1 and gan.step in (10, 30):
             say(gan.step)
             if hear() == "wait for a site":
-                wait_for(partial(has_come, members, options))
+                wait_for(partial(has_come, members, options, victim))
         # A synchronous site catches up between the others' steps, so they must go on, but not to the end.
-        if node == 1 and options == SYNCHRONOUS and gan.step > 30 and 2 not in gan.stats()["nodes"]:
+        if node == 1 and options == SYNCHRONOUS and gan.step > 30 and victim not in gan.stats()["nodes"]:
             steps_without.append(gan.step)
             time.sleep(2.0)
 
     try:
-        shares = train(node, 60, on_batch=pause, members=members, **options)[0]["step_shares"]
-        say((shares, len(steps_without)))
+        stats, _, lines = train(node, 60, on_batch=pause, members=members, **options)
+        say((stats["step_shares"], len(steps_without), lines))
     except PeerError as error:
         say(str(error))
 
@@ -150,7 +194,7 @@ ROLES = [{}, {"main_has_data": True}, DATA_PARALLEL | {"every": 2}, SYNCHRONOUS]
 @pytest.mark.parametrize("options", ROLES, ids=str)
 def test_a_run_that_has_lost_too_many_sites_saves_and_stops(options, tmp_path):
     options = options | {"min_sites": 3 if options.get("main_has_data") else 2, "checkpoints": tmp_path}
-    with faults.nodes(partial(script, options), 0, 1, 2) as running:
+    with faults.nodes(partial(script, options, 2), 0, 1, 2) as running:
         assert running.next(1) == [10]
         running.signal(signal.SIGKILL, 2)
         running.tell("go on", 1)
@@ -161,18 +205,24 @@ def test_a_run_that_has_lost_too_many_sites_saves_and_stops(options, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", ROLES, ids=str)
-def test_the_steps_that_a_site_has_missed_are_counted(options):
-    with faults.nodes(partial(script, options), 0, 1, 2) as running:
+@pytest.mark.parametrize(
+    ("options", "victim"),
+    [*((options, 2) for options in ROLES[:2]), (ROLES[2] | ROLES[1], 0), (SYNCHRONOUS, 0)],
+    ids=str,
+)
+def test_the_steps_that_a_site_has_missed_are_counted(options, victim):
+    with faults.nodes(partial(script, options, victim), 0, 1, 2) as running:
         assert running.next(1) == [10]
-        running.signal(signal.SIGKILL, 2)
+        running.signal(signal.SIGKILL, victim)
         running.tell("go on", 1)
         assert running.next(1) == [30]
-        running.start(2)
+        running.start(victim)
         running.tell("wait for a site", 1)
-        (first_shares, _), (second_shares, catch_up_steps) = running.next(0, 1)
-        for shares in (first_shares, second_shares):
-            # The loss and the return each take effect within two rounds.
-            assert shares[1] == 1
-            assert 60 * shares[2] == pytest.approx(40 - catch_up_steps, abs=6)
-        running.next(2)
+        results = running.next(0, 1, 2)
+    (main_shares, _, lines), (_, catch_up_steps, _), _ = results
+    for shares, _, _ in results:
+        assert shares[1] == 1
+        # The loss and the return each take effect within two rounds.
+        assert 60 * shares[victim] == pytest.approx(40 - catch_up_steps, abs=6)
+    assert f"{int(100 * main_shares[victim])} % at site {victim}" in lines[-1]
+    assert ("the run's steps from step 0" in lines[-1]) == (victim == 0)

@@ -8,6 +8,7 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import faults
 import pytest
 import torch
 import torch.distributed as dist
@@ -200,3 +201,65 @@ def test_all_sites_resume_from_their_folder_bit_for_bit(tmp_path):
             results.append(nodes.next(*ALL))
     check(results[0] + results[2])
     assert results[2][0]["steps"][0] == 2 * STEPS
+
+
+class Warmup:
+    """A scheduler without torch's base class."""
+
+    def __init__(self, optimizer):
+        self.optimizer, self.count = optimizer, 0
+
+    def step(self):
+        self.count += 1
+        self.optimizer.param_groups[0]["lr"] = 1e-5 * self.count
+
+    def state_dict(self):
+        return {"count": self.count}
+
+    def load_state_dict(self, state):
+        self.count = state["count"]
+
+
+def count_steps_in_objects(port, node, say, hear):
+    """Two modules stand for moving averages. Only rank 0 updates the first of them."""
+    folder, is_first_process = hear()
+    os.environ["WORLD_SIZE"] = "3"
+    game = Game(Script())
+    torch.manual_seed(node)
+    members = Members(dist.TCPStore("127.0.0.1", port), node, ALL, timeout_s=30.0)
+    gan = attach(
+        game.g, game.d, game.g_adam, game.d_adam, method="synchronous", members=members, checkpoints=folder
+    )
+    at_main, at_all, warmup = nn.BatchNorm1d(1), nn.BatchNorm1d(1), Warmup(game.d_adam)
+    gan.register_for_checkpointing(at_main=at_main, at_all=at_all, warmup=warmup, by_step=game.by_step)
+    own_steps = 0
+    is_over = False
+    while not is_over:
+        for _ in gan.batches(range(STEPS)):
+            if is_first_process and gan.step == STEPS + 1:
+                say("about to fail")
+                hear()
+            time.sleep(0.2)
+            game.play(gan.step, [node], [node])
+            warmup.step()
+            own_steps += 1
+            at_all.num_batches_tracked += 1
+            if gan.is_main:
+                at_main.num_batches_tracked += 1
+        is_over = gan.step > STEPS and gan.stats()["nodes"] == ALL
+    gan.close()
+    say(
+        (gan.step, own_steps, int(at_main.num_batches_tracked), int(at_all.num_batches_tracked), warmup.count)
+    )
+
+
+def test_a_restarted_rank_0_copies_common_objects_and_keeps_its_own_moving_average(tmp_path):
+    with faults.nodes(count_steps_in_objects, *ALL) as nodes:
+        nodes.tell((tmp_path, False), 1, 2)
+        nodes.tell((tmp_path, True), 0)
+        nodes.next(0)
+        nodes.signal(signal.SIGKILL, 0)
+        nodes.start(0)
+        nodes.tell((tmp_path, False), 0)
+        (steps, own_steps, at_main, at_all, warmup), *_ = nodes.next(*ALL)
+    assert STEPS + own_steps == at_main < steps == at_all == warmup

@@ -33,6 +33,7 @@ The model parallel layout, in which rank 0 (the G-Node) runs the generator for a
     site, remote, stand_ins        a site, and its stubs of the generator and of its weights
     remote_gradients               the generator's gradients as a site sees them
     sharing                        chooses between discriminator_mean and the gossip of discriminators
+    frozen_weights                 the weights that gossip must leave alone
     second_moments, site_norms     what else averaged discriminators need: Adam's state, and BatchNorm
     blended_norms                  the BatchNorm layers for which the offsets of `site_norms` come too late
     division                       the weights and groups by which the sites divide the noise
@@ -52,6 +53,7 @@ The data parallel layout, in which every site trains a whole GAN
     summary_table                  carries the offsets of BatchNorm in the rounds
     background_round               a round that runs while the site takes extra steps
     round_threads                  its thread, and its deadlocks with the script's collectives
+    synchronous, shared_objects    the method "synchronous", and the objects that its new sites copy
 """
 
 from __future__ import annotations
@@ -119,6 +121,7 @@ def attach(
         codec: "auto" chooses by the measured links. A codec such as "int8" is used for every kind of tensor
             that tolerates it, and the coarsest safe codec for the others. A mapping sets codecs for the kinds
             "input", "sample", "image", "feedback", "discriminator" and "model", without that limit.
+            The mean of the discriminators is never coarser than "eden:bits=3".
             "synchronous" takes one codec for its gradients, which may also be "lowrank" or "lowrank:bits=1".
         every: The batches between two rounds of gossip, or of plain averaging in the data parallel layout.
             By default dance chooses the method and its interval, to suit the networks and their noise.
@@ -166,6 +169,7 @@ def attach(
     arguments.check_arguments(every, weight, min_sites)
     arguments.check_extra_steps(extra_steps)
     arguments.check_sectors(sectors)
+    codecs, gradient_codec = arguments.parse_codec(codec, method)
     choice = Choice(
         name=method,
         layout=layout,
@@ -173,9 +177,9 @@ def attach(
         has_extra_steps=extra_steps > 0,
         batch_norm=batch_norm,
         without=arguments.parse_rules(without),
+        coarse_codec=arguments.find_coarse_codec(codecs),
     )
     choice = arguments.add_batch_norms(choice, generators, discriminators)
-    codecs, gradient_codec = arguments.parse_codec(codec, method)
     options = arguments.Options(
         choice=choice,
         codecs=codecs,

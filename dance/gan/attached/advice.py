@@ -13,8 +13,7 @@ from torch import Tensor, nn
 
 from dance.gan.attached import tensors, trees
 from dance.gan.attached.codecs import MODEL, Codecs
-from dance.gan.attached.discriminator_mean import MEAN_CODEC
-from dance.gan.attached.method import AVERAGE_EVERY, Choice
+from dance.gan.attached.method import AVERAGE_EVERY, MEAN_CODEC, Choice
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import LOG, EpochAndStep
 from dance.plan import plan
@@ -46,6 +45,21 @@ def log_method_change(saved_method: Mapping[str, object], choice: Choice) -> Non
     saved_name = saved_method.get("name", "auto")
     if saved_name != choice.name:
         LOG.warning(f'dance.gan: the method changes from "{saved_name}" to "{choice.name}"')
+
+
+def log_replicas(rank: int) -> None:
+    LOG.warning(
+        f"dance.gan: at rank {rank} BatchNorm sees only the batch of its GPU, because it is within "
+        "nn.DataParallel; start a process for each GPU to let it see all sites"
+    )
+
+
+def log_labels_in_sectors() -> None:
+    LOG.warning(
+        "dance.gan: the generator takes labels or other conditions. If these differ by site, local SGD "
+        "trains each of them only on the noise that gan.randn gives its sites, which spoils other samples; "
+        'then pass method="synchronous", or use torch.randn'
+    )
 
 
 def log_skipped_gossip(sites: list[int], step: int) -> None:
@@ -120,7 +134,7 @@ class ModelParallelTrafficMeter:
         self._mean_nbytes = 2 * codecs.fixed_codecs.get("discriminator", MEAN_CODEC).packet_nbytes(numel)
         self._last_inputs: list[Tensor] = []
         # A hook on the generator itself would be copied and pickled with it.
-        self._hook = nn.modules.module.register_module_forward_hook(self._count_call)
+        self._hook = nn.modules.module.register_module_forward_hook(self._count_call, with_kwargs=True)
 
     def close(self) -> None:
         """Stops counting."""
@@ -138,7 +152,7 @@ class ModelParallelTrafficMeter:
         num_neighbours = min(_RING_NEIGHBOURS, num_peers)
         return 2 * num_neighbours * self._gossip_nbytes
 
-    def _count_call(self, module: nn.Module, args: object, output: object) -> None:
+    def _count_call(self, module: nn.Module, args: object, kwargs: object, output: object) -> None:
         """Adds the inputs, samples and feedback of a generator's call.
 
         It is the forward hook of all modules.
@@ -146,7 +160,7 @@ class ModelParallelTrafficMeter:
         if module not in self._generators:
             return
         with suppress(ValueError):  # the arguments or results have a type that could not be sent
-            inputs = trees.list_tensors(args)
+            inputs = trees.list_tensors((args, kwargs))
             self._last_inputs = inputs
             for tensor in inputs:
                 self.nbytes += self._compute_packet_nbytes("input", tensor.numel())

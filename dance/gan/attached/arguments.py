@@ -17,6 +17,7 @@ from dance.codecs import Like
 from dance.gan.attached.blended_norms import list_head_norms
 from dance.gan.attached.codecs import Codecs, Setting
 from dance.gan.attached.method import (
+    MEAN_CODEC,
     BatchNormSetting,
     Choice,
     Layout,
@@ -30,6 +31,7 @@ from dance.gan.attached.role import USE_DATA_PARALLEL
 from dance.gan.attached.sector_marks import SectorKind
 
 _ARGUMENT_ORDER = "the order is attach(generator, discriminator, g_optimizer, d_optimizer)"
+_COMPARISON_NUMEL = 1 << 16  # at which the sizes of codecs are compared
 _T = TypeVar("_T")
 # Checkpoints of version 0.6 and earlier lack these settings.
 LATER_SETTINGS = {"method": "auto", "batch_norm": "auto", "without": ""}
@@ -242,14 +244,20 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
     head_norms = list_head_norms(discriminators) if is_model_parallel else []
     wrappers = [layer for layer in site_models.layers() if isinstance(layer, nn.DataParallel)]
     has_replicas = any(len(wrapper.device_ids) > 1 for wrapper in wrappers)
-    if norms and has_replicas and choice.name == choice.batch_norm == "auto":  # offsets would refuse those
-        choice = replace(choice, batch_norm="local")
     return replace(
         choice,
         has_batch_norm=bool(norms),
         has_head_norms=bool(head_norms),
         has_only_head_norms=len(head_norms) == len(norms),
+        has_replicas=bool(norms) and has_replicas and choice.name == choice.batch_norm == "auto",
     )
+
+
+def find_coarse_codec(codecs: Codecs) -> str | None:
+    """Returns the codec that the script has set for discriminators, if it is too coarse for their mean."""
+    codec = codecs.fixed_codecs.get("discriminator", MEAN_CODEC)
+    is_coarse = codec.packet_nbytes(_COMPARISON_NUMEL) < MEAN_CODEC.packet_nbytes(_COMPARISON_NUMEL)
+    return str(codec) if is_coarse else None
 
 
 def check_method(options: Options) -> None:

@@ -3,22 +3,32 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from typing import TypedDict
+
+
+class Record(TypedDict):
+    """The state of an `Attendance`, which travels as JSON."""
+
+    first_step: int
+    nodes: list[int]
+    group_step: int
+    earlier_steps: list[tuple[int, int]]  # each node with its count
 
 
 class Attendance:
-    """The steps of each rank since `begin`, as the groups of this rank show them."""
+    """The steps of each rank since ``first_step``, at which the ranks of the run were last all started."""
 
     def __init__(self) -> None:
-        self._first_step: int | None = None
+        self.first_step: int | None = None
         self._nodes: Collection[int] = ()
         self._group_step = 0  # at which those nodes have formed their group
         self._earlier_steps = Counter[int]()
 
     def begin(self, step: int) -> None:
         """Counts from ``step`` on. Only the first call has an effect."""
-        if self._first_step is None:
-            self._first_step = step
+        if self.first_step is None:
+            self.first_step = step
             self._group_step = step
             self._earlier_steps.clear()
 
@@ -28,9 +38,25 @@ class Attendance:
         self._group_step = max(step, self._group_step)
         self._nodes = nodes
 
-    def record_absence(self, step: int, node: int) -> None:
-        """Notes that the others have gone on without ``node`` from ``step``."""
-        self.record_group(step, [peer for peer in self._nodes if peer != node])
+    def make_record(self) -> Record | None:
+        """Returns the counts for a new group; None before `begin`."""
+        if self.first_step is None:
+            return None
+        return Record(
+            first_step=self.first_step,
+            nodes=list(self._nodes),
+            group_step=self._group_step,
+            earlier_steps=list(self._earlier_steps.items()),
+        )
+
+    def adopt_longest(self, records: Iterable[Record | None]) -> None:
+        """Continues from the record that begins earliest, since this rank may have been away."""
+        record = min(filter(None, records), key=lambda record: record["first_step"], default=None)
+        if record is not None:
+            self.first_step = record["first_step"]
+            self._nodes = record["nodes"]
+            self._group_step = record["group_step"]
+            self._earlier_steps = Counter(dict(record["earlier_steps"]))
 
     def _count_steps(self, step: int) -> Counter[int]:
         return self._earlier_steps + Counter(dict.fromkeys(self._nodes, max(0, step - self._group_step)))
@@ -43,10 +69,10 @@ class Attendance:
         Without ``sites`` all ranks count as such. ``counted_steps`` take precedence, unless they are empty:
         a slow site may skip steps of its group.
         """
-        if self._first_step is None or step <= self._first_step:
+        if self.first_step is None or step <= self.first_step:
             return {}
         site_steps = counted_steps or self._count_steps(step)
         return {
-            site: min(1.0, site_steps[site] / (step - self._first_step))
+            site: min(1.0, site_steps[site] / (step - self.first_step))
             for site in sorted(sites or site_steps)
         }

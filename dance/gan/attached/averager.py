@@ -81,7 +81,9 @@ class Averager:
         parameters = models.trained_parameters()
         statistics = self.get_statistics()
         untrained = UntrainedParameters(models)
-        self.norm = AllSitesNorm(models.modules if options.method.batch_norm == "all-sites" else [])
+        self.norm = AllSitesNorm([])
+        if options.method.batch_norm == "all-sites":
+            self.norm = models.make_all_sites_norm(has_replicas=options.choice.has_replicas)
         averaged_ids = {id(tensor) for tensor in parameters + statistics + untrained.list_originals()}
         constants = [tensor for tensor in models.tensors() if id(tensor) not in averaged_ids]
         world_size = dist.get_world_size() if self.has_fixed_group else _read_world_size()

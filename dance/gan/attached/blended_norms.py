@@ -33,7 +33,7 @@ def list_head_norms(discriminators: ModelSet) -> list[nn.BatchNorm1d]:
     norms: list[nn.BatchNorm1d] = []
     for module in discriminators.modules:
         layers = list(module.modules())
-        if any(isinstance(layer, (nn.Conv1d, nn.DataParallel)) for layer in layers):
+        if any(isinstance(layer, nn.Conv1d) for layer in layers):
             continue
         if find_layers_before_head(module):
             norms += [
@@ -48,7 +48,7 @@ class BlendedNorms:
     def __init__(self, discriminators: ModelSet, choice: Choice, sectors: Sectors) -> None:
         self._choice = choice
         self._sectors = sectors
-        layers = list_head_norms(discriminators) if may_blend(choice) else []
+        layers = list_head_norms(discriminators) if may_blend(choice) and not choice.has_replicas else []
         self._stubs = {layer: ForwardStub(layer, partial(self._forward, layer)) for layer in layers}
         self._overrides = ExitStack()
         self._is_installed = False

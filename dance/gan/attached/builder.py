@@ -20,7 +20,7 @@ from weakref import WeakSet
 from torch import nn
 
 from dance.distributed.members import Members
-from dance.gan.attached.advice import estimate_averaging_nbytes
+from dance.gan.attached.advice import estimate_averaging_nbytes, log_replicas
 from dance.gan.attached.arguments import Options, describe_settings
 from dance.gan.attached.checkpoint_files import CheckpointFiles
 from dance.gan.attached.discriminator_mean import MeanHub
@@ -97,25 +97,32 @@ class RoleBuilder:
     def agree_with_peers(self) -> Start:
         """Returns the point at which all ranks start, after they have compared their checkpoints."""
         status = self._make_status()
+        has_trained = status.d_steps > 0 or status.position.step > 0
         if self._cluster is None:
             start = Start(status.position, is_exact=False)
         else:
             if self._options.method.name == "synchronous":
-                self._synchronous_site = self._prepare_synchronous_site(self._cluster)
+                self._synchronous_site = self._prepare_synchronous_site(self._cluster, has_trained)
             start = agree_on_start(
                 status, self._generators, self._discriminators, self._settings, self._cluster
             )
             self._cluster.start_step = start.position.step
-        has_trained = status.d_steps > 0 or status.position.step > 0
         if self._options.is_model_parallel and has_trained:
             # A new site receives the discriminator of a peer, which `resume` may have to undo.
             self._discriminator_backup = self._discriminators.state_dict()
         return start
 
-    def _prepare_synchronous_site(self, cluster: Cluster) -> SynchronousSite:
+    def _prepare_synchronous_site(self, cluster: Cluster, has_trained: bool) -> SynchronousSite:
         from dance.gan.attached.synchronous import SynchronousSite  # it loads lowrank
 
-        site = SynchronousSite(self._generators, self._discriminators, self._progress, cluster, self._options)
+        site = SynchronousSite(
+            self._generators,
+            self._discriminators,
+            self._progress,
+            cluster,
+            self._options,
+            has_trained=has_trained,
+        )
         site.catch_up()
         return site
 
@@ -225,6 +232,8 @@ class RoleBuilder:
             self.checkpoints.load_role(role, is_exact=is_exact)
         if isinstance(role, Site) and not is_exact:  # an exact resume has loaded the discriminator
             self._restore_discriminator(role)
+        if role.takes_data and role.choice.has_replicas and not self.is_alone:
+            log_replicas(self.rank)
         if role.takes_data:
             _TRAINED_DISCRIMINATORS.update(self._discriminators.modules)
 

@@ -99,7 +99,12 @@ class Checkpoints:
         self._resumption.load_networks(self._models)
         self._record_position(checkpoint.position)
         self._schedule_units = checkpoint.schedule_units
-        if {**LATER_SETTINGS, **checkpoint.settings} == self._settings:
+        saved_settings = {**LATER_SETTINGS, **checkpoint.settings}
+        # A rank with `nn.DataParallel` may have saved "auto" as "local".
+        change = (saved_settings["method"], saved_settings["batch_norm"], self._settings["batch_norm"])
+        if change == ("auto", "local", "auto"):
+            saved_settings["batch_norm"] = "auto"
+        if saved_settings == self._settings:
             self.exact_nodes = checkpoint.exact_nodes
 
     def _record_position(self, position: Position) -> None:

@@ -16,7 +16,6 @@ the total time that it has waited.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from typing import cast
 
@@ -28,6 +27,7 @@ from dance.gan.attached.arguments import Options
 from dance.gan.attached.averager import Averager
 from dance.gan.attached.background_round import BackgroundRound
 from dance.gan.attached.codecs import MODEL
+from dance.gan.attached.habits import warn_about_third_optimizer
 from dance.gan.attached.local_training import LocalTraining, LocalTrainingState
 from dance.gan.attached.method import resolve_method
 from dance.gan.attached.model_set import ModelSet, ModelState
@@ -97,7 +97,6 @@ class Worker(Role):
         self._pace = 1.0
 
         # Advice. The traffic meter is dropped once its estimate is logged.
-        self._has_warned_about_optimizer = False
         self._is_conditional = False
         self._skew_meter = SkewMeter(self._shared_state.sketches, self._rank, self._shared_state.vector)
         self._traffic_meter: advice.ModelParallelTrafficMeter | None = advice.ModelParallelTrafficMeter(
@@ -412,6 +411,8 @@ class Worker(Role):
         self._is_conditional = self._traffic_meter.has_seen_conditions()
         self._traffic_meter.close()
         self._traffic_meter = None
+        if self._is_conditional and self.sectors.is_used and _list_sites(rows)[:1] == [self._rank]:
+            advice.log_labels_in_sectors()
         if self._rank == MAIN_RANK and self._only_site is None:
             sent_nbytes = self._averager.local_sgd.bytes_sent - self._bytes_before_round
             nbytes_per_step = 2 * sent_nbytes / num_steps  # a rank receives as much as it sends
@@ -438,15 +439,9 @@ class Worker(Role):
         self.progress.step = self._last_round_step
 
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
-        """Warns once that the script steps an optimizer which it has not passed to `attach`."""
+        """Warns that the script steps an optimizer which it has not passed to `attach`."""
         self._shared_state.untrained.leave_out(optimizer)
-        if not self._has_warned_about_optimizer:
-            self._has_warned_about_optimizer = True
-            warnings.warn(
-                f"attach: the parameters of a third optimizer ({type(optimizer).__name__}) stay at this "
-                "site; to average them, pass attach lists of networks and of optimizers",
-                stacklevel=4,
-            )
+        warn_about_third_optimizer(optimizer)
 
     def state_dict(self) -> WorkerState:
         return {

@@ -21,12 +21,12 @@ from typing import TypedDict
 import torch
 from torch import Tensor
 
-from dance.codecs import Codec, Eden, Uncompressed
+from dance.codecs import Codec, Uncompressed
 from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet, derive_seed
 from dance.errors import PeerError
 from dance.gan.attached import second_moments, weights
-from dance.gan.attached.method import MOMENT_ROUNDS, Method
+from dance.gan.attached.method import MEAN_CODEC, MOMENT_ROUNDS, Method
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import MAIN_RANK
 from dance.gan.attached.site_norms import NormSummary, SiteNorms, average_summaries
@@ -38,8 +38,6 @@ from dance.gan.attached.weight_packets import (
     unpack_packet,
 )
 
-# The default for changes, since one bit delivers them too late. No mean is coarser: it has no residual.
-MEAN_CODEC = Eden(bits=3)
 _MAX_ROUNDS_APART = 10  # weights that have drifted for longer are too far apart for a coarse codec
 _MAX_HELD_CHANGES = 8  # per site
 

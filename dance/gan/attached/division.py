@@ -26,6 +26,12 @@ class Division:
     max_weight: float  # of the sites that take part
     unlike_sites: list[int] | None  # whose labels differ from this site's; None if that is unknown
 
+    def merge_unlike_sites(self, earlier_sites: Collection[int]) -> list[int]:
+        """Returns the unlike sites, with the earlier ones that were lost before the run resumed."""
+        if self.unlike_sites is None:
+            return list(earlier_sites)
+        return self.unlike_sites + [site for site in earlier_sites if site not in self.weights]
+
 
 class LabelReporter:
     """Counts the labels of one site in its ``sectors``. All sites report them in the same steps."""

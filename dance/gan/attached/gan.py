@@ -12,6 +12,7 @@ from collections.abc import Generator, Iterable, Mapping, Sequence, Sized
 from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, cast
+from weakref import WeakSet
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -104,6 +105,7 @@ class AttachedGan:
         self._is_closed = False
         self._has_stepped = False  # in this epoch
         self._has_warned_about_main = False
+        self._unknown_optimizers = WeakSet[Optimizer]()  # that the role has dealt with
         # An optimizer step before the first epoch suggests that the script does not use `batches` at all.
         self._warns_on_early_step = layout == "data-parallel" and not self._is_alone
         self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
@@ -254,8 +256,10 @@ class AttachedGan:
     def _before_optimizer_step(self, optimizer: Optimizer, *_: object) -> None:
         """Logs, saves and warns when that is due. Torch calls this hook before any optimizer steps."""
         if optimizer not in self._role.models.optimizers:
-            if self._loop.in_body and self._has_unshared_parameters(optimizer):
+            is_new = self._loop.in_body and optimizer not in self._unknown_optimizers
+            if is_new and self._has_unshared_parameters(optimizer):
                 self._role.handle_unknown_optimizer(optimizer)
+                self._unknown_optimizers.add(optimizer)
             return
         self._has_stepped = True
         # Rank 0 steps its optimizer even if it has no data, and so never runs the body of the loop.
@@ -278,7 +282,8 @@ class AttachedGan:
     def register_for_checkpointing(self, **objects: Stateful) -> None:
         """Adds objects to the ``checkpoints`` of `attach`, and loads them if the run has resumed.
 
-        Call it before the first epoch. Without ``checkpoints`` it does nothing.
+        Call it before the first epoch. Under "synchronous", a site that joins also copies the schedulers,
+        the GradScaler and the modules among them, even without ``checkpoints``.
 
         Args:
             objects: Schedulers, a GradScaler, a moving average, or anything else with ``state_dict`` and
@@ -437,7 +442,7 @@ class AttachedGan:
             self._watch.close()
             self._role.close(failed=failed or self._loop.in_epoch)
         if self._report is not None:
-            self._report.log_total(self._compute_step_shares())
+            self._report.log_total(self._compute_step_shares(), self._attendance.first_step)
 
 
 def _get_length(loader: object) -> int | None:

@@ -14,6 +14,7 @@ from dataclasses import fields, is_dataclass
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from dance.distributed.pcie import read_scalars
 from dance.gan.attached.model_set import ModelSet
@@ -192,6 +193,14 @@ def warn_trains_alone() -> None:
     )
 
 
+def warn_about_third_optimizer(optimizer: Optimizer) -> None:
+    warnings.warn(
+        f"attach: a third optimizer ({type(optimizer).__name__}) steps on the gradients of this site alone; "
+        "to train its parameters over all sites, pass attach lists of networks and of optimizers",
+        stacklevel=5,
+    )
+
+
 def warn_about_schedule(loader_length: int, epoch_length: int) -> None:
     warnings.warn(
         f"attach: the learning rate changes within an epoch, which has {epoch_length} steps, while this "
@@ -203,7 +212,8 @@ def warn_about_schedule(loader_length: int, epoch_length: int) -> None:
 def warn_about_repeated_epochs(epoch: int) -> None:
     warnings.warn(
         f"attach: the run has resumed in epoch {epoch}, but the script has not read gan.epoch; loop over "
-        "range(gan.epoch, epochs), or it trains all its epochs once more",
+        "range(gan.epoch, epochs), or it trains all its epochs once more. Under Lightning without ckpt_path, "
+        "subtract gan.epoch from trainer.fit_loop.max_epochs",
         stacklevel=5,
     )
 

@@ -256,6 +256,7 @@ class Loop:
             raise self.missed_end
         if self.in_body:  # the script holds an iterator that it has not exhausted
             self._leave_body()
+            self._role.abandon_epoch()
         while self.in_epoch:
             if not self._must_report_exit:  # otherwise `_leave_loop` has counted this step
                 self._progress.step += 1

@@ -16,6 +16,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Literal, TypeAlias
 
+from dance.codecs import Eden
 from dance.gan.attached.sector_marks import SectorKind
 from dance.gan.noise.sectors import Sectors
 
@@ -28,6 +29,8 @@ Rule: TypeAlias = Literal["moments", "blending", "label_groups", "drift", "scale
 
 AVERAGE_EVERY = 10  # steps between two means, or two rounds of local SGD, by default
 MOMENT_ROUNDS = 5  # between two means of the second moments, which change slowly
+# The default for changes, since one bit delivers them too late. No mean is coarser: it has no residual.
+MEAN_CODEC = Eden(bits=3)
 _SHARING_PHRASES = {
     "gossip": "the discriminators gossip on a ring every {steps}",
     "mean": "the discriminators are averaged every {steps}",
@@ -56,6 +59,8 @@ class Choice:
     has_batch_norm: bool = False  # in a network that runs at the sites
     has_head_norms: bool = False  # whether some of those layers would need blending
     has_only_head_norms: bool = False
+    has_replicas: bool = False  # `nn.DataParallel` copies those layers to GPUs; only this may differ by rank
+    coarse_codec: str | None = None  # that the script has set for discriminators, if no mean may have it
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,7 +80,7 @@ class Method:
         blending: Whether a discriminator's BatchNorm blends each batch with its running statistics instead.
         drift: Whether each local step is corrected for the site's drift.
         scaled_rates: Whether adaptive optimizers step with a multiple of their rate.
-        details: Phrases that a role adds in `Role.complete_method`.
+        details: Further phrases for the log, such as those of `Role.complete_method`.
     """
 
     name: MethodName
@@ -122,12 +127,15 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
     """Returns the method of a run whose noise has been drawn from ``sectors``, or else is plain."""
     is_old = sectors is not None and sectors.is_halved  # a run of version 0.5 continues as it began
     kind: SectorKind | None = None
-    if sectors is not None and sectors.is_used:
+    if sectors is not None and sectors.is_used and choice.name != "synchronous":
         kind = "halves" if is_old else "directions"
     sharing = _choose_sharing(choice, kind)
     has_directions = kind == "directions" and choice.layout == "model-parallel"
     follows_labels = sectors is not None and sectors.follows_labels
     corrects_steps = sharing == "local-sgd" and choice.every is None and not is_old
+    details = []
+    if sharing == "mean" and choice.coarse_codec is not None:
+        details.append(f"the changes travel as {choice.coarse_codec}, but their mean as {MEAN_CODEC}")
     return Method(
         name=choice.name,
         layout=choice.layout,
@@ -140,6 +148,7 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
         blending=has_directions and may_blend(choice),
         drift=corrects_steps and "drift" not in choice.without,
         scaled_rates=corrects_steps and "scaled_rates" not in choice.without,
+        details=tuple(details),
     )
 
 

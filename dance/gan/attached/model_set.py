@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, StateDict
 
+from dance.batch_norm import AllSitesNorm
 from dance.gan.attached.sector_marks import drop_mark
 
 _T = TypeVar("_T")
@@ -62,6 +63,14 @@ class ModelSet:
 
     def list_batch_norms(self) -> list[nn.Module]:
         return [layer for layer in self.layers() if isinstance(layer, nn.modules.batchnorm._BatchNorm)]
+
+    def make_all_sites_norm(self, *, has_replicas: bool) -> AllSitesNorm:
+        """Lets BatchNorm see all sites. With replicas the layers stay plain, and only follow the rounds."""
+        if not has_replicas:
+            return AllSitesNorm(self.modules)
+        norm = AllSitesNorm(self.list_batch_norms())
+        norm.remove()  # a replica would call the `forward` of its original, on another GPU
+        return norm
 
     def has_batch_norm(self) -> bool:
         return bool(self.list_batch_norms())

@@ -89,7 +89,8 @@ class GanRecovery(Recovery):
     def _add_status(self, status: Mapping[str, object]) -> Mapping[str, object]:
         weights = self.sectors.weights
         has_data = self.members.node in weights if weights else not self.needs_site
-        return {**status, "gan_step": self._get_step(), "has_data": has_data}
+        attendance = self._attendance.make_record()
+        return {**status, "gan_step": self._get_step(), "has_data": has_data, "attendance": attendance}
 
     def _check_roster(self, roster: Roster) -> Roster:
         """Raises AbortError unless this rank may continue in a new group; returns the roster for it."""
@@ -97,8 +98,7 @@ class GanRecovery(Recovery):
         if node in roster.statuses:  # a new process has made its checks in `agree_on_start`
             self._check_history(roster)
         self._check_sites(roster)
-        if node in roster.statuses and node in roster.joined:
-            self._attendance.record_absence(self._get_step(), node)
+        self._attendance.adopt_longest(roster.statuses[peer]["attendance"] for peer in roster.current)
         run_step = max((status["gan_step"] for status in roster.statuses.values()), default=0)
         self._attendance.record_group(run_step, roster.nodes)
         if roster.current and not self._options.is_model_parallel:

@@ -61,8 +61,12 @@ class Report:
             return None
         return min(waits, key=lambda site: (self._role.site_paces.get(site, 1.0), waits[site]))
 
-    def log_total(self, step_shares: Mapping[int, float]) -> None:
-        """Logs the steps and the time since this report began, rank 0's bytes, and the sites' shares."""
+    def log_total(self, step_shares: Mapping[int, float], first_step: int | None) -> None:
+        """Logs the steps and the time since this report began, rank 0's bytes, and the sites' shares.
+
+        The shares count from ``first_step``, which is earlier if this rank has joined a run in progress.
+        """
+        steps = "the steps" if first_step == self._first_step else f"the run's steps from step {first_step}"
         self._log_method()
         stats = self._role.stats()
         LOG.warning(
@@ -71,11 +75,11 @@ class Report:
             time.monotonic() - self._start_s,
             _format_bytes(stats["bytes_sent"]),
             _format_bytes(stats["raw_bytes"]),
-            _format_shares(step_shares),
+            _format_shares(step_shares, steps),
         )
 
 
-def _format_shares(step_shares: Mapping[int, float]) -> str:
+def _format_shares(step_shares: Mapping[int, float], steps: str) -> str:
     """Returns the clause with each site's share of the steps, which is rounded down."""
     sites_by_percent = defaultdict(list)
     for site, share in step_shares.items():
@@ -84,7 +88,7 @@ def _format_shares(step_shares: Mapping[int, float]) -> str:
         f"{percent} % at site{'s' * (len(sites) > 1)} {', '.join(sites)}"
         for percent, sites in sites_by_percent.items()
     ]
-    return f"; share of the steps: {' and '.join(parts)}" if parts else ""
+    return f"; share of {steps}: {' and '.join(parts)}" if parts else ""
 
 
 def _format_bytes(nbytes: int) -> str:

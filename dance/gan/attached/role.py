@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from torch.optim import Optimizer
@@ -108,7 +108,10 @@ class Role:
     @property
     def method(self) -> Method:
         """What the run does. It is final once the first batch has shown the noise."""
-        return self.complete_method(resolve_method(self.choice, self.sectors))
+        method = resolve_method(self.choice, self.sectors)
+        if self.choice.has_replicas:
+            method = replace(method, batch_norm="local", blending=False)
+        return self.complete_method(method)
 
     def complete_method(self, method: Method) -> Method:
         """Returns ``method`` with what only this role knows, for the log, the statistics and the checkpoints.
@@ -144,6 +147,9 @@ class Role:
     def start_following(self, *, failed: bool) -> None:
         """Notes that the script has ended. This rank passes through epochs as long as it `must_follow`."""
 
+    def abandon_epoch(self) -> None:
+        """Notes that the script takes no more batches from the iterator that it holds. `advance` follows."""
+
     def leave_epoch(self) -> bool | None:
         """Takes the place of `advance` when the script leaves its loop by ``break`` or an exception.
 
@@ -153,7 +159,7 @@ class Role:
         return self.advance(is_done=True)
 
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
-        """Reacts to an optimizer that was not passed to `attach`, but steps other parameters in the loop."""
+        """Reacts, once, to an optimizer that `attach` has not got, but that steps others in the loop."""
 
     def state_dict(self) -> ModelState:
         """Returns the state of the networks. Subclasses add the state of their communication."""

@@ -8,10 +8,10 @@ from torch import Tensor
 
 from dance.distributed.recovery import Roster, lacking, take_finite, transfer
 from dance.gan.attached.arguments import Options
-from dance.gan.attached.discriminator_mean import MEAN_CODEC, Mean, MeanSite, MeanState, WeightChange
+from dance.gan.attached.discriminator_mean import Mean, MeanSite, MeanState, WeightChange
 from dance.gan.attached.discriminators import KIND, DiscriminatorGossip, GossipState
 from dance.gan.attached.links import Links
-from dance.gan.attached.method import AVERAGE_EVERY, Method, may_average, resolve_method
+from dance.gan.attached.method import AVERAGE_EVERY, MEAN_CODEC, Method, may_average, resolve_method
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import MAIN_RANK
 from dance.gan.attached.site_norms import SiteNorms

@@ -221,8 +221,7 @@ class Site(Role):
 
     def _adopt_division(self, division: Division) -> None:
         self.sectors.set_weights(division.weights)
-        if division.unlike_sites is not None:
-            self.sectors.unlike_sites = division.unlike_sites
+        self.sectors.unlike_sites = division.merge_unlike_sites(self.sectors.unlike_sites)
         # Gossip scales what this site learns by its weight, relative to the largest one.
         self.sharing.gossip.change_scale = self._weight / division.max_weight if division.max_weight else 1.0
 

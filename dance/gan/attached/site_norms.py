@@ -37,7 +37,9 @@ class SiteNorms:
     """Applies the method's rule between `start_batch` and `pause`. At other times the layers are plain."""
 
     def __init__(self, discriminators: ModelSet, choice: Choice, sectors: Sectors) -> None:
-        self._offsets = AllSitesNorm(discriminators.modules if may_use_offsets(choice) else [])
+        self._offsets = AllSitesNorm([])
+        if may_use_offsets(choice):
+            self._offsets = discriminators.make_all_sites_norm(has_replicas=choice.has_replicas)
         self._offsets.set_active(False)
         self._first_state = self._offsets.state_dict()
         self._uses_offsets = False

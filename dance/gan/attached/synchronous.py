@@ -8,31 +8,32 @@ sites know its length, unless no loader has one; then they ask each other before
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import cast
 
 import torch
 from torch import Tensor, nn
-from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 
 from dance.batch_norm import AllSitesNorm, NormState, find_layers_before_head
 from dance.gan.attached import advice
 from dance.gan.attached.arguments import Options
+from dance.gan.attached.habits import warn_about_third_optimizer
 from dance.gan.attached.method import Method
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster
 from dance.gan.attached.role import MAIN_RANK, Progress, Role
+from dance.gan.attached.shared_objects import SharedModule, is_common_state
 from dance.gan.attached.stats import RankStats
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.catch_up import Tail, catch_up
 from dance.synchronous.compression import parse_gradient_codec
 from dance.synchronous.lockstep import Lockstep, LockstepState
 from dance.synchronous.rounds import Round
-from dance.synchronous.training_state import TrainingState, list_params
+from dance.synchronous.training_state import Snapshot, TrainingState, list_params
 
 # Error feedback delays the gradients, and a delay makes the two players circle each other.
 _LOOK_AHEAD = 1.0
@@ -59,8 +60,21 @@ class _Epoch:
         vars(self).update(state)
 
 
+class _CheckedState(TrainingState):
+    """Explains why it cannot take the state of a site whose tensors have other names."""
+
+    def load(self, snapshot: Snapshot) -> None:
+        names = {*self.params, *dict(self.model.named_buffers())}
+        if unknown_names := snapshot["tensors"].keys() - names:
+            raise ValueError(
+                f"attach: another rank has the tensor {min(unknown_names)}, but this one names it otherwise; "
+                "pass attach the networks inside of wrappers such as nn.DataParallel and torch.compile"
+            )
+        super().load(snapshot)
+
+
 class SynchronousSite(Role):
-    """A rank of the synchronous method."""
+    """A rank of the synchronous method. ``has_trained`` says that it has loaded a checkpoint."""
 
     def __init__(
         self,
@@ -69,6 +83,8 @@ class SynchronousSite(Role):
         progress: Progress,
         cluster: Cluster,
         options: Options,
+        *,
+        has_trained: bool,
     ) -> None:
         super().__init__(generators + discriminators, progress)
         self._cluster = cluster
@@ -76,10 +92,10 @@ class SynchronousSite(Role):
         self._epoch = _Epoch()
         self._tail: Tail | None = None
         self._has_left = False  # the loop, by a break or an exception
-        self._has_warned_about_optimizer = False
+        self._has_trained = has_trained
         self._has_warned_about_step = False
 
-        self._state = TrainingState(
+        self._state = _CheckedState(
             _join_networks(generators, discriminators),
             self.models.optimizers,
             _group_params(generators, discriminators),
@@ -126,8 +142,14 @@ class SynchronousSite(Role):
     def share_objects(self, objects: Mapping[str, object]) -> None:
         """Lets a site that joins copy the schedulers, the loss scale and moving averages."""
         for name, target in objects.items():
-            if isinstance(target, (LRScheduler, GradScaler, nn.Module)):
+            if isinstance(target, nn.Module):
+                self._state.objects[name] = SharedModule(target, self._may_have_newer_modules)
+            elif is_common_state(target):
                 self._state.objects[name] = target
+
+    def _may_have_newer_modules(self) -> bool:
+        """Returns whether the script may have updated a module here alone, under ``if gan.is_main:``."""
+        return self._cluster.node == MAIN_RANK and self._has_trained
 
     def _meet(self) -> None:
         """Lets sites leave and join, and follows the others if they have gone on."""
@@ -151,6 +173,7 @@ class SynchronousSite(Role):
                 'attach: with method="synchronous" every rank trains, but this one has no data; give it a '
                 "loader, or start only the sites"
             )
+        self.sectors.weights.clear()  # those of a state that another method has saved
         self._lockstep.weight = weight
         self._norm.set_share(weight)
         self._has_left = False
@@ -198,6 +221,7 @@ class SynchronousSite(Role):
         if self._lockstep.in_step:
             self._lockstep.end_step()
             self._norm.end_step()
+            self._has_trained = True
 
     def _ask_if_over(self, is_done: bool) -> bool | None:
         """Returns whether all sites are done with the epoch; None if this one has been away meanwhile."""
@@ -206,7 +230,8 @@ class SynchronousSite(Role):
         if self.progress.step < epoch.until_step and not self._has_left:
             return False
         is_busy = torch.tensor([not is_done], dtype=torch.float32, device="cpu")
-        num_busy = self._lockstep.add_up(f"the end of epoch {epoch.number}", lambda _: is_busy)
+        with _add_remedy("If this site's iterator is used up, pass a loader that can be read again"):
+            num_busy = self._lockstep.add_up(f"the end of epoch {epoch.number}", lambda _: is_busy)
         if num_busy is None:
             return None
         if num_busy > 0:
@@ -218,10 +243,13 @@ class SynchronousSite(Role):
         epoch.until_step = None
         return True
 
-    def leave_epoch(self) -> None:
-        """Tells the others nothing yet, since they go on without this site if its script has failed."""
+    def abandon_epoch(self) -> None:
         self._end_step()
         self._has_left = True
+
+    def leave_epoch(self) -> None:
+        """Tells the others nothing yet, since they go on without this site if its script has failed."""
+        self.abandon_epoch()
 
     def _add_up_statistics(self, values: Tensor) -> Tensor:
         """Returns the sum of a float64 vector over the sites, and outside of a step the site's own."""
@@ -230,7 +258,8 @@ class SynchronousSite(Role):
         # Sums of such short leading parts are exact in float32.
         leading = values.bfloat16().double()
         parts = torch.cat([leading, values - leading])
-        sums = self._lockstep.add_up("the statistics of a BatchNorm", partial(_return, parts))
+        with _add_remedy("Put calls that only some sites make, as for samples, under torch.no_grad()"):
+            sums = self._lockstep.add_up("the statistics of a BatchNorm", partial(_return, parts))
         return values if sums is None else sums.double().view(2, -1).sum(0).to(values.device)
 
     def _before_step(self, *_: object) -> None:
@@ -244,13 +273,7 @@ class SynchronousSite(Role):
             )
 
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
-        if not self._has_warned_about_optimizer:
-            self._has_warned_about_optimizer = True
-            warnings.warn(
-                f"attach: the parameters of a third optimizer ({type(optimizer).__name__}) stay at this "
-                "site; to average them, pass attach lists of networks and of optimizers",
-                stacklevel=4,
-            )
+        warn_about_third_optimizer(optimizer)
 
     def state_dict(self) -> SiteState:
         return {
@@ -286,6 +309,15 @@ class SynchronousSite(Role):
         self._lockstep.close()
         self._norm.remove()
         self._cluster.close(finished=not failed)
+
+
+@contextmanager
+def _add_remedy(remedy: str) -> Iterator[None]:
+    """Adds a sentence to the error about sites that step differently, if a round in the block raises it."""
+    try:
+        yield
+    except ValueError as error:
+        raise ValueError(f"{error}. {remedy}").with_traceback(error.__traceback__) from None
 
 
 def _return(values: Tensor, _round: Round) -> Tensor:

@@ -116,9 +116,9 @@ class ScriptWatch:
             return
         if sectors.rank != min(sites - {MAIN_RANK}):  # one site warns for all
             return
-        has_own_statistics = (
-            self._role.method.batch_norm == "local" and self._role.choice.batch_norm == "auto"
-        )
+        choice = self._role.choice
+        may_see_all_sites = choice.batch_norm == "auto" and not choice.has_replicas
+        has_own_statistics = may_see_all_sites and self._role.method.batch_norm == "local"
         if has_own_statistics and any(layer.training for layer in self._role.models.list_batch_norms()):
             habits.warn_about_batch_norm()
         elif self._input_watch.has_seen_noise:
