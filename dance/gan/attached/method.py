@@ -116,6 +116,8 @@ class Method:
         if self.batch_norm in _BATCH_NORM_PHRASES:
             layers = "any other BatchNorm" if self.blending else "BatchNorm"
             phrases.append(f"{layers} that trains at a site sees {_BATCH_NORM_PHRASES[self.batch_norm]}")
+        if self.batch_norm in ("all-sites", "exact"):
+            phrases.append("GradScaler.scale is wrapped to read its scale")
         if self.drift:
             phrases.append("each step is corrected for the site's drift")
         if self.scaled_rates:
