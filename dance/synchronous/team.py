@@ -315,6 +315,9 @@ class Team:
         if repair.dissenters:
             self._refuse_dissenters(repair, statuses)
         if repair.deferred:
+            if self._recovery is not None and self.node not in repair.deferred:
+                # Within its first round the run would count as restarting, and wait for those very nodes.
+                self._recovery.members.is_resuming = False
             raise OutlierError(dict.fromkeys(repair.deferred, "it joins after the present step"))
         group = self._group
         most_nbytes = self._state.bound_nbytes()
