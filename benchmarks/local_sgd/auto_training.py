@@ -27,7 +27,8 @@ from torch import Tensor
 import dance
 from benchmarks.findings import RESULTS, Findings, findings, heading, save, say
 from benchmarks.markdown import table, write_page
-from dance.bandwidth import Trace, parse_trace, read_trace
+from dance.bandwidth import LinkMeter, Trace, parse_trace, read_trace
+from dance.bandwidth.reading import read_slowest
 from dance.codecs.speed import Speed
 from dance.local_sgd.choice import CANDIDATES, Choice
 from dance.local_sgd.limits import Limits
@@ -95,6 +96,7 @@ class Replayed(Link):
         self.clocks = [0.0] * len(over)
         self._free_s = [0.0] * len(over)
         self.latest = Message(())  # as `LocalSGD` would see it on the first link
+        self.meter = LinkMeter()  # of that link
 
     def compute(self) -> None:
         super().compute()
@@ -109,6 +111,7 @@ class Replayed(Link):
         late_s = phases * self._latencies_s[0]
         wire_s = self._free_s[0] - starts[0]
         self.latest = Message((), seconds=wire_s + late_s, wire_s=wire_s, bytes_sent=num_bytes)
+        self.meter.observe(num_bytes, wire_s)
         return Arrival(
             self, result, [*map(operator.add, self._free_s, (phases * each for each in self._latencies_s))]
         )
@@ -201,7 +204,8 @@ class Local(Strategy):
         if self.tuner is not None:
             if rows is not None:
                 self.tuner.merge_rows(*rows)
-            self.tuner.measure_message(self.choice.codec, sent.shape[1], link.latest)
+            reading = read_slowest([link.meter], num_senders=1)
+            self.tuner.measure_message(self.choice.codec, sent.shape[1], link.latest, reading)
             sent_parts = self.since * self.parts // self.choice.every if self.choice.delay else 0
             if not sent_parts or 4 * self.tuner.choice.every <= self.choice.every:
                 self.follow(self.tuner.choice, link)

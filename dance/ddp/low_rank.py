@@ -17,6 +17,7 @@ from dance.ddp.state import CompressionState
 from dance.distributed.buffers import make_placeholder
 from dance.distributed.device_packets import coding_device
 from dance.distributed.group import get_state
+from dance.distributed.meters import GroupLink
 from dance.lowrank.budget import Budget
 from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
@@ -107,6 +108,7 @@ def _make_peers(state: CompressionState) -> Peers:
     return Peers(
         world=dist.get_world_size(module.group),
         submit=lambda request: submit_bucket(request, module.group, state.sites),
+        link=GroupLink(module.group),
         hierarchical=state.hierarchical,
         seed=state.seed,
         count=state.count_low_rank,

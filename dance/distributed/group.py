@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import logging
 import weakref
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -40,6 +40,10 @@ from dance.plan import CHUNK_NUMEL
 
 _LOG = logging.getLogger("dance.distributed")
 _CPU = torch.device("cpu")
+NO_GLOO = (
+    "collective: the group has no gloo, and links are measured by its messages; make the group with "
+    "init_process_group('cpu:gloo,cuda:nccl')"
+)
 
 
 class Backend(NamedTuple):
@@ -92,10 +96,7 @@ class GroupState:
     @property
     def wire(self) -> Wire:
         if self._wire is None:
-            raise ValueError(
-                "collective: the group has no gloo, and links are measured by its messages; make the group "
-                "with init_process_group('cpu:gloo,cuda:nccl')"
-            )
+            raise ValueError(NO_GLOO)
         return self._wire
 
     @cached_property
@@ -201,6 +202,13 @@ def get_state(group: dist.ProcessGroup | None) -> GroupState:
     """Returns the state of ``group``; None is the default group."""
     _, state = get_group_and_state(group)
     return state
+
+
+def take_deliveries(group: dist.ProcessGroup) -> Iterator[tuple[int, int, float]]:
+    """Yields the sender, bytes and seconds of each payload of a collective that was not taken before."""
+    state = _STATES.get(group)
+    while state is not None and state.has_gloo and state.wire.deliveries:
+        yield state.wire.deliveries.popleft()
 
 
 def get_group_and_state(group: dist.ProcessGroup | None) -> tuple[dist.ProcessGroup, GroupState]:

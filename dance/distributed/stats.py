@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
 
 from dance.distributed.bypass import bypass
-from dance.distributed.connections import estimate_path, link_stats
-from dance.distributed.gloo.wire import Wire
-from dance.distributed.group import get_group_and_state, get_state
-from dance.distributed.hierarchy import GroupLike, hierarchies, process_group
+from dance.distributed.connections import link_stats
+from dance.distributed.group import NO_GLOO, get_group_and_state, get_state
+from dance.distributed.hierarchy import GroupLike, process_group
 from dance.distributed.pairwise import neighbor_exchange
 
 if TYPE_CHECKING:
@@ -21,7 +19,6 @@ if TYPE_CHECKING:
 
 _PROBES = 3  # of each size
 _PROBE_NUMELS = (1 << 14, 1 << 18)  # 64 KiB and 1 MiB: two sizes separate latency from rate
-_METERS: WeakKeyDictionary[Wire, dict[int, LinkMeter]] = WeakKeyDictionary()
 
 
 def stats(group: GroupLike = None) -> dict[str, Any]:
@@ -53,34 +50,16 @@ def policy(group: GroupLike = None, *, feedback: bool = False) -> Policy:
 def links(group: GroupLike = None) -> dict[int, LinkMeter]:
     """Returns the meters of the links to this rank by the group rank of the sender; do not change them.
 
-    Compressed collectives record the bytes and durations of payloads. A link over which nothing has arrived
-    yet is missing. Raises ValueError in a group without gloo, whose messages are not measured.
+    Compressed collectives, gossip and GANs record the bytes and durations of payloads, and codecs are chosen
+    by them. A link over which nothing has arrived yet is missing. In a group without gloo, whose messages are
+    not measured, it raises ValueError, unless "lowrank" or local SGD has timed whole calls.
     """
-    torch_group, _ = get_group_and_state(process_group(group))
-    subgroups = [torch_group]
-    # Hierarchical calls cross between sites in lanes: subgroups with one rank of each site.
-    for levels in hierarchies(torch_group):
-        subgroups.extend(levels.lanes.values())
-    meters = {}
-    for subgroup in subgroups:
-        state = get_state(subgroup)
-        for source, meter in _update_meters(state.wire).items():
-            meter.path = estimate_path(subgroup)  # the kernel's measurements of the TCP connections
-            global_rank = dist.get_global_rank(subgroup, source)
-            meters[dist.get_group_rank(torch_group, global_rank)] = meter
-    return dict(sorted(meters.items()))
+    from dance.distributed.meters import read_meters
 
-
-def _update_meters(wire: Wire) -> dict[int, LinkMeter]:
-    """Returns the meters of ``wire`` by sender. They are updated here, so that calls spend no time on it."""
-    from dance.bandwidth import LinkMeter
-
-    meters = _METERS.setdefault(wire, {})
-    while wire.deliveries:
-        source, num_bytes, seconds = wire.deliveries.popleft()
-        if source not in meters:
-            meters[source] = LinkMeter()
-        meters[source].observe(num_bytes, seconds)
+    torch_group, state = get_group_and_state(process_group(group))
+    meters = read_meters(torch_group)
+    if not meters and not state.has_gloo:
+        raise ValueError(NO_GLOO)
     return meters
 
 
@@ -104,7 +83,7 @@ def probe(group: GroupLike = None) -> None:
             neighbor_exchange(
                 [received], sent, [next_rank], sources=[previous_rank], codec="none", group=torch_group
             )
-    estimate = _update_meters(state.wire)[previous_rank].estimate()
+    estimate = links(torch_group)[previous_rank].estimate()
     link = (0.0, 0.0)
     if estimate is not None:
         link = (1.0 / estimate.rate_mbps, estimate.latency_s)

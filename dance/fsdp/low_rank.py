@@ -11,6 +11,7 @@ import torch.distributed as dist
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.device_packets import coding_device
 from dance.distributed.execution import submit
+from dance.distributed.meters import GroupLink
 from dance.distributed.request import Request
 from dance.distributed.work import Work
 from dance.fsdp.message import GradientMessage
@@ -21,7 +22,12 @@ from dance.lowrank.planner import Gradients
 
 def make_peers(group: dist.ProcessGroup, seed: int, count: Callable[[Work, int], None]) -> Peers:
     return Peers(
-        world=group.size(), submit=partial(_submit, group), hierarchical=True, seed=seed, count=count
+        world=group.size(),
+        submit=partial(_submit, group),
+        link=GroupLink(group),
+        hierarchical=True,
+        seed=seed,
+        count=count,
     )
 
 

@@ -145,7 +145,8 @@ class TunedRounds(Rounds):
         numel = count_elements(message.spans) if has_usual_codec else 0
         if not placement.sharded:
             numel = math.ceil(numel * placement.sent_fraction())
-        self.tuner.measure_message(to_codec(self.shared.options.codec), numel, message)
+        codec = to_codec(self.shared.options.codec)
+        self.tuner.measure_message(codec, numel, message, placement.link().read())
         # Finish the round so that all parts are sent equally often, unless the new interval is far shorter.
         is_far_shorter = _FAR_SHORTER * self.tuner.choice.every <= self.schedule.every
         if is_far_shorter or not self._is_between_parts(message):

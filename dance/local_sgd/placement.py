@@ -16,6 +16,7 @@ from dance.distributed.hierarchy import (
     parse_sites,
     process_group,
 )
+from dance.distributed.meters import GroupLink
 from dance.distributed.settings_check import GroupGather
 from dance.local_sgd.model import TrackedModel
 
@@ -64,6 +65,10 @@ class Placement:
     def whole_group(self) -> dist.ProcessGroup | None:
         """Returns the group of all ranks that send together."""
         return self.group if self.sites is None else process_group(self.sites)
+
+    def link(self) -> GroupLink:
+        """Returns the link over which the messages arrive."""
+        return GroupLink(self.whole_group())
 
     def snapshot_group(self) -> dist.ProcessGroup | None:
         """Returns the group whose ranks each have a part of the state."""

@@ -191,7 +191,9 @@ class Rounds:
             self.after_round()
 
     def _remember_message(self, message: Message) -> None:
-        """Adds ``message`` to those of the latest round, from which the statistics are computed."""
+        """Adds ``message`` to the link's meters, and to those of the latest round, for the statistics."""
+        if message.wire_s is None:  # NCCL has moved it
+            self.shared.placement.link().observe_call(message.bytes_sent, message.seconds - message.work_s)
         summary = replace(message, update=None, buffers={}, buffer_means=None)
         self.costs.recent_messages.append(summary)
         is_part = self.schedule.delay > 0 and message.spans != self.shared.start.spans

@@ -20,8 +20,6 @@ from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
 from dance.plan import direct_nbytes
 
-_MEGABITS_PER_BYTE = 8e-6
-
 
 def collect_stats(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict[str, Any]:
     """Returns the result of `LocalSGD.stats`."""
@@ -57,16 +55,15 @@ def collect_stats(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict
 def _estimate_link(messages: Sequence[Message], placement: Placement) -> dict[str, float | None]:
     """Returns the kernel's figures of the link.
 
-    The rate is timed from ``messages`` instead if the kernel has no figures, or only a lower bound for a link
-    with a short round trip.
+    The rate is that of the meters instead if the kernel has no figures, or only a lower bound for a link with
+    a short round trip.
     """
     link = link_stats(placement.whole_group())
     path = estimate_path(placement.whole_group())
     if path is not None and (path.is_distant or not path.is_lower_bound):
         return link
-    sent_bytes = sum(message.bytes_sent for message in messages)
-    wire_s = sum(map(get_wire_seconds, messages))
-    link["link_mbps"] = _MEGABITS_PER_BYTE * sent_bytes / wire_s if sent_bytes and wire_s else None
+    reading = placement.link().read() if messages else None
+    link["link_mbps"] = None if reading is None else reading.rate_mbps
     return link
 
 

@@ -19,6 +19,7 @@ from typing import NamedTuple
 import torch
 
 from dance.bandwidth import LinkEstimate
+from dance.bandwidth.reading import Reading
 from dance.bandwidth.units import mbps_of
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
@@ -42,8 +43,6 @@ _LATENCY_WINDOW = 3  # the latency is the median of this many messages
 _TIMER_RESOLUTION_S = 1e-3
 _STEP_WINDOW = 16  # the step time is the median of this many steps
 _END_GAPS = 4  # a row is due if at most this many times the steps since the last one remain
-_MIN_NETWORK_SHARE = 0.1  # of a message's duration, however long its coding is predicted to take
-_MIN_WIRE_SHARE = 0.5  # of its time on the network, however high the latency is
 _LATENCY_JITTER = 0.25  # relative to the latency
 _MIN_COMMON_SHARE = 1e-3  # of the updates' squared norm; bounds the spread of updates that cancel out
 _MIN_BYTE_S = 1e-13  # keeps the rate of a link finite
@@ -63,7 +62,7 @@ class _Measurements(NamedTuple):
     left_s: float  # until the deadline
     sent: float  # bytes so far
     call_s: float  # latency of one phase of the latest message
-    byte_s: float  # its seconds per byte; negative if unknown
+    byte_s: float  # seconds per byte, by the link's meter; negative if unknown
     work_s: float  # seconds per element of the arithmetic around the codec
 
 
@@ -193,26 +192,25 @@ class Tuner:
             numbers += [speed.encode_s, speed.decode_s]
         return torch.cat([torch.tensor(numbers, dtype=torch.float32, device="cpu"), make_sketch(changes)])
 
-    def measure_message(self, codec: Codec, numel: int, message: Message) -> None:
-        """Divides the duration of a message of ``numel`` elements into coding, latency and transfer.
+    def measure_message(self, codec: Codec, numel: int, message: Message, link: Reading | None) -> None:
+        """Notes the ``link`` after a message of ``numel`` elements, for the next row to report.
 
-        The next row reports the result. If the message had rows, call `merge_rows` first.
+        What the message took beyond its coding and its bytes counts as latency, if that exceeds the link's.
+        If the message had rows, call `merge_rows` first.
         """
         self.sent += message.bytes_sent
         traffic = plan("all_reduce", codec, numel, self._world, two_hops=True)
-        if not traffic.bytes_sent:
+        if not traffic.bytes_sent or link is None:
             return
         speed = self._speeds.get(codec, Speed(encode_s=0.0, decode_s=0.0))
         coding_s = traffic.encoded * speed.encode_s + traffic.decoded * speed.decode_s
         self._own_work_s = message.work_s / numel
-        network_s = max(message.seconds - coding_s - message.work_s, _MIN_NETWORK_SHARE * message.seconds)
-        wire_s = message.wire_s  # the transfer of the bytes alone, without latency
-        if wire_s is None:  # torch's own collective is timed as a whole
-            wire_s = max(network_s - traffic.phases * self._latency_s, _MIN_WIRE_SHARE * network_s)
-        wire_s = min(wire_s, network_s)
+        transfer_s = link.predict_transfer_s(traffic.bytes_sent)
+        wire_s = transfer_s if message.wire_s is None else message.wire_s
+        remaining_s = message.seconds - coding_s - message.work_s - wire_s
+        call_s = max(remaining_s, link.latency_s) / traffic.phases
         phase_nbytes = max(1, traffic.bytes_sent // traffic.phases)
-        call_s = (network_s - wire_s) / traffic.phases
-        self._latest = (phase_nbytes, call_s, wire_s / traffic.bytes_sent)
+        self._latest = (phase_nbytes, call_s, transfer_s / traffic.bytes_sent)
 
     @property
     def _latency_s(self) -> float:

@@ -11,8 +11,9 @@ from itertools import accumulate
 import torch
 import torch.distributed as dist
 
+from dance.bandwidth.reading import Reading
 from dance.distributed.call_stats import CallStats
-from dance.distributed.connections import estimate_path
+from dance.distributed.meters import GroupLink
 from dance.distributed.request import NONE, Bundle, Request, make_bundle
 from dance.distributed.streams import Download, Stopwatch, record_event, upload, wait_for_event
 from dance.distributed.work import Work
@@ -22,7 +23,7 @@ from dance.lowrank.settings import choose_encoding
 
 _LOG = logging.getLogger("dance.lowrank")
 _STEPS_PER_VOTE = 2
-_STEPS_PER_VOTE_AT_FLOOR = 4  # there its bytes count, and the rate cannot fall
+_STEPS_PER_VOTE_AT_FLOOR = 3  # there its bytes count, and the rate cannot fall
 
 
 class Rate:
@@ -55,7 +56,8 @@ class Rate:
             return
         self._choice.floor_bits = floor_bits
         if last_timer is not None and last_timer.calls:
-            self._choice.observe(last_timer.read(self.bits))
+            cost = last_timer.read(self.bits)
+            self._choice.observe(cost, _read_link(peers.link, last_timer.calls))
         if last_vote is not None:
             self._change(last_vote.read())
         if self.bits not in RATES or self.bits < floor_bits:
@@ -141,18 +143,18 @@ class _StepTimer:
             seconds=time.monotonic() - self._start_s,
             arithmetic_s=arithmetic_s + sum(call.encode_s + call.decode_s for call in self.calls),
             num_bytes=sum(call.bytes_sent for call in self.calls),
-            transfer_s=sum(_measure_transfer_s(call) for call in self.calls),
             buckets=list(zip(self._bucket_numels, leads_s, strict=True)) or [(1, 0.0)],
         )
 
 
-def _measure_transfer_s(call: CallStats) -> float:
-    """Returns the time of a call's bytes, without the round trip, which no rate saves."""
-    if call.wire_s is not None:
-        return call.wire_s
-    path = estimate_path(None)
-    round_trip_s = 0.0 if path is None else path.round_trip_s
-    return max(0.0, call.seconds - call.encode_s - call.decode_s - round_trip_s)
+def _read_link(link: GroupLink | None, calls: list[CallStats]) -> Reading | None:
+    """Returns the reading after ``calls``."""
+    if link is None:
+        return None
+    for call in calls:
+        if call.wire_s is None:
+            link.observe_call(call.bytes_sent, call.seconds - call.encode_s - call.decode_s)
+    return link.read()
 
 
 class _Vote:

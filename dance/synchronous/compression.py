@@ -135,7 +135,9 @@ class Compression:
         elif self._restart_bits is not None:
             reducer.rate = Rate(self._restart_bits)
             self._restart_bits = None
-        make_peers = partial(Peers, world=len(round_.nodes), hierarchical=False, seed=0, count=_count_nothing)
+        make_peers = partial(
+            Peers, world=len(round_.nodes), link=round_.link, hierarchical=False, seed=0, count=_count_nothing
+        )
         floor_bits = gradients.budget.choose_floor_bits(under_muon=self.follows_muon)
         voters = make_peers(submit=partial(_carry_vote, round_))
         reducer.begin_step(settings, floor_bits, voters, gradients.values.device)

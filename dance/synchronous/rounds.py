@@ -19,6 +19,7 @@ from dance.codecs.packet import Packet
 from dance.distributed.call_stats import CallStats
 from dance.distributed.execution import submit
 from dance.distributed.members import Group
+from dance.distributed.meters import GroupLink
 from dance.distributed.request import NONE, Bundle, Request, make_bundle
 from dance.distributed.timeouts import LostPeerError
 from dance.errors import FrameError, PeerError
@@ -43,6 +44,7 @@ class Round:
         number: Counts the rounds of the run.
         nodes: Those that take part.
         bits: The rate of "lowrank" in this round. Its sender sets it, unless the round is recorded.
+        link: Over which its sums arrive; None if the round is recorded.
         stats: Those of the call, once it has ended.
     """
 
@@ -50,6 +52,7 @@ class Round:
         self.number = number
         self.nodes = tuple(nodes)
         self.bits: float | None = None
+        self.link: GroupLink | None = None
         self.stats = CallStats(collective="all_reduce", world=len(nodes), numel=0, nonfinite=False)
         self.outcome: Outcome | None = None
         self._cargo: dict[str, Tensor] = {}
@@ -72,6 +75,7 @@ class LiveRound(Round):
 
     def __init__(self, number: int, group: Group, name: str, *, is_recorded: bool) -> None:
         super().__init__(number, group.nodes)
+        self.link = GroupLink(group.message_group) if len(group.nodes) > 1 else None
         self._group: Group | None = group
         self._name = name
         self._is_recorded = is_recorded

@@ -17,6 +17,7 @@ from processes import run_once
 
 import dance.distributed as dd
 from dance.bandwidth import LinkEstimate
+from dance.bandwidth.reading import Reading
 from dance.codecs import codec as to_codec
 from dance.local_sgd import LocalSGD, averaging
 from dance.local_sgd.choice import (
@@ -257,7 +258,10 @@ def choices_of(changes: torch.Tensor, rounds: int) -> Choice:
             each.merge_rows(rows, step)
             # The busiest rank has sent more than float32 can tell from what the others have.
             nbytes = (1 << 26) + (each is ranks[0])
-            each.measure_message(each.choice.codec, sizes[0], Message((), seconds=0.05, bytes_sent=nbytes))
+            link = Reading(rate_mbps=10.0, latency_s=0.0)
+            each.measure_message(
+                each.choice.codec, sizes[0], Message((), seconds=0.05, bytes_sent=nbytes), link
+            )
     assert len({each.choice for each in ranks}) == 1
     assert pickle.loads(pickle.dumps(ranks[0])).choice == ranks[0].choice
     return ranks[0].choice

@@ -5,6 +5,7 @@ import random
 import pytest
 import torch
 
+from dance.bandwidth.reading import Reading
 from dance.codecs.speed import Speed
 from dance.local_sgd.choice import list_candidates
 from dance.local_sgd.limits import Limits
@@ -46,7 +47,8 @@ def run_tuners(seed, delay):
             nbytes = choice.codec.packet_nbytes(numel)
             wire_s = nbytes * byte_s
             message = Message({}, seconds=LATENCY_S + wire_s, wire_s=wire_s, bytes_sent=nbytes)
-            tuner.measure_message(choice.codec, numel, message)
+            link = Reading(rate_mbps=8e-6 / byte_s, latency_s=0.0)
+            tuner.measure_message(choice.codec, numel, message, link)
 
 
 @pytest.mark.parametrize("delay", [0, None])

@@ -3,6 +3,8 @@
 import pytest
 import torch
 
+from dance.bandwidth import LinkMeter
+from dance.bandwidth.reading import read_slowest
 from dance.lowrank.budget import Budget
 from dance.lowrank.rate_choice import RateChoice, StepCost
 
@@ -13,13 +15,16 @@ ONE_BUCKET = [(NUMEL, 0.0)]
 
 def follow(link_mbps, buckets=OVERLAPPED, arithmetic_s=lambda bits: 0.0, floor_bits=0.25, pause_s=0.0):
     choice = RateChoice(floor_bits)
+    meter = LinkMeter()
     rates = [floor_bits]
     for mbps in link_mbps:
         bits = rates[-1]
-        transfer = {"num_bytes": int(bits * NUMEL / 8), "transfer_s": pause_s + bits * NUMEL / (1e6 * mbps)}
-        choice.observe(
-            StepCost(bits=bits, seconds=1.0, arithmetic_s=arithmetic_s(bits), buckets=buckets, **transfer)
+        nbytes = int(bits * NUMEL / 8)
+        meter.observe(nbytes, pause_s + bits * NUMEL / (1e6 * mbps))
+        cost = StepCost(
+            bits=bits, seconds=1.0, arithmetic_s=arithmetic_s(bits), num_bytes=nbytes, buckets=buckets
         )
+        choice.observe(cost, read_slowest([meter], num_senders=1))
         rates.append(choice.propose(bits))
     return rates
 
@@ -55,22 +60,36 @@ def test_it_follows_a_change_but_not_one_odd_step():
     assert rates[-1] == 4
 
 
+@pytest.mark.parametrize("outage_steps", [10, 15, 40, 200])
+@pytest.mark.parametrize(("slow_mbps", "fast_mbps"), [(3, 120), (3, 10_000), (60, 1000), (100, 10_000)])
+def test_it_rises_within_ten_steps_after_each_outage(outage_steps, slow_mbps, fast_mbps):
+    """The vote may take three of those steps. From 60 Mbit/s on, a recovery saves less than 50 ms."""
+    period = [fast_mbps] * 20 + [slow_mbps] * outage_steps
+    rates = follow(period * 6, ONE_BUCKET)
+    for recovery in range(len(period), len(rates) - 1, len(period)):
+        assert rates[recovery + 7] > rates[recovery], recovery
+
+
 def follow_small_model(mbps):
     """A model of 100,000 parameters with steps of 10 ms, whose transfers take 0.8 ms beyond their bytes."""
     choice = RateChoice()
+    meter = LinkMeter()
     rates = [0.25]
     for _ in range(300):
         bits = rates[-1]
-        transfer = {"num_bytes": int(bits * 1e5 / 8), "transfer_s": 8e-4 + bits * 0.1 / mbps}
-        choice.observe(
-            StepCost(bits=bits, seconds=0.01, arithmetic_s=3e-3 * (bits < 8), buckets=ONE_BUCKET, **transfer)
+        nbytes = int(bits * 1e5 / 8)
+        meter.observe(nbytes, 8e-4 + bits * 0.1 / mbps)
+        cost = StepCost(
+            bits=bits, seconds=0.01, arithmetic_s=3e-3 * (bits < 8), num_bytes=nbytes, buckets=ONE_BUCKET
         )
+        choice.observe(cost, read_slowest([meter], num_senders=1))
         rates.append(choice.propose(bits))
     return rates
 
 
 def test_messages_that_are_too_short_to_time_do_not_hide_a_fast_link():
-    assert set(follow_small_model(10_000)[12:]) == {32}
+    """The first rise takes three steps. Before each of two more, the meter needs six, and the choice two."""
+    assert set(follow_small_model(10_000)[3 + 2 * 8 :]) == {32}
 
 
 def test_pauses_of_a_busy_machine_do_not_hide_a_fast_link():

@@ -24,6 +24,7 @@ from dance.distributed.exchange.probes import Prober, Stopwatch
 from dance.distributed.exchange.traffic import Meters
 from dance.distributed.gloo.spreader import get_spreader
 from dance.distributed.gloo.watchdog import get_watchdog
+from dance.distributed.meters import show_meter
 from dance.distributed.timeouts import describe_failure
 from dance.distributed.torch_internals import get_timeout
 from dance.errors import PeerError
@@ -52,6 +53,7 @@ class Channels:
         self._watchdog = get_watchdog(group)
         self._spreader = get_spreader(group)
         self._links = links
+        self._nodes = nodes
         self._node = nodes[group.rank()]
         timeout = get_timeout(group)
         self._timeout_s = timeout.total_seconds()
@@ -135,6 +137,10 @@ class Channels:
                     break
         raise PeerError(f"no message from node {peer}: the process group has ended")
 
+    def get_speedup(self, peer: int) -> float:
+        """Returns how many times faster than its meter the link from ``peer`` may be on a busy machine."""
+        return self._stopwatches[peer].speedup
+
     def close(self) -> None:
         """Closes the group's connections, which ends the threads that wait for them."""
         if self._closed.is_set():
@@ -177,6 +183,7 @@ class Channels:
         while stopwatch.timings:
             timing = stopwatch.timings.popleft()
             self._links.observe(peer, self._node, timing.num_bytes, timing.seconds)
+            show_meter(self._group, self._nodes.index(peer), self._links[peer, self._node])
         if stopwatch.count_message(len(inbox.messages[0])):
             self._due_stopwatches.put(stopwatch)
         self._next_checks_s[peer] = time.monotonic() + _PATROL_S

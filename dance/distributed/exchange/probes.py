@@ -6,7 +6,8 @@ goes over stripes instead, the second probe counts their bytes, and the receiver
 
 A busy receiver may see the first probe late, and would time the message too short. So the probes carry the
 sender's clock, and the message counts as begun when the first probe would have arrived without any delay.
-Timings can then only be too long, and the fastest recent one is the best measure of the link.
+Timings can then only be too long, and the fastest recent one is the best measure of the link. How late the
+first probes are seen shows how much of a timing may be the scheduler's.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import time
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
+from statistics import median
 
 from dance.distributed.exchange.endpoint import Endpoint, Slot, Transfer
 
@@ -27,6 +29,7 @@ _OFFSET_PROBES = 16  # one of so many is likely to be on time, and the clocks ha
 _RECENT_TIMINGS = 12
 _MAX_DELAY_S = 0.015  # of the scheduler; a message that takes this much longer shows a slower link
 _SIMILAR_SHARE = 0.8  # a message of less than this share of the bytes may have fitted into a token bucket
+_MAX_SPEEDUP = 8.0  # small messages say little about much larger ones
 _MIN_TIMED_NBYTES = 1 << 10  # the time of shorter messages says nothing about a link's rate
 _MAX_SKIPPED = 4  # messages unfit for timing, after which the sender frees the receiver's thread
 # After its first timings, a link is timed again after so many long messages. If they take twice as long as
@@ -67,6 +70,13 @@ class DelayFilter:
         least_s = min([timing.seconds, *predictions_s])
         self._timings.append(timing)
         return Timing(timing.num_bytes, least_s)
+
+
+def estimate_speedup(duration_s: float, lateness_s: float) -> float:
+    """Returns how many times faster a message was if ``lateness_s`` of its duration were the scheduler's."""
+    if duration_s - lateness_s <= duration_s / _MAX_SPEEDUP:
+        return _MAX_SPEEDUP
+    return duration_s / (duration_s - lateness_s)
 
 
 class Prober:
@@ -112,6 +122,10 @@ class Stopwatch:
         self._seconds_per_byte = 0.0
         self._offsets_s: deque[float] = deque(maxlen=_OFFSET_PROBES)  # arrival minus the sender's clock
         self._filter = DelayFilter()
+        self._latenesses_s: deque[float] = deque(maxlen=_RECENT_TIMINGS)
+        self._durations_s: deque[float] = deque(maxlen=_RECENT_TIMINGS)  # after the filter
+        self.speedup = 1.0
+        """How many times faster than its timings the link may be, if the scheduler has delayed them."""
         self._endpoint = endpoint
         self._is_busy = False
         self._num_timings = 0
@@ -144,6 +158,7 @@ class Stopwatch:
             end_s = time.monotonic()
             self._offsets_s.append(seen_s - 1e-9 * sent_ns)
             lateness_s = self._offsets_s[-1] - min(self._offsets_s)
+            self._latenesses_s.append(lateness_s)
             self._record(Timing(num_bytes, end_s - seen_s + lateness_s))
             self._num_untimed = 0
             self._due_s = end_s + max(_MIN_PERIOD_S, 2 * (end_s - self._last_timing_s))
@@ -153,7 +168,10 @@ class Stopwatch:
     def _record(self, timing: Timing) -> None:
         self._num_timings += 1
         if timing.num_bytes:
-            self.timings.append(self._filter.correct(timing))
+            corrected_timing = self._filter.correct(timing)
+            self.timings.append(corrected_timing)
+            self._durations_s.append(corrected_timing.seconds)
+            self.speedup = estimate_speedup(max(self._durations_s), median(self._latenesses_s))
             expected_s = self._seconds_per_byte * timing.num_bytes
             if timing.seconds > max(_MIN_COLLAPSE_S, _COLLAPSE_FACTOR * expected_s):
                 self._num_timings = 1

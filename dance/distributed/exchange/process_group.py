@@ -39,6 +39,7 @@ from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
 from dance.distributed.gloo.spreader import get_spreader
 from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.members import Members
+from dance.distributed.meters import add_carrier, show_meter
 from dance.distributed.pcie import Downloads
 from dance.distributed.settings_check import has_gloo
 from dance.distributed.threads import Waiters
@@ -339,6 +340,8 @@ class ProcessGroupExchange:
                 return None
             receive.payload_s = time.monotonic() - start_s
             self._links.observe(expect.source, expect.target, header.payload_nbytes, receive.payload_s)
+            sender = self._group_nodes.index(expect.source)
+            show_meter(self.group, sender, self._links[expect.source, expect.target])
             receive.num_bytes += header.payload_nbytes
             receive.raw_bytes = raw_nbytes(header.numel, header.dtype)
         if rejection is not None:
@@ -465,4 +468,5 @@ def _gloo_twin(group: dist.ProcessGroup | None) -> dist.ProcessGroup:
         _TWINS[group] = lifetime.make_group(
             store, name, ranks, dist.get_rank(), connect_s=timeout.total_seconds(), timeout=timeout
         )
+        add_carrier(group, _TWINS[group], range(group.size()))
     return _TWINS[group]

@@ -32,7 +32,7 @@ _MAX_KEPT_CALLS = 16
 class Wire:
     """Sends and receives for one rank of a group; keeps the group's timeout and buffers.
 
-    ``deliveries``: source, bytes and seconds of the payloads received since `stats.links` last took them.
+    ``deliveries``: source, bytes and seconds of the payloads received since the meters last took them.
     """
 
     def __init__(self, group: dist.ProcessGroup, *, is_distant: bool | None = None) -> None:

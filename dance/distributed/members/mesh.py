@@ -15,8 +15,9 @@ from dance.distributed.backends import connect_backends
 from dance.distributed.members.generation import Generation
 from dance.distributed.members.interface import choose_interface
 from dance.distributed.members.watch import Watch, announce_close
+from dance.distributed.meters import add_carrier
 from dance.distributed.sockets import keep_alive
-from dance.distributed.torch_internals import PrefixStore, Store, list_gloo_groups
+from dance.distributed.torch_internals import PrefixStore, Store, default_group, list_gloo_groups
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,4 +85,8 @@ def connect(
         watch = Watch(watch_backend.gloo, mesh_store, nodes, node, on_closed)
         cleanup.pop_all()
     keep_alive()  # firewalls drop idle connections
-    return Mesh(process_group=groups[0], message_group=groups[1], watch=watch)
+    process_group, message_group = groups
+    add_carrier(process_group, message_group, range(len(nodes)))
+    if process_group is not default_group():  # the script has made that, and its ranks are the nodes
+        add_carrier(default_group(), message_group, nodes)
+    return Mesh(process_group=process_group, message_group=message_group, watch=watch)

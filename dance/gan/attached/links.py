@@ -13,7 +13,7 @@ import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from itertools import islice
 from statistics import median
 from typing import cast
@@ -21,13 +21,13 @@ from typing import cast
 import torch
 from torch.distributed import ProcessGroup
 
-from dance.bandwidth import LinkEstimate
 from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import Channels, Meters, Traffic
 from dance.errors import PeerError
 from dance.gan.attached import tensors, trees, wire
 from dance.gan.attached.codecs import Codecs
+from dance.gan.attached.link_report import LinkReport
 from dance.gan.attached.role import Progress
 from dance.gan.attached.stats import LinkStats, RankStats
 from dance.gan.attached.tensor_batches import Leaf, decode_in_core, encode_all
@@ -72,8 +72,7 @@ class Links:
         """The peer for whose message a thread is waiting."""
         self._progress = progress
         self._meters = Meters()
-        self._estimates: dict[int, LinkEstimate] = {}  # of outgoing links, by their receivers
-        self._is_lower_bound: dict[int, bool] = {}  # of those estimates
+        self._reports: dict[int, LinkReport] = {}  # of outgoing links, by their receivers
         self._last_codecs: dict[int, dict[str, Codec]] = defaultdict(dict)
         self._codec_by_kind: dict[str, Codec] = {}  # the last one, to any peer
         self._choices: dict[int, dict[tuple[str, int], Codec]] = defaultdict(dict)  # by peer, kind and size
@@ -109,7 +108,7 @@ class Links:
         """Returns the codec for ``numel`` elements of ``kind`` that go to all of ``peers``."""
         self._time_step()
         step_s = median(self._step_times_s) if self._step_times_s else None
-        estimates = {peer: self._estimates.get(peer) for peer in peers}
+        estimates = {peer: self._reports[peer].assume() if peer in self._reports else None for peer in peers}
         codec = self.codecs.choose(kind, numel, estimates, self._step, step_s)
         self.record_codec(kind, codec, peers)
         return codec
@@ -265,11 +264,10 @@ class Links:
         traffic = self.traffic.of()  # the sum of all counts
         links = {}
         for peer, codecs in sorted(self._last_codecs.items()):
-            estimate = self._estimates.get(peer)
-            mbps = estimate.rate_mbps if estimate else None
+            report = self._reports.get(peer)
             links[peer] = LinkStats(
-                mbps=mbps,
-                is_lower_bound=self._is_lower_bound.get(peer, True),
+                mbps=None if report is None else report.estimate.rate_mbps,
+                is_lower_bound=report is None or report.is_lower_bound,
                 codecs={kind: str(codec) for kind, codec in codecs.items()},
             )
         return {
@@ -312,7 +310,7 @@ class Links:
         return choices[kind, numel]
 
     def _make_report(self, peer: int) -> list[float] | None:
-        """Returns a new estimate of the link from ``peer``: its fields, and 1 if it is a lower bound."""
+        """Returns a `LinkReport` on the link from ``peer`` as numbers, if its meter has news."""
         meter = self._meters.get((peer, self.node))
         if meter is None or meter.is_provisional or meter.num_observations == self._reported_counts.get(peer):
             return None
@@ -320,17 +318,12 @@ class Links:
         estimate = meter.estimate()
         if estimate is None:
             return None
-        rounded_fields = [float(f"{value:.3g}") for value in vars(estimate).values()]
-        return [*rounded_fields, int(meter.is_lower_bound)]
+        speedup = self._require_channels().get_speedup(peer)
+        return LinkReport(estimate, meter.is_lower_bound, speedup).to_numbers()
 
-    def _read_report(self, peer: int, report: Sequence[float]) -> None:
-        """Keeps the estimate of the link to ``peer``, if it is plausible."""
-        *numbers, is_lower_bound = report
-        values = {
-            field.name: float(value) for field, value in zip(fields(LinkEstimate), numbers, strict=True)
-        }
-        estimate = LinkEstimate(**values)
-        if min(estimate.rate_mbps, estimate.peak_mbps) > 0 and math.isfinite(estimate.predict_s(1)):
-            self._estimates[peer] = estimate
-            self._is_lower_bound[peer] = bool(is_lower_bound)
+    def _read_report(self, peer: int, numbers: Sequence[float]) -> None:
+        """Keeps the report on the link to ``peer``, if it is plausible."""
+        report = LinkReport.from_numbers(numbers)
+        if report.is_plausible:
+            self._reports[peer] = report
             self._choices[peer].clear()

@@ -19,6 +19,7 @@ from torch.distributed.rendezvous import rendezvous
 from dance.base import slurm
 from dance.base.site_names import is_invited
 from dance.distributed.members import Group, Members, agree_on_interface
+from dance.distributed.meters import add_carrier
 from dance.distributed.recovery import AbortError, Replica, Roster
 from dance.distributed.torch_internals import (
     PrefixStore,
@@ -86,11 +87,11 @@ class Cluster:
     def form_fixed_group(self) -> Group:
         """Connects all ranks of a run without members."""
         check_min_sites(self._options, dist.get_world_size())
+        nodes = tuple(range(dist.get_world_size()))
+        message_group = new_gloo_group()
+        add_carrier(default_group(), message_group, nodes)
         self._fixed_group = Group(
-            generation=0,
-            nodes=tuple(range(dist.get_world_size())),
-            process_group=default_group(),
-            second_group=new_gloo_group(),
+            generation=0, nodes=nodes, process_group=default_group(), second_group=message_group
         )
         self.attendance.record_group(0, self._fixed_group.nodes)
         return self._fixed_group

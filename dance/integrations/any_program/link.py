@@ -1,7 +1,8 @@
 """Measures the rate of a link: over gloo by a few acknowledged messages, over NCCL by all-gathers.
 
 `dance.distributed.probe` needs all ranks of a group, but the stages of a pipeline only ever meet in pairs.
-The fastest message counts, so a busy machine does not make a link seem slow.
+The fastest message counts, so a busy machine does not make a link seem slow. Its time goes to the receiver's
+meter, whose rate is the result.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import torch.distributed as dist
 
 from dance.distributed.direct import torch_all_gather
 from dance.distributed.gloo.watchdog import get_watchdog
+from dance.distributed.meters import GroupLink, observe_delivery
 from dance.distributed.settings_check import GroupGather
 from dance.distributed.streams import Stopwatch, record_event
 from dance.distributed.torch_internals import get_timeout
@@ -63,9 +65,15 @@ class Probe:
             is_sure = len(full_s) > 1 and (rate_mbps >= FAST_MBPS or sum(full_s) > _PATIENCE_S)
             if is_sure or full_s[0] > _SLOW_S:
                 break
-        self._message = torch.zeros_like(self._message[:1])  # tells the peer to stop answering
-        self._time_round_trip(1, self._timeout)
-        return rate_mbps
+        return self._report(transfer_s)
+
+    def _report(self, transfer_s: float) -> float:
+        """Ends the probe with a message that begins with 0, and returns the rate of the peer's meter."""
+        report = torch.tensor([0.0, transfer_s], dtype=torch.float64, device="cpu")
+        rate_mbps = torch.empty(1, dtype=torch.float64, device="cpu")
+        self._transfer(self._group.send, report.view(torch.uint8), self._tag, self._timeout)
+        self._transfer(self._group.recv, rate_mbps, self._tag + 1, self._timeout)
+        return float(rate_mbps)
 
     def _time_round_trip(self, nbytes: int, timeout: timedelta) -> float:
         """Sends ``nbytes``, and returns the seconds until the peer has acknowledged them."""
@@ -83,10 +91,15 @@ class Probe:
         return task
 
     def _answer(self) -> None:
-        """Answers each message with one byte; a message that begins with 0 is the last."""
+        """Answers each message with one byte, and the final report with the rate of this link's meter."""
+        self._transfer(self._group.recv, self._message, self._tag, self._timeout)
         while self._message[0]:
-            self._transfer(self._group.recv, self._message, self._tag, self._timeout)
             self._transfer(self._group.send, self._message[:1], self._tag + 1, self._timeout)
+            self._transfer(self._group.recv, self._message, self._tag, self._timeout)
+        transfer_s = float(self._message.view(torch.float64)[1])
+        meter = observe_delivery(self._group, self._peer, _PROBE_NBYTES, transfer_s)
+        rate_mbps = torch.tensor([meter.rate_mbps], dtype=torch.float64, device="cpu")
+        self._transfer(self._group.send, rate_mbps, self._tag + 1, self._timeout)
 
     def _transfer(
         self, post: Callable[..., dist.Work], data: torch.Tensor, tag: int, timeout: timedelta
@@ -122,4 +135,5 @@ def measure_nccl(group: dist.ProcessGroup, device: torch.device) -> float:
     seconds = torch.tensor([min(watch.seconds())], dtype=torch.float64, device="cpu")
     seconds_by_rank = GroupGather(group, device)(seconds)
     slowest_s = float(seconds_by_rank.max())
-    return _MEGABITS_PER_BYTE * _NCCL_PROBE_NBYTES / max(slowest_s, 1e-9)
+    GroupLink(group).observe_call(_NCCL_PROBE_NBYTES, slowest_s)
+    return _MEGABITS_PER_BYTE * _NCCL_PROBE_NBYTES / max(slowest_s, 1e-9)  # equal at all ranks

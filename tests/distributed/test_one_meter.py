@@ -1,0 +1,122 @@
+"""`dd.links()` shows the meters by which each method chooses."""
+
+import pytest
+import torch
+import torch.distributed as dist
+from processes import run_ranks
+from torch import nn
+
+import dance
+import dance.distributed as dd
+from dance.gan.attached.link_report import LinkReport
+from dance.local_sgd import LocalSGD
+
+pytestmark = pytest.mark.processes
+STEPS = 12
+SLOW_MBPS = 0.01
+
+
+def train(model, optimizer, after_step):
+    for _ in range(STEPS):
+        optimizer.zero_grad()
+        model(torch.randn(4, 256)).square().mean().backward()
+        optimizer.step()
+        after_step()
+
+
+def make_model():
+    model = nn.Linear(256, 256)
+    return model, torch.optim.SGD(model.parameters(), lr=0.01)
+
+
+def show_link(mbps):
+    """Fills the meters that `dd.links()` shows with the deliveries of a link of ``mbps``."""
+    for meter in dd.links().values():
+        for _ in range(30):
+            meter.observe(10_000_000, 80 / mbps)
+
+
+def list_rates(rank, mbps):
+    model, optimizer = make_model()
+    ddp = nn.parallel.DistributedDataParallel(model)
+    state = dance.ddp.attach(ddp, codec="lowrank", optimizer=optimizer)
+    rates = []
+
+    def after_step():
+        rates.append(state.stats()["bits"])
+        show_link(mbps)
+
+    train(ddp, optimizer, after_step)
+    return rates
+
+
+def test_lowrank_takes_its_rate_from_the_meters_that_are_shown():
+    slow_rates, _ = run_ranks(list_rates, 2, SLOW_MBPS)
+    fast_rates, _ = run_ranks(list_rates, 2, 10_000)
+    assert len(set(slow_rates)) == 1
+    assert fast_rates[-1] > slow_rates[-1]
+
+
+def read_local_sgd(rank):
+    model, optimizer = make_model()
+    local = LocalSGD(model, every="auto", delay=0)
+    train(model, optimizer, local.step)
+    local.sync()
+    show_link(SLOW_MBPS)
+    return local.stats()["link_mbps"]
+
+
+def test_local_sgd_reads_the_meters_of_all_senders():
+    assert run_ranks(read_local_sgd, 3) == pytest.approx([2 * SLOW_MBPS] * 3)
+
+
+def read_probe(rank):
+    with dance.integrations.compress_all() as compression:
+        dist.all_reduce(torch.ones(1 << 16))
+    return compression.link_mbps(), dd.links()[1 - rank].state_dict()
+
+
+def test_the_probe_of_any_program_reaches_the_meters():
+    results = run_ranks(read_probe, 2)
+    rates_mbps = [8e-6 * (1 << 20) / state["seconds"][0] for _, state in results]
+    assert [mbps for mbps, _ in results] == pytest.approx([min(rates_mbps)] * 2)
+
+
+def read_gossip(rank):
+    model, optimizer = make_model()
+    gossip = dance.ChocoGossip(model, dance.topology.ring(2), "int8")
+    train(model, optimizer, gossip.step)
+    assert dd.links()[1 - rank].state_dict() == gossip.exchange.links[1 - rank, rank].state_dict()
+
+
+def read_gan(rank):
+    g = nn.Linear(8, 1024)
+    d = nn.Linear(1024, 1)
+    g_adam = torch.optim.Adam(g.parameters())
+    d_adam = torch.optim.Adam(d.parameters())
+    gan = dance.gan.attach(g, d, g_adam, d_adam, main_has_data=True)
+    for _ in gan.batches(range(40)):
+        fake = g(torch.randn(16, 8))
+        d_adam.zero_grad()
+        (d(fake.detach()) - d(torch.randn(16, 1024))).mean().backward()
+        d_adam.step()
+        g_adam.zero_grad()
+        d(fake).neg().mean().backward()
+        g_adam.step()
+    assert dd.links()[1 - rank].rate_mbps > 0
+    gan.close()
+
+
+@pytest.mark.parametrize("read", [read_gossip, read_gan])
+def test_the_meters_of_exchanges_are_shown(read):
+    run_ranks(read, 2)
+
+
+@pytest.mark.parametrize(("is_lower_bound", "seconds"), [(False, 0.008), (True, 0.002)])
+def test_a_gan_probes_upwards_only_from_a_lower_bound(is_lower_bound, seconds):
+    sent = LinkReport(
+        dance.bandwidth.LinkEstimate(rate_mbps=4.0, latency_s=0.002), is_lower_bound, speedup=4.0
+    )
+    report = LinkReport.from_numbers(sent.to_numbers())
+    assert report == sent
+    assert report.assume().predict_s(3000) == pytest.approx(seconds)
