@@ -88,8 +88,7 @@ def follow_small_model(mbps):
 
 
 def test_messages_that_are_too_short_to_time_do_not_hide_a_fast_link():
-    """The first rise takes three steps. Before each of two more, the meter needs six, and the choice two."""
-    assert set(follow_small_model(10_000)[3 + 2 * 8 :]) == {32}
+    assert set(follow_small_model(10_000)[12:]) == {32}
 
 
 def test_pauses_of_a_busy_machine_do_not_hide_a_fast_link():
