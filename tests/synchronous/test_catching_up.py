@@ -51,8 +51,9 @@ def test_the_replay_of_a_new_node_is_exact_so_that_nobody_waits_for_tensors(habi
 
 
 @slow
-def test_two_killed_nodes_return_at_once_and_the_feeder_stays():
-    script = Script(groups=((1,), ALL))
+@pytest.mark.parametrize("timeout_s", [10.0, 3000.0])
+def test_two_killed_nodes_return_at_once_and_the_feeder_stays(timeout_s):
+    script = Script(groups=((1,), ALL), timeout_s=timeout_s)
     victim = replace(script, phase="computing", at_step=4)
     witness = replace(script, phase="computing", at_step=7, fault="report")
     with running({0: victim, 1: witness, 2: victim}) as nodes:

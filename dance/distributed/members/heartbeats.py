@@ -37,6 +37,7 @@ from dance.distributed.store_logging import without_store_logging
 from dance.distributed.torch_internals import Store
 
 _HEARTBEATS_PER_TIMEOUT = 10
+_MAX_INTERVAL_S = 1.0  # heartbeats also announce nodes that return, so a long timeout must not make them rare
 _CUT_OFF = 1.5  # timeouts without an answer: by then the others have dropped a node that is cut off
 _CONNECTS_PER_TIMEOUT = 5  # while the store does not answer
 _SPARE_AFTER = 2  # intervals without an answer, after which heartbeats use the spare connection
@@ -89,7 +90,7 @@ class Process:
 
 
 class Heartbeats:
-    """Writes heartbeats of ``node`` and reads those of the others, ``timeout_s`` / 10 apart.
+    """Writes heartbeats of ``node`` and reads those of the others, ``timeout_s`` / 10 or one second apart.
 
     ``number`` identifies this process in the run. ``changed`` is called on a background thread after each
     read, and when the store has long been silent. Heartbeats continue while other threads wait or compute in
@@ -107,7 +108,7 @@ class Heartbeats:
         history: History | None = None,
     ) -> None:
         self._meeting = meeting
-        self._interval_s = timeout_s / _HEARTBEATS_PER_TIMEOUT
+        self._interval_s = min(timeout_s / _HEARTBEATS_PER_TIMEOUT, _MAX_INTERVAL_S)
         self._timeout_s = timeout_s
         self._on_change = changed
         self._count = 0
