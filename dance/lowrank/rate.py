@@ -22,8 +22,7 @@ from dance.lowrank.rate_choice import RATES, RateChoice, StepCost
 from dance.lowrank.settings import choose_encoding
 
 _LOG = logging.getLogger("dance.lowrank")
-_STEPS_PER_VOTE = 2
-_STEPS_PER_VOTE_AT_FLOOR = 3  # there its bytes count, and the rate cannot fall
+_STEPS_PER_VOTE_AT_FLOOR = 3  # there its bytes count, and the rate cannot fall; above it every step has one
 
 
 class Rate:
@@ -64,7 +63,7 @@ class Rate:
             self.bits = floor_bits
 
         self._num_steps += 1
-        interval = _STEPS_PER_VOTE_AT_FLOOR if self.bits == floor_bits else _STEPS_PER_VOTE
+        interval = _STEPS_PER_VOTE_AT_FLOOR if self.bits == floor_bits else 1
         if last_timer is not None and self._num_steps % interval == 0:
             has_wire_times = any(call.wire_s is not None for call in last_timer.calls)
             self._vote = _Vote(self._choice.propose(self.bits), has_wire_times, peers, device)

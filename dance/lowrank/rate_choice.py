@@ -60,7 +60,7 @@ class StepCost:
 class RateChoice:
     """Prefers the highest rate whose steps are about as short as those at ``floor_bits``.
 
-    It falls quickly, and rises at once when the meter has detected a change. Otherwise it rises slowly, and
+    It follows at once when the meter has detected a change. Otherwise it falls quickly and rises slowly, and
     more slowly after each fall. While the reading is only a lower bound, it probes with a higher rate.
     """
 
@@ -75,12 +75,14 @@ class RateChoice:
         self._steps_to_probe = 0
         self._steps_at_rate = 0
         self._num_link_changes = 0
+        self._has_link_changed = False  # in the latest step
 
     def observe(self, cost: StepCost, link: Reading | None) -> None:
         if cost.bits != self._bits:
             self._note_change(cost.bits, max(self._durations_s, default=0.0) / cost.seconds)
         self._steps_at_rate += 1
         self._steps_to_probe -= 1
+        self._has_link_changed = False
         if link is not None and link.num_changes != self._num_link_changes:
             self._note_link_change(link)
         self._arithmetic_s.setdefault(cost.bits, deque(maxlen=_RECENT_STEPS)).append(cost.arithmetic_s)
@@ -90,7 +92,8 @@ class RateChoice:
     def propose(self, bits: float) -> float:
         """Returns the rate that should follow the present one, ``bits``."""
         best_rates = list(self._best_rates) if bits == self._bits else []
-        if len(best_rates) >= _STEPS_TO_FALL and max(best_rates[-_STEPS_TO_FALL:]) < bits:
+        steps_to_fall = 1 if self._has_link_changed else _STEPS_TO_FALL
+        if len(best_rates) >= steps_to_fall and max(best_rates[-steps_to_fall:]) < bits:
             return best_rates[-1]
         if len(best_rates) >= self._steps_to_rise:
             lower_quartile = sorted(best_rates[-self._steps_to_rise :])[self._steps_to_rise // 4]
@@ -114,6 +117,7 @@ class RateChoice:
 
     def _note_link_change(self, link: Reading) -> None:
         self._num_link_changes = link.num_changes
+        self._has_link_changed = True
         if self._steps_at_rate > _RECENT_STEPS:  # before that, the new size of messages may explain it
             self._steps_to_rise = 1
             self._steps_to_probe = 0
