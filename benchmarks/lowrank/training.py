@@ -1,4 +1,4 @@
-"""One run of `benchmarks.lowrank.wall_time`, at one rank."""
+"""One run of a fixed duration, at one rank."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import copy
 import multiprocessing
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 
 import torch
@@ -27,7 +28,7 @@ POWERSGD = "PowerSGD rank "
 LOCAL_SGD = "dance local SGD"
 LOW_RANK = "dance lowrank"
 
-_NUM_POINTS = 4
+_NO_CONTEXT = nullcontext()
 _MAX_STEPS = 1 << 20
 
 
@@ -68,8 +69,14 @@ def train(
     seconds: float,
     rate: float,
     seed: int,
+    decays: bool = True,
+    num_points: int = 4,
+    during: AbstractContextManager[object] = _NO_CONTEXT,
 ) -> Curve:
-    """Trains with AdamW, at a rate that falls to zero with the time. Evaluations follow afterwards."""
+    """Trains with AdamW, inside ``during``. Evaluations follow afterwards.
+
+    If the learning rate ``decays``, it falls to zero with the time.
+    """
     torch.manual_seed(seed)
     model = task.model()
     optimizer = torch.optim.AdamW(model.parameters(), weight_decay=0.0, fused=True)
@@ -80,18 +87,20 @@ def train(
     dist.barrier()
     start_s = time.monotonic()
     start_nbytes = tcp_bytes()
-    while (progress := clock.read_s(curve.steps) / seconds) < 1.0:
-        if progress * _NUM_POINTS >= len(snapshots) + 1:
-            snapshots.append(copy.deepcopy(model.state_dict()))
-            curve.times_s.append(time.monotonic() - start_s)
-        curve.steps += 1
-        optimizer.param_groups[0]["lr"] = rate * min(curve.steps / task.warmup_steps, 1.0 - progress)
-        batch = task.training[torch.randint(len(task.training), (task.batch,))]
-        method.module(batch)["loss"].backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        optimizer.step()
-        optimizer.zero_grad()
-        method.after_step()
+    with during:
+        while (progress := clock.read_s(curve.steps) / seconds) < 1.0:
+            if progress * num_points >= len(snapshots) + 1:
+                snapshots.append(copy.deepcopy(model.state_dict()))
+                curve.times_s.append(time.monotonic() - start_s)
+            curve.steps += 1
+            factor = 1.0 - progress if decays else 1.0
+            optimizer.param_groups[0]["lr"] = rate * min(curve.steps / task.warmup_steps, factor)
+            batch = task.training[torch.randint(len(task.training), (task.batch,))]
+            method.module(batch)["loss"].backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+            method.after_step()
     method.finish()
     snapshots.append(copy.deepcopy(model.state_dict()))
     curve.times_s.append(time.monotonic() - start_s)
@@ -130,7 +139,7 @@ def _set_up(name: str, model: Top, optimizer: torch.optim.Optimizer, curve: Curv
         return _Method(ddp, forget_first_step)
     if name == ALONE_AHEAD:
         dance.ddp.attach(ddp, codec="none", optimizer=optimizer)
-    elif name == LOW_RANK:
-        state = dance.ddp.attach(ddp, codec="lowrank", optimizer=optimizer)
+    elif name.startswith(LOW_RANK):  # options of the codec may follow
+        state = dance.ddp.attach(ddp, codec="lowrank" + name.removeprefix(LOW_RANK), optimizer=optimizer)
         return _Method(ddp, lambda: curve.bits.append(state.stats()["bits"]))
     return _Method(ddp)

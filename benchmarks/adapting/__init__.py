@@ -1,0 +1,1 @@
+"""Whether the automatic choice of a rate reaches a given quality sooner than the fixed ones."""
