@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from statistics import mode
 from typing import Any
 
 import torch
@@ -32,9 +33,9 @@ def show(out: Path, script: dict[str, Any]) -> None:
     panels = generate(out, script)
     panels["real"] = images[held_out]
 
-    figure = Figure(figsize=(11, 9), layout="constrained")
-    top, middle, bottom = figure.subfigures(3, 1, height_ratios=(1, 1.45, 1.2))
-    panel_axes = [*top.subplots(1, 3), *middle.subplots(1, 2)]
+    figure = Figure(figsize=(11, 8), layout="constrained")
+    top, middle, bottom = figure.subfigures(3, 1, height_ratios=(1.7, 1, 1.3))
+    panel_axes = [*middle.subplots(1, 3), *bottom.subplots(1, 2)]
     print(f"\n{'':14}digits drawn  samples that pass")
     for axes, (name, samples) in zip(panel_axes, panels.items(), strict=True):
         pass_rates = judge(samples, images[references], labels[references])
@@ -48,11 +49,11 @@ def show(out: Path, script: dict[str, Any]) -> None:
     # hold, by peer, the estimated rate and the codec of each kind of message.
     main_history = json.loads((out / "rank-0.json").read_text())
     site_history = json.loads((out / "rank-1.json").read_text())
-    draw_link(bottom, main_history, site_history)
+    draw_link(top, main_history, site_history)
     figure.savefig(out / "demo.png", dpi=90)
     method = site_history[-1]["method"]
     print(f'The method was "{method["name"]}", which has shared the discriminators by {method["sharing"]}.')
-    print_traffic(site_history)
+    print_traffic(main_history, site_history)
     print(f"No real image has left its site. The picture is {out / 'demo.png'}")
 
 
@@ -100,12 +101,24 @@ def draw_panel(axes: Axes, name: str, samples: torch.Tensor, is_drawn: torch.Ten
             axes.axvspan(digit - 0.5, digit + 0.5, color="firebrick", alpha=0.15, linewidth=0)
 
 
-def print_traffic(site_history: list[dict[str, Any]]) -> None:
+def print_traffic(main_history: list[dict[str, Any]], site_history: list[dict[str, Any]]) -> None:
     for rate in dict.fromkeys(stats["true_mbps"] for stats in site_history):
         first, *_, last = (stats for stats in site_history if stats["true_mbps"] == rate)
         nbytes = sum(last[name] - first[name] for name in ("bytes_sent", "bytes_received"))
         nbytes /= last["steps"] - first["steps"]
-        print(f"At {rate:g} Mbit/s a site sent and received {nbytes / 1e3:.0f} kB per step.")
+        samples = find_usual_codec(main_history, rate, "1", "image")
+        feedback = find_usual_codec(site_history, rate, "0", "feedback")
+        print(
+            f"At {rate:g} Mbit/s a site sent and received {nbytes / 1e3:.0f} kB per step, "
+            f"mostly samples in {samples} and feedback in {feedback}."
+        )
+
+
+def find_usual_codec(history: list[dict[str, Any]], rate: float, peer: str, kind: str) -> str:
+    """Returns the most frequent codec of one ``kind`` of message to ``peer``, while the link had ``rate``."""
+    links = [stats["links"].get(peer, {}) for stats in history if stats["true_mbps"] == rate]
+    codec = mode(link.get("codecs", {}).get(kind, "none") for link in links)
+    return codec.partition(":block")[0]
 
 
 def draw_link(

@@ -27,7 +27,7 @@ _TASK = (
     "of 50 ms of computation. The traces are scaled by {scale:g}, and an outage counts as {floor:g} Mbit/s. "
     "The distance is the FID of dance's own classifier."
 )
-_EVALUATIONS = 16
+_EVALUATIONS = 12
 _SCALE = 0.05  # these networks are small
 _OUTAGE_MBPS = 0.2
 _BASE = RunConfig(
@@ -36,7 +36,7 @@ _BASE = RunConfig(
     d_learning_rate=2e-3,
     simulate=True,
     compute="50ms",
-    evaluate_images=1000,
+    evaluate_images=400,
     checkpoint_every=0,
 )
 _COARSE = {"gossip": "sign", "image": "int4", "feedback": "sign:block=image"}
@@ -54,7 +54,7 @@ class Config:
 
     traces: tuple[Path, ...] = ()
     """Recorded bandwidth traces. The first has seed 1, the second seed 2, and so on."""
-    rounds: int = 800
+    rounds: int = 720
     """The length of each run."""
     start_s: float = 10.0
     """Where in each trace the runs begin."""

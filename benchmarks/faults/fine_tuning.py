@@ -110,7 +110,8 @@ def main() -> int:
         raise SystemExit(f"fine_tuning: {obstacle}")
     from benchmarks.trainer_quality.tasks import Classification
 
-    Classification(config.features)  # computes them
+    Classification(config.features).model()  # computes them, and downloads the model
+    os.environ["HF_HUB_OFFLINE"] = "1"  # the nodes have no network, and would retry for a minute
     end_on_sigterm()
     with findings("benchmarks.faults.fine_tuning", config.out) as results:
         disturbed = _run_disturbed(config)
