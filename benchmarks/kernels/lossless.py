@@ -1,7 +1,7 @@
 """Size and speed of `lossless` beside ZipNN, OpenZL and zstd, on the bfloat16 weights of a published model.
 
     pip install zipnn openzl zstandard
-    python -m benchmarks.kernels.lossless [--model NAME] [--rounds 6]
+    python -m benchmarks.kernels.lossless [--model NAME] [--rounds 6] [--out FILE.md]
 
 Every library gets one thread and one matrix at a time, and allocates its results. A library that is
 not installed is left out. The exit code is 1 if one does not restore every bit.
@@ -26,6 +26,7 @@ import torch
 
 import dance
 from benchmarks import markdown
+from benchmarks.findings import findings, heading
 
 Words = np.ndarray[Any, np.dtype[np.uint16]]
 Coder = tuple[Callable[[Words], Any], Callable[[Any], Words]]
@@ -172,15 +173,23 @@ def main(arguments: Sequence[str]) -> int:
     )
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a Hub name or a file")
     parser.add_argument("--rounds", type=int, default=6, help="the median counts")
+    parser.add_argument("--out", type=Path, help="a Markdown file for the table")
     given = parser.parse_args(arguments)
     if given.rounds < 1:
         parser.error(f"--rounds: expected at least 1, got {given.rounds}")
     if not (matrices := weights(given.model)):
         parser.error(f"--model: {given.model} has no bfloat16 matrices; choose a model that is stored so")
     torch.set_num_threads(1)  # which dance follows
-    results, num_bytes = measure(installed(), matrices, given.rounds), sum(each.nbytes for each in matrices)
-    print(f"{len(matrices)} matrices, {num_bytes / 1e6:.0f} MB; one thread, {dance.info()['cpu_target']}\n")
-    print(table(results, num_bytes))
+    with findings("benchmarks.kernels.lossless", None) as found:
+        results = measure(installed(), matrices, given.rounds)
+    if not found.complete:
+        return 130
+    num_bytes = sum(each.nbytes for each in matrices)
+    task = f"{given.model}: {len(matrices)} matrices, {num_bytes / 1e6:.0f} MB; CPU time of one thread."
+    parts = heading(found), task, table(results, num_bytes)
+    print(*parts, sep="\n\n")
+    if given.out is not None:
+        markdown.write_page(given.out, "Lossless compression of weights", *parts)
     return int(not all(each.exact for each in results.values()))
 
 
