@@ -6,8 +6,8 @@ Four nodes train the attention of the last block of all-MiniLM-L6-v2 and a new h
 the task "classification" of `benchmarks.trainer_quality`. Such short steps make every pause count.
 
 A step is *calm* if all nodes took part in it and in those around it. A pause is what the steps around a
-change of the group take beyond the mean of the calm ones. The undisturbed runs have as many batches as the
-disturbed one, in fewer steps, and links without a delay.
+change of the group take beyond the mean of the calm ones. An undisturbed run has as many batches as the
+disturbed one of its seed, in fewer steps, and links without a delay.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ class Config(Trial):
     """Seconds between two kills."""
     outage_s: float = 5.0
     """Seconds until a killed node is started again."""
-    undisturbed: int = 4
-    """Undisturbed runs, whose seeds count up from that of the disturbed one."""
+    seeds: int = 3
+    """Pairs of a disturbed and an undisturbed run, whose seeds count up from `seed`."""
     features: Path = Path("build/trainer_quality")
     """Folder for the outputs of the frozen layers, which are computed once."""
 
@@ -114,10 +114,10 @@ def main() -> int:
     os.environ["HF_HUB_OFFLINE"] = "1"  # the nodes have no network, and would retry for a minute
     end_on_sigterm()
     with findings("benchmarks.faults.fine_tuning", config.out) as results:
-        disturbed = _run_disturbed(config)
-        results.records.append({"run": "disturbed", "seed": config.seed, **disturbed})
-        say(str(disturbed))
-        for seed in range(config.seed, config.seed + config.undisturbed):
+        for seed in range(config.seed, config.seed + config.seeds):
+            disturbed = _run_disturbed(replace(config, seed=seed))
+            results.records.append({"run": "disturbed", "seed": seed, **disturbed})
+            say(str(disturbed))
             calm_config = replace(config, seed=seed, steps=round(disturbed["batches"] / _NODES))
             with closing(Run(fine_tune, _NODES, Loopback(_NODES + 1), _PRELOADED, config=calm_config)) as run:
                 results.records.append({"run": "undisturbed", "seed": seed, **_await_result(run)})
@@ -195,21 +195,35 @@ def _measure_speed(steps: Sequence[Round], restarts_s: Sequence[float]) -> dict[
     }
 
 
-def _summarize(results: Findings, config: Config) -> str:
-    [disturbed] = results.of(run="disturbed")
-    lines = [
-        f"Links of {config.mbps:g} Mbit/s with a round trip of {config.round_trip_ms:g} ms. The machine's "
-        f"load average was {disturbed['load']:g}. A calm step took {disturbed['calm_step_s']:.3f} s. In "
-        f"{disturbed['timed_s']:.0f} s with {len(disturbed['kill_pauses_s'])} kills, the survivors kept "
-        f"**{100 * disturbed['share']:.1f} %** of those steps per second."
+def _describe_speed(run: dict[str, Any]) -> list[str]:
+    paused_s = sum(run["kill_pauses_s"]) + sum(run["return_pauses_s"])
+    return [
+        str(run["seed"]),
+        f"{run['load']:g}",
+        f"{run['calm_step_s']:.3f}",
+        f"{run['timed_s']:.0f}",
+        str(len(run["kill_pauses_s"])),
+        f"{100 * paused_s / run['timed_s']:.1f}",
+        f"{100 * run['share']:.1f}",
     ]
+
+
+def _summarize(results: Findings, config: Config) -> str:
+    disturbed_runs = results.of(run="disturbed")
+    lines = [
+        f"Links of {config.mbps:g} Mbit/s with a round trip of {config.round_trip_ms:g} ms. The survivors' "
+        "speed is their steps per second, relative to the calm steps. Steps of three nodes are shorter than "
+        "those of four, which makes up for a part of the pauses."
+    ]
+    columns = ["seed", "load average", "calm step, s", "seconds", "kills", "pauses, %", "survivors' speed, %"]
+    lines.append(table(columns, [_describe_speed(run) for run in disturbed_runs], left=1))
     rows = []
     for event, key in (
         ("pause after a kill", "kill_pauses_s"),
         ("pause for a return", "return_pauses_s"),
         ("from a node's start to its first step", "catch_ups_s"),
     ):
-        if times_s := disturbed[key]:
+        if times_s := [seconds for run in disturbed_runs for seconds in run[key]]:
             round_trips = 1000 * statistics.median(times_s) / config.round_trip_ms
             rows.append([event, ", ".join(f"{seconds:.1f}" for seconds in times_s), f"{round_trips:.0f}"])
     lines.append(table(["event", "seconds", "median in round trips"], rows, left=1))
