@@ -6,8 +6,8 @@ goes over stripes instead, the second probe counts their bytes, and the receiver
 
 A busy receiver may see the first probe late, and would time the message too short. So the probes carry the
 sender's clock, and the message counts as begun when the first probe would have arrived without any delay.
-Timings can then only be too long, and the fastest recent one is the best measure of the link. How late the
-first probes are seen shows how much of a timing may be the scheduler's.
+Timings can then only be too long, and the fastest recent one is the best measure of the link. The CPUs may explain
+as much of a timing as the first probe was seen late, and as the sender took to post the second.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dance.distributed.exchange.endpoint import Endpoint, Slot, Transfer
 _INVITATION_TAG = 16
 _PROBE_TAG = 19
 _PROBE = struct.Struct("<IQ")  # the length of the timed message (0 if there was none), and the clock in ns
-_SPREAD_NBYTES = struct.Struct("<Q")  # follows the probe
+_TRAILER = struct.Struct("<QQ")  # follows each copy of a probe: the bytes on stripes so far, and the clock
 _OFFSET_PROBES = 16  # one of so many is likely to be on time, and the clocks hardly drift apart meanwhile
 _RECENT_TIMINGS = 12
 _MAX_DELAY_S = 0.015  # of the scheduler; a message that takes this much longer shows a slower link
@@ -72,11 +72,11 @@ class DelayFilter:
         return Timing(timing.num_bytes, least_s)
 
 
-def estimate_speedup(duration_s: float, lateness_s: float) -> float:
-    """Returns how many times faster a message was if ``lateness_s`` of its duration were the scheduler's."""
-    if duration_s - lateness_s <= duration_s / _MAX_SPEEDUP:
+def estimate_speedup(duration_s: float, delay_s: float) -> float:
+    """Returns how many times faster a message was if ``delay_s`` of its duration were not the link's."""
+    if duration_s - delay_s <= duration_s / _MAX_SPEEDUP:
         return _MAX_SPEEDUP
-    return duration_s / (duration_s - lateness_s)
+    return duration_s / (duration_s - delay_s)
 
 
 class Prober:
@@ -109,8 +109,8 @@ class Prober:
         return bytearray(_PROBE.pack(num_bytes, time.monotonic_ns()))
 
     def send(self, probe: bytearray) -> Transfer:
-        spread_nbytes = _SPREAD_NBYTES.pack(self._endpoint.count_spread_nbytes())
-        return self._endpoint.send(probe + spread_nbytes, _PROBE_TAG)
+        trailer = _TRAILER.pack(self._endpoint.count_spread_nbytes(), time.monotonic_ns())
+        return self._endpoint.send(probe + trailer, _PROBE_TAG)
 
 
 class Stopwatch:
@@ -122,10 +122,10 @@ class Stopwatch:
         self._seconds_per_byte = 0.0
         self._offsets_s: deque[float] = deque(maxlen=_OFFSET_PROBES)  # arrival minus the sender's clock
         self._filter = DelayFilter()
-        self._latenesses_s: deque[float] = deque(maxlen=_RECENT_TIMINGS)
+        self._delays_s: deque[float] = deque(maxlen=_RECENT_TIMINGS)  # by the CPUs of both ends
         self._durations_s: deque[float] = deque(maxlen=_RECENT_TIMINGS)  # after the filter
         self.speedup = 1.0
-        """How many times faster than its timings the link may be, if the scheduler has delayed them."""
+        """How many times faster than its timings the link may be, if the CPUs have delayed them."""
         self._endpoint = endpoint
         self._is_busy = False
         self._num_timings = 0
@@ -144,7 +144,7 @@ class Stopwatch:
 
     def measure(self) -> None:
         """Waits for a pair of probes, and adds their timing."""
-        slot = Slot(_PROBE.size + _SPREAD_NBYTES.size)
+        slot = Slot(_PROBE.size + _TRAILER.size)
         with suppress(RuntimeError):  # the inbox reports a lost peer
             first_probe = self._endpoint.receive(slot, _PROBE_TAG)
             second_probe = self._endpoint.receive(slot, _PROBE_TAG)
@@ -153,12 +153,12 @@ class Stopwatch:
             seen_s = time.monotonic()
             self._endpoint.finish(second_probe)
             num_bytes, sent_ns = _PROBE.unpack_from(slot.memory)
-            [spread_nbytes] = _SPREAD_NBYTES.unpack_from(slot.memory, _PROBE.size)
+            spread_nbytes, posted_ns = _TRAILER.unpack_from(slot.memory, _PROBE.size)
             self._endpoint.wait_for_spread_nbytes(spread_nbytes)
             end_s = time.monotonic()
             self._offsets_s.append(seen_s - 1e-9 * sent_ns)
             lateness_s = self._offsets_s[-1] - min(self._offsets_s)
-            self._latenesses_s.append(lateness_s)
+            self._delays_s.append(lateness_s + 1e-9 * (posted_ns - sent_ns))
             self._record(Timing(num_bytes, end_s - seen_s + lateness_s))
             self._num_untimed = 0
             self._due_s = end_s + max(_MIN_PERIOD_S, 2 * (end_s - self._last_timing_s))
@@ -171,7 +171,7 @@ class Stopwatch:
             corrected_timing = self._filter.correct(timing)
             self.timings.append(corrected_timing)
             self._durations_s.append(corrected_timing.seconds)
-            self.speedup = estimate_speedup(max(self._durations_s), median(self._latenesses_s))
+            self.speedup = estimate_speedup(max(self._durations_s), median(self._delays_s))
             expected_s = self._seconds_per_byte * timing.num_bytes
             if timing.seconds > max(_MIN_COLLAPSE_S, _COLLAPSE_FACTOR * expected_s):
                 self._num_timings = 1

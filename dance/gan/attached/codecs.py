@@ -31,6 +31,7 @@ _COARSEST_FOR_MODEL = "eden:bits=3"
 _KINDS = (*SAFE_CODECS, MODEL)
 _STEP_TIME_SHARE = 0.03  # of a step's time, which the tensors of one kind may spend on a link
 _PACING_ROUND_TRIPS = 0.4  # TCP spreads even a short message over this time, so fewer bits gain nothing
+_DWELL_STEPS = 4  # before a finer codec; short, since on a busy machine one stall can force a coarse one
 _COMPARISON_NUMEL = 1 << 16  # at which the sizes of codecs are compared
 
 
@@ -40,7 +41,8 @@ class Codecs:
     def __init__(self, setting: Setting) -> None:
         self.fixed_codecs = _parse_setting(setting)
         """The codecs that the user has set, by kind. The others follow the speed of the link."""
-        self._policy = Auto(SAFE_CODECS, objective="error")  # picks the finest codec within a time budget
+        # It picks the finest codec within a time budget.
+        self._policy = Auto(SAFE_CODECS, objective="error", dwell_rounds=_DWELL_STEPS)
 
     def __str__(self) -> str:
         if not self.fixed_codecs:
