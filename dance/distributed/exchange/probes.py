@@ -6,8 +6,8 @@ goes over stripes instead, the second probe counts their bytes, and the receiver
 
 A busy receiver may see the first probe late, and would time the message too short. So the probes carry the
 sender's clock, and the message counts as begun when the first probe would have arrived without any delay.
-Timings can then only be too long, and the fastest recent one is the best measure of the link. The CPUs may explain
-as much of a timing as the first probe was seen late, and as the sender took to post the second.
+Timings can then only be too long, and the fastest recent one is the best measure of the link. The CPUs may
+explain as much of a timing as the first probe was seen late, and as the sender took to post the second.
 """
 
 from __future__ import annotations
