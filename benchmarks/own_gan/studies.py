@@ -66,7 +66,7 @@ class Study:
 _RIVALS = ("fl-gan", "md-gan", "pooled")
 _FROM_NOISE = ("model-parallel", "synchronous", *_RIVALS)
 _FROM_IMAGES = ("synchronous", *_RIVALS)
-_MLP = Task(data="mnist", network="mlp", steps=1000, total_batch=80, learning_rate=1e-3)
+_MLP = Task(data="mnist", network="mlp", steps=1500, total_batch=80, learning_rate=3e-4)
 STUDIES = {
     "dcgan": Study(
         "A DCGAN with BatchNorm in both networks, on 3,200 images of Fashion-MNIST at 28 pixels.",
@@ -96,8 +96,8 @@ STUDIES = {
         central_seeds=(0,),
     ),
     "rules": Study(
-        "MLPs without BatchNorm on 3,200 images of MNIST. A row `without` lacks a rule of the layout above.",
-        _MLP,
+        "The DCGAN on 3,200 images of MNIST. A row `without` lacks a rule of the layout above.",
+        Task(data="mnist", network="dcgan", steps=500, total_batch=60, learning_rate=2e-3),
         {
             1: (CENTRAL,),
             5: (
@@ -111,14 +111,14 @@ STUDIES = {
         is_pictured=False,
     ),
     "rules-bn": Study(
-        "Those MLPs with BatchNorm in both networks.",
+        "MLPs with BatchNorm in both networks, on the same images. Central training of them fails.",
         replace(_MLP, network="mlp-bn"),
         {1: (CENTRAL,), 5: ("model-parallel", "without-blending")},
         central_seeds=(0,),
         is_pictured=False,
     ),
     "cost": Study(
-        "The cost of rank 0 at 64 sites, with the MLPs without BatchNorm.",
+        "The cost of rank 0 at 64 sites, with MLPs without BatchNorm.",
         replace(_MLP, steps=50, total_batch=1024),
         {64: ("model-parallel",)},
         measure="cost",
