@@ -108,7 +108,7 @@ class Injector:
         run.kill(fault.victim)
         late_s = time.monotonic()
         run.start(fault.victim)
-        # A node that has finished may be the first of a new run, so it warns and waits for the others.
+        # A node that has finished may be the first to resume the run, so it warns and waits for the others.
         has_finished = any(report.node == fault.victim for report in run.list_reports("finished"))
         run.await_reports([fault.victim], "warned" if has_finished else "told", after_s=late_s)
 

@@ -115,7 +115,7 @@ def train(address: str, port: int, node: int, nodes: Sequence[int], say: Say, sc
     trainer = _Trainer(script, node, say)
 
     def report_warning(record: logging.LogRecord) -> bool:
-        if "the last one has ended" in record.getMessage():
+        if any(words in record.getMessage() for words in ("the last one has ended", "the run restarts")):
             trainer.report("warned")
         return True
 
