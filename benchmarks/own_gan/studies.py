@@ -43,7 +43,8 @@ METHODS = {
     "synchronous": Method(Attached(sectors=False, method="synchronous", codec=_FLOOR), 2),
     "ac-gan": Method(Attached(sectors=True, method="ac-gan", codec=_SLOW_GOSSIP), 2.5),
     "data-parallel": _make_data_parallel(),
-    "without-drift": _make_data_parallel("drift"),
+    "without-scaled-rates": _make_data_parallel("scaled_rates"),
+    "without-scaled-rates-and-drift": _make_data_parallel("scaled_rates", "drift"),
     "fl-gan": Method(rivals.train_fl_gan, 1 / rivals.FL_GAN_EVERY),
     "md-gan": Method(rivals.train_md_gan, 1),
     "pooled": Method(rivals.train_pooled),
@@ -66,12 +67,13 @@ class Study:
 _RIVALS = ("fl-gan", "md-gan", "pooled")
 _FROM_NOISE = ("model-parallel", "synchronous", *_RIVALS)
 _FROM_IMAGES = ("synchronous", *_RIVALS)
+_LOCAL_SGD = ("data-parallel", "without-scaled-rates")
 _MLP = Task(data="mnist", network="mlp", steps=1500, total_batch=80, learning_rate=3e-4)
 STUDIES = {
     "dcgan": Study(
         "A DCGAN with BatchNorm in both networks, on 3,200 images of Fashion-MNIST at 28 pixels.",
         Task(data="fashion-mnist", network="dcgan", steps=600, total_batch=64, learning_rate=2e-3),
-        {1: (CENTRAL,), 4: (*_FROM_NOISE, "ac-gan", "data-parallel"), 16: _FROM_NOISE},
+        {1: (CENTRAL,), 4: (*_FROM_NOISE, "ac-gan", *_LOCAL_SGD), 16: _FROM_NOISE},
     ),
     "residual": Study(
         "Residual networks without normalization, with lazy R1 and DiffAugment, on 1,238 photographs of "
@@ -104,7 +106,8 @@ STUDIES = {
                 "model-parallel",
                 "without-moments",
                 "data-parallel",
-                "without-drift",
+                "without-scaled-rates",
+                "without-scaled-rates-and-drift",
             ),
         },
         central_seeds=(0,),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -22,6 +23,7 @@ from torch.optim.lr_scheduler import (
 )
 
 from dance.gan import attach
+from dance.local_sgd.learning_rate import RateScale
 
 STEPS = 3
 
@@ -167,6 +169,19 @@ def test_an_unchanged_script_keeps_its_rates(make_scheduler, late_factor, tmp_pa
 def test_a_changed_scheduler_with_a_last_epoch_keeps_its_decay(tmp_path):
     follow_schedule(tmp_path, 1, partial(decay_from_step, gamma=0.9))
     assert follow_schedule(tmp_path, 2, decay_from_step) == [0.5**3, 0.5**4, 0.5**5]
+
+
+def test_an_interrupted_step_does_not_save_its_scaled_rate(tmp_path):
+    gan, optimizer = attach_adam(tmp_path)
+    scale = RateScale(9, [optimizer])
+    assert scale.factor(optimizer) == 3
+    with suppress(ZeroDivisionError):
+        for batch in gan.batches([1, 0]):
+            optimizer.step(partial(divmod, 1, batch))
+    gan.close()
+    gan, optimizer = attach_adam(tmp_path)
+    gan.close()
+    assert (gan.step, optimizer.param_groups[0]["lr"]) == (1, 1.0)
 
 
 def test_a_replaced_value_and_a_run_without_epochs_are_named(tmp_path, caplog):

@@ -234,10 +234,10 @@ def test_an_explicit_interval_gives_plain_averaging():
     assert get_results("plain") == pytest.approx([fixed_point] * 4, abs=2e-3)
 
 
-@pytest.mark.parametrize("name", ["new run", "old run"])
-def test_adam_steps_at_the_rate_of_the_script(name):
+@pytest.mark.parametrize(("name", "factor"), [("new run", math.sqrt(SITES)), ("old run", 1.0)])
+def test_adam_takes_longer_steps_only_in_the_loop_of_a_new_run(name, factor):
     for distances in get_results(name):
-        assert distances == pytest.approx((0.2, 0.02), rel=1e-3)
+        assert distances == pytest.approx((0.2 * factor, 0.02), rel=1e-3)
 
 
 @pytest.mark.parametrize("form", LABEL_FORMS)

@@ -78,8 +78,8 @@ METHODS = [
         {"codec": "eden:bits=1"},
         {"details": [f"the changes travel as {Eden(bits=1)}, but their mean as {Eden(bits=3)}"]},
     ),
-    (DATA_PARALLEL, {"sectors": "directions", "sharing": "local-sgd", "drift": True}),
-    (DATA_PARALLEL | {"without": ["drift"]}, {"drift": False}),
+    (DATA_PARALLEL, {"sectors": "directions", "sharing": "local-sgd", "drift": True, "scaled_rates": True}),
+    (DATA_PARALLEL | {"without": ["drift"]}, {"drift": False, "scaled_rates": True}),
 ]
 
 

@@ -35,6 +35,7 @@ from dance.gan.attached.rng import get_random_state, set_random_state
 from dance.gan.attached.role import LOG, MAIN_RANK, Position, Role
 from dance.gan.attached.schedules import advance_scheduler, find_schedulers
 from dance.gan.attached.script_settings import list_settings, read_script_settings, reset_rates
+from dance.local_sgd.learning_rate import restore_rates
 
 __all__ = ["Checkpoints", "Stateful"]
 
@@ -227,6 +228,7 @@ class Checkpoints:
         if self._cluster is not None and self._cluster.has_missed_end:
             return
         self._is_saving = True
+        restore_rates(self._optimizers)
         try:
             self._files.write(self._add_script_state(make_checkpoint(), position))
         except (DanceError, ValueError) as error:

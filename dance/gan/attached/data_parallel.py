@@ -84,7 +84,7 @@ class Worker(Role):
         self._only_site: int | None = None  # if just one rank has data, its networks are copied exactly
 
         # The current round.
-        self._num_sites = 0
+        self._site_weights: dict[int, float] = {}
         self._change_scale = 1.0  # turns the mean over the ranks into the weighted mean over the sites
         self._steps_since_round = 0
         self._last_round_step = 0
@@ -155,7 +155,7 @@ class Worker(Role):
                 self._plan_epoch(rows)
         if self.is_behind_run:
             return None
-        self._training.follow_sites(self._num_sites, resolve_method(self._choice, self.sectors))
+        self._training.follow_sites(self._site_weights.values(), resolve_method(self._choice, self.sectors))
         return self._until_step
 
     def _plan_epoch(self, rows: Mapping[int, Row]) -> None:
@@ -357,7 +357,7 @@ class Worker(Role):
         self._follow_sites(rows)
         num_steps = self._last_round_step - previous_round_step
         has_summary = self._training.shares_norms
-        self._training.follow_sites(self._num_sites, resolve_method(self._choice, self.sectors))
+        self._training.follow_sites(self._site_weights.values(), resolve_method(self._choice, self.sectors))
         if self._training.drift is not None:
             self._training.drift.end_round(self._steps_since_round)
         is_epoch_over = self._ends_epoch(rows)
@@ -429,7 +429,7 @@ class Worker(Role):
     def _follow_sites(self, rows: Mapping[int, Row]) -> None:
         """Adopts the weights that the sites have reported in a round, and their latest step."""
         site_weights = {site: rows[site].weight for site in _list_sites(rows)}
-        self._num_sites = len(site_weights)
+        self._site_weights = site_weights
         self.sectors.is_halved = any(row.is_halved for row in rows.values())
         self.sectors.is_used |= any(row.uses_sectors for row in rows.values())
         if site_weights:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import ExitStack
 from typing import TypedDict
 
@@ -11,6 +12,9 @@ from dance.batch_norm import AllSitesNorm, NormState
 from dance.gan.attached.drift import DriftCorrection
 from dance.gan.attached.method import Method
 from dance.gan.attached.model_set import ModelSet
+from dance.local_sgd.learning_rate import RateScale, restore_rates
+
+_MAX_LEARNERS = 9.0  # a site must stay stable by itself, so its learning rates are at most tripled
 
 
 class LocalTrainingState(TypedDict):
@@ -21,7 +25,7 @@ class LocalTrainingState(TypedDict):
 
 
 class LocalTraining:
-    """Applies ``norm`` and `DriftCorrection` during an epoch, as far as the method has them."""
+    """Applies ``norm``, `DriftCorrection` and `RateScale` during an epoch, as far as the method has them."""
 
     def __init__(self, models: ModelSet, shared_weights: Tensor, norm: AllSitesNorm, method: Method) -> None:
         self.drift = DriftCorrection(models, shared_weights) if method.drift else None
@@ -30,13 +34,18 @@ class LocalTraining:
         self._norm = norm
         self._overrides = ExitStack()
         self._corrects_drift = False
+        self._learners = 1.0
+        self._rate_scale = RateScale(lambda: self._learners, models.optimizers if method.scaled_rates else ())
         norm.set_active(False)
 
-    def follow_sites(self, num_sites: int, method: Method) -> None:
+    def follow_sites(self, site_weights: Collection[float], method: Method) -> None:
         """Begins or continues to train beside the sites of the latest round."""
-        if num_sites < 2:
+        if len(site_weights) < 2:
             self.pause()
             return
+        if method.scaled_rates:
+            effective_sites = sum(site_weights) ** 2 / sum(weight**2 for weight in site_weights)
+            self._learners = min(effective_sites, _MAX_LEARNERS)
         self.shares_norms = method.batch_norm == "all-sites" and bool(self._norm.layers)
         self._norm.set_active(self.shares_norms)
         if method.drift and self.drift is not None and not self._corrects_drift:
@@ -46,8 +55,10 @@ class LocalTraining:
     def pause(self) -> None:
         """Gives the script its plain networks and optimizers back."""
         self._corrects_drift = False
+        self._learners = 1.0
         self.shares_norms = False
         self._norm.set_active(False)
+        restore_rates(self._rate_scale.optimizers)
         self._overrides.close()
 
     def state_dict(self) -> LocalTrainingState:

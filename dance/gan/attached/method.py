@@ -25,7 +25,7 @@ Layout: TypeAlias = Literal["model-parallel", "data-parallel"]
 BatchNormSetting: TypeAlias = Literal["auto", "all-sites", "exact", "local"]
 BatchNormRule: TypeAlias = Literal["all-sites", "exact", "local", "none"]
 SharingKind: TypeAlias = Literal["gossip", "mean", "none", "local-sgd", "gradients"]
-Rule: TypeAlias = Literal["moments", "blending", "label_groups", "drift"]
+Rule: TypeAlias = Literal["moments", "blending", "label_groups", "drift", "scaled_rates"]
 
 AVERAGE_EVERY = 10  # steps between two means, or two rounds of local SGD, by default
 MOMENT_ROUNDS = 5  # between two means of the second moments, which change slowly
@@ -79,6 +79,7 @@ class Method:
             "exact" statistics, or only the "local" ones. It is "none" if there is no such layer.
         blending: Whether a discriminator's BatchNorm blends each batch with its running statistics instead.
         drift: Whether each local step is corrected for the site's drift.
+        scaled_rates: Whether adaptive optimizers step with a multiple of their rate.
         details: Further phrases for the log, such as those of `Role.complete_method`.
     """
 
@@ -92,6 +93,7 @@ class Method:
     batch_norm: BatchNormRule = "none"
     blending: bool = False
     drift: bool = False
+    scaled_rates: bool = False
     details: tuple[str, ...] = ()
 
     def to_dict(self) -> dict[str, object]:
@@ -118,6 +120,8 @@ class Method:
             phrases.append("GradScaler.scale is wrapped to read its scale")
         if self.drift:
             phrases.append("each step is corrected for the site's drift")
+        if self.scaled_rates:
+            phrases.append("adaptive optimizers step with sqrt(sites) times their rate, at most 3 times")
         return f'method "{self.name}", {self.layout}: {"; ".join([*phrases, *self.details])}'
 
 
@@ -145,6 +149,7 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
         batch_norm=_choose_batch_norm(choice, sharing, is_old=is_old),
         blending=has_directions and may_blend(choice),
         drift=corrects_steps and "drift" not in choice.without,
+        scaled_rates=corrects_steps and "scaled_rates" not in choice.without,
         details=tuple(details),
     )
 
