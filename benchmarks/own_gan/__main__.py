@@ -1,6 +1,6 @@
 """Image quality and bytes of `dance.gan.attach`, beside central training, pooling, FL-GAN and MD-GAN.
 
-    python -m benchmarks.own_gan --photographs flower_photos     all missing runs; three hours of one core
+    python -m benchmarks.own_gan --photographs flower_photos     all missing runs; four hours of one core
     python -m benchmarks.own_gan --only dcgan --sites 4 --methods synchronous --seeds 0 --again
     python -m benchmarks.own_gan --report                        only the tables and the picture
 
@@ -106,7 +106,7 @@ def _select_runs(config: Config) -> Iterator[Run]:
             task = replace(study.task, sites=sites, steps=config.steps or study.task.steps)
             if task.data == "flowers":
                 task = replace(task, photographs=config.photographs)
-            for seed in config.seeds or study.list_seeds(method):
+            for seed in config.seeds or study.list_seeds(method, sites):
                 yield Run(name, task, method, seed, folder)
 
 

@@ -13,6 +13,7 @@ from benchmarks.own_gan.tasks import Task
 
 CENTRAL = "central"
 REAL = "real"
+_RIVALS = ("fl-gan", "md-gan", "pooled")
 # What "auto" takes on a slow link. A mean of discriminators has 3 bits on any link.
 _SLOW_LINK = {"input": "int8", "image": "int4", "feedback": "eden:bits=2", "model": "eden:bits=3"}
 _SLOW_GOSSIP = _SLOW_LINK | {"discriminator": "eden:bits=1"}
@@ -41,6 +42,7 @@ METHODS = {
     "without-moments": _make_model_parallel("moments"),
     "without-blending": _make_model_parallel("blending"),
     "synchronous": Method(Attached(sectors=False, method="synchronous", codec=_FLOOR), 2),
+    "synchronous-4-bits": Method(Attached(sectors=False, method="synchronous", codec="lowrank:bits=4"), 2),
     "ac-gan": Method(Attached(sectors=True, method="ac-gan", codec=_SLOW_GOSSIP), 2.5),
     "data-parallel": _make_data_parallel(),
     "without-scaled-rates": _make_data_parallel("scaled_rates"),
@@ -57,14 +59,15 @@ class Study:
     task: Task
     methods_by_sites: dict[int, tuple[str, ...]]
     measure: Literal["quality", "accuracy", "cost"] = "quality"
-    central_seeds: tuple[int, ...] = (0, 1, 2)
+    seeds: tuple[int, ...] = (0, 1, 2)
     is_pictured: bool = True
 
-    def list_seeds(self, method: str) -> tuple[int, ...]:
-        return self.central_seeds if method == CENTRAL else (0,)
+    def list_seeds(self, method: str, sites: int) -> tuple[int, ...]:
+        """Only the recommended method and its rivals are repeated, and only where a run takes minutes."""
+        is_repeated = method in (CENTRAL, "synchronous", "synchronous-4-bits", *_RIVALS) and sites <= 4
+        return self.seeds if is_repeated else self.seeds[:1]
 
 
-_RIVALS = ("fl-gan", "md-gan", "pooled")
 _FROM_NOISE = ("model-parallel", "synchronous", *_RIVALS)
 _FROM_IMAGES = ("synchronous", *_RIVALS)
 _LOCAL_SGD = ("data-parallel", "without-scaled-rates")
@@ -79,7 +82,7 @@ STUDIES = {
         "Residual networks without normalization, with lazy R1 and DiffAugment, on 1,238 photographs of "
         "three kinds of flowers at 24 pixels.",
         Task(data="flowers", network="residual", steps=800, total_batch=32, learning_rate=2e-3),
-        {1: (CENTRAL,), 4: _FROM_NOISE, 16: _FROM_NOISE},
+        {1: (CENTRAL,), 4: (*_FROM_NOISE, "synchronous-4-bits"), 16: _FROM_NOISE},
     ),
     "pix2pix": Study(
         "A U-Net and a patch discriminator, both with BatchNorm, which turn drawings of edges into 3,200 "
@@ -95,7 +98,7 @@ STUDIES = {
         Task(data="mnist-dirichlet", network="conditional", steps=1300, total_batch=320, learning_rate=2e-3),
         {1: (REAL, CENTRAL), 10: ("model-parallel",)},
         measure="accuracy",
-        central_seeds=(0,),
+        seeds=(0,),
     ),
     "rules": Study(
         "The DCGAN on 3,200 images of MNIST. A row `without` lacks a rule of the layout above.",
@@ -110,14 +113,14 @@ STUDIES = {
                 "without-scaled-rates-and-drift",
             ),
         },
-        central_seeds=(0,),
+        seeds=(0,),
         is_pictured=False,
     ),
     "rules-bn": Study(
         "MLPs with BatchNorm in both networks, on the same images. Central training of them fails.",
         replace(_MLP, network="mlp-bn"),
         {1: (CENTRAL,), 5: ("model-parallel", "without-blending")},
-        central_seeds=(0,),
+        seeds=(0,),
         is_pictured=False,
     ),
     "cost": Study(

@@ -24,7 +24,7 @@ from benchmarks.own_gan.studies import STUDIES
 from dance.lowrank.budget import Budget
 
 pytestmark = pytest.mark.usefixtures("one_thread")
-TASK = replace(STUDIES["rules"].task, sites=4, steps=10, total_batch=800)
+TASK = replace(STUDIES["rules"].task, network="mlp", sites=4, steps=10, total_batch=800)
 DATASET_SIZE = 6000
 
 
