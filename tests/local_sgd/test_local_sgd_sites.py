@@ -250,6 +250,8 @@ CASES: dict[str, Callable[[int], None]] = {
     )
     for kind in kinds
 }
+if not hasattr(torch.cpu.Stream, "record_event"):  # FSDP2 of torch 2.6 cannot run a model on a CPU
+    CASES = {name: case for name, case in CASES.items() if "fsdp" not in name}
 CASES |= {"tensor parallel": tensor_parallel, "refusals": refusals}
 CASES["only leaders"] = only_leaders  # last, because ranks have then made unequally many
 

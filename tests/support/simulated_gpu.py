@@ -51,6 +51,8 @@ _CLOCK = SimpleNamespace(spent_s=0.0, is_read=False)
 
 def missing() -> str:
     """Why the devices cannot be simulated here; empty if they can."""
+    if torch.__version__ < "2.7":
+        return "the simulated GPU does not compile with the headers of torch 2.6"
     if torch.version.cuda or torch.version.hip:
         return "this build of torch has GPUs of its own"
     return "" if shutil.which("c++") else "no C++ compiler (c++) on PATH"
