@@ -42,7 +42,6 @@ METHODS = {
     "without-moments": _make_model_parallel("moments"),
     "without-blending": _make_model_parallel("blending"),
     "synchronous": Method(Attached(sectors=False, method="synchronous", codec=_FLOOR), 2),
-    "synchronous-4-bits": Method(Attached(sectors=False, method="synchronous", codec="lowrank:bits=4"), 2),
     "ac-gan": Method(Attached(sectors=True, method="ac-gan", codec=_SLOW_GOSSIP), 2.5),
     "data-parallel": _make_data_parallel(),
     "without-scaled-rates": _make_data_parallel("scaled_rates"),
@@ -64,7 +63,7 @@ class Study:
 
     def list_seeds(self, method: str, sites: int) -> tuple[int, ...]:
         """Only the recommended method and its rivals are repeated, and only where a run takes minutes."""
-        is_repeated = method in (CENTRAL, "synchronous", "synchronous-4-bits", *_RIVALS) and sites <= 4
+        is_repeated = method in (CENTRAL, "synchronous", *_RIVALS) and sites <= 4
         return self.seeds if is_repeated else self.seeds[:1]
 
 
@@ -82,7 +81,7 @@ STUDIES = {
         "Residual networks without normalization, with lazy R1 and DiffAugment, on 1,238 photographs of "
         "three kinds of flowers at 24 pixels.",
         Task(data="flowers", network="residual", steps=800, total_batch=32, learning_rate=2e-3),
-        {1: (CENTRAL,), 4: (*_FROM_NOISE, "synchronous-4-bits"), 16: _FROM_NOISE},
+        {1: (CENTRAL,), 4: _FROM_NOISE, 16: _FROM_NOISE},
     ),
     "pix2pix": Study(
         "A U-Net and a patch discriminator, both with BatchNorm, which turn drawings of edges into 3,200 "

@@ -68,13 +68,17 @@ def require_look_ahead(look_ahead: LookAhead | None, codec: object) -> None:
 
 def choose_length(group: Mapping[str, Any]) -> float:
     """Returns by how many updates a parameter group looks ahead. Without momentum that would harm."""
+    return min(_SHARE_OF_LAG * compute_lag(group), _MAX_AUTOMATIC_LENGTH)
+
+
+def compute_lag(group: Mapping[str, Any]) -> float:
+    """Returns by how many steps the momentum of a parameter group delays its gradients, on average."""
     if "train_mode" in group:  # a schedule-free optimizer chooses by itself where gradients are taken
         return 0.0
     candidates = [group.get(key) for key in ("momentum", "beta1", "mu")]
     candidates.append((group.get("betas") or [None])[0])
     momentum = next((float(value) for value in candidates if value), 0.0)
-    lag = momentum / (1.0 - momentum) if momentum < 1.0 else math.inf
-    return min(_SHARE_OF_LAG * lag, _MAX_AUTOMATIC_LENGTH)
+    return momentum / (1.0 - momentum) if momentum < 1.0 else math.inf
 
 
 def _list_inner_optimizers(optimizer: object) -> list[Optimizer]:
@@ -130,6 +134,10 @@ class LookAhead:
     @property
     def lacks_optimizer(self) -> bool:
         return self.length != 0 and not self._followers
+
+    def find_length(self, group: Mapping[str, Any]) -> float:
+        """Returns the length for a parameter group; a subclass may have another rule."""
+        return choose_length(group) if self.length == "auto" else self.length
 
     def add_optimizers(self, optimizers: Optimizers) -> None:
         for optimizer in optimizers if isinstance(optimizers, (list, tuple)) else [optimizers]:
@@ -252,7 +260,7 @@ class LookAhead:
         steps: dict[str, _Step] = {}
         for group in optimizer.param_groups:
             params = {self._names[param]: param for param in group["params"] if param in self._names}
-            length = choose_length(group) if self.length == "auto" else self.length
+            length = self.find_length(group)
             if length == 0 or not params:
                 continue
             key = next(iter(params))

@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 from dance.codecs import Like
 from dance.distributed.members import Members
-from dance.lowrank.look_ahead import Length
+from dance.lowrank.look_ahead import Length, LookAhead
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.compression import parse_gradient_codec
 from dance.synchronous.run import Quorum, SynchronousRun
@@ -65,7 +65,8 @@ def attach(
     if look_ahead is None:
         look_ahead = "auto" if isinstance(settings, LowRankCodec) else 0
     params = dict.fromkeys(param for each in optimizers for param in list_params(each))
-    state = TrainingState(model, optimizers, {"the model": params}, codec=settings, look_ahead=look_ahead)
+    groups = {"the model": params}
+    state = TrainingState(model, optimizers, groups, codec=settings, look_ahead=LookAhead(look_ahead))
     return SynchronousRun(state, members, Quorum(min_ranks=min_ranks, wait_s=wait_s, save=save))
 
 

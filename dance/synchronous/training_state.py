@@ -12,7 +12,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.distributed.model_tensors import digest
-from dance.lowrank.look_ahead import Length, LookAhead, LookAheadSnapshot
+from dance.lowrank.look_ahead import LookAhead, LookAheadSnapshot
 from dance.synchronous.averager import AveragerState, GradientAverager
 from dance.synchronous.compression import GradientCodec
 from dance.synchronous.riders import ChangingTensors, Rider
@@ -87,7 +87,7 @@ class TrainingState:
         groups: Mapping[str, Iterable[Tensor]],
         *,
         codec: GradientCodec,
-        look_ahead: Length,
+        look_ahead: LookAhead,
     ) -> None:
         self.model = model
         self.optimizers = optimizers
@@ -97,7 +97,7 @@ class TrainingState:
             group: GradientAverager({names[param]: param for param in params}, codec)
             for group, params in groups.items()
         }
-        self.look_ahead = LookAhead(look_ahead)
+        self.look_ahead = look_ahead
         self.is_replaying = False
         self.step = 0
         self.rounds = 0

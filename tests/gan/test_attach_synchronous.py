@@ -386,8 +386,7 @@ def sum_gradients(rank, _world):
             descend(g_sgd, (g.weight * grad).sum())
         state = gan.state_dict()["role"]["lockstep"]
         [residual] = state["residuals"].values()
-        ahead = sum(state["method"]["look_ahead"]["updates"].values())
-        results[codec] = ahead - g.weight.detach(), residual, grads.mean(1).sum(0)
+        results[codec] = -g.weight.detach(), residual, grads.mean(1).sum(0)
         gan.close()
     return results
 
@@ -401,6 +400,31 @@ def test_what_is_not_delivered_stays_in_the_residuals(codec):
         delivered + unsent, total, rtol=0, atol=1e-4
     )  # 12 roundings of values below 20
     assert (unsent.abs().max() > 0) == (codec != "lowrank:bits=32")
+
+
+def measure_look_ahead(_rank, _world):
+    """Returns for each momentum by how many updates the weights are ahead of those of plain SGD."""
+    lengths = {}
+    for momentum in (0.0, 0.2, 0.5, 0.9):
+        g, d = nn.Linear(1, 1, bias=False), nn.Linear(1, 1)
+        g_sgd, d_sgd = (torch.optim.SGD(each.parameters(), 1 / 64, momentum) for each in (g, d))
+        gan = attach(g, d, g_sgd, d_sgd, method="synchronous", codec="lowrank:bits=32")
+        plain_g = nn.Linear(1, 1, bias=False)
+        plain_g.load_state_dict(g.state_dict())
+        plain_sgd = torch.optim.SGD(plain_g.parameters(), 1 / 64, momentum)
+        for _ in gan.batches(range(80)):  # the length fades in up to 0.9**80 = 0.0002
+            previous_weight = plain_g.weight.item()
+            descend(g_sgd, g.weight.sum())
+            descend(plain_sgd, plain_g.weight.sum())
+        weight = plain_g.weight.item()
+        lengths[momentum] = (g.weight.item() - weight) / (weight - previous_weight)
+        gan.close()
+    return lengths
+
+
+def test_the_weights_are_ahead_by_the_lag_of_the_momentum_up_to_one_update():
+    for lengths in run_once(measure_look_ahead, SITES):
+        assert lengths == pytest.approx({0.0: 0.0, 0.2: 0.25, 0.5: 1.0, 0.9: 1.0}, abs=2e-3)
 
 
 def read_batches_in_advance(rank):

@@ -28,6 +28,7 @@ from dance.gan.attached.network import Cluster
 from dance.gan.attached.role import MAIN_RANK, Progress, Role
 from dance.gan.attached.shared_objects import SharedModule, is_common_state
 from dance.gan.attached.stats import RankStats
+from dance.lowrank.look_ahead import LookAhead, compute_lag
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.catch_up import Tail, catch_up
 from dance.synchronous.compression import parse_gradient_codec
@@ -35,8 +36,12 @@ from dance.synchronous.lockstep import Lockstep, LockstepState
 from dance.synchronous.rounds import Round
 from dance.synchronous.training_state import Snapshot, TrainingState, list_params
 
-# Error feedback delays the gradients, and a delay makes the two players circle each other.
-_LOOK_AHEAD = 1.0
+
+class _PlayersLookAhead(LookAhead):
+    """Makes up for the whole lag of a momentum, because a delay makes the two players circle each other."""
+
+    def find_length(self, group: Mapping[str, object]) -> float:
+        return min(compute_lag(group), 1.0)
 
 
 class SiteState(ModelState):
@@ -100,7 +105,7 @@ class SynchronousSite(Role):
             self.models.optimizers,
             _group_params(generators, discriminators),
             codec=self._codec,
-            look_ahead=_LOOK_AHEAD if isinstance(self._codec, LowRankCodec) else 0,
+            look_ahead=_PlayersLookAhead("auto") if isinstance(self._codec, LowRankCodec) else LookAhead(0),
         )
         self._state.objects["the epoch"] = self._epoch
         self._lockstep = Lockstep(self._state)
@@ -129,7 +134,7 @@ class SynchronousSite(Role):
     def complete_method(self, method: Method) -> Method:
         details = [f"gradients travel as {self._codec}"]
         if self._state.look_ahead.length != 0:
-            details.append("each optimizer keeps the weights one update ahead")
+            details.append("an optimizer with momentum keeps the weights up to one update ahead")
         if self._exact_layers and method.batch_norm != "exact":
             details.append(
                 f"{len(self._exact_layers)} BatchNorm layers before a head take exact statistics, which "
