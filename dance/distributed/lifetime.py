@@ -17,6 +17,7 @@ import torch.distributed as dist
 from dance.distributed import torch_internals
 from dance.distributed.backends import connect_backends
 from dance.distributed.connections import unwatch_connections, watch_connections
+from dance.distributed.freeing import free_in_background
 from dance.distributed.torch_internals import GlooBackend, PrefixStore, Store
 from dance.distributed.tracebacks import mark_tracebacks
 
@@ -128,6 +129,10 @@ def destroy(group: dist.ProcessGroup) -> None:
     """Ends ``group`` and frees its connections; with the default group all others of the process end, too."""
     interrupt(group)
     unwatch_connections(group)
+    ending_groups = {group}
+    if group is dist.group.WORLD:
+        ending_groups.update(torch_internals.list_gloo_groups())
+    for ending_group in ending_groups:
+        free_in_background(ending_group)
     if torch_internals.is_registered(group):  # else the user has destroyed it
         dist.destroy_process_group(group)
-    torch_internals.defer_destructor(group)

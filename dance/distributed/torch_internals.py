@@ -31,7 +31,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from dance.base.tcp.connection import Address, normalize_address
 
-_IDLE_AFTER_S = 2.0
 _NEVER_SENT_TAG = (1 << 31) - 100
 _BATCH_VARIABLE = "GLOO_ENABLE_STORE_V2_API"
 _METHODS_AND_OPTIONS = {
@@ -66,17 +65,12 @@ def is_registered(group: dist.ProcessGroup) -> bool:
     return group in c10d._world.pg_map
 
 
-def defer_destructor(group: dist.ProcessGroup) -> None:
-    """Keeps a destroyed group alive for a moment under torch 2.6, until gloo's threads are idle.
-
-    There the destructor waits for those threads with the GIL, which they need to free the last call's
-    tensors.
-    """
-    if hasattr(dist.ProcessGroup, "shutdown"):  # a later version
-        return
-    timer = threading.Timer(_IDLE_AFTER_S, lambda _: None, args=[group])
-    timer.daemon = True
-    timer.start()
+def list_cpu_backends(group: dist.ProcessGroup) -> list[object]:
+    """Returns the object that owns the group's connections and threads for CPU tensors, if it has one."""
+    try:
+        return [group._get_backend(torch.device("cpu"))]
+    except RuntimeError:
+        return []
 
 
 def reset_group_count() -> None:

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import gc
+import os
+import signal
+import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_once
+from processes import run_once, run_ranks, wait_for
 from torch.distributed.distributed_c10d import PrefixStore, _get_default_store
 
 import dance
@@ -89,3 +93,49 @@ def _left(rank: int, world: int) -> dict[str, bool]:
 @pytest.mark.parametrize("name", CALLS)
 def test_a_broken_group_ends(name: str) -> None:
     assert not run_once(_left, 2)[0][name]
+
+
+def _free_during_message(rank: int) -> None:
+    """Rank 0 drops a group whose broadcast is partly sent, and only then lets the paused receiver go on."""
+    store = _get_default_store()
+    group = lifetime.make_group(store, "stuck", range(2), rank, connect_s=600.0, timeout=timedelta(days=1))
+    values = torch.ones(1 << 24)  # far more than sockets hold
+    if rank == 1:
+        dist.broadcast(values, 0, group=group, async_op=True)
+        time.sleep(0.3)  # gloo's thread asks for the message
+        store.set("receiver", str(os.getpid()))
+        os.kill(os.getpid(), signal.SIGSTOP)
+        lifetime.destroy(group)
+        return
+    receiver = int(store.get("receiver"))
+    wait_for(lambda: Path(f"/proc/{receiver}/stat").read_text().split()[2] == "T")
+    dist.broadcast(values, 0, group=group, async_op=True)
+    time.sleep(0.3)  # gloo's thread begins to send
+    lifetime.destroy(group)
+    del group
+    gc.collect()
+    os.kill(receiver, signal.SIGCONT)
+
+
+def test_freeing_a_group_does_not_wait_for_a_partly_sent_message() -> None:
+    run_ranks(_free_during_message, 2)
+
+
+def _list_threads() -> set[str]:
+    return set(os.listdir("/proc/self/task"))
+
+
+def _wait_until_threads_end(rank: int) -> None:
+    earlier_threads = _list_threads()
+    store = _get_default_store()
+    group = lifetime.make_group(store, "idle", range(2), rank, connect_s=600.0, timeout=timedelta(days=1))
+    dist.barrier(group)
+    dist.barrier()
+    assert _list_threads() > earlier_threads
+    lifetime.destroy(group)
+    del group
+    wait_for(lambda: _list_threads() <= earlier_threads)
+
+
+def test_the_threads_of_a_destroyed_group_end() -> None:
+    run_ranks(_wait_until_threads_end, 2)

@@ -36,6 +36,7 @@ for version in ${VERSIONS:-2.6 newest}; do
     elif [ "$name" = tests ]; then
       line="python -m pytest -q -p no:cacheprovider $(printf "$root/tests/%s " distributed/test_hierarchy.py local_sgd/test_local_sgd_sites.py \
         distributed/test_members.py::test_killed_nodes_are_named_and_return any_program/test_compress_all.py \
+        distributed/test_broken_groups.py::test_freeing_a_group_does_not_wait_for_a_partly_sent_message \
         distributed/test_dead_peers.py any_program/test_undo.py any_program/test_background_errors.py gan/test_attach_one_site.py \
         batch_norm/test_all_sites_norm.py gan/test_attach_synchronous.py gan/test_plain_ac_gan.py)"  # the first two have cases with FSDP2
     elif [[ $name == fsdp* && $version == 2.[678] ]]; then

@@ -18,6 +18,7 @@ from torch.distributed.rendezvous import rendezvous
 
 from dance.base import slurm
 from dance.base.site_names import is_invited
+from dance.distributed.freeing import free_in_background
 from dance.distributed.members import Group, Members, agree_on_interface
 from dance.distributed.meters import add_carrier
 from dance.distributed.recovery import AbortError, Replica, Roster
@@ -25,7 +26,6 @@ from dance.distributed.torch_internals import (
     PrefixStore,
     batch_address_reads,
     default_group,
-    defer_destructor,
     get_store,
 )
 from dance.errors import PeerError
@@ -224,7 +224,7 @@ def destroy_group(group: dist.ProcessGroup) -> None:
     if dist.is_initialized():
         with suppress(ValueError):
             dist.destroy_process_group(group)
-        defer_destructor(group)
+        free_in_background(group)
 
 
 def check_main_is_present(roster: Roster) -> None:
