@@ -16,6 +16,7 @@ class Reading:
     Attributes:
         rate_mbps: Of all senders together.
         latency_s: The time of a delivery without bytes; between distant ranks at least the round trip.
+        deviation: Of one delivery's time, relative to the prediction.
         is_lower_bound: Whether the link may be much faster.
         is_in_doubt: Whether the latest deliveries were much faster, which the meter does not believe yet.
         num_changes: Grows whenever a meter detects a change.
@@ -23,9 +24,13 @@ class Reading:
 
     rate_mbps: float
     latency_s: float
+    deviation: float = 0.0
     is_lower_bound: bool = False
     is_in_doubt: bool = False
     num_changes: int = 0
+
+    def predict_s(self, num_bytes: float) -> float:
+        return self.latency_s + self.predict_transfer_s(num_bytes)
 
     def predict_transfer_s(self, num_bytes: float) -> float:
         """Returns the time of ``num_bytes`` without the latency, which no codec saves."""
@@ -39,9 +44,12 @@ def read_slowest(meters: Iterable[LinkMeter], num_senders: int) -> Reading | Non
     if not measured_mbps:
         return None
     slowest = min(measured_mbps, key=measured_mbps.__getitem__)
+    estimate = slowest.estimate()
+    assert estimate is not None
     return Reading(
-        rate_mbps=num_senders * measured_mbps[slowest],
-        latency_s=slowest.latency_s,
+        rate_mbps=num_senders * estimate.rate_mbps,
+        latency_s=estimate.latency_s,
+        deviation=estimate.deviation,
         is_lower_bound=slowest.is_lower_bound,
         is_in_doubt=bool(slowest.state_dict()["doubtful"]["seconds"]),
         num_changes=sum(meter.num_changes for meter in measured_mbps),

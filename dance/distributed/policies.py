@@ -17,6 +17,7 @@ from dance.codecs import Codec, Uncompressed
 from dance.distributed.direct import gather_at_once
 from dance.distributed.gloo.watchdog import get_watchdog
 from dance.distributed.group import GroupState, get_state
+from dance.distributed.meters import GroupLink
 from dance.distributed.request import NONE, Bundle, Request, format_dtype, join_bundles
 from dance.distributed.streams import Download, upload
 from dance.distributed.timeouts import describe_failure
@@ -160,7 +161,8 @@ class Choice:
 
     def sync_policy_stats(self, group: dist.ProcessGroup, state: GroupState) -> None:
         """Starts the all-reduce of the policy's measurements, if it is due."""
-        if state.agreements[self.policy].share(group, state.device):
+        over_gloo = state.has_gloo and self.send.device == "cpu"
+        if state.agreements[self.policy].share(group, state.device, over_gloo=over_gloo):
             state.totals.count_agreement()
 
 
@@ -210,10 +212,15 @@ class Agreement:
         self._round = getattr(self._policy, "round", self._round) + 1
         return self._round
 
-    def share(self, group: dist.ProcessGroup, device: torch.device) -> bool:
-        """Starts sharing this rank's measurements if the policy asks for it; returns whether it did."""
+    def share(self, group: dist.ProcessGroup, device: torch.device, *, over_gloo: bool) -> bool:
+        """Starts sharing this rank's measurements if the policy asks for it; returns whether it did.
+
+        Only calls ``over_gloo`` show their deliveries to the meters.
+        """
         if not self._policy.shares(self._round):
             return False
+        if isinstance(self._policy, Policy):  # any object with its other methods may serve as one
+            self._policy.observe_link(GroupLink(group).read() if over_gloo else None)
         host_measurements = np.array(self._policy.figures(), dtype=np.float64)
         measurements = upload(torch.from_numpy(host_measurements), device)
         with _as_peer_error():

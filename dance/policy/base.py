@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dance.bandwidth import LinkInfo, LinkMeter
+from dance.bandwidth.reading import Reading
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Lossless
 from dance.codecs import codec as to_codec
@@ -346,6 +347,9 @@ class Policy:
 
     def observe(self, send: Send, codec: Codec, outcome: Outcome) -> None:
         """Learns from a call's measurements at this rank; may be called on any thread."""
+
+    def observe_link(self, reading: Reading | None) -> None:
+        """Receives this rank's reading of `dance.distributed.links`, before each call of `figures`."""
 
     def shares(self, call: int) -> bool:
         """Returns whether ranks exchange measurements after ``call``, the latest one passed to `choose`."""

@@ -2,9 +2,9 @@
 
 The exchange reduces one float64 vector to its elementwise maximum. For each recent call it holds: the
 duration and the mean of similar calls (both negated, to get the minimum), the sum of the call's parts, and
-the transfer time per byte. Then follow the speed of each codec, the kernel's figures of the link, the number
-of the latest call, and a digest of all decisions with its negation, which shows whether the ranks made the
-same ones.
+the transfer time per byte. Then follow the speed of each codec, the kernel's figures of the link, the reading
+of its meters, the number of the latest call, and a digest of all decisions with its negation, which shows
+whether the ranks made the same ones.
 
 Waiting for stragglers must not count against the codec. The shortest duration is that of the last rank to
 start, which waits for no one. It shows the speed of the link, but understates the cost of a compressed call:
@@ -27,6 +27,7 @@ import numpy as np
 
 from dance.bandwidth import LinkEstimate
 from dance.bandwidth.meter import add_path
+from dance.bandwidth.reading import Reading
 from dance.base.snapshot import Copyable
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Uncompressed
@@ -49,11 +50,12 @@ _CODEC_SLOTS = 24  # slots for codec speeds: candidates with and without feedbac
 _ROWS = 4
 _MINUS_SECONDS, _MINUS_MEAN_S, _PARTS_S, _WIRE_S_PER_BYTE = range(_ROWS)
 
-# Fields of the vector. Its length is fixed (2,488 bytes), so the all-reduce works even if ranks disagree.
+# Fields of the vector. Its length is fixed (2,520 bytes), so the all-reduce works even if ranks disagree.
 _CALLS = slice(0, _ROWS * _CALL_SLOTS)
 _SPEEDS = slice(_CALLS.stop, _CALLS.stop + 2 * _CODEC_SLOTS)
 _PATH = slice(_SPEEDS.stop, _SPEEDS.stop + 4)
-_LATEST_CALL = _PATH.stop
+_READING = slice(_PATH.stop, _PATH.stop + 4)
+_LATEST_CALL = _READING.stop
 _DIGEST = _LATEST_CALL + 1
 _MINUS_DIGEST = _DIGEST + 1
 _LENGTH = _MINUS_DIGEST + 1
@@ -182,7 +184,7 @@ class CallHistory(Copyable):
             for durations_s in self._seconds.values():
                 durations_s.clear()
 
-    def figures(self) -> Figures:
+    def figures(self, reading: Reading | None = None) -> Figures:
         """Returns this rank's vector; measures the speeds of new codecs."""
         vector = np.zeros(_LENGTH)
         speed_rows = vector[_SPEEDS].reshape(_CODEC_SLOTS, 2)  # a view
@@ -192,6 +194,8 @@ class CallHistory(Copyable):
                 speed = self.speeds.of(codec, feedback=feedback, device=device)
                 speed_rows[slot] = (speed.encode_s, speed.decode_s)
         vector[_PATH] = _encode_path(self._path)
+        if reading is not None:
+            vector[_READING] = _encode_reading(reading)
         vector[_LATEST_CALL] = 0 if self._latest is None else self._latest.round
         digest = self._digest_number()
         vector[_DIGEST] = digest
@@ -291,11 +295,28 @@ def _decode_path(figures: Figures) -> PathEstimate | None:
     )
 
 
+def _encode_reading(reading: Reading) -> tuple[float, float, float, float]:
+    """Returns numbers whose maximum over the ranks describes the worst reading."""
+    return 1.0 / reading.rate_mbps, reading.latency_s, reading.deviation, reading.num_changes
+
+
+def _decode_reading(figures: Figures) -> Reading | None:
+    """Returns the lowest rate and the longest latency that any rank has read; None if none has a reading."""
+    s_per_megabit, latency_s, deviation, num_changes = figures[_READING].tolist()
+    if not s_per_megabit:
+        return None
+    return Reading(
+        rate_mbps=1.0 / s_per_megabit, latency_s=latency_s, deviation=deviation, num_changes=int(num_changes)
+    )
+
+
 class ConsensusPolicy(Policy):
     """A policy that chooses codecs for collectives from measurements shared by all ranks.
 
     ``arguments`` is a string that differs between ranks if their constructor arguments do.
     """
+
+    _reading: Reading | None = None  # of this rank's link
 
     def __init__(self, arguments: str) -> None:
         super().__init__()
@@ -375,6 +396,9 @@ class ConsensusPolicy(Policy):
         if send.is_collective:
             self._history.observe(send, codec, outcome)
 
+    def observe_link(self, reading: Reading | None) -> None:
+        self._reading = reading
+
     def shares(self, call: int) -> bool:
         """Returns whether ranks exchange measurements after ``call``, the latest one passed to `choose`.
 
@@ -386,7 +410,7 @@ class ConsensusPolicy(Policy):
 
     def figures(self) -> Figures:
         """Returns this rank's measurements since the last agreement; the first time measures codec speeds."""
-        return self._history.figures()
+        return self._history.figures(self._reading)
 
     def agree(self, figures: Figures) -> None:
         """Learns from the reduced measurements. Raises ValueError at all ranks if their decisions differ."""
@@ -400,7 +424,7 @@ class ConsensusPolicy(Policy):
             shape = shape_of(call.send)
             self._agreed[shape] = self._agreed.get(shape, 0) + 1
         previous_regime = self._model.regime  # counts the changes of the link
-        surprise = self._model.learn(calls)
+        surprise = self._model.learn(calls, _decode_reading(figures))
         unexpected = surprise >= 1.0  # more than noise explains
         link_changed = self._model.regime != previous_regime
         if link_changed:

@@ -13,6 +13,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, ClassVar
 
+from dance.bandwidth.reading import Reading
 from dance.base.files import explain_write_errors, to_json_value
 from dance.base.snapshot import Copyable
 from dance.codecs import Codec
@@ -127,6 +128,9 @@ class CallLog(Policy, Copyable):
             line = json.dumps(to_json_value(record), allow_nan=False) + "\n"
             with explain_write_errors(self.path), open(self.path, "a", encoding="utf-8") as file:
                 file.write(line)
+
+    def observe_link(self, reading: Reading | None) -> None:
+        self.policy.observe_link(reading)
 
     def shares(self, call: int) -> bool:
         """Returns whether the ranks exchange their measurements (`figures`) after ``call``."""

@@ -1,10 +1,11 @@
 """Model of the time that a collective takes with each codec; all ranks of a group have the same one.
 
-A call's time is coding plus transfer, corrected by measured calls. The transfer of compressed calls is timed
-separately. Torch's uncompressed (direct) collectives are timed as a whole, so they have their own meter. Both
-use one link: a meter without recent measurements is scaled by the change that the other saw meanwhile.
+A call's time is coding plus transfer, corrected by measured calls. The transfer of compressed calls follows
+from the slowest rank's reading of its link; where there is none, as with NCCL, it is fitted to their timings.
+Torch's uncompressed (direct) collectives show no deliveries, and are timed as a whole. Both use one link: the
+transport without recent measurements is scaled by the change that the other saw meanwhile.
 
-The meters time phases, not whole calls.
+A transport predicts phases, not whole calls.
 
 Between distant ranks the kernel knows the round trip. A call's round trips are taken off all measurements,
 and added to all predictions, so that they do not count as a low rate.
@@ -13,12 +14,13 @@ and added to all predictions, so that they do not count as a low rate.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from statistics import median
 from typing import Any, TypeAlias, TypedDict
 
 from dance.bandwidth import LinkMeter
+from dance.bandwidth.reading import Reading
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
@@ -26,6 +28,7 @@ from dance.codecs.speed import Speed
 from dance.plan import Plan
 from dance.policy.base import Cost, Send, Shape, plan_of, shape_of
 from dance.policy.candidates import call_cost
+from dance.policy.transport_model import TransportModel, TransportSnapshot
 
 # Keys of the two transports, and values of the arguments named ``direct``.
 _DIRECT = True
@@ -41,7 +44,6 @@ _UNCERTAIN_COUNT = 2  # measurements, the cold one included, up to which a predi
 _MEDIAN_COUNT = 5  # measurements whose median is the correction
 _COLD_FACTOR = 2.0  # a first call, slowed by page faults, counts for up to this factor of its prediction ...
 _MAX_COLD_FACTOR = 4.0  # ... and later ones may be faster by this factor
-_BELIEVED_NBYTES = (1 << 10, 1 << 14, 1 << 18, 1 << 22)  # sizes of the synthetic measurements in `believe`
 _UNRESOLVED_SHARE = 0.05  # share of the latency below which a transfer cannot be timed
 # Between distant ranks, only these send a payload without waiting for the receiver to request it. The wire
 # time of all other collectives includes that round trip.
@@ -51,21 +53,11 @@ _TWO_HOP_ROUND_TRIPS = 1.5  # of an all-reduce among more than two ranks
 _RECENT_CALLS = 3  # the median of this many calls is compared with the prediction
 _NOISE_DEVIATIONS = 3.0  # standard deviations that noise explains
 _MIN_WIRE_SHARE = 0.1  # least share of a call that is attributed to a wire that was not timed
-_MEGABITS_PER_BYTE = 8e-6
 _EPSILON = 1e-9  # keeps divisors above 0
 
+_Transport = TransportModel  # the name in pickles of earlier versions
+
 Record: TypeAlias = list[Any]  # a row in a snapshot: a list, so that it is the same after JSON
-
-
-class _TransportSnapshot(TypedDict):
-    """The attributes of a `_Transport`."""
-
-    meter: Mapping[str, object]
-    cold: bool
-    at: int
-    num_bytes: int
-    coding_s: float  # earlier versions lack it
-    other: tuple[float, int] | None
 
 
 class ModelSnapshot(TypedDict):
@@ -75,8 +67,8 @@ class ModelSnapshot(TypedDict):
     time: int
     regime: int
     path: dict[str, Any] | None  # the fields of a `PathEstimate`; earlier versions lack it
-    direct: _TransportSnapshot
-    compressed: _TransportSnapshot
+    direct: TransportSnapshot
+    compressed: TransportSnapshot
     cells: list[Record]  # [shape, codec, and the fields of its `Correction`]
 
 
@@ -93,44 +85,6 @@ class AgreedCall:
     seconds: float
     cost_s: float
     wire_s_per_byte: float | None
-
-
-class _Transport:
-    """Compressed messages or torch's own collectives: a meter of the link, and its latest measurement."""
-
-    def __init__(self) -> None:
-        self.meter = LinkMeter()
-        self.cold = False  # whether the meter has only the first call
-        self.at = 0  # the model's time of the latest measurement
-        self.num_bytes = 0  # of the latest measurement
-        self.coding_s = 0.0  # per phase, in the latest measurement
-        # The other transport's prediction for these bytes at that time, and the changes it had seen.
-        self.other: tuple[float, int] | None = None
-
-    @property
-    def is_measured(self) -> bool:
-        return self.meter.num_observations > 0
-
-    def state_dict(self) -> _TransportSnapshot:
-        return _TransportSnapshot(
-            meter=self.meter.state_dict(),
-            cold=self.cold,
-            at=self.at,
-            num_bytes=self.num_bytes,
-            coding_s=self.coding_s,
-            other=self.other,
-        )
-
-    def load_state_dict(self, state: _TransportSnapshot) -> None:
-        self.meter.load_state_dict(state["meter"])
-        self.cold = state["cold"]
-        self.at = state["at"]
-        self.num_bytes = state["num_bytes"]
-        self.coding_s = state.get("coding_s", 0.0)
-        self.other = None
-        if state["other"] is not None:
-            baseline_s, baseline_changes = state["other"]  # JSON has made it a list
-            self.other = (baseline_s, baseline_changes)
 
 
 @dataclass(kw_only=True)
@@ -155,7 +109,7 @@ class GroupModel:
 
     def __init__(self) -> None:
         self.speeds: dict[tuple[Codec, bool, str], Speed] = {}
-        self._transports = {_DIRECT: _Transport(), _COMPRESSED: _Transport()}
+        self._transports = {_DIRECT: TransportModel(), _COMPRESSED: TransportModel()}
         self._corrections: dict[tuple[Shape, Codec], Correction] = {}
         self._time = 0  # counts measurements
         self.regime = 0
@@ -166,9 +120,9 @@ class GroupModel:
         return any(transport.is_measured for transport in self._transports.values())
 
     @property
-    def link(self) -> LinkMeter:
-        """The meter with the latest measurement."""
-        return max(self._transports.values(), key=lambda transport: transport.at).meter
+    def link(self) -> TransportModel:
+        """The transport with the latest measurement."""
+        return max(self._transports.values(), key=lambda transport: transport.at)
 
     def latency_s(self, send: Send) -> float:
         """Returns the time of a call between distant ranks that no codec saves; 0 between near ones."""
@@ -261,16 +215,15 @@ class GroupModel:
 
     def believe(self, rate_mbps: float, latency_s: float) -> None:
         """Assumes this link until a call has measured it."""
-        transport = _Transport()
+        transport = TransportModel()
         self._transports[_COMPRESSED] = transport
-        for num_bytes in _BELIEVED_NBYTES:
-            transport.meter.observe(num_bytes, latency_s + num_bytes * _MEGABITS_PER_BYTE / rate_mbps)
+        transport.assume(Reading(rate_mbps=rate_mbps, latency_s=latency_s))
         self._time += 1
         transport.at = self._time
         transport.cold = True  # any call replaces it
 
-    def learn(self, calls: Sequence[AgreedCall]) -> float:
-        """Learns from calls, in the order in which they took place.
+    def learn(self, calls: Sequence[AgreedCall], reading: Reading | None = None) -> float:
+        """Learns from calls, in the order in which they took place, and from the ``reading`` after them.
 
         Returns their largest difference from the prediction, in units of what noise explains.
         """
@@ -278,7 +231,9 @@ class GroupModel:
         for call in calls:
             key = (shape_of(call.send), call.codec)
             similar_calls.setdefault(key, []).append(self._subtract_latency(call))
-        surprises = [self._learn_from_similar(call_group) for call_group in similar_calls.values()]
+        if reading is not None and self.path is not None and self.path.is_distant:
+            reading = replace(reading, latency_s=max(0.0, reading.latency_s - self.path.round_trip_s))
+        surprises = [self._learn_from_similar(call_group, reading) for call_group in similar_calls.values()]
         return max(surprises, default=0.0)
 
     def _subtract_latency(self, call: AgreedCall) -> AgreedCall:
@@ -298,7 +253,7 @@ class GroupModel:
             wire_s_per_byte=s_per_byte,
         )
 
-    def _learn_from_similar(self, calls: list[AgreedCall]) -> float:
+    def _learn_from_similar(self, calls: list[AgreedCall], reading: Reading | None) -> float:
         """Learns from calls of one shape and codec: their median if it is as predicted, else each of them.
 
         Returns their surprise; see `_compute_surprise`.
@@ -309,10 +264,13 @@ class GroupModel:
         num_bytes = _phase_nbytes(call_plan)
         phases_s = [self._measured_phase_s(call, call_plan) for call in calls]
         surprise = self._compute_surprise(direct, num_bytes, median(phases_s[-_RECENT_CALLS:]))
-        if surprise < 1.0:
-            phases_s = [median(phases_s)]
-        for seconds in phases_s:
-            self._observe_phase(direct, num_bytes, seconds)
+        if reading is not None and not direct:
+            self._follow_reading(reading, num_bytes, phases_s[-1])
+        elif surprise < 1.0:
+            self._observe_phase(direct, num_bytes, median(phases_s))
+        else:
+            for seconds in phases_s:
+                self._observe_phase(direct, num_bytes, seconds)
 
         speed = self._get_speed(latest.send, latest.codec)
         coding_s = call_plan.encoded * speed.encode_s + call_plan.decoded * speed.decode_s
@@ -346,6 +304,23 @@ class GroupModel:
             seconds = max(call.seconds - cost.total_s, _MIN_WIRE_SHARE * call.seconds)
         return seconds / max(1, call_plan.phases)
 
+    def _follow_reading(self, reading: Reading, num_bytes: int, measured_s: float) -> None:
+        """Takes ``reading`` for compressed calls, whose latest phase of ``num_bytes`` took ``measured_s``."""
+        transport = self._transports[_COMPRESSED]
+        read_s = reading.predict_s(num_bytes)
+        if transport.is_measured:
+            scaled_s = self._predict_phase_s(_COMPRESSED, num_bytes)
+            is_scaled = self._estimate_slowdown(_COMPRESSED) != 1.0
+            if is_scaled and _factor_between(scaled_s, measured_s) < _factor_between(read_s, measured_s):
+                return  # the link has changed during direct calls, and the meters have not seen that yet
+            # Each sender's meter detects a change by itself, so only the first that moves the reading counts.
+            has_moved = _factor_between(read_s, scaled_s) > _EQUAL_FACTOR
+            if has_moved and reading.num_changes != transport.seen_changes:
+                transport.read_changes += 1
+                self.regime += 1
+        transport.assume(reading)
+        self._mark_measured(_COMPRESSED, num_bytes)
+
     def _observe_phase(self, direct: bool, num_bytes: int, seconds: float) -> None:
         """Passes the measurement of a phase to the meter of its transport."""
         transport = self._transports[direct]
@@ -357,21 +332,27 @@ class GroupModel:
             transport.meter = LinkMeter()
             counterpart.other = None
 
+        previous_changes = transport.num_changes
+        transport.meter.observe(num_bytes, seconds)
+        self.regime += transport.num_changes - previous_changes
+        self._mark_measured(direct, num_bytes)
+
+    def _mark_measured(self, direct: bool, num_bytes: int) -> None:
+        """Notes that a transport has just been measured, with a phase of ``num_bytes``."""
+        transport = self._transports[direct]
+        counterpart = self._transports[not direct]
         self._time += 1
         transport.cold = transport.at == 0
         transport.at = self._time
         transport.num_bytes = num_bytes
-        previous_changes = transport.meter.num_changes
-        transport.meter.observe(num_bytes, seconds)
-        self.regime += transport.meter.num_changes - previous_changes
 
         # Each notes what the other predicts now, as the baseline of `_estimate_slowdown`.
         if counterpart.is_measured:
             baseline_s = self._predict_phase_s(not direct, num_bytes)
-            transport.other = (baseline_s, counterpart.meter.num_changes)
+            transport.other = (baseline_s, counterpart.num_changes)
             if counterpart.other is None:
                 baseline_s = self._predict_phase_s(direct, counterpart.num_bytes)
-                counterpart.other = (baseline_s, transport.meter.num_changes)
+                counterpart.other = (baseline_s, transport.num_changes)
 
     def _update_correction(self, call: AgreedCall) -> None:
         """Records by how much ``call`` took longer than its coding and wire."""
@@ -424,7 +405,7 @@ class GroupModel:
             return 1.0
         baseline_s, baseline_changes = transport.other
         now_s = _predict_s(counterpart.meter, transport.num_bytes)
-        has_link_changed = counterpart.meter.num_changes > baseline_changes
+        has_link_changed = counterpart.num_changes > baseline_changes
         threshold = _EQUAL_FACTOR if has_link_changed else _DRIFT_FACTOR
         return now_s / baseline_s if _factor_between(now_s, baseline_s) > threshold else 1.0
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from dance.bandwidth.reading import Reading
 from dance.codecs import Codec, Like
 from dance.policy.base import Decision, Explanation, Figures, Outcome, Policy, Send
 from dance.policy.fixed import Fixed
@@ -97,6 +98,10 @@ class PerLayer(Policy):
 
     def observe(self, send: Send, codec: Codec, outcome: Outcome) -> None:
         self._get_policy(send).observe(send, codec, outcome)
+
+    def observe_link(self, reading: Reading | None) -> None:
+        for policy in self._policies:
+            policy.observe_link(reading)
 
     def shares(self, call: int) -> bool:
         """Returns whether the policy that chose for ``call`` wants the ranks to exchange figures now."""

@@ -10,6 +10,7 @@ import dance
 import dance.distributed as dd
 from dance.gan.attached.link_report import LinkReport
 from dance.local_sgd import LocalSGD
+from dance.policy import Auto, Fixed, PerLayer
 
 pytestmark = pytest.mark.processes
 STEPS = 12
@@ -120,3 +121,28 @@ def test_a_gan_probes_upwards_only_from_a_lower_bound(is_lower_bound, seconds):
     report = LinkReport.from_numbers(sent.to_numbers())
     assert report == sent
     assert report.assume().predict_s(3000) == pytest.approx(seconds)
+
+
+def choose_automatically(rank, mbps, wrap):
+    auto = Auto()
+    policy = wrap(auto)
+    for _ in range(STEPS):
+        dd.all_reduce(torch.ones(1 << 16), codec=Fixed("int8"))
+    show_link(mbps)
+    for _ in range(2):  # the second call takes the measurements of the first
+        dd.all_reduce(torch.ones(1 << 16), codec=policy)
+    return auto.link_estimate().rate_mbps
+
+
+def leave_alone(policy):
+    return policy
+
+
+def wrap_per_layer(policy):
+    return PerLayer({"*.bias": "bf16"}, default=policy)
+
+
+@pytest.mark.parametrize(("world", "wrap"), [(2, leave_alone), (3, leave_alone), (2, wrap_per_layer)])
+def test_auto_takes_the_reading_of_the_slowest_rank(world, wrap):
+    results = run_ranks(choose_automatically, world, SLOW_MBPS, wrap)
+    assert results == pytest.approx([(world - 1) * SLOW_MBPS] * world)

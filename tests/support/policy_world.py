@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from dance.bandwidth import Trace
+from dance.bandwidth import LinkMeter, Trace
+from dance.bandwidth.reading import read_slowest
 from dance.codecs import Codec
 from dance.codecs.speed import Speed
 from dance.plan import plan
@@ -62,10 +63,12 @@ class World:
     compute_s: float = 0.0  # between calls
     seed: int = 0
     now_s: float = 0.0
+    has_meters: bool = True  # as over gloo; NCCL shows no deliveries
 
     def __post_init__(self) -> None:
         self.rng = np.random.default_rng(self.seed)
         self.seen: set[Codec] = set()
+        self.meter = LinkMeter()  # of the link from each peer
 
     def speed(self, codec: Codec) -> Speed:
         encode_s, decode_s = self.speeds[codec.name]
@@ -84,6 +87,8 @@ class World:
         share, limit = (self.direct_share, self.direct_mbps) if direct else (1.0, self.wire_mbps)
         wire_s = self.trace.finish_s(begin_s, parts.bytes_sent / share) - begin_s
         wire_s = self._noisy(max(wire_s, parts.bytes_sent * 8e-6 / limit) + parts.phases * self.latency_s)
+        if self.has_meters and not direct:
+            self.meter.observe(parts.bytes_sent // parts.phases // (self.world - 1), wire_s / parts.phases)
         speed = self.speed(codec)
         encode_s = parts.encoded * speed.encode_s * math.exp(self.noise * self.rng.standard_normal())
         decode_s = parts.decoded * speed.decode_s * math.exp(self.noise * self.rng.standard_normal())
@@ -155,6 +160,8 @@ def drive(
         shares = {policy.shares(number) for policy in policies}
         assert len(shares) == 1
         if shares.pop():
+            for policy in policies:
+                policy.observe_link(read_slowest([world.meter], world.world - 1))
             due = number + (1 if number <= 3 else 2)
             pending[due] = np.max([policy.figures() for policy in policies], axis=0)
             world.share(hidden=number > 3)
