@@ -24,6 +24,7 @@ from dance.gan.nodes.node_data import NodeData
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 TINY = replace(BASE, d_nodes=2, codec="auto", simulate=True)
 IMAGE = 32  # elements of one of BASE's images
+COMPUTE_S = 0.015  # of a round: at 10 Mbit/s uncompressed messages nearly pay
 FINE = Recipe(gossip="none", period=1, image="none", feedback="none")
 COARSE = Recipe(gossip="sign", period=4, image="int8", feedback="sign:block=image")
 
@@ -231,6 +232,30 @@ def test_the_first_decision_waits_for_a_measurement() -> None:
     assert nodes.controller.recipe == first
     nodes.round(41 * DWELL)
     assert nodes.controller.recipe != first, "nothing but computing: the fewest rounds"
+
+
+def list_recipes(mbps: float, compute_s: float, *, simulate: bool) -> list[Recipe]:
+    """Returns the recipe after each of five decisions. The links are simulated, whatever the config says."""
+    links = Links(default=Link(rate_mbps=mbps), nodes={0: Link(rate_mbps=1e6)})
+    nodes = nodes_over(links, replace(TINY, simulate=simulate), compute_s)
+    nodes.round(0)
+    recipes = []
+    for window in range(5):
+        run_rounds(nodes, range(window * DWELL + 1, (window + 1) * DWELL + 1))
+        recipes.append(nodes.controller.recipe)
+    return recipes
+
+
+def test_the_hub_probes_from_a_lower_bound_and_returns_if_the_link_is_no_faster() -> None:
+    *_, before, probe, after = list_recipes(10.0, COMPUTE_S, simulate=False)
+    assert ROUNDS[probe] < ROUNDS[before]
+    assert after == before
+
+
+@pytest.mark.parametrize(("slowdown", "simulate"), [(1, True), (1000, False)])
+def test_the_hub_does_not_probe_a_link_that_it_knows(slowdown: int, simulate: bool) -> None:
+    *_, before, probe, _ = list_recipes(10.0 / slowdown, COMPUTE_S * slowdown, simulate=simulate)
+    assert probe == before
 
 
 def test_what_is_not_left_to_auto_stays() -> None:

@@ -5,6 +5,9 @@ decides by the slowest links and answers with a recipe's number (72 bytes per no
 codecs that the config leaves to "auto", the gossip period and its step size. Links of further G-Nodes do not
 count. The times come from a table (recipes.py), or from a forecast without calibration (forecast.py); either
 is called the guide.
+
+A busy receiver times short messages as slow ones. So while the hub's meters know only lower bounds, every
+fourth decision assumes faster links. The larger messages that follow either confirm that, or show the rate.
 """
 
 from __future__ import annotations
@@ -35,6 +38,8 @@ DWELL = 30  # a multiple of every period, so that each window has as many gossip
 RECIPE = "recipe"
 _MIN_GAIN = 0.04  # the least gain for which recipes change: less may be noise
 _QUANTILE = 0.84  # standard deviations below the mean: the 20th percentile of a normal distribution
+_PROBE_ROUNDS = 4 * DWELL
+_PROBE_SPEEDUP = 4.0
 _LOG = logging.getLogger("dance.gan")
 
 
@@ -86,6 +91,10 @@ def _with_cautious_rate(link: LinkEstimate) -> LinkEstimate:
     return replace(link, rate_mbps=mbps)
 
 
+def _with_probing_rate(link: LinkEstimate) -> LinkEstimate:
+    return replace(link, rate_mbps=_PROBE_SPEEDUP * link.rate_mbps)
+
+
 def recipe_codec(recipe: Recipe, kind: str, image_numel: int) -> Codec:
     """Returns a recipe's codec of one kind of message, for images of `image_numel` elements."""
     text = getattr(recipe, kind)
@@ -104,6 +113,7 @@ class Controller:
         self.network = network
         self.image_numel = image_numel
         self.index = guide.initial_index
+        self._has_exact_clock = config.simulate
         # No messages of other kinds follow, for which a policy would need measured links.
         network.codec_names = {kind: network.codec_names[kind] for kind in KINDS}
         self._apply_recipe()
@@ -155,13 +165,23 @@ class Controller:
             self.forecast.note(round_index, self.network.exchange.elapsed_s(HUB), self.index, *links)
             if not self.forecast.has_measurements:
                 return
-        down, up = map(_with_cautious_rate, links)
+        is_probe = round_index % _PROBE_ROUNDS == 0 and self._knows_only_lower_bounds()
+        down, up = map(_with_probing_rate if is_probe else _with_cautious_rate, links)
         seconds = self.guide.seconds_over(down, up)
         best_index = int(seconds.argmin())
         if seconds[best_index] < (1.0 - _MIN_GAIN) * seconds[self.index]:
             rates = f"{down.rate_mbps:.3g} Mbit/s down, {up.rate_mbps:.3g} up"
+            if is_probe:
+                rates = f"probing for {rates}"
             _LOG.info(f"round {round_index}: {rates}: from {self.recipe} to {self.guide.recipes[best_index]}")
             self.index = best_index
+
+    def _knows_only_lower_bounds(self) -> bool:
+        """Returns whether all links to the hub may be much faster than their meters say."""
+        if self._has_exact_clock:
+            return False
+        meters = self.network.exchange.links
+        return all(meters[node, HUB].is_lower_bound for node in self.network.d_ids if (node, HUB) in meters)
 
     def _slowest(self) -> tuple[LinkEstimate, LinkEstimate] | None:
         """Returns the slowest link down and up; one replaces the other while that has no measurement."""
