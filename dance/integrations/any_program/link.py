@@ -132,8 +132,9 @@ def measure_nccl(group: dist.ProcessGroup, device: torch.device) -> float:
         torch_all_gather(output, shard, group=group)
         watch.lap()
     record_event(device).synchronize()
-    seconds = torch.tensor([min(watch.seconds())], dtype=torch.float64, device="cpu")
-    seconds_by_rank = GroupGather(group, device)(seconds)
-    slowest_s = float(seconds_by_rank.max())
-    GroupLink(group).observe_call(_NCCL_PROBE_NBYTES, slowest_s)
-    return _MEGABITS_PER_BYTE * _NCCL_PROBE_NBYTES / max(slowest_s, 1e-9)  # equal at all ranks
+    link = GroupLink(group)
+    link.observe_call(_NCCL_PROBE_NBYTES, min(watch.seconds()))
+    reading = link.read()
+    assert reading is not None
+    rate_mbps = torch.tensor([reading.rate_mbps], dtype=torch.float64, device="cpu")
+    return float(GroupGather(group, device)(rate_mbps).min())
