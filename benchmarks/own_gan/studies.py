@@ -41,7 +41,9 @@ METHODS = {
     "model-parallel": _make_model_parallel(),
     "without-moments": _make_model_parallel("moments"),
     "without-blending": _make_model_parallel("blending"),
+    "without-label-groups": _make_model_parallel("label_groups"),
     "synchronous": Method(Attached(sectors=False, method="synchronous", codec=_FLOOR), 2),
+    "uncompressed": Method(Attached(sectors=False, method="synchronous", codec="none"), 2),
     "ac-gan": Method(Attached(sectors=True, method="ac-gan", codec=_SLOW_GOSSIP), 2.5),
     "data-parallel": _make_data_parallel(),
     "without-scaled-rates": _make_data_parallel("scaled_rates"),
@@ -63,7 +65,7 @@ class Study:
 
     def list_seeds(self, method: str, sites: int) -> tuple[int, ...]:
         """Only the recommended method and its rivals are repeated, and only where a run takes minutes."""
-        is_repeated = method in (CENTRAL, "synchronous", *_RIVALS) and sites <= 4
+        is_repeated = method in (CENTRAL, "synchronous", "uncompressed", *_RIVALS) and sites <= 4
         return self.seeds if is_repeated else self.seeds[:1]
 
 
@@ -85,9 +87,10 @@ STUDIES = {
     ),
     "pix2pix": Study(
         "A U-Net and a patch discriminator, both with BatchNorm, which turn drawings of edges into 3,200 "
-        "images of Fashion-MNIST at 28 pixels. Each pooled generator gets the test drawings of its classes.",
+        "images of Fashion-MNIST at 28 pixels. Each pooled generator gets the test drawings of its classes. "
+        "`uncompressed` is the synchronous method in float32, like its rivals.",
         Task(data="edges", network="pix2pix", steps=400, total_batch=32, learning_rate=2e-3),
-        {1: (CENTRAL,), 4: _FROM_IMAGES, 16: _FROM_IMAGES},
+        {1: (CENTRAL,), 4: (*_FROM_IMAGES, "uncompressed"), 16: _FROM_IMAGES},
     ),
     "published": Study(
         "Conditional MLPs on 3,000 images of MNIST at 32 pixels, which ten sites divide by a Dirichlet "
@@ -95,7 +98,7 @@ STUDIES = {
         "published rows are from tables 1 and 2 of Diffusion Federated Dataset, with 10,000 steps, and with "
         "other generators and classifiers; logistic regression compares best.",
         Task(data="mnist-dirichlet", network="conditional", steps=1300, total_batch=320, learning_rate=2e-3),
-        {1: (REAL, CENTRAL), 10: ("model-parallel",)},
+        {1: (REAL, CENTRAL), 10: ("model-parallel", "without-label-groups")},
         measure="accuracy",
         seeds=(0,),
     ),
