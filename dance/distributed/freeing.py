@@ -34,19 +34,20 @@ def free_in_background(group: dist.ProcessGroup) -> None:
 
 def _free(backends: list[object], collected: SimpleQueue[None]) -> None:
     collected.get()
-    _FREEING_THREADS.add(threading.current_thread())
-    if _EXITING.is_set():
-        threading.Event().wait()  # too late; the end of the process frees them
+    thread = threading.current_thread()
+    _FREEING_THREADS.add(thread)
+    if _EXITING.is_set():  # nobody would wait for the destructor, so this thread keeps the backends
+        _FREEING_THREADS.discard(thread)
+        threading.Event().wait()
     _EXITING.wait(_RELEASE_S)
     backends.clear()
-    _FREEING_THREADS.discard(threading.current_thread())
+    _FREEING_THREADS.discard(thread)
 
 
 @atexit.register
 def _finish_at_exit() -> None:
-    """Waits briefly for the destructors: a thread that leaves gloo while Python shuts down aborts it."""
-    threads = _FREEING_THREADS.copy()
+    """Waits briefly for the destructors: a thread that leaves gloo while Python exits aborts the process."""
     _EXITING.set()
     deadline_s = time.monotonic() + _EXIT_S
-    for thread in threads:
+    for thread in _FREEING_THREADS.copy():
         thread.join(max(0.0, deadline_s - time.monotonic()))
