@@ -86,7 +86,7 @@ def _load_images(name: str, photographs: Path | None) -> tuple[Images, Images]:
     assert data.test_labels is not None
     train = Images(data.images, data.labels)
     test = Images(data.test_images, data.test_labels)
-    if name == "mnist-dirichlet":
+    if name in ("mnist-dirichlet", "mnist-padded"):
         return _pad(_sort_first(train, _DIRICHLET_IMAGES)), _pad(_sort_first(test, len(test)))
     train = _sort_first(train, _TRAIN_IMAGES)
     test = _sort_first(test, _TEST_IMAGES)

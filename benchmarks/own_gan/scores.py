@@ -50,16 +50,22 @@ def score_samples(task: Task, snapshots: list[Snapshot]) -> dict[str, float]:
     """Returns KID for the last snapshot, and the mean distance of all but the first, since GANs swing."""
     test = images.load_test_images(task)
     network = _load_feature_network(task.data)
-    real_features = features_of(network, test.pixels)
+    real_features = features_of(network, _remove_padding(task, test.pixels))
     distances = []
     for snapshot in snapshots:
         samples = draw_samples(task, snapshot, test.conditions)
-        distances.append(compute_frechet_distance(features_of(network, samples), real_features))
+        features = features_of(network, _remove_padding(task, samples))
+        distances.append(compute_frechet_distance(features, real_features))
     halfway, *late = distances
     scores = {"distance": sum(late) / len(late), "halfway_distance": halfway}
     if task.network == "pix2pix":
         scores["error"] = float(functional.l1_loss(samples, test.pixels))
     return scores | _compute_kid(samples, test.pixels)
+
+
+def _remove_padding(task: Task, pixels: Tensor) -> Tensor:
+    """The classifier of digits takes 28 pixels per side."""
+    return pixels[..., 2:-2, 2:-2] if task.data == "mnist-padded" else pixels
 
 
 def _compute_kid(samples: Tensor, real: Tensor) -> dict[str, float]:
@@ -108,6 +114,6 @@ def _load_feature_network(data: str) -> FeatureNetwork:
     """Returns a classifier that ships with dance."""
     if data == "flowers":
         return photograph_network()
-    name = "mnist" if data == "mnist" else "fashion-mnist"
+    name = "mnist" if data.startswith("mnist") else "fashion-mnist"
     network, _ = cached_network(images.load_dataset(name), seed=0, folder=None, on_training=None)
     return network

@@ -125,6 +125,13 @@ STUDIES = {
         seeds=(0,),
         is_pictured=False,
     ),
+    "rules-labels": Study(
+        "The conditional MLPs on the images of `published`, of which each site has about two classes.",
+        Task(data="mnist-padded", network="conditional", steps=800, total_batch=160, learning_rate=2e-3),
+        {1: (CENTRAL,), 5: ("model-parallel", "without-label-groups")},
+        seeds=(0,),
+        is_pictured=False,
+    ),
     "cost": Study(
         "The cost of rank 0 at 64 sites, with MLPs without BatchNorm.",
         replace(_MLP, steps=50, total_batch=1024),

@@ -9,7 +9,7 @@ from typing import Literal
 
 @dataclass(frozen=True, kw_only=True)
 class Task:
-    data: Literal["fashion-mnist", "edges", "flowers", "mnist", "mnist-dirichlet"]
+    data: Literal["fashion-mnist", "edges", "flowers", "mnist", "mnist-dirichlet", "mnist-padded"]
     network: Literal["dcgan", "residual", "pix2pix", "conditional", "mlp", "mlp-bn"]
     steps: int
     total_batch: int
