@@ -50,11 +50,11 @@ _CODEC_SLOTS = 24  # slots for codec speeds: candidates with and without feedbac
 _ROWS = 4
 _MINUS_SECONDS, _MINUS_MEAN_S, _PARTS_S, _WIRE_S_PER_BYTE = range(_ROWS)
 
-# Fields of the vector. Its length is fixed (2,520 bytes), so the all-reduce works even if ranks disagree.
+# Fields of the vector. Its length is fixed (2,512 bytes), so the all-reduce works even if ranks disagree.
 _CALLS = slice(0, _ROWS * _CALL_SLOTS)
 _SPEEDS = slice(_CALLS.stop, _CALLS.stop + 2 * _CODEC_SLOTS)
 _PATH = slice(_SPEEDS.stop, _SPEEDS.stop + 4)
-_READING = slice(_PATH.stop, _PATH.stop + 4)
+_READING = slice(_PATH.stop, _PATH.stop + 3)
 _LATEST_CALL = _READING.stop
 _DIGEST = _LATEST_CALL + 1
 _MINUS_DIGEST = _DIGEST + 1
@@ -295,19 +295,17 @@ def _decode_path(figures: Figures) -> PathEstimate | None:
     )
 
 
-def _encode_reading(reading: Reading) -> tuple[float, float, float, float]:
+def _encode_reading(reading: Reading) -> tuple[float, float, float]:
     """Returns numbers whose maximum over the ranks describes the worst reading."""
-    return 1.0 / reading.rate_mbps, reading.latency_s, reading.deviation, reading.num_changes
+    return 1.0 / reading.rate_mbps, reading.latency_s, reading.deviation
 
 
 def _decode_reading(figures: Figures) -> Reading | None:
     """Returns the lowest rate and the longest latency that any rank has read; None if none has a reading."""
-    s_per_megabit, latency_s, deviation, num_changes = figures[_READING].tolist()
+    s_per_megabit, latency_s, deviation = figures[_READING].tolist()
     if not s_per_megabit:
         return None
-    return Reading(
-        rate_mbps=1.0 / s_per_megabit, latency_s=latency_s, deviation=deviation, num_changes=int(num_changes)
-    )
+    return Reading(rate_mbps=1.0 / s_per_megabit, latency_s=latency_s, deviation=deviation)
 
 
 class ConsensusPolicy(Policy):
@@ -388,7 +386,9 @@ class ConsensusPolicy(Policy):
         if estimate is None or path is None:
             return estimate
         if path.is_distant:
-            rate_mbps = path.rate_mbps if path.rate_mbps else estimate.rate_mbps
+            rate_mbps = estimate.rate_mbps
+            if path.rate_mbps and not self._model.link.is_read:  # whole calls show little of the rate
+                rate_mbps = path.rate_mbps
             estimate = LinkEstimate(rate_mbps=rate_mbps, latency_s=path.round_trip_s)
         return add_path(estimate, path)
 

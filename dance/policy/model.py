@@ -39,6 +39,7 @@ _LATENCY_S = 5e-4
 _STALL_FACTOR = 1.5  # waiting for the next chunk may take this many times this rank's coding
 _EQUAL_FACTOR = 1.25  # times within this factor count as equal
 _SIMILAR_SIZE_FACTOR = 1.5  # sizes within this factor are too close to separate latency from rate
+_CHANGE_FACTOR = 2.0  # a reading that jumps by more than this factor shows a link change
 _DRIFT_FACTOR = 3.0  # a prediction that moves by more than this factor shows a link change, not a poor fit
 _UNCERTAIN_COUNT = 2  # measurements, the cold one included, up to which a prediction may be too high
 _MEDIAN_COUNT = 5  # measurements whose median is the correction
@@ -313,9 +314,8 @@ class GroupModel:
             is_scaled = self._estimate_slowdown(_COMPRESSED) != 1.0
             if is_scaled and _factor_between(scaled_s, measured_s) < _factor_between(read_s, measured_s):
                 return  # the link has changed during direct calls, and the meters have not seen that yet
-            # Each sender's meter detects a change by itself, so only the first that moves the reading counts.
-            has_moved = _factor_between(read_s, scaled_s) > _EQUAL_FACTOR
-            if has_moved and reading.num_changes != transport.seen_changes:
+            # The meters detect a change one by one, but a rise moves the slowest reading only once.
+            if _factor_between(read_s, scaled_s) > _CHANGE_FACTOR:
                 transport.read_changes += 1
                 self.regime += 1
         transport.assume(reading)
@@ -332,6 +332,7 @@ class GroupModel:
             transport.meter = LinkMeter()
             counterpart.other = None
 
+        transport.is_read = False
         previous_changes = transport.num_changes
         transport.meter.observe(num_bytes, seconds)
         self.regime += transport.num_changes - previous_changes
@@ -369,6 +370,8 @@ class GroupModel:
             count = old_correction.count + 1
             if old_correction.count > 1:  # the first was cold
                 extras_s.extend(old_correction.extras_s)
+        else:  # the mean still includes calls from before the change
+            seconds = min(seconds, call.seconds)
         extras_s.append(seconds - base_s)
         self._corrections[key] = Correction(
             extras_s=extras_s[-_MEDIAN_COUNT:], base_s=base_s, count=count, regime=self.regime

@@ -21,6 +21,7 @@ class TransportSnapshot(TypedDict):
     num_bytes: int
     coding_s: float  # earlier versions lack it
     read_changes: int  # likewise
+    is_read: bool  # likewise
     deviation: float  # likewise
     other: tuple[float, int] | None
 
@@ -30,8 +31,8 @@ class TransportModel:
 
     # Class attributes, because a pickle may lack them.
     read_changes = 0  # changes of the link that readings have shown
+    is_read = False  # whether the meter follows readings, and not the timings of whole calls
     deviation = 0.0  # of the latest reading
-    seen_changes = 0  # `num_changes` of the latest reading
 
     def __init__(self) -> None:
         self.meter = LinkMeter()
@@ -61,8 +62,8 @@ class TransportModel:
 
     def assume(self, reading: Reading) -> None:
         """Replaces all measurements by those of a link that is as ``reading`` says."""
+        self.is_read = True
         self.deviation = reading.deviation
-        self.seen_changes = reading.num_changes
         self.meter = LinkMeter()
         for num_bytes in _ASSUMED_NBYTES:
             self.meter.observe(num_bytes, reading.predict_s(num_bytes))
@@ -75,6 +76,7 @@ class TransportModel:
             num_bytes=self.num_bytes,
             coding_s=self.coding_s,
             read_changes=self.read_changes,
+            is_read=self.is_read,
             deviation=self.deviation,
             other=self.other,
         )
@@ -86,6 +88,7 @@ class TransportModel:
         self.num_bytes = state["num_bytes"]
         self.coding_s = state.get("coding_s", 0.0)
         self.read_changes = state.get("read_changes", 0)
+        self.is_read = state.get("is_read", False)
         self.deviation = state.get("deviation", 0.0)
         self.other = None
         if state["other"] is not None:

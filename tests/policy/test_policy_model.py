@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dance import codec
+from dance.bandwidth.reading import Reading
 from dance.codecs.speed import Speed
 from dance.plan import plan
 from dance.policy import Outcome, Send
@@ -133,3 +134,26 @@ def test_a_wire_that_nobody_timed_is_what_coding_leaves() -> None:
     for _ in range(3):
         model.learn([told])
     assert total_s(model, "none") == pytest.approx(0.085 * 4194304 / parts.bytes_sent, rel=0.01)
+
+
+def test_a_rise_that_the_ranks_read_one_after_the_other_is_one_change():
+    send = Send(kind="all_reduce", round=1, numel=1 << 18, world=2)
+    call = AgreedCall(send=send, codec=codec("int8"), seconds=0.2, cost_s=0.2, wire_s_per_byte=8e-7)
+    model = GroupModel()
+    regimes = []
+    for mbps, num_changes in [(10, 0), (11, 0), (10, 1), (100, 1), (90, 1)]:
+        model.learn([call], Reading(rate_mbps=mbps, latency_s=0.0, num_changes=num_changes))
+        regimes.append(model.regime)
+    assert regimes == [0, 0, 0, 1, 1]
+    assert model.link.estimate().rate_mbps == pytest.approx(90)
+
+
+def test_slow_calls_from_before_a_rise_do_not_count_against_their_codec():
+    send = Send(kind="all_reduce", round=1, numel=1 << 18, world=2)
+    model = GroupModel()
+    for mbps, seconds, mean_s in [(10, 0.21, 0.21), (10, 0.21, 0.21), (100, 0.021, 0.08)]:
+        call = AgreedCall(
+            send=send, codec=codec("int8"), seconds=seconds, cost_s=mean_s, wire_s_per_byte=None
+        )
+        model.learn([call], Reading(rate_mbps=mbps, latency_s=0.0))
+    assert model.cost(send, codec("int8")).total_s == pytest.approx(0.021)
