@@ -3,6 +3,7 @@
 from dance.bandwidth.link import Link, Links, parse_link, parse_links
 from dance.bandwidth.meter import LinkEstimate, LinkInfo, LinkMeter, Measured, TcpEstimate
 from dance.bandwidth.readers import read_trace
+from dance.bandwidth.reading import Reading
 from dance.bandwidth.trace import Trace, cellular, markov, parse_trace, periodic, steps, walk
 
 __all__ = [
@@ -12,6 +13,7 @@ __all__ = [
     "LinkMeter",
     "Links",
     "Measured",
+    "Reading",
     "TcpEstimate",
     "Trace",
     "cellular",

@@ -30,6 +30,7 @@ class Reading:
     num_changes: int = 0
 
     def predict_s(self, num_bytes: float) -> float:
+        """Returns the time in which ``num_bytes`` arrive from all senders together."""
         return self.latency_s + self.predict_transfer_s(num_bytes)
 
     def predict_transfer_s(self, num_bytes: float) -> float:
