@@ -62,11 +62,12 @@ class Study:
     measure: Literal["quality", "accuracy", "cost"] = "quality"
     seeds: tuple[int, ...] = (0, 1, 2)
     is_pictured: bool = True
+    max_repeated_sites: int = 4
 
     def list_seeds(self, method: str, sites: int) -> tuple[int, ...]:
         """Only the recommended method and its rivals are repeated, and only where a run takes minutes."""
-        is_repeated = method in (CENTRAL, "synchronous", "uncompressed", *_RIVALS) and sites <= 4
-        return self.seeds if is_repeated else self.seeds[:1]
+        is_repeated = method in (CENTRAL, "synchronous", "uncompressed", *_RIVALS)
+        return self.seeds if is_repeated and sites <= self.max_repeated_sites else self.seeds[:1]
 
 
 _FROM_NOISE = ("model-parallel", "synchronous", *_RIVALS)
@@ -91,6 +92,7 @@ STUDIES = {
         "`uncompressed` is the synchronous method in float32, like its rivals.",
         Task(data="edges", network="pix2pix", steps=400, total_batch=32, learning_rate=2e-3),
         {1: (CENTRAL,), 4: (*_FROM_IMAGES, "uncompressed"), 16: _FROM_IMAGES},
+        max_repeated_sites=16,
     ),
     "published": Study(
         "Conditional MLPs on 3,000 images of MNIST at 32 pixels, which ten sites divide by a Dirichlet "
