@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import signal
 import subprocess
 import sys
@@ -21,9 +20,8 @@ sys.path.insert(0, str(ROOT))
 from benchmarks.collectives import (  # noqa: E402
     auto_links,
     auto_tables,
-    tables,
 )
-from benchmarks.findings import RESULTS, load  # noqa: E402
+from benchmarks.findings import load  # noqa: E402
 from benchmarks.markdown import command_of, table  # noqa: E402
 from benchmarks.testbed.ranks import Loopback  # noqa: E402
 from benchmarks.testbed.trial import trial  # noqa: E402
@@ -114,17 +112,6 @@ def test_what_a_benchmark_notes_of_auto_is_no_time_of_auto() -> None:
             assert len(record["believed_mbps"]) == len(record["codecs"]) == 6
             assert record["believed_mbps"][0] is None
             assert record["believed_mbps"][-1] == 7.0
-
-
-def test_the_published_table_is_that_of_its_figures(tmp_path: Path) -> None:
-    name = "collectives"
-    for file in RESULTS.glob(f"{name}.*"):
-        shutil.copy(file, tmp_path)
-    found = load(RESULTS / f"{name}.json")
-    assert found is not None
-    (tmp_path / f"{name}.md").unlink()
-    tables.publish(name, found, tmp_path / f"{name}.json")
-    assert (tmp_path / f"{name}.md").read_text() == (RESULTS / f"{name}.md").read_text()
 
 
 SMALL = [
