@@ -5,8 +5,8 @@ from benchmarks.trainer_quality.__main__ import estimate_more_steps, rows
 
 
 def test_the_trainer_tables_are_those_of_their_figures():
-    found = load(RESULTS / "trainer_quality.json")
+    results = load(RESULTS / "trainer_quality.json")
     lines = (RESULTS / "trainer_quality.md").read_text().splitlines()
     stored = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines if line.startswith("|")]
     figures = [row for row in stored if row[0] != "task" and not row[0].startswith(":")]
-    assert figures == rows(found) + estimate_more_steps(found)
+    assert figures == rows(results) + estimate_more_steps(results)
