@@ -91,6 +91,8 @@ class GradientWatch:
         accumulation_hook = WeakHook(self._after_accumulation)
         self._handles = []
         for param in self._params:
+            if not (param.is_floating_point() or param.is_complex()):  # as in a quantized model
+                continue
             requires_grad = param.requires_grad  # GANs switch it between their phases
             param.requires_grad_(True)
             self._handles.append(param.register_post_accumulate_grad_hook(accumulation_hook))  # type: ignore[no-untyped-call]

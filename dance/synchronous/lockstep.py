@@ -189,8 +189,9 @@ class Lockstep:
         is_deviant = self.team.node in deviants
         cause = (
             f"the weights of ranks {deviants} differ from the others' in step {self.state.step}. Let all "
-            "ranks load, clip and decay their weights alike, and register schedulers and the GradScaler. "
-            "The forward pass must not change a trained parameter, as nn.Embedding does with max_norm"
+            "ranks load, clip and decay their weights alike. Pass all optimizers to attach, and register "
+            "schedulers and the GradScaler. The forward pass must not change a trained parameter, as "
+            "nn.Embedding does with max_norm"
         )
         if self._num_deviations >= _MAX_DEVIATIONS and is_deviant:
             raise ValueError(f"attach: {cause}")

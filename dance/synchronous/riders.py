@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import logging
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import compress
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
+_LOG = logging.getLogger("dance.synchronous")
 _SAMPLED_NUMEL = 32  # of each parameter
 _FINGERPRINT_NUMEL = 3
 # Processors round an optimizer's step differently. Such differences stay below this share of the weights.
@@ -38,21 +41,33 @@ def _compute_checksums(tensors: Iterable[Tensor]) -> list[float]:
 
 
 class TensorSource(Protocol):
-    def list_untrained(self) -> Mapping[str, Tensor | None]:
-        """Returns all floating-point tensors by name, with None for those that others keep equal."""
+    def list_tensors(self) -> Mapping[str, Tensor]:
+        """Returns all parameters and buffers by name."""
+
+    def list_untrained(self) -> Mapping[str, Tensor]:
+        """Returns the floating-point ones that nothing else keeps equal."""
+
+    def list_names(self) -> Sequence[str]:
+        """Returns the names of all parameters and buffers, also of buffers that are None."""
 
 
 class ChangingTensors:
     """Averages the buffers and parameters that change without a gradient, such as a codebook.
 
-    A summary tells which tensors have changed at this rank, and has the values of those that the summaries
-    before it have named. So constants never travel.
+    A summary tells which tensors have changed at this rank, and has the values of those that the summary
+    before it has named. So constants never travel.
+
+    Its layout follows the tensors that the model has at first. One that appears later, or takes another shape
+    at some rank, is left alone: a cache of positions grows with each rank's own sequences.
     """
 
     def __init__(self, source: TensorSource) -> None:
         self._source = source
+        self._shapes = {name: tensor.shape for name, tensor in source.list_tensors().items()}
+        self._all_names = source.list_names()
         self._names: list[str] = []  # of the tensors that the next summary has
         self._checksums: dict[str, float] = {}
+        self._has_reported_shapes = False
         self.reset()
 
     @property
@@ -61,45 +76,60 @@ class ChangingTensors:
 
     @property
     def numel(self) -> int:
-        tensors = self._source.list_untrained()
-        return len(tensors) + sum(tensor.numel() for tensor in self._select(tensors))
+        return sum(self._list_sizes())
+
+    def _list_sizes(self) -> list[int]:
+        return [2 * len(self._all_names), *(self._shapes[name].numel() for name in self._names)]
 
     def reset(self) -> None:
         """Takes the present values for those of all ranks."""
         self._checksums = self._measure()
 
     def summarize(self) -> Tensor:
-        tensors = self._source.list_untrained()
+        tensors = self._list_shareable()
         changed = {
             name for name, value in self._measure().items() if value != self._checksums.get(name, value)
         }
-        parts = [torch.tensor([name in changed for name in tensors], dtype=torch.float32, device="cpu")]
-        parts += [tensor.detach().flatten().to("cpu", torch.float32) for tensor in self._select(tensors)]
-        return torch.cat(parts)
+        flags = [(name in changed, name not in tensors) for name in self._all_names]
+        parts = [torch.tensor(flags, dtype=torch.float32, device="cpu")]
+        for name in self._names:
+            parts.append(tensors[name] if name in tensors else parts[0].new_zeros(self._shapes[name]))
+        return torch.cat([part.detach().flatten().to("cpu", torch.float32) for part in parts])
 
     def update(self, mean: Tensor) -> None:
-        tensors = self._source.list_untrained()
-        selected = self._select(tensors)
-        flags, *parts = mean.split_with_sizes([len(tensors), *(tensor.numel() for tensor in selected)])
-        for tensor, values in zip(selected, parts, strict=True):
-            tensor.data.copy_(values.view(tensor.shape))
-        self._names = [name for name, flag in zip(tensors, flags.tolist(), strict=True) if flag]
+        tensors = self._list_shareable()
+        flags, *parts = mean.split_with_sizes(self._list_sizes())
+        has_changed, is_left_out = flags.view(-1, 2).T.tolist()
+        left_out = set(compress(self._all_names, is_left_out))
+        for name, values in zip(self._names, parts, strict=True):
+            if name in tensors and name not in left_out:
+                tensors[name].data.copy_(values.view(self._shapes[name]))
+        self._names = [name for name in compress(self._all_names, has_changed) if name not in left_out]
+        self._report_shapes(self._source.list_untrained().keys() - tensors.keys())
         self.reset()
 
-    def _select(self, tensors: Mapping[str, Tensor | None]) -> list[Tensor]:
-        return [tensor for name in self._names if (tensor := tensors.get(name)) is not None]
+    def _report_shapes(self, names: Collection[str]) -> None:
+        if names and not self._has_reported_shapes:
+            self._has_reported_shapes = True
+            _LOG.warning(
+                "dance: each rank keeps its own values of buffers that are made or resized after attach, "
+                "such as %s. That suits a cache; to average them, give them their final shapes before attach",
+                min(names),
+            )
+
+    def _list_shareable(self) -> dict[str, Tensor]:
+        tensors = self._source.list_untrained()
+        return {name: tensor for name, tensor in tensors.items() if tensor.shape == self._shapes.get(name)}
 
     def _measure(self) -> dict[str, float]:
-        tensors = {
-            name: tensor for name, tensor in self._source.list_untrained().items() if tensor is not None
-        }
+        tensors = self._list_shareable()
         return dict(zip(tensors, _compute_checksums(tensors.values()), strict=True))
 
     def shared_state(self) -> list[str]:
         return list(self._names)
 
     def load_shared_state(self, names: Sequence[str]) -> None:
-        self._names = list(names)
+        self._names = [name for name in names if name in self._shapes]
         self.reset()
 
 

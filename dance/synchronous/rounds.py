@@ -94,7 +94,8 @@ class LiveRound(Round):
     def _all_reduce(self, request: Request | None, group: Group) -> None:
         device = torch.device("cpu") if request is None else request.first_tensor.device
         cargo = torch.cat([values.cpu() for values in self._cargo.values()]).to(device)
-        bundles: list[Bundle] = [make_bundle(cargo, NONE, self._name)]
+        # The ranks compare keys first; gloo would abort the receiver of a longer cargo.
+        bundles: list[Bundle] = [make_bundle(cargo, NONE, f"{self._name}, with {len(cargo)} values")]
         if request is None:
             request = Request(collective="all_reduce", inputs=bundles, op=dist.ReduceOp.SUM, nonfinite="zero")
         else:

@@ -116,16 +116,24 @@ class TrainingState:
             params |= averager.active_params
         return params
 
-    def list_untrained(self) -> dict[str, Tensor | None]:
-        """Returns all floating-point tensors, with None for those that gradients or riders keep equal."""
+    def list_untrained(self) -> dict[str, Tensor]:
+        """Returns the floating-point tensors that neither gradients nor other riders keep equal."""
         known_ids = {id(param) for param in self.list_active().values()}
         known_ids.update(id(buffer) for layer in self.kept_equal for buffer in layer.buffers(recurse=False))
-        tensors = {
-            name: tensor for name, tensor in self._list_tensors().items() if tensor.is_floating_point()
+        return {
+            name: tensor
+            for name, tensor in self.list_tensors().items()
+            if tensor.is_floating_point() and id(tensor) not in known_ids
         }
-        return {name: None if id(tensor) in known_ids else tensor for name, tensor in tensors.items()}
 
-    def _list_tensors(self) -> dict[str, Tensor]:
+    def list_names(self) -> list[str]:
+        names = list(self.params)
+        for layer_name, layer in self.model.named_modules():
+            prefix = f"{layer_name}." if layer_name else ""
+            names += [prefix + name for name, _ in layer._buffers.items()]
+        return names
+
+    def list_tensors(self) -> dict[str, Tensor]:
         return self.params | dict(self.model.named_buffers())  # a layer may replace its buffers
 
     def list_scalers(self) -> list[GradScaler]:
@@ -146,7 +154,7 @@ class TrainingState:
         """Returns a bound on the bytes of a packed `snapshot`."""
         sizes = [
             _MAX_COPIES * 4 * tensor.numel() + _TENSOR_OVERHEAD_NBYTES
-            for tensor in self._list_tensors().values()
+            for tensor in self.list_tensors().values()
         ]
         return _STATE_OVERHEAD_NBYTES + sum(sizes)
 
@@ -197,7 +205,7 @@ class TrainingState:
 
     def snapshot(self, *, only_trained: bool = False) -> Snapshot:
         """Returns the whole state; with ``only_trained`` it lacks the parameters that have no gradients."""
-        tensors = self._list_tensors()
+        tensors = self.list_tensors()
         if only_trained:
             tensors = self.list_active() | dict(self.model.named_buffers())
         return Snapshot(
@@ -209,7 +217,7 @@ class TrainingState:
 
     def load(self, snapshot: Snapshot) -> None:
         """Continues from another node's `snapshot`. Objects that only one of the nodes has are left alone."""
-        tensors = self._list_tensors()
+        tensors = self.list_tensors()
         for name, values in snapshot["tensors"].items():
             if name in self.params or (name in tensors and tensors[name].shape == values.shape):
                 tensors[name].data.copy_(values)
@@ -222,9 +230,11 @@ class TrainingState:
         self.clear_gradients()
 
     def _replace_buffer(self, name: str, values: Tensor) -> None:
-        """Sets a buffer that has grown at another node, or is None here, as a cache of positions may be."""
+        """Sets a buffer that has grown at another node, or is missing here, as a cache may be."""
         layer_name, _, buffer_name = name.rpartition(".")
         layer = self.model.get_submodule(layer_name)
+        if not hasattr(layer, buffer_name):
+            layer.register_buffer(buffer_name, None)
         candidates = [layer.get_buffer(buffer_name), *layer.parameters(), *self.params.values()]
         device = next(tensor.device for tensor in candidates if tensor is not None)
         setattr(layer, buffer_name, values.to(device, copy=True))
