@@ -9,7 +9,7 @@ A layer has other offsets for each call, such as those on real and on generated 
 the vector of a site's recent pairs, and each round replaces it by its mean over the sites.
 
 In reading order: `function` (the passes), `offset` (one pair), `places` (the names of calls), `loss_scale`,
-`layer`, `summary` (the layout of a round), `all_sites` (the interface), and `heads`.
+`layer`, `summary` (the layout of a round), `all_sites` (the interface), `finding` and `heads`.
 """
 
 from dance.batch_norm.all_sites import AllSitesNorm, NormState

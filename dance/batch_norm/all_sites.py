@@ -5,13 +5,14 @@ from __future__ import annotations
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TypedDict, TypeGuard
+from typing import TypedDict
 
 import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from dance.batch_norm.layer import RUNNING, BatchNorm, SharedLayer, is_moments
+from dance.batch_norm.finding import BatchNorm, count_channels, is_batch_norm, list_running_statistics
+from dance.batch_norm.layer import RUNNING, SharedLayer, is_moments
 from dance.batch_norm.offset import OffsetState, Pair
 from dance.batch_norm.places import Places
 from dance.batch_norm.summary import Key, Layout, LayoutState, Vector
@@ -60,7 +61,11 @@ class AllSitesNorm:
         places = Places(parts)
         self.layers: Sequence[nn.Module] = norms
         self._layers = [SharedLayer(norm, places, add_up if norm in exact else None) for norm in norms]
-        tracking = [Key(index, RUNNING) for index, norm in enumerate(norms) if norm.track_running_stats]
+        self.tracked_layers = [
+            norm for norm in norms if isinstance(norm, BatchNorm) and norm.track_running_stats
+        ]
+        """The layers whose running statistics a round makes equal."""
+        tracking = [Key(norms.index(norm), RUNNING) for norm in self.tracked_layers]
         self._layout = Layout([layer.channels for layer in self._layers], tracking)
         self._summary: Vector | None = None  # the latest, until its round ends
         self._steps = 0
@@ -104,7 +109,7 @@ class AllSitesNorm:
     def _collect_pairs(self) -> dict[Key, Pair]:
         pairs = {}
         for index, layer in enumerate(self._layers):
-            running = _list_running_statistics(layer.module)
+            running = list_running_statistics(layer.module)
             if running and layer.idle_steps is not None and layer.idle_steps <= _MAX_IDLE_STEPS:
                 pairs[Key(index, RUNNING)] = torch.stack(running).cpu().double().numpy()
             for name, offset in layer.offsets.items():
@@ -130,7 +135,7 @@ class AllSitesNorm:
         for key, pair in joined.items():
             layer = self._layers[key.layer]
             if key.name == RUNNING:
-                for buffer, values in zip(_list_running_statistics(layer.module), pair, strict=False):
+                for buffer, values in zip(list_running_statistics(layer.module), pair, strict=False):
                     buffer.copy_(torch.from_numpy(values))
             elif key in own:
                 layer.offsets[key.name].compare(own[key], pair)
@@ -191,22 +196,16 @@ class AllSitesNorm:
             layer.remove()
 
 
-def _is_local_norm(module: nn.Module) -> TypeGuard[BatchNorm]:
-    return isinstance(module, BatchNorm) and not isinstance(module, nn.SyncBatchNorm)
+def _is_local_norm(module: nn.Module) -> bool:
+    return is_batch_norm(module) and not isinstance(module, nn.SyncBatchNorm)
 
 
 def _check_parts(parts: Sequence[nn.Module]) -> None:
     for part in parts:
         if isinstance(part, nn.DataParallel) and len(part.device_ids) > 1:
             raise ValueError("BatchNorm cannot see all sites within nn.DataParallel; use a process per GPU")
-        if _is_local_norm(part) and part.num_features == 0:
+        if _is_local_norm(part) and count_channels(part) == 0:
             raise ValueError(f"{type(part).__name__} has no size yet; call the network once before attach")
-
-
-def _list_running_statistics(norm: BatchNorm) -> list[Tensor]:
-    if norm.running_mean is None or norm.running_var is None:
-        return []
-    return [norm.running_mean.data, norm.running_var.data]
 
 
 def _forget_repeats_after_steps(layers: Sequence[SharedLayer]) -> Callable[[], None]:

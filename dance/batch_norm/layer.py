@@ -19,12 +19,11 @@ from torch._compile import _disable_dynamo
 from torch.nn import functional as F  # noqa: N812
 from torch.overrides import TorchFunctionMode
 
+from dance.batch_norm.finding import count_channels, is_own_call
 from dance.batch_norm.function import Vectors, count_values, get_ones, normalize
 from dance.batch_norm.loss_scale import LOSS_SCALE
 from dance.batch_norm.offset import Offset
 from dance.batch_norm.places import Places
-
-BatchNorm = nn.modules.batchnorm._BatchNorm
 
 RUNNING = 1  # the name of the layer's running statistics
 
@@ -72,9 +71,9 @@ class _Call:
 class SharedLayer:
     """Replaces the ``forward`` of ``module`` until `remove`. With ``add_up`` its statistics are exact."""
 
-    def __init__(self, module: BatchNorm, places: Places, add_up: Callable[[Tensor], Tensor] | None) -> None:
+    def __init__(self, module: nn.Module, places: Places, add_up: Callable[[Tensor], Tensor] | None) -> None:
         self.module = module
-        self.channels = module.num_features
+        self.channels = count_channels(module)
         self.offsets: dict[int, Offset] = {}
         self.share = 1.0
         self.idle_steps: int | None = None  # since it has last changed its running statistics
@@ -133,7 +132,7 @@ class SharedLayer:
         eps: float = 1e-5,
     ) -> Tensor:
         """Stands in for ``F.batch_norm``, whose arguments it has."""
-        if not training or not self._fits(input):
+        if not training or not is_own_call(self.module, running_mean) or not self._fits(input):
             return F.batch_norm(input, running_mean, running_var, weight, bias, training, momentum, eps)
         dtype = torch.float64 if input.dtype == torch.float64 else torch.float32
         own = _compute_moments(input.detach(), dtype)

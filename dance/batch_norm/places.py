@@ -14,6 +14,8 @@ from types import CodeType, FrameType
 
 from torch import nn
 
+from dance.batch_norm.finding import find_forward_code
+
 _LIBRARIES = ("torch", "dance")
 
 
@@ -21,8 +23,7 @@ class Places:
     """Finds the places of the calls of ``modules``. Code is known by its id, as its hash is slow."""
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:
-        forwards = [inspect.unwrap(type(module).forward) for module in modules]
-        self._forwards = {id(forward.__code__) for forward in forwards if inspect.isfunction(forward)}
+        self._forwards = {id(code) for code in map(find_forward_code, modules) if code is not None}
         self._outer_code = {id(frame.f_code): frame.f_code for frame in _walk() if _is_script(frame)}
         self._lines: dict[tuple[int, int], bytes] = {}
         self._known_code: list[CodeType] = []  # keeps the ids in use

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from dance.batch_norm import AllSitesNorm, NormState
+from dance.batch_norm.finding import warn_about_scripted_norms
 from dance.ddp.algorithm import UNCOMPRESSED
 from dance.ddp.overlap import submit_bucket
 from dance.distributed import Work
@@ -42,6 +43,7 @@ class AllRanksNorm:
         state = self.state_dict()
         if self._norm is not None:
             self._norm.remove()
+        warn_about_scripted_norms(ddp.modules())
         self._norm = AllSitesNorm([ddp.module])
         self._round = None
         weakref.finalize(ddp, self._norm.remove)

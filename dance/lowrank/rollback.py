@@ -26,7 +26,7 @@ class RollbackWatch:
         self._has_trained = False  # since the residuals were made or loaded
         hook = WeakHook(self._before_load)
         for module in model.modules():  # the script may load a part, or the model inside a wrapper
-            if list(module.parameters(recurse=False)):
+            if _needs_hook(module):
                 module.register_load_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
 
     def trust_residuals(self) -> None:
@@ -57,3 +57,11 @@ class RollbackWatch:
             stride = (len(weights) // _SAMPLED_NUMEL) | 1  # odd, so that it seldom stays in one column
             samples.append(weights[::stride].to("cpu", copy=True))
         return samples
+
+
+def _needs_hook(module: torch.nn.Module) -> bool:
+    """TorchScript takes no hooks, so its parent watches in its place."""
+    if isinstance(module, torch.jit.ScriptModule):
+        return False
+    has_scripted_child = any(isinstance(child, torch.jit.ScriptModule) for child in module.children())
+    return has_scripted_child or bool(list(module.parameters(recurse=False)))

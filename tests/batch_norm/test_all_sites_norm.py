@@ -37,6 +37,26 @@ class Activated(nn.BatchNorm2d):
         return F.batch_norm(batch, *statistics, weight=self.weight, bias=self.bias, training=True).tanh()
 
 
+class Functional(nn.Module):
+    """Is no subclass of torch's layers, like those of BigGAN."""
+
+    def __init__(self, channels: int) -> None:
+        super().__init__()
+        self.register_buffer("spread", torch.ones(channels))
+        self.register_buffer("centre", torch.zeros(channels))
+
+    def forward(self, batch: Tensor) -> Tensor:
+        return F.batch_norm(batch, self.centre, self.spread, None, None, self.training)
+
+
+class PerSample(Functional):
+    """Makes an instance norm of the same function, like the AdaIN of MUNIT."""
+
+    def forward(self, batch: Tensor) -> Tensor:
+        statistics = self.centre.repeat(len(batch)), self.spread.repeat(len(batch))
+        return F.batch_norm(batch.flatten(0, 1)[None], *statistics, training=True).view_as(batch)
+
+
 def make_network(norm: Callable[[int], nn.Module] = nn.BatchNorm2d) -> nn.Sequential:
     torch.manual_seed(0)
     layers = [nn.Conv2d(2, 3, 1), norm(3), nn.Tanh(), nn.Flatten(), nn.Linear(12, 4), nn.BatchNorm1d(4)]
@@ -137,6 +157,8 @@ def test_offsets_settle_at_the_gradient_of_the_joined_batch(loss: Any, no_memory
     "norm",
     [
         Activated,
+        Functional,
+        PerSample,
         lambda channels: nn.BatchNorm2d(channels, affine=False),
         lambda channels: nn.BatchNorm2d(channels, track_running_stats=False),
         lambda channels: nn.BatchNorm2d(channels, momentum=None),
@@ -149,10 +171,11 @@ def test_kinds_of_layers(norm: Any, no_memory: None) -> None:
     )
 
 
-def test_a_site_with_one_sample(no_memory: None) -> None:
+@pytest.mark.parametrize("norm", [nn.BatchNorm2d, PerSample])
+def test_a_site_with_one_sample(norm: Any, no_memory: None) -> None:
     batches = make_batches([1, 3])
-    expected = compute_gradient(make_network(), plain_loss, torch.cat(batches))
-    found = Sites(make_network(), [0.25, 0.75]).settle(plain_loss, batches)
+    expected = compute_gradient(make_network(norm), plain_loss, torch.cat(batches))
+    found = Sites(make_network(norm), [0.25, 0.75]).settle(plain_loss, batches)
     torch.testing.assert_close(found, expected, **FLOAT32)
 
 

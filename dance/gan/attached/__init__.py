@@ -201,6 +201,8 @@ def attach(
     is_alone = runs_alone(members)
     if is_alone:
         options = replace(options, choice=replace(choice, is_alone=True), main_has_data=True)
+    else:
+        arguments.check_scripted_networks(choice, generators, discriminators)
 
     builder = RoleBuilder(generators, discriminators, options, members)
     with builder.leave_on_error(), arguments.name_tensors_in_errors(generators, discriminators):

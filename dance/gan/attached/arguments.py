@@ -11,8 +11,10 @@ from functools import cached_property
 from typing import TypeVar, cast, get_args
 
 from torch import nn
+from torch.jit import ScriptModule
 from torch.optim import Optimizer
 
+from dance.batch_norm.finding import warn_about_scripted_norms
 from dance.codecs import Like
 from dance.gan.attached.blended_norms import list_head_norms
 from dance.gan.attached.codecs import Codecs, Setting
@@ -179,6 +181,18 @@ def check_no_sync_batch_norm(name: str, models: ModelSet, method: MethodName) ->
     if method == "synchronous":
         remedy += ', and pass batch_norm="exact" for the same statistics'
     raise ValueError(f"attach: the {name} has SyncBatchNorm, which waits for all ranks; {remedy}")
+
+
+def check_scripted_networks(choice: Choice, generators: ModelSet, discriminators: ModelSet) -> None:
+    """Refuses or reports what the method cannot do to TorchScript."""
+    is_remote = choice.layout == "model-parallel"
+    if is_remote and isinstance(generators.modules[0], ScriptModule):
+        raise ValueError(
+            "attach: the generator is TorchScript, whose calls cannot be sent to rank 0; wrap it in "
+            f"nn.Sequential, or {USE_DATA_PARALLEL}"
+        )
+    if choice.batch_norm != "local" and choice.name != "ac-gan":
+        warn_about_scripted_norms((generators + discriminators).layers())
 
 
 def _to_list(value: _T | Sequence[_T]) -> list[_T]:

@@ -13,8 +13,8 @@ from typing import TypedDict
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
+from dance.batch_norm.finding import is_batch_norm
 from dance.distributed.pcie import are_finite
 from dance.gan.attached import trees
 from dance.gan.attached.failures import Failures
@@ -60,7 +60,7 @@ class ForwardPasses:
         self._modes = Modes(generator)
         self._modules = list(generator.modules())
         self._device = next(generator.parameters()).device
-        self._has_batch_norm = any(isinstance(module, _BatchNorm) for module in self._modules)
+        self._has_batch_norm = any(is_batch_norm(module) for module in self._modules)
         self._joins_calls = True
         self._has_joined_calls = False
 

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.batch_norm import AllSitesNorm
+from dance.batch_norm.finding import is_batch_norm
 from dance.gan.attached.sector_marks import drop_mark
 
 _T = TypeVar("_T")
@@ -62,7 +63,7 @@ class ModelSet:
         return _drop_repeats(layers)
 
     def list_batch_norms(self) -> list[nn.Module]:
-        return [layer for layer in self.layers() if isinstance(layer, nn.modules.batchnorm._BatchNorm)]
+        return [layer for layer in self.layers() if is_batch_norm(layer)]
 
     def make_all_sites_norm(self, *, has_replicas: bool) -> AllSitesNorm:
         """Lets BatchNorm see all sites. With replicas the layers stay plain, and only follow the rounds."""
@@ -71,9 +72,6 @@ class ModelSet:
         norm = AllSitesNorm(self.list_batch_norms())
         norm.remove()  # a replica would call the `forward` of its original, on another GPU
         return norm
-
-    def has_batch_norm(self) -> bool:
-        return bool(self.list_batch_norms())
 
     def count_steps(self) -> int:
         """Returns the steps that the optimizers have taken; 1 if they have a state but do not count."""

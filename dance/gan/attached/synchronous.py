@@ -69,8 +69,9 @@ class _CheckedState(TrainingState):
     """Explains why it cannot take the state of a site whose tensors have other names."""
 
     def load(self, snapshot: Snapshot) -> None:
-        names = {*self.params, *dict(self.model.named_buffers())}
-        if unknown_names := snapshot["tensors"].keys() - names:
+        layer_names = {name for name, _ in self.model.named_modules()}
+        unknown_names = [name for name in snapshot["tensors"] if name.rpartition(".")[0] not in layer_names]
+        if unknown_names:
             raise ValueError(
                 f"attach: another rank has the tensor {min(unknown_names)}, but this one names it otherwise; "
                 "pass attach the networks inside of wrappers such as nn.DataParallel and torch.compile"
@@ -113,7 +114,7 @@ class SynchronousSite(Role):
         shared_modules = () if options.method.batch_norm in ("local", "none") else self.models.modules
         self._norm = AllSitesNorm(shared_modules, exact=self._exact_layers, add_up=self._add_up_statistics)
         self._state.riders.append(self._norm)
-        self._state.kept_equal = self._norm.layers
+        self._state.kept_equal = self._norm.tracked_layers
         self._handles = [each.register_step_pre_hook(self._before_step) for each in self.models.optimizers]
 
     def catch_up(self) -> None:
@@ -350,7 +351,7 @@ def _group_params(generators: ModelSet, discriminators: ModelSet) -> dict[str, l
 def _choose_exact_layers(models: ModelSet, discriminators: ModelSet, options: Options) -> list[nn.Module]:
     """Returns the BatchNorm layers that wait for the statistics of all sites."""
     if options.method.batch_norm == "exact":
-        return [layer for layer in models.layers() if isinstance(layer, nn.modules.batchnorm._BatchNorm)]
+        return models.list_batch_norms()
     if options.choice.batch_norm != "auto":
         return []
     return [layer for module in discriminators.modules for layer in find_layers_before_head(module)]
