@@ -78,7 +78,11 @@ STUDIES = {
     "dcgan": Study(
         "A DCGAN with BatchNorm in both networks, on 3,200 images of Fashion-MNIST at 28 pixels.",
         Task(data="fashion-mnist", network="dcgan", steps=600, total_batch=64, learning_rate=2e-3),
-        {1: (CENTRAL,), 4: (*_FROM_NOISE, "ac-gan", *_LOCAL_SGD), 16: _FROM_NOISE},
+        {
+            1: (CENTRAL,),
+            4: (*_FROM_NOISE, "ac-gan", *_LOCAL_SGD),
+            16: (*_FROM_NOISE, "ac-gan", "data-parallel"),
+        },
     ),
     "residual": Study(
         "Residual networks without normalization, with lazy R1 and DiffAugment, on 1,238 photographs of "
@@ -100,7 +104,7 @@ STUDIES = {
         "published rows are from tables 1 and 2 of Diffusion Federated Dataset, with 10,000 steps, and with "
         "other generators and classifiers; logistic regression compares best.",
         Task(data="mnist-dirichlet", network="conditional", steps=1300, total_batch=320, learning_rate=2e-3),
-        {1: (REAL, CENTRAL), 10: ("model-parallel", "without-label-groups")},
+        {1: (REAL, CENTRAL), 10: ("synchronous", "model-parallel", "without-label-groups")},
         measure="accuracy",
         seeds=(0,),
     ),
