@@ -171,11 +171,11 @@ def test_kinds_of_layers(norm: Any, no_memory: None) -> None:
     )
 
 
-@pytest.mark.parametrize("norm", [nn.BatchNorm2d, PerSample])
-def test_a_site_with_one_sample(norm: Any, no_memory: None) -> None:
-    batches = make_batches([1, 3])
+@pytest.mark.parametrize(("norm", "sizes"), [(nn.BatchNorm2d, [1, 3]), (PerSample, [1, 1, 2])])
+def test_a_site_with_one_sample(norm: Any, sizes: list[int], no_memory: None) -> None:
+    batches = make_batches(sizes)
     expected = compute_gradient(make_network(norm), plain_loss, torch.cat(batches))
-    found = Sites(make_network(norm), [0.25, 0.75]).settle(plain_loss, batches)
+    found = Sites(make_network(norm), [size / sum(sizes) for size in sizes]).settle(plain_loss, batches)
     torch.testing.assert_close(found, expected, **FLOAT32)
 
 
