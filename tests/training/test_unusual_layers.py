@@ -130,7 +130,7 @@ def test_a_layer_trains_like_its_plain_twin(layer, method):
 def follow_remedies(rank):
     torch.manual_seed(rank)
     g, d = script(nn.Linear(4, 4)), script(make_network(nn.Identity)[0])
-    optimizers = [torch.optim.SGD(each.parameters(), 0.05) for each in (g, d)]
+    optimizers = [torch.optim.SGD(network.parameters(), 0.05) for network in (g, d)]
     with pytest.warns(UserWarning, match="BatchNorm within TorchScript"):
         attach(g, d, *optimizers, method="synchronous").close()
     with pytest.raises(ValueError, match=r"TorchScript.*wrap it in nn\.Sequential"):
@@ -146,3 +146,24 @@ def follow_remedies(rank):
 
 def test_the_remedies_for_scripted_networks_help():
     run_ranks(follow_remedies, 2)
+
+
+def train_traced_generator(rank):
+    warnings.simplefilter("ignore", DeprecationWarning)
+    weights = []
+    for is_traced in (False, True):
+        torch.manual_seed(rank)
+        layer, d = nn.Linear(4, 4), nn.Linear(4, 1)
+        g = torch.jit.trace(layer, torch.ones(8, 4)) if is_traced else layer
+        g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 0.05) for network in (g, d))
+        gan = attach(g, d, g_sgd, d_sgd, codec="none")
+        for _ in gan.batches(range(2) if rank else None):
+            descend(g_sgd, d(g(torch.randn(8, 4))).square().mean())
+        gan.close()
+        weights.append(layer.weight.detach().clone() if rank == 0 else None)
+    return weights
+
+
+def test_a_traced_generator_trains_at_rank_0_like_a_plain_one():
+    (plain_weights, traced_weights), _ = run_ranks(train_traced_generator, 2)
+    torch.testing.assert_close(traced_weights, plain_weights)

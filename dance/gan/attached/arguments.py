@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import TypeVar, cast, get_args
 
 from torch import nn
-from torch.jit import ScriptModule
+from torch.jit._script import RecursiveScriptModule
 from torch.optim import Optimizer
 
 from dance.batch_norm.finding import warn_about_scripted_norms
@@ -186,7 +186,7 @@ def check_no_sync_batch_norm(name: str, models: ModelSet, method: MethodName) ->
 def check_scripted_networks(choice: Choice, generators: ModelSet, discriminators: ModelSet) -> None:
     """Refuses or reports what the method cannot do to TorchScript."""
     is_remote = choice.layout == "model-parallel"
-    if is_remote and isinstance(generators.modules[0], ScriptModule):
+    if is_remote and isinstance(generators.modules[0], RecursiveScriptModule):  # a traced one takes hooks
         raise ValueError(
             "attach: the generator is TorchScript, whose calls cannot be sent to rank 0; wrap it in "
             f"nn.Sequential, or {USE_DATA_PARALLEL}"

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 from torch import nn
-from torch.jit import ScriptModule
+from torch.jit._script import RecursiveScriptModule
 
 from dance.distributed.members import Members
 from dance.gan.attached.advice import estimate_averaging_nbytes, log_replicas
@@ -206,7 +206,7 @@ class RoleBuilder:
             )
             role = g_node
             for module in discriminators.modules:
-                if not isinstance(module, ScriptModule):  # which takes no hooks
+                if not isinstance(module, RecursiveScriptModule):  # which takes no hooks
                     module.register_state_dict_pre_hook(_warn_untrained)  # type: ignore[no-untyped-call]
         with g_node.standby.pause():  # its background thread must not use the links while they are set up
             cluster.start(role)

@@ -71,6 +71,8 @@ class _CheckedState(TrainingState):
     def load(self, snapshot: Snapshot) -> None:
         layer_names = {name for name, _ in self.model.named_modules()}
         unknown_names = [name for name in snapshot["tensors"] if name.rpartition(".")[0] not in layer_names]
+        for averager in snapshot["method"]["averagers"].values():  # only buffers may be missing here
+            unknown_names += averager["idle_rounds"].keys() - self.params.keys()
         if unknown_names:
             raise ValueError(
                 f"attach: another rank has the tensor {min(unknown_names)}, but this one names it otherwise; "
