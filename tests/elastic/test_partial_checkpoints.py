@@ -119,5 +119,6 @@ def _resume_torn_save_without_marks(rank: int, root: Path) -> tuple[int, float]:
     return saved.resume(), model.weight.item()
 
 
+@pytest.mark.released
 def test_an_interrupted_save_of_version_0_5_does_not_count(tmp_path: Path) -> None:
     assert run_ranks(_resume_torn_save_without_marks, 2, tmp_path) == [(1, 10.0), (1, 11.0)]

@@ -13,7 +13,7 @@ from frozen_runs import RUNS, short_run
 
 FROZEN = json.loads((Path(__file__).parents[1] / "golden" / "runs.json").read_text())
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
+pytestmark = [pytest.mark.released, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
 
 def test_every_run_is_frozen() -> None:

@@ -20,7 +20,7 @@ from dance.gan.algorithms.moments.account import Account, check, set_limit, spen
 from dance.gan.algorithms.moments.budget import epsilon_of, noise_for
 from dance.gan.algorithms.moments.stages import PrivacyParams
 
-pytestmark = [pytest.mark.slow]
+pytestmark = [pytest.mark.slow, pytest.mark.released]
 
 DELTA = 1e-5
 LINKS = {

@@ -255,6 +255,7 @@ def test_noise_is_normal_and_follows_from_no_seed() -> None:
 
 @pytest.mark.parametrize("epsilon", [0.1, 1.0, 10.0, 50.0])
 @pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.released
 def test_the_messages_cost_epsilon(epsilon: float, parts: int) -> None:
     noises = [noise for _, noise in PrivacyParams(SHAPE, CLASSES, epsilon, 1e-5).noises(parts)]
     assert compose(noises) == pytest.approx(noise_for(epsilon, 1e-5), rel=1e-9)

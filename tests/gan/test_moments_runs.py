@@ -166,6 +166,7 @@ def test_a_node_with_a_limit_sends_not_even_its_count_to_a_run_without_noise() -
     assert "this one adds no noise" in Path("error-1").read_text()
 
 
+@pytest.mark.released
 def test_local_processes_keep_ledger_and_privacy_of_a_folder_with_the_name_of_a_data_set() -> None:
     os.rename("photos/node-1", "photos/mnist")
     train(replace(CONFIG, data="photos/mnist", partition="iid", simulate=False))
@@ -173,6 +174,7 @@ def test_local_processes_keep_ledger_and_privacy_of_a_folder_with_the_name_of_a_
     assert not Path("run/real.png").exists()
 
 
+@pytest.mark.released
 def test_folders_and_loaded_images_have_a_ledger_under_any_name() -> None:
     os.rename("photos", "digits")
     train(replace(CONFIG, data="digits"))

@@ -157,6 +157,7 @@ def test_an_image_of_16_bits_leaves_those_of_8_as_they_are(tmp_path: Path, sent:
     assert all(map(torch.equal, *found))
 
 
+@pytest.mark.released
 def test_no_order_of_requests_and_answers_spends_more_than_the_budget(sent: Sent) -> None:
     random = torch.Generator().manual_seed(0)
     data = NodeData(images=torch.zeros(1, 1, 2, 2), labels=torch.zeros(1, dtype=torch.int64))

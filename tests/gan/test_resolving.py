@@ -36,6 +36,7 @@ def test_new_experts_with_dcgan_learn_faster() -> None:
     assert _rates(RunConfig(model="sngan")) == (2e-4, 2e-4)
 
 
+@pytest.mark.released
 def test_a_run_of_an_earlier_version_keeps_its_rates(tmp_path: Path) -> None:
     config = RunConfig(algorithm="experts", model="dcgan", channels=4, d_nodes=2, simulate=True, rounds=1)
     run(replace(config, evaluate_images=50, out=str(tmp_path)))  # as every earlier version begins it

@@ -72,6 +72,7 @@ def labelled(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("path", RELEASED, ids=lambda path: path.name)
+@pytest.mark.released
 def test_released_runs_open(path: Path) -> None:
     """Their generator has layers 8, 8, 64, whose parameters lie in the order of their names."""
     generator = load_generator(path)

@@ -38,7 +38,7 @@ from dance import cli
 from dance.gan.algorithms.acgan.recipes import read_recipes
 from dance.patches import Follower, Publisher, apply
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.released]
 
 RELEASED = [path.parent for path in sorted((Path(__file__).parents[1] / "released").glob("*/surface.json"))]
 RUNS = [path.parent for release in RELEASED for path in sorted(release.glob("runs/*/config.json"))]

@@ -10,6 +10,8 @@ import pytest
 from released.programs import catalogue, changes, freezing, launching, records
 from released.programs.program import Launch, Program
 
+pytestmark = pytest.mark.released
+
 ROOT = Path(__file__).parents[2]
 RELEASES = ROOT / "tests" / "released"
 RECORDS = {

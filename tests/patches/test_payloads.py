@@ -132,6 +132,7 @@ def test_widely_spread_exponents_share_codes(num_exponents: int, kind: int) -> N
 
 @pytest.mark.processes
 @pytest.mark.parametrize("target", dance.info()["cpu_targets"])
+@pytest.mark.released
 def test_every_cpu_target_gives_the_golden_payloads(target: str) -> None:
     paths = os.pathsep.join(str(path) for path in (Path(__file__).parent, GOLDEN.parent))
     code = "import sys; sys.modules['torch'] = None; import json, test_payloads\n"

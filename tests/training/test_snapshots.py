@@ -222,6 +222,7 @@ def test_nobody_gets_a_snapshot_by_mistake() -> None:
         kept.full_state_dict(dst=1)
 
 
+@pytest.mark.released
 def test_residuals_of_0_1_0_follow_the_shape_of_a_transposed_weight() -> None:
     assert run_ranks(_transposed, 1) == [[True, True, True]]
 
