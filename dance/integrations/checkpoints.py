@@ -18,6 +18,7 @@ from dance.base.files import write_atomic
 from dance.base.snapshot import rank_and_world, unwrap_snapshot
 from dance.distributed.model_tensors import get_local_values
 from dance.integrations import sharded
+from dance.integrations.division import find_first_answer
 from dance.integrations.patching import warn
 from dance.integrations.run import Run
 from dance.local_sgd.ignored import find_ignored
@@ -104,7 +105,6 @@ def resume(run: Run, rank_state: RankState | None, path: str | Path, parts: Trai
             lacking_ranks.append(str(rank))
     if rank_state is not None and not lacking_ranks:
         _load(run, rank_state, parts)
-        run.division.note_resume(rank_state.get("divides_data"))
     else:
         subject = "every rank" if len(lacking_ranks) == len(positions) else f"rank {', '.join(lacking_ranks)}"
         fault = f"{subject} lacks its own state for {_describe_kind(run)} at this step (here: {path})"
@@ -117,7 +117,14 @@ def resume(run: Run, rank_state: RankState | None, path: str | Path, parts: Trai
             f"{fault}. The run resumes from the checkpoint's model and optimizer with zero residuals, so it "
             "will differ from an uninterrupted one"
         )
+    run.division.note_resume(gather_division_record(run, rank_state))
     run.note_resume(parts.scaler)  # the loaded weights and loss scale must not count as changes
+
+
+def gather_division_record(run: Run, rank_state: RankState | None) -> bool | None:
+    """Returns ``divides_data`` of the first rank whose file has it; all ranks call it."""
+    record = None if rank_state is None else rank_state.get("divides_data")
+    return find_first_answer(run.gather(record))
 
 
 def _find_position(run: Run, rank_state: RankState | None) -> list[object] | None:
@@ -229,8 +236,17 @@ def resume_from(folder: str, run: Run, parts: TrainerParts) -> None:
         return
     rank, _ = rank_and_world()
     path = _rank_file(folder, rank)
-    rank_state = torch.load(path, map_location="cpu", weights_only=True) if path.is_file() else None
-    resume(run, rank_state, path, parts)
+    resume(run, read_from(folder), path, parts)
+
+
+def read_from(folder: str | Path, *, mmap: bool = False) -> RankState | None:
+    """Returns this rank's file in the ``folder`` of a checkpoint, if any; ``mmap`` reads no tensors yet."""
+    rank, _ = rank_and_world()
+    path = _rank_file(folder, rank)
+    if not path.is_file():
+        return None
+    rank_state: RankState = torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
+    return rank_state
 
 
 def remove_old(latest_folder: Path, limit: int | None, best_number: int | None = None) -> None:

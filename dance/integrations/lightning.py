@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import DataLoader, DistributedSampler
 
 from dance.integrations import report
-from dance.integrations.division import Division
-from dance.integrations.lightning_checkpoints import Checkpointing, find_scaler, read_saved_epoch
+from dance.integrations.lightning_checkpoints import Checkpointing, find_scaler
 from dance.integrations.lightning_metrics import StepMetrics
 from dance.integrations.lightning_steps import ExtraSteps
 from dance.integrations.own_data import compare_datasets
@@ -97,9 +96,9 @@ class _Hooks:
         after(trainer.fit_loop, "on_run_end", self._end_run)
 
     def on_load_checkpoint(self, trainer: Trainer, module: object, checkpoint: Mapping[str, Any]) -> None:
-        """Reads how long the checkpoint's epochs were, before Lightning prepares the loaders."""
-        if trainer.state.fn == "fit":
-            self._run.division = Division(self._run.notices, read_saved_epoch(trainer, checkpoint))
+        """Reads how the checkpoint's run has divided its data, before Lightning prepares the loaders."""
+        if self._is_set_up and trainer.state.fn == "fit":
+            self._run.division = self._checkpointing.read_division(checkpoint)
 
     def _resolve_sampler(
         self,

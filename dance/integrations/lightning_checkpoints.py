@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from torch.amp.grad_scaler import GradScaler
 
 from dance.integrations import checkpoints
-from dance.integrations.division import SavedEpoch
+from dance.integrations.division import Division, SavedEpoch
 from dance.integrations.patching import Flag, around
 from dance.integrations.run import Run
 from dance.local_sgd.emergency import GRACE_S
@@ -24,19 +25,31 @@ def find_scaler(trainer: Trainer) -> GradScaler | None:
     return getattr(trainer.precision_plugin, "scaler", None)
 
 
-def read_saved_epoch(trainer: Trainer, checkpoint: Mapping[str, Any]) -> SavedEpoch | None:
-    """Returns the epoch of the saved run; None if it has completed none, or has read only a part of each."""
+def _read_saved_epoch(trainer: Trainer, checkpoint: Mapping[str, Any]) -> SavedEpoch | None:
+    """Returns the epoch of the saved run, whose batch size Lightning does not store.
+
+    None if that run has completed no epoch, has read only a part of each, or had another accumulation.
+    """
     loop = checkpoint.get("loops", {}).get("fit_loop")
     reads_all = isinstance(trainer.limit_train_batches, float) and trainer.limit_train_batches == 1.0
     if loop is None or not reads_all:
         return None
     batches = loop["epoch_loop.batch_progress"]
-    if batches["is_last_batch"]:
-        return SavedEpoch(batches["current"]["ready"])
-    num_earlier_epochs = loop["epoch_progress"]["current"]["started"] - 1
-    if num_earlier_epochs < 1:
+    num_batches = batches["current"]["ready"]
+    if not batches["is_last_batch"]:
+        num_earlier_epochs = loop["epoch_progress"]["current"]["started"] - 1
+        if num_earlier_epochs < 1:
+            return None
+        num_batches = (batches["total"]["ready"] - num_batches) / num_earlier_epochs
+    if num_batches == 0:
         return None
-    return SavedEpoch((batches["total"]["ready"] - batches["current"]["ready"]) / num_earlier_epochs)
+    accumulation = trainer.accumulate_grad_batches
+    num_epochs, later_batches = divmod(batches["total"]["ready"], num_batches)
+    expected_steps = num_epochs * math.ceil(num_batches / accumulation) + later_batches // accumulation
+    saved_steps = loop["epoch_loop.state_dict"].get("_batches_that_stepped", 0)
+    if expected_steps - saved_steps not in (0, 1):  # a callback may save before its step is counted
+        return None
+    return SavedEpoch(num_batches, knows_batch_size=False)
 
 
 class Checkpointing:
@@ -62,17 +75,27 @@ class Checkpointing:
         """Returns whether the other ranks may be at other steps, or gone."""
         return not self.stops_together and (self._trainer.interrupted or self._run.averaging.is_emergency())
 
+    def read_division(self, checkpoint: Mapping[str, Any]) -> Division:
+        """Returns how the run that resumes ``checkpoint`` divides its data; all ranks call it."""
+        record = checkpoints.gather_division_record(self._run, self._read_rank_file())
+        return Division(self._run.notices, _read_saved_epoch(self._trainer, checkpoint), record)
+
     def resume(self) -> None:
         """Loads this rank's file, if the trainer resumes; all ranks call it."""
+        if self._trainer.ckpt_path:
+            path = self._find_rank_file(self._trainer.ckpt_path)
+            checkpoints.resume(self._run, self._read_rank_file(), path, self._collect_parts())
+
+    def _read_rank_file(self) -> checkpoints.RankState | None:
+        """Returns this rank's file of the checkpoint that the trainer resumes, if there is one."""
         trainer = self._trainer
         if not trainer.ckpt_path:
-            return
+            return None
         path = self._find_rank_file(trainer.ckpt_path)
         try:
-            rank_state = trainer.strategy.checkpoint_io.load_checkpoint(path)
+            return cast(checkpoints.RankState, trainer.strategy.checkpoint_io.load_checkpoint(path))
         except FileNotFoundError:
-            rank_state = None
-        checkpoints.resume(self._run, rank_state, path, self._collect_parts())
+            return None
 
     def _save(
         self,

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import torch.distributed as dist
 from torch.utils.data import Dataset
 
+from dance.integrations.division import find_first_answer
 from dance.integrations.fingerprints import Fingerprint, Scan, scan_examples, take_fingerprint
 from dance.integrations.run import Run
 
@@ -122,7 +123,7 @@ def _follow_checkpoint(run: Run, shares: Shares, divided_shares: Shares, batch_s
     if batch_size is not None:
         divided_batches = divided_shares.count_steps(batch_size)
         has_divided = run.division.judge(divided_batches, shares.count_steps(batch_size))
-        run.division.decide(run.gather(has_divided)[0])
+        run.division.decide(find_first_answer(run.gather(has_divided)))
     return divided_shares if run.division.divides else shares
 
 

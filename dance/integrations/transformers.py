@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -11,19 +10,18 @@ import torch
 import torch.distributed as dist
 from accelerate import Accelerator
 from transformers import Trainer
-from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from transformers.training_args import ParallelMode
 
 from dance.distributed.bypass import bypass
 from dance.integrations import checkpoints, report, sharded
 from dance.integrations.callbacks import DanceCallback, MembersCallback, collect_parts, is_sharded_by_program
-from dance.integrations.division import Division, SavedEpoch
 from dance.integrations.gathers import Gathers
 from dance.integrations.loaders import Loaders
 from dance.integrations.patching import after, around, before, check_library
 from dance.integrations.preparing import Preparation, set_up_accelerator
 from dance.integrations.run import Run
+from dance.integrations.transformers_division import read_division
 
 _TOKEN_COUNTERS = ("_get_num_items_in_batch", "_track_num_input_tokens")
 _REQUIRED_ATTRIBUTES = (
@@ -161,9 +159,9 @@ def _divide_data(trainer: Trainer, run: Run) -> None:
 
     @around(trainer, "train")
     def train(original: Callable[..., object], *args: object, **kwargs: object) -> object:
-        """Reads how long the checkpoint's epochs were, before the trainer prepares its loader."""
+        """Reads how the checkpoint's run has divided its data, before the trainer prepares its loader."""
         checkpoint = args[0] if args else kwargs.get("resume_from_checkpoint")
-        run.division = Division(run.notices, _read_saved_epoch(trainer, checkpoint))
+        run.division = read_division(trainer, run, checkpoint)
         return original(*args, **kwargs)
 
     @around(trainer, "get_train_dataloader")
@@ -181,22 +179,6 @@ def _divide_data(trainer: Trainer, run: Run) -> None:
                     f"{name}='steps'"
                 )
         return loader
-
-
-def _read_saved_epoch(trainer: Trainer, checkpoint: object) -> SavedEpoch | None:
-    """Returns the epoch of the run that ``resume_from_checkpoint=checkpoint`` resumes, if there is one."""
-    try:
-        if checkpoint is True:
-            checkpoint = get_last_checkpoint(trainer.args.output_dir)
-        if not checkpoint:
-            return None
-        state = json.loads(Path(str(checkpoint), TRAINER_STATE_NAME).read_text())
-    except (OSError, ValueError):  # the trainer reports it
-        return None
-    if not state.get("epoch"):
-        return None
-    batches_per_step = trainer.args.gradient_accumulation_steps  # an epoch's last step may have fewer
-    return SavedEpoch(batches_per_step * state["global_step"] / state["epoch"], tolerance=batches_per_step)
 
 
 def _keep_steps_local(trainer: Trainer, run: Run, callback: DanceCallback) -> None:

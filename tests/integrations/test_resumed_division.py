@@ -61,8 +61,8 @@ def resume_lightning(rank: int, own_data: bool | None, stop: dict[str, int]) -> 
 @pytest.mark.parametrize(
     ("own_data", "stop", "batches", "warns"),
     [
-        (False, {"max_epochs": 1}, 5, False),
-        (False, {"max_steps": 12}, 5, False),
+        (False, {"max_epochs": 1}, 5, True),  # the batch size is assumed
+        (False, {"max_steps": 12}, 5, True),
         (None, {"max_steps": 25}, 10, False),
         (False, {"max_steps": 3}, 10, True),
     ],
@@ -72,6 +72,78 @@ def test_lightning_keeps_an_epoch_that_its_checkpoint_shows(
 ) -> None:
     for rank in at_ranks(resume_lightning, own_data, stop):
         assert (rank.found, rank.warned.count("own_data=False")) == (batches, warns)
+
+
+def resume_with_other_batches(rank: int, own_data: bool | None, has_record: bool) -> list[int]:
+    """Returns the examples of an epoch after a resume with each batch size and accumulation."""
+    data = rows(48, 100 * rank)
+    options = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 2, "save_strategy": "epoch"}
+    trainer_of(data, GRADIENTS | {"own_data": own_data}, num_train_epochs=1, **options).train()
+    if not has_record:
+        remove_records(rank)
+    dist.barrier()
+    checkpoint = next(Path("out").glob("checkpoint-*"))
+    num_examples = []
+    for batch_size, accumulation in ((4, 1), (2, 2), (2, 4), (8, 2), (4, 4)):
+        options = {"per_device_train_batch_size": batch_size, "gradient_accumulation_steps": accumulation}
+        trainer = trainer_of(data, GRADIENTS, num_train_epochs=1, **options)
+        trainer.train(str(checkpoint))
+        num_examples.append(batch_size * len(trainer.callback_handler.train_dataloader))
+    return num_examples
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+@pytest.mark.parametrize(("own_data", "num_examples"), [(None, 48), (False, 24)])
+def test_a_trainer_keeps_its_examples_with_other_batches(
+    own_data: bool | None, num_examples: int, has_record: bool
+) -> None:
+    for rank in at_ranks(resume_with_other_batches, own_data, has_record):
+        assert rank.found == [num_examples] * 5
+        assert "own_data" not in rank.warned
+
+
+def resume_lightning_with_half(rank: int, own_data: bool | None, has_record: bool, accumulation: int) -> int:
+    data = rows(24, 100 * rank)
+    trainer, module = lit(line=GRADIENTS | {"own_data": own_data}, max_epochs=1)
+    trainer.fit(module, DataLoader(data, 4))
+    trainer.save_checkpoint("saved.ckpt")
+    if not has_record:
+        remove_records(rank)
+    trainer, module = lit(line=GRADIENTS, max_epochs=2, accumulate_grad_batches=accumulation)
+    trainer.fit(module, DataLoader(data, 2), ckpt_path="saved.ckpt")
+    return len(module.net.seen[True])
+
+
+@pytest.mark.parametrize(
+    ("own_data", "has_record", "accumulation", "num_examples"),
+    [(None, True, 2, 24), (None, True, 1, 24), (False, True, 2, 12), (None, False, 2, 24)],
+)
+def test_lightning_follows_its_record_with_other_batches_or_names_the_option(
+    own_data: bool | None, has_record: bool, accumulation: int, num_examples: int
+) -> None:
+    for rank in at_ranks(resume_lightning_with_half, own_data, has_record, accumulation):
+        assert rank.found == num_examples
+        assert ("own_data=True" in rank.warned) == (not has_record)
+
+
+def resume_divided_loop(rank: int, loads_first: bool) -> int:
+    accelerator, _, _ = prepared(LINE | {"own_data": False})
+    accelerator.save_state("saved")
+    dist.barrier()
+    accelerator, _, _ = prepared()
+    if loads_first:
+        accelerator.load_state("saved")
+    loader = accelerator.prepare(DataLoader(rows(8, 100 * rank), 2))
+    if not loads_first:
+        accelerator.load_state("saved")
+    return len(loader)
+
+
+@pytest.mark.parametrize(("loads_first", "batches"), [(True, 2), (False, 4)])
+def test_a_loop_follows_its_record_unless_the_loader_exists(loads_first: bool, batches: int) -> None:
+    for rank in at_ranks(resume_divided_loop, loads_first):
+        assert rank.found == batches
+        assert ("own_data=False" in rank.warned) == (not loads_first)
 
 
 def resume_loop(rank: int, has_record: bool, has_own_data: bool) -> None:
