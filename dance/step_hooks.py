@@ -4,7 +4,8 @@ To the script they are then a part of the step. Its schedulers see only the rate
 clipping or moving average sees the final weights, whenever it has registered them.
 
 torch runs the global pre hooks, the optimizer's pre hooks, the step, the optimizer's post hooks and the
-global post hooks. It only appends to these tables, and has no public way to order them.
+global post hooks. It only appends to these tables, and has no public way to order them. So one global pre
+hook restores the order before each step. It exists while there is an inner pre hook or an observer.
 """
 
 from __future__ import annotations
@@ -12,13 +13,15 @@ from __future__ import annotations
 import logging
 from collections import OrderedDict
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from typing import Any, Protocol, cast
 from weakref import WeakKeyDictionary, WeakMethod, WeakSet
 
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
+
+from dance.base.patching import PatchSet, SharedPatch
 
 
 class Observer(Protocol):
@@ -27,7 +30,7 @@ class Observer(Protocol):
 
 
 _OBSERVERS: WeakSet[Observer] = WeakSet()
-_PRE_HOOK_IDS: WeakKeyDictionary[Optimizer, list[int]] = WeakKeyDictionary()
+_PRE_HOOKS: WeakKeyDictionary[Optimizer, list[_InnerHandle]] = WeakKeyDictionary()
 
 
 class WeakHook:
@@ -50,17 +53,34 @@ class WeakHook:
         return partial, (logging.getLogger("dance").log, logging.NOTSET, "")
 
 
+class _InnerHandle(RemovableHandle):
+    """Stands for the ``handle`` of an inner pre hook, and gives up the global hook together with it."""
+
+    def __init__(self, handle: RemovableHandle) -> None:
+        vars(self).update(vars(handle))
+
+    def remove(self) -> None:
+        super().remove()
+        _GLOBAL_HOOK.release(self)
+
+
 def observe_optimizers(observer: Observer) -> None:
-    """Shows all optimizers of this process to ``observer``, for as long as it lives."""
-    _register_global_hook()
+    """Shows all optimizers of this process to ``observer``, while it lives and until `stop_observing`."""
+    _GLOBAL_HOOK.acquire(observer)
     _OBSERVERS.add(observer)
+
+
+def stop_observing(observer: Observer) -> None:
+    """Undoes `observe_optimizers`; does nothing without it."""
+    _OBSERVERS.discard(observer)
+    _GLOBAL_HOOK.release(observer)
 
 
 def register_inner_pre_hook(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
     """Registers a ``hook`` that runs after all pre hooks of the script, also after later ones."""
-    _register_global_hook()
-    handle = optimizer.register_step_pre_hook(hook)
-    _PRE_HOOK_IDS.setdefault(optimizer, []).append(handle.id)
+    handle = _InnerHandle(optimizer.register_step_pre_hook(hook))
+    _PRE_HOOKS.setdefault(optimizer, []).append(handle)
+    _GLOBAL_HOOK.acquire(handle)
     return handle
 
 
@@ -74,15 +94,18 @@ def register_inner_post_hook(optimizer: Optimizer, hook: Callable[..., None]) ->
 
 def _prepare_step(optimizer: Optimizer, args: object, kwargs: object) -> None:
     """Tells the observers, and moves the inner pre hooks behind the others, just before torch runs them."""
-    for observer in _OBSERVERS:
+    for observer in list(_OBSERVERS):
         observer.notice_optimizer(optimizer)
-    for hook_id in _PRE_HOOK_IDS.get(optimizer, ()):
+    for handle in _PRE_HOOKS.get(optimizer, ()):
         hooks = cast("OrderedDict[int, object]", optimizer._optimizer_step_pre_hooks)
-        if hook_id in hooks:
-            hooks.move_to_end(hook_id)
+        if handle.id in hooks:
+            hooks.move_to_end(handle.id)
 
 
-@cache
-def _register_global_hook() -> None:
+def _register_global_hook(patches: PatchSet) -> None:
     # Unlike torch.compiler.disable, this does not import the compiler.
-    register_optimizer_step_pre_hook(torch._disable_dynamo(_prepare_step))  # type: ignore[attr-defined]
+    hook = torch._disable_dynamo(_prepare_step)  # type: ignore[attr-defined]
+    patches.on_undo(register_optimizer_step_pre_hook(hook).remove)
+
+
+_GLOBAL_HOOK = SharedPatch(_register_global_hook)
