@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.utils import _foreach_utils
 from torch.utils._pytree import tree_leaves
 
+from dance.base.patching import PatchSet, SharedPatch
 from dance.step_hooks import WeakHook
 
 _ON_READ = "_dance_on_read"
@@ -53,8 +54,13 @@ class _LocalGradient(Tensor):
         return result
 
 
-# Clipping must take the same kernels at a rank that has read its gradients earlier.
-_foreach_utils._foreach_supported_types.append(_LocalGradient)
+def _allow_foreach(patches: PatchSet) -> None:
+    """Makes clipping take the same kernels as at a rank that has read its gradients earlier."""
+    types = _foreach_utils._foreach_supported_types
+    patches.insert(_foreach_utils, "_foreach_supported_types", len(types), _LocalGradient)
+
+
+_FOREACH_TYPE = SharedPatch(_allow_foreach)
 
 
 def _mark(grad: Tensor, on_read: Callable[[], object]) -> None:
@@ -89,6 +95,7 @@ class GradientWatch:
         self._placeholders: dict[Tensor, Tensor] = {}
         self._read_hook = WeakHook(self._report_read)
         accumulation_hook = WeakHook(self._after_accumulation)
+        _FOREACH_TYPE.acquire(self)
         self._handles = []
         for param in self._params:
             if not (param.is_floating_point() or param.is_complex()):  # as in a quantized model
@@ -123,6 +130,7 @@ class GradientWatch:
         self.disarm()
         for handle in self._handles:
             handle.remove()
+        _FOREACH_TYPE.release(self)
 
     def _after_accumulation(self, _param: Tensor) -> None:
         backward_pass = torch._C._current_graph_task_id()
@@ -136,7 +144,7 @@ class GradientWatch:
             return
         for param in self.expected_params:
             if param.grad is None and param.requires_grad:
-                zeros = torch.zeros(param.shape, dtype=param.dtype, device=param.device)
+                zeros = torch.zeros_like(param)  # fused optimizers need the parameter's layout
                 self._placeholders[param] = zeros
                 param.grad = zeros
         self._is_marked = True
