@@ -71,7 +71,7 @@ test-slow: .venv/installed  ## test-long and test-shaped
 	$(MAKE) test-long
 	$(MAKE) test-shaped
 
-# With BUDGET=SECONDS, only the tests that fit and that the change concerns most (tests/ci).
+# With BUDGET=SECONDS, only the tests marked `released`, and those that fit and that the change concerns most (tests/ci).
 WITHIN_BUDGET = $(if $(BUDGET),--budget $(BUDGET))
 
 test-long: .venv/installed  ## long tests and matrices of scenarios; with BUDGET=SECONDS those that the change concerns most

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ci import durations
-from ci.change import Priority, read_change
+from ci.change import Priority, Relevance, read_change
 from ci.sampling import draw_turns, get_seed
 
 LEFT_OUT = "left out"
@@ -20,19 +20,19 @@ _PLANNED_SHARE = 0.85  # the rest is for collecting the tests, and for workers t
 
 
 def choose(
-    costs_s: Mapping[str, float], priorities: Mapping[str, Priority], budget_s: float, seed: str
+    costs_s: Mapping[str, float], relevances: Mapping[str, Relevance], budget_s: float, seed: str
 ) -> set[str]:
-    """Returns the required tests, and others by priority while they fit into the budget.
+    """Returns the required tests, and others by relevance while they fit into the budget.
 
-    Within a priority, every function gets one case before any gets a second. The seed decides the rest.
+    Among equals, every function gets one case before any gets a second. The seed decides the rest.
     """
     turns = draw_turns(costs_s, seed)
     node_ids = sorted(costs_s)
     random.Random(seed).shuffle(node_ids)
-    node_ids.sort(key=lambda node_id: (priorities[node_id], turns[node_id]))
+    node_ids.sort(key=lambda node_id: (relevances[node_id], turns[node_id]))
     chosen = set()
     for node_id in node_ids:
-        if priorities[node_id] == Priority.REQUIRED or costs_s[node_id] <= budget_s:
+        if relevances[node_id].priority == Priority.REQUIRED or costs_s[node_id] <= budget_s:
             chosen.add(node_id)
             budget_s -= costs_s[node_id]
     return chosen
@@ -54,19 +54,21 @@ class Budget:
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         costs_s = self._estimate_costs([item.nodeid for item in items])
-        priorities = {node_id: self._change.find_priority(node_id) for node_id in costs_s}
-        self._chosen = choose(costs_s, priorities, _PLANNED_SHARE * self._budget_s, get_seed())
+        relevances = {item.nodeid: self._find_relevance(item) for item in items}
+        self._chosen = choose(costs_s, relevances, _PLANNED_SHARE * self._budget_s, get_seed())
         # A worker takes a whole file. The most relevant files begin first, and of those the longest.
-        file_priorities: dict[Path, Priority] = {}
+        file_relevances = {item.path: Relevance(Priority.OTHER) for item in items}
         file_costs_s: Counter[Path] = Counter()
         for item in items:
             if item.nodeid in self._chosen:
-                known_priority = file_priorities.get(item.path, Priority.OTHER)
-                file_priorities[item.path] = min(known_priority, priorities[item.nodeid])
+                file_relevances[item.path] = min(file_relevances[item.path], relevances[item.nodeid])
                 file_costs_s[item.path] += costs_s[item.nodeid]
-        items.sort(
-            key=lambda item: (file_priorities.get(item.path, Priority.OTHER), -file_costs_s[item.path])
-        )
+        items.sort(key=lambda item: (file_relevances[item.path], -file_costs_s[item.path]))
+
+    def _find_relevance(self, item: pytest.Item) -> Relevance:
+        if item.get_closest_marker("released"):
+            return Relevance(Priority.REQUIRED)
+        return self._change.find_relevance(item.nodeid)
 
     def _estimate_costs(self, node_ids: list[str]) -> dict[str, float]:
         """Returns the seconds by which each test lengthens the run: it takes either cores or a worker."""
@@ -81,7 +83,7 @@ class Budget:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
-        if self._change.find_priority(item.nodeid) == Priority.REQUIRED:
+        if self._find_relevance(item).priority == Priority.REQUIRED:
             return
         if item.nodeid not in self._chosen or time.monotonic() > self._end_s:
             pytest.skip(LEFT_OUT)

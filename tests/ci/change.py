@@ -4,33 +4,24 @@ from __future__ import annotations
 
 import re
 import subprocess
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import cached_property
 from pathlib import Path
+from typing import NamedTuple
 
-# Tests that run whatever the budget, by the start of their node ID: always, or if such a file has changed.
-ALWAYS_REQUIRED = ("tests/released/", "tests/house/test_released")
+from ci.imports import find_distances, read_importers
+
+# Tests that run whatever the budget if such a file has changed, by the start of their node ID.
 REQUIRED = {
     "tests/codecs/test_bits.py": ("csrc/", "cuda/", "cmake/", "tests/reference/"),
     "tests/codecs/test_ptx.py::test_kernels_equal_the_cpu[sm_90-2]": ("csrc/", "cuda/"),
     "tests/codecs/test_ptx.py::test_the_passes_of_lowrank": ("csrc/lowrank/", "cuda/lowrank"),
 }
 
-# The tests of a source, by the starts of their paths in tests/. The first entry that matches counts.
-# Any other package of dance has the folder of its name.
+# The tests of sources that no test imports, by the starts of their paths in tests/. The first match counts.
 TESTS_OF = {
-    "dance/gan/attached/": ("gan/test_attach", "sites/test_own_gan", "training/test_one_history"),
-    "dance/gan/": ("gan/", "training/test_recovery"),
-    "dance/distributed/members/": ("membership/", "distributed/test_members", "training/test_recovery"),
-    "dance/distributed/recovery/": ("membership/", "training/test_recovery", "training/test_one_history"),
-    "dance/integrations/any_program/": ("any_program/",),
-    "dance/batch_norm/": ("batch_norm/", "ddp/test_ddp_batch_norm", "gan/test_attach_local_training"),
-    "dance/ddp/": ("ddp/", "lowrank/", "training/"),
-    "dance/fsdp/": ("fsdp/", "lowrank/", "training/"),
-    "dance/local_sgd/": ("local_sgd/", "training/"),
-    "dance/lowrank/": ("lowrank/", "integrations/test_trainers_lowrank"),
-    "dance/synchronous/": ("synchronous/", "membership/", "gan/test_attach_synchronous"),
     "csrc/lowrank/": ("lowrank/",),
     "csrc/patches/": ("patches/",),
     "csrc/": ("codecs/",),
@@ -48,49 +39,70 @@ class Priority(IntEnum):
     REQUIRED = 0
     NEW_TEST = 1
     CHANGED_FILE = 2
-    CHANGED_PACKAGE = 3
+    CHANGED_SOURCE = 3
     OTHER = 4
+
+
+class Relevance(NamedTuple):
+    """The place of a test in the queue. ``distance`` is that of `ci.imports`, for a changed source."""
+
+    priority: Priority
+    distance: int = 0
 
 
 @dataclass(frozen=True)
 class Change:
-    """The ``paths`` that differ from the commit ``base``, and the test functions that it lacks."""
+    """The ``paths`` that differ from the commit ``base``, and the test functions that it lacks.
+
+    ``importers`` has the files that import each file.
+    """
 
     base: str
     paths: frozenset[str]
     new_tests: frozenset[str] = frozenset()
+    importers: Mapping[str, Collection[str]] = field(default_factory=dict)
 
-    def find_priority(self, node_id: str) -> Priority:
+    def find_relevance(self, node_id: str) -> Relevance:
         function = node_id.partition("[")[0]
+        path = function.partition("::")[0]
         if node_id.startswith(self._required_tests):
-            return Priority.REQUIRED
+            return Relevance(Priority.REQUIRED)
         if function in self.new_tests:
-            return Priority.NEW_TEST
-        if function.partition("::")[0] in self.paths:
-            return Priority.CHANGED_FILE
-        if node_id.startswith(self._tests_of_sources):
-            return Priority.CHANGED_PACKAGE
-        return Priority.OTHER
+            return Relevance(Priority.NEW_TEST)
+        if path in self.paths:
+            return Relevance(Priority.CHANGED_FILE)
+        distances = [distance for start, distance in self._test_distances.items() if path.startswith(start)]
+        if distances:
+            return Relevance(Priority.CHANGED_SOURCE, min(distances))
+        return Relevance(Priority.OTHER)
 
     @cached_property
     def _required_tests(self) -> tuple[str, ...]:
-        tests = list(ALWAYS_REQUIRED)
+        tests = []
         for test, sources in REQUIRED.items():
             if any(path.startswith(sources) for path in self.paths):
                 tests.append(test)
         return tuple(tests)
 
     @cached_property
-    def _tests_of_sources(self) -> tuple[str, ...]:
-        return tuple({f"tests/{start}" for path in self.paths for start in _find_tests(path)})
+    def _test_distances(self) -> dict[str, int]:
+        """The distances of the tests that the change reaches, by the starts of their paths."""
+        found = [(f"tests/{start}", 0) for path in self.paths for start in _find_listed_tests(path)]
+        for path, distance in find_distances(self.paths, self.importers).items():
+            if path.startswith("tests/"):
+                found.append((path, distance))
+            elif package := re.match(r"dance/(\w+)", path):
+                # A package's folder of tests also reaches it without imports, for example through a command.
+                is_in_subpackage = path.count("/") > 2
+                found.append((f"tests/{package[1]}/", distance + is_in_subpackage))
+        return dict(sorted(found, reverse=True))  # the least distance comes last, and stays
 
 
-def _find_tests(path: str) -> tuple[str, ...]:
+def _find_listed_tests(path: str) -> tuple[str, ...]:
     for source, tests in TESTS_OF.items():
         if path.startswith(source):
             return tests
-    package = re.match(r"dance/(\w+)", path)
-    return (f"{package[1]}/",) if package else ()
+    return ()
 
 
 def read_change(root: Path) -> Change:
@@ -108,4 +120,4 @@ def read_change(root: Path) -> Change:
             path = line.removeprefix("+++ ")
         elif function := re.match(r"\+def (test_\w+)", line):
             new_tests.add(f"{path}::{function[1]}")
-    return Change(base, frozenset(paths), frozenset(new_tests))
+    return Change(base, frozenset(paths), frozenset(new_tests), read_importers(root))

@@ -7,7 +7,7 @@ import pytest
 
 from ci import change, durations
 from ci.budget import choose
-from ci.change import Change, Priority
+from ci.change import Change, Priority, Relevance
 from ci.durations import Duration
 from ci.sampling import draw_turns
 
@@ -21,20 +21,19 @@ ORACLE = "tests/codecs/test_bits.py::test_every_target_and_number_of_threads_equ
         ("csrc/base/half.h", ORACLE, Priority.REQUIRED),
         ("cuda/mix.cu", ORACLE, Priority.REQUIRED),
         ("dance/plan.py", ORACLE, Priority.OTHER),
-        ("LICENSE", "tests/released/test_programs.py::test_a", Priority.REQUIRED),
         ("tests/data/test_data.py", "tests/data/test_data.py::test_a[1]", Priority.CHANGED_FILE),
-        ("dance/data/tables.py", "tests/data/test_data.py::test_a", Priority.CHANGED_PACKAGE),
-        ("dance/topology.py", "tests/topology/test_topology.py::test_a", Priority.CHANGED_PACKAGE),
-        ("dance/gan/attached/loop.py", "tests/gan/test_attach_sites.py::test_a", Priority.CHANGED_PACKAGE),
-        ("dance/gan/attached/loop.py", "tests/gan/test_painter.py::test_a", Priority.OTHER),
+        ("dance/data/tables.py", "tests/data/test_data.py::test_a", Priority.CHANGED_SOURCE),
+        ("dance/topology.py", "tests/topology/test_topology.py::test_a", Priority.CHANGED_SOURCE),
+        ("csrc/patches/a.h", "tests/patches/test_payloads.py::test_a", Priority.CHANGED_SOURCE),
+        ("csrc/patches/a.h", "tests/codecs/test_codecs.py::test_a", Priority.OTHER),
     ],
 )
 def test_a_changed_file_gives_its_tests_priority(path, node_id, priority):
-    assert Change("base", frozenset([path])).find_priority(node_id) == priority
+    assert Change("base", frozenset([path])).find_relevance(node_id) == Relevance(priority)
 
 
 def test_the_tables_name_tests_and_sources_that_exist():
-    starts = [*change.ALWAYS_REQUIRED, *change.REQUIRED, *change.TESTS_OF]
+    starts = [*change.REQUIRED, *change.TESTS_OF]
     starts += [source for sources in change.REQUIRED.values() for source in sources]
     starts += [f"tests/{test}" for tests in change.TESTS_OF.values() for test in tests]
     for start in starts:
@@ -44,27 +43,30 @@ def test_the_tables_name_tests_and_sources_that_exist():
 
 
 def test_required_tests_exceed_the_budget_and_others_fill_it_by_priority():
-    priorities = {
-        "required": Priority.REQUIRED,
-        "new": Priority.NEW_TEST,
-        "long": Priority.CHANGED_FILE,
-        "near": Priority.CHANGED_PACKAGE,
-        "other": Priority.OTHER,
+    relevances = {
+        "required": Relevance(Priority.REQUIRED),
+        "new": Relevance(Priority.NEW_TEST),
+        "long": Relevance(Priority.CHANGED_FILE),
+        "near": Relevance(Priority.CHANGED_SOURCE, 1),
+        "far": Relevance(Priority.CHANGED_SOURCE, 2),
+        "other": Relevance(Priority.OTHER),
     }
-    costs_s = {"required": 10, "new": 5, "long": 50, "near": 5, "other": 5}
-    assert choose(costs_s, priorities, 0, "seed") == {"required"}
-    assert choose(costs_s, priorities, 20, "seed") == {"required", "new", "near"}
-    assert choose(costs_s, priorities, 65, "seed") == {"required", "new", "long"}
+    costs_s = {"required": 10, "new": 5, "long": 50, "near": 5, "far": 5, "other": 5}
+    for seed in "abcdefgh":
+        assert choose(costs_s, relevances, 0, seed) == {"required"}
+        assert choose(costs_s, relevances, 20, seed) == {"required", "new", "near"}
+        assert choose(costs_s, relevances, 25, seed) == {"required", "new", "near", "far"}
+        assert choose(costs_s, relevances, 65, seed) == {"required", "new", "long"}
 
 
 def test_every_function_gets_a_case_first_and_all_cases_have_their_turn():
     costs_s = {f"test_{name}[{case}]": 1 for name in "abc" for case in range(6)}
-    priorities = dict.fromkeys(costs_s, Priority.OTHER)
-    choices = [choose(costs_s, priorities, 3, str(seed)) for seed in range(60)]
+    relevances = dict.fromkeys(costs_s, Relevance(Priority.OTHER))
+    choices = [choose(costs_s, relevances, 3, str(seed)) for seed in range(60)]
     for chosen in choices:
         assert sorted(node_id[:6] for node_id in chosen) == ["test_a", "test_b", "test_c"]
     assert set().union(*choices) == set(costs_s)
-    assert choose(costs_s, priorities, 3, "0") == choices[0]
+    assert choose(costs_s, relevances, 3, "0") == choices[0]
 
 
 def test_the_turns_of_a_matrix_do_not_depend_on_other_tests():

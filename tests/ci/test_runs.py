@@ -19,12 +19,13 @@ ROOT = Path(__file__).parents[2]
 HEADER = "import pytest\npytestmark = [pytest.mark.slow, pytest.mark.processes]\n"
 BURN = "import time\nwhile time.process_time() < 0.5: pass"
 FILES = {
-    "pytest.ini": "[pytest]\nmarkers =\n slow\n processes\n sampled\n exhaustive\n",
+    "pytest.ini": "[pytest]\nmarkers =\n slow\n processes\n sampled\n exhaustive\n released\n",
     "tests/processes.py": "",
     "tests/durations.tsv": "tests/test_old.py::test_old\t1\t0\t3000\ntests/test_gone.py\t1\t1\t1\n",
     "tests/test_old.py": HEADER + "def test_old(): pass\n",
-    "tests/released/test_program.py": HEADER
-    + f"import subprocess, sys\ndef test_program(): subprocess.run([sys.executable, '-c', {BURN!r}])\n",
+    "tests/test_program.py": HEADER
+    + "import subprocess, sys\n@pytest.mark.released\n"
+    + f"def test_program(): subprocess.run([sys.executable, '-c', {BURN!r}])\n",
     "csrc/base/a.h": "",
     "csrc/cpu/b.h": '#include "base/a.h"\n',
     "csrc/cpu/b.cpp": '#include "cpu/b.h"\n',
@@ -50,6 +51,10 @@ def write(root, files):
     run(root, "git", "add", *files)
 
 
+def commit(root):
+    run(root, "git", "-c", "user.name=test", "-c", "user.email=test@example.org", "commit", "-m", "Release")
+
+
 @pytest.fixture
 def root(tmp_path, monkeypatch):
     """A repository whose last commit is its release."""
@@ -59,17 +64,7 @@ def root(tmp_path, monkeypatch):
     shutil.copy(ROOT / "tests" / "conftest.py", tmp_path / "tests")
     run(tmp_path, "git", "init")
     write(tmp_path, FILES)
-    run(
-        tmp_path,
-        "git",
-        "-c",
-        "user.name=test",
-        "-c",
-        "user.email=test@example.org",
-        "commit",
-        "-m",
-        "Release",
-    )
+    commit(tmp_path)
     (tmp_path / ".ci" / "release").write_text(run(tmp_path, "git", "rev-parse", "HEAD"))
     return tmp_path
 
@@ -91,7 +86,7 @@ def test_a_budget_goes_to_the_change_and_what_ran_is_measured(root):
     assert "1 of tests/test_old.py" in printed
     run(root, sys.executable, "tests/ci/durations.py")
     stored = durations.read(root / durations.STORED)
-    assert stored.pop("tests/released/test_program.py::test_program").cpu_s >= 0.5
+    assert stored.pop("tests/test_program.py::test_program").cpu_s >= 0.5
     assert stored.pop("tests/test_old.py::test_old") == (1, 0, 3000)
     assert list(stored) == ["tests/test_old.py::test_new"]
 
@@ -99,6 +94,19 @@ def test_a_budget_goes_to_the_change_and_what_ran_is_measured(root):
 def test_after_the_end_of_the_budget_only_required_tests_start(root):
     write(root, {"tests/durations.tsv": "tests/test_old.py::test_old\t1\t0\t0\n"})
     assert "1 passed, 1 left out" in run_pytest(root, "--budget", "0")
+
+
+def test_a_budget_goes_to_the_nearest_importer_of_a_changed_file(root):
+    test = HEADER + "def test_a(): pass\ndef unused(): import benchmarks.{}.a\n"
+    files = {f"tests/test_{name}.py": test.format(name) for name in ("near", "far")}
+    files["benchmarks/near/a.py"] = "import benchmarks.changed"
+    files["benchmarks/far/a.py"] = "import benchmarks.near.a"
+    write(root, files)
+    commit(root)
+    write(root, {"benchmarks/changed.py": ""})
+    printed = run_pytest(root, "-k", "not program", "--budget", "4000", "-v", DANCE_CI_BASE="HEAD")
+    assert "test_near.py::test_a PASSED" in printed
+    assert "1 passed, 1 deselected, 2 left out" in printed
 
 
 def test_sampled_cases_change_with_the_seed_and_the_printed_command_repeats_a_failure(root):
