@@ -1,6 +1,7 @@
 """Snapshots of error feedback: their format, their validation, and resharding them for another world size.
 
-A snapshot has, for each key, the residual, the count of encodes, and with momentum the velocity.
+A snapshot has, for each key, the residual, the count of encodes, and with momentum the velocity. Under HSDP a
+residual is only the rank's shard, and the entry "places" says where it lies.
 """
 
 from __future__ import annotations
@@ -18,6 +19,9 @@ from dance.codecs.arrays.errors import describe_type
 T = TypeVar("T")
 
 PLURAL = {"residual": "residuals", "velocity": "velocities"}
+
+# Of a shard: the shape of the whole tensor, the dimension that is divided, and the shard's first index in it.
+Place = tuple[tuple[int, ...], int, int]
 
 
 class FeedbackSnapshot(TypedDict, total=False):
@@ -160,12 +164,33 @@ def _sum_arrays(snapshots: Sequence[Mapping[str, Any]], name: str) -> dict[str |
     """Returns for each key the sum of its "residual" or "velocity" (``name``) over ``snapshots``."""
     totals: dict[str | None, Array] = {}
     for snapshot in snapshots:
-        for key, array in slots_of(snapshot, PLURAL[name], name).items():
+        for key, saved_array in slots_of(snapshot, PLURAL[name], name).items():
+            array = widen_shard(saved_array, snapshot.get("places", {}).get(key))
             if key in totals:
                 _add(totals[key], array)
             else:
                 totals[key] = kind_of(array, "reshard").copy(array)
     return totals
+
+
+def widen_shard(shard: Array, place: Place | None) -> Array:
+    """Returns the whole tensor, which is zero outside of ``shard``; an array that is whole stays as it is.
+
+    The padding of a shard, which lies beyond the whole tensor, is dropped.
+    """
+    if place is None:
+        return shard
+    shape, dim, start = place
+    if tuple(shard.shape) == tuple(shape):
+        return shard
+    other_sizes = [size for index, size in enumerate(shape) if index != dim]
+    if [size for index, size in enumerate(shard.shape) if index != dim] != other_sizes:
+        raise refused(f"expected a shard of a tensor of shape {shape}, got shape {tuple(shard.shape)}")
+    whole = shard.new_zeros(shape)
+    length = min(shard.shape[dim], shape[dim] - start)
+    if length > 0:
+        whole.narrow(dim, start, length).copy_(shard.narrow(dim, 0, length))
+    return whole
 
 
 def _add(total: Array, array: Array) -> None:

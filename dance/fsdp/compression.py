@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn
 from weakref import WeakValueDictionary
@@ -22,7 +22,7 @@ from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs import feedback as error_feedback
 from dance.codecs.feedback import ErrorFeedback
-from dance.codecs.feedback_snapshot import check_residuals
+from dance.codecs.feedback_snapshot import Place, check_residuals, widen_shard
 from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.staging import copy_to_host
 from dance.fsdp.low_rank import describe_shards, make_budget, make_peers
@@ -265,8 +265,9 @@ class Compression(HasRankState):
         self._reduced_keys.clear()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns a snapshot of this rank: residuals by parameter, unsharded, on the CPU.
+        """Returns a snapshot of this rank: residuals by parameter, on the CPU.
 
+        Under HSDP they are this rank's shards, with FSDP's padding; otherwise they are unsharded.
         Any sharding can load it. For another number of ranks save `full_state_dict`, or load the result of
         `dance.codecs.feedback.reshard` for the snapshots of all ranks.
         """
@@ -278,6 +279,7 @@ class Compression(HasRankState):
         self.low_rank.read_last_step()
         state = unwrap_snapshot(self.feedback.make_snapshot(copy_to_host))
         residuals: dict[str, torch.Tensor] = {}
+        places: dict[str, Place] = {}
         steps: dict[str, int] = {}
         for message in self.messages:
             for param in message.parameters:
@@ -286,8 +288,13 @@ class Compression(HasRankState):
             if residual is None:
                 continue
             if message.key in self.replicas:
-                residual = self.replicas[message.key].unshard_residual(residual)
-            residuals.update(message.split(residual))
+                shards, shard_places = self.replicas[message.key].split_residual(residual)
+                residuals.update(shards)
+                places.update(shard_places)
+            else:
+                residuals.update(message.split(residual))
+        if places:  # torch.distributed.checkpoint demands every key of a new process from the checkpoint
+            state["places"] = places
         state |= self._save_shards()
         # "owed" lists the residuals, so that loading notices if a checkpoint format has dropped any.
         return wrap_snapshot({**state, "residuals": residuals, "steps": steps, "owed": tuple(residuals)})
@@ -326,14 +333,16 @@ class Compression(HasRankState):
         for message in self.messages:
             param_steps = [state["steps"].get(param.name, 0) for param in message.parameters]
             steps[message.key] = max(param_steps, default=0)
-        residuals = self._join_residuals(state["residuals"])
-        local_residuals = dict(residuals)
+        residuals = {}
+        foreign_rows = {}
+        for key, residual in self._join_residuals(state["residuals"], state.get("places", {})):
+            if key in self.replicas:
+                residuals[key], foreign_rows[key] = self.replicas[key].divide_residual(residual)
+            else:
+                residuals[key] = residual
+        self.feedback.load_state_dict({**state, "residuals": residuals, "steps": steps, "owed": ()})
         for key, group in self.replicas.items():
-            if key in residuals:
-                local_residuals[key] = group.get_local_row(residuals[key])
-        self.feedback.load_state_dict({**state, "residuals": local_residuals, "steps": steps, "owed": ()})
-        for key, group in self.replicas.items():
-            group.keep_foreign_rows(residuals.get(key))
+            group.keep_foreign_rows(foreign_rows.get(key))
         if self._rollback is not None:
             self._rollback.trust_residuals()
         self._load_shards(state)
@@ -350,27 +359,33 @@ class Compression(HasRankState):
     def _describe_mesh(self) -> str:
         return str(self.messages[0].param_group.mesh_info.mesh.mesh.tolist())
 
-    def _join_residuals(self, param_residuals: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """Turns residuals by parameter into residuals by message. Raises ValueError if they do not fit."""
-        residuals = {}
+    def _join_residuals(
+        self, param_residuals: Mapping[str, torch.Tensor], places: Mapping[str, Place]
+    ) -> Iterator[tuple[str, torch.Tensor]]:
+        """Yields the key and the whole residual of one message at a time, so that a rank need not hold all.
+
+        Raises ValueError if the residuals of the parameters do not fit.
+        """
         unused_names = set(param_residuals)
         for message in self.messages:
             names = {param.name for param in message.parameters}
             if names.isdisjoint(unused_names):
                 continue
+            whole = {
+                name: widen_shard(param_residuals[name], places.get(name)) for name in names & unused_names
+            }
             for param in message.parameters:
-                if param.name not in unused_names or tuple(param_residuals[param.name].shape) != param.shape:
+                if param.name not in whole or tuple(whole[param.name].shape) != param.shape:
                     raise ValueError(
                         f"fsdp: the state has no residual of {param.name!r} with shape {param.shape}; "
                         f"{_SAME_MODEL}"
                     )
-            residuals[message.key] = message.join(param_residuals)
+            yield message.key, message.join(whole)
             unused_names -= names
         if unused_names:
             raise ValueError(
                 f"fsdp: the state has a residual of {min(unused_names)!r}, unknown here; {_SAME_MODEL}"
             )
-        return residuals
 
 
 class CompressedWork(dist.Work):

@@ -15,6 +15,8 @@ from typing import Any
 
 import torch
 
+from dance.codecs.feedback_snapshot import Place
+
 
 @dataclass(frozen=True, kw_only=True)
 class Parameter:
@@ -81,6 +83,22 @@ class GradientMessage:
                 padded_grad = torch.cat(padded_grad.chunk(self.world), dim=param.dim)
             grads[param.name] = padded_grad.narrow(0, 0, param.shape[0]).clone()
         return grads
+
+    def split_row(self, row: torch.Tensor) -> dict[str, torch.Tensor]:
+        """Returns a copy of each parameter's shard in one rank's ``row``, padding included."""
+        shards = {}
+        for param, shard in zip(self.parameters, torch.split(row, self._shard_numels), strict=True):
+            stacked_rows, *other_sizes = param.get_stacked_shape(self.world)
+            shards[param.name] = shard.reshape(stacked_rows // self.world, *other_sizes).clone()
+        return shards
+
+    def locate_shards(self, rank: int) -> dict[str, Place]:
+        """Returns where the shards of ``rank`` lie in the parameters."""
+        places = {}
+        for param in self.parameters:
+            shard_size = math.ceil(param.shape[param.dim] / self.world)
+            places[param.name] = (param.shape, param.dim, rank * shard_size)
+        return places
 
     def join(self, grads: Mapping[str, torch.Tensor]) -> torch.Tensor:
         """Returns the message of unsharded gradients, with zeros as padding: the inverse of `split`."""

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dance.codecs.feedback_snapshot import Place
 from dance.distributed.bypass import bypass
 from dance.distributed.direct import torch_reduce_scatter
 from dance.fsdp.message import GradientMessage
@@ -84,26 +85,33 @@ class ReplicaGroup(dist.ProcessGroup):
             divisor *= self.size()
         shard.div_(divisor)
 
-    def get_local_row(self, residual: torch.Tensor) -> torch.Tensor:
-        """Returns this rank's part of the residual of a whole message, as a view."""
-        return residual.view(self._message.world, -1)[self._message.group.rank()]
+    def divide_residual(self, residual: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
+        """Divides the residual of a whole message, which it changes, into this rank's row and the rest.
+
+        The rest is None if it is zero. Only a snapshot of another sharding has other rows.
+        """
+        row_view = self._get_local_row(residual)
+        local_row = row_view.clone()
+        row_view.zero_()
+        return local_row, residual if residual.any() else None
 
     def keep_foreign_rows(self, residual: torch.Tensor | None) -> None:
-        """Keeps the other ranks' rows of a loaded residual, and zeroes this rank's row in place.
+        """Keeps the rest that `divide_residual` has found. The next reduce-scatter takes it to its ranks."""
+        self._foreign_residual = residual
 
-        A snapshot of another sharding has such rows. The next reduce-scatter takes them to their ranks.
+    def split_residual(self, local_row: torch.Tensor) -> tuple[dict[str, torch.Tensor], dict[str, Place]]:
+        """Returns this rank's shard of each parameter's residual, and their places. It changes ``local_row``.
+
+        While the rank keeps foreign rows, the residuals are whole, and need no places.
         """
-        self._foreign_residual = None
-        if residual is not None:
-            self.get_local_row(residual).zero_()
-            if residual.any():
-                self._foreign_residual = residual
-
-    def unshard_residual(self, local_row: torch.Tensor) -> torch.Tensor:
-        """Returns the residual of the whole message, given that of this rank's part."""
-        if self._foreign_residual is None:
-            residual = local_row.new_zeros(self._message.numel)
-        else:
+        if self._foreign_residual is not None:
             residual = self._foreign_residual.to(local_row, copy=True)
-        self.get_local_row(residual).copy_(local_row)
-        return residual
+            self._get_local_row(residual).copy_(local_row)
+            return self._message.split(residual), {}
+        rank = self._message.group.rank()
+        self._message.clear_padding(local_row, rank)
+        return self._message.split_row(local_row), self._message.locate_shards(rank)
+
+    def _get_local_row(self, residual: torch.Tensor) -> torch.Tensor:
+        """Returns this rank's part of the residual of a whole message, as a view."""
+        return residual.view(self._message.world, -1)[self._message.group.rank()]

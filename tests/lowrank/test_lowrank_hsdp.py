@@ -52,10 +52,9 @@ def check_that_nothing_is_lost(rank):
         backward(script.model, step, rank)
         for peer in range(4):
             backward(twin, step, peer)
-    residuals = script.state.state_dict()["residuals"]
+    residuals = dance.feedback.reshard(script.state.full_state_dict()["ranks"], 0, 1)["residuals"]
     for name, param in script.model.named_parameters():
         residuals[name] = residuals[name].to(param.device)
-        torch.distributed.all_reduce(residuals[name])
         torch.testing.assert_close(
             4 * param.grad.full_tensor() + residuals[name], twin.get_parameter(name).grad
         )
