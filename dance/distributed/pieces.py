@@ -163,12 +163,12 @@ class Pieces:
             return first if first.dim() == 1 else first.view(-1)
         values = first.new_empty(span[1] - span[0], dtype=dtype)
         if read:
-            torch._foreach_copy_(unflatten_like(values, views), views)
+            copy_each(unflatten_like(values, views), views)
         return values
 
     def copy_to(self, vector: torch.Tensor) -> None:
         """Copies all elements to ``vector``."""
-        torch._foreach_copy_(unflatten_like(vector, self.tensors), self.tensors)
+        copy_each(unflatten_like(vector, self.tensors), self.tensors)
 
     def scatter(self, span: Span, values: torch.Tensor) -> None:
         """Writes the vector ``values`` to the elements of ``span``, unless it is a view of them."""
@@ -180,7 +180,21 @@ class Pieces:
         views = self.views(span)
         if views[0].data_ptr() != values.data_ptr():
             with torch.inference_mode(views[0].is_inference()):
-                torch._foreach_copy_(views, unflatten_like(values, views))
+                copy_each(views, unflatten_like(values, views))
+
+
+def copy_each(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    """Copies each source to its target, with one call for each pair of dtypes.
+
+    Before torch 2.11, ``torch._foreach_copy_`` on CUDA may write all targets in the dtype of the first.
+    """
+    groups: dict[tuple[torch.dtype, torch.dtype], tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
+    for target, source in zip(targets, sources, strict=True):
+        group_targets, group_sources = groups.setdefault((target.dtype, source.dtype), ([], []))
+        group_targets.append(target)
+        group_sources.append(source)
+    for group_targets, group_sources in groups.values():
+        torch._foreach_copy_(group_targets, group_sources)
 
 
 def slice_elements(tensor: torch.Tensor, start: int, stop: int) -> list[torch.Tensor]:

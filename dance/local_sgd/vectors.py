@@ -8,7 +8,7 @@ from itertools import compress
 import torch
 
 from dance.codecs import DTYPES
-from dance.distributed.pieces import Pieces, slice_elements
+from dance.distributed.pieces import Pieces, copy_each, slice_elements
 from dance.distributed.streams import Download
 from dance.plan import Span
 
@@ -101,9 +101,8 @@ class Vector:
 
 def copy_tensors(targets: Mapping[str, torch.Tensor], sources: Mapping[str, torch.Tensor]) -> None:
     """Copies the tensors of ``sources`` to those of the same names in ``targets``."""
-    if targets:
-        with torch.no_grad():
-            torch._foreach_copy_(list(targets.values()), [sources[name] for name in targets])
+    with torch.no_grad():
+        copy_each(list(targets.values()), [sources[name] for name in targets])
 
 
 def clone_tensors(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:

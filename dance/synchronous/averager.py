@@ -14,6 +14,7 @@ from typing import TypedDict
 import torch
 from torch import Tensor
 
+from dance.distributed.pieces import copy_each
 from dance.lowrank.reducer import ReducerSnapshot
 from dance.synchronous.compression import Compression, GradientCodec, Vector
 from dance.synchronous.rounds import Round
@@ -129,8 +130,7 @@ class GradientAverager:
                 if param.grad is None:
                     param.grad = torch.empty_like(param)
                 grads.append(param.grad)
-        if grads:
-            torch._foreach_copy_(grads, list(mean.values()))
+        copy_each(grads, list(mean.values()))
 
     def load_residuals(self, residuals: Mapping[str, Tensor]) -> None:
         """Sets the residuals of the active parameters; zeros for those that ``residuals`` lacks."""
@@ -177,5 +177,4 @@ def _gather(grads: Mapping[str, Tensor | None], vector: Vector) -> None:
         else:
             targets.append(target)
             sources.append(grad)
-    if targets:
-        torch._foreach_copy_(targets, sources)
+    copy_each(targets, sources)

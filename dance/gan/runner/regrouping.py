@@ -18,6 +18,7 @@ from torch import Tensor
 
 from dance.base.packing import pack, unpack
 from dance.distributed.exchange import ProcessGroupExchange
+from dance.distributed.pieces import copy_each
 from dance.distributed.recovery import transfer
 from dance.errors import DanceError, PeerError
 from dance.gan.algorithms.base import Algorithm, suppress_warnings
@@ -92,10 +93,14 @@ def copy_state(state: State, spare_state: State | None = None) -> State:
     if spare_state is not None:
         buffers, _ = spare_state
         has_same_names = buffers.keys() == tensors.keys()
-        if has_same_names and all(buffers[name].shape == tensors[name].shape for name in tensors):
-            torch._foreach_copy_([buffers[name] for name in tensors], list(tensors.values()))
+        if has_same_names and all(_are_alike(buffers[name], tensors[name]) for name in tensors):
+            copy_each([buffers[name] for name in tensors], list(tensors.values()))
             return buffers, meta
     return {name: tensor.clone() for name, tensor in tensors.items()}, meta
+
+
+def _are_alike(first: torch.Tensor, second: torch.Tensor) -> bool:
+    return first.shape == second.shape and first.dtype == second.dtype
 
 
 def _restore_from_donor(
