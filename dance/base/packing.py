@@ -2,7 +2,8 @@
 
 The file has the length of its JSON header, the header, and the bytes of the tensors "0", "1", ... The
 structure is a JSON tree. The keys of each object in it say which type it stands for, such as
-``{"tuple": [...]}`` or ``{"tensor": 0}``.
+``{"tuple": [...]}`` or ``{"tensor": 0}``. The bytes of a tensor are in the order of its shape; for another
+layout, such as channels_last, its object also has the ``"order"`` of its dimensions in memory.
 
 Reading runs no code, whoever wrote the bytes. torch.load and torch.distributed.checkpoint unpickle.
 """
@@ -80,9 +81,9 @@ class Piece:
 def pack(state: Any, name: str = "state") -> bytes:
     """Serializes ``state``: containers, numbers, strings, bytes, None, tensors, arrays, dtypes and pieces.
 
-    Equal states give equal bytes. Built-in containers and those of `collections` keep their types; other
-    mappings, lists and tuples become plain ones. Raises ValueError for any other type, naming it and its path
-    below ``name``.
+    Equal states give equal bytes. Tensors without gaps keep their layout. Built-in containers and those of
+    `collections` keep their types; other mappings, lists and tuples become plain ones. Raises ValueError for
+    any other type, naming it and its path below ``name``.
     """
     tensors: list[torch.Tensor] = []
     tree = _to_json(state, tensors, name)
@@ -106,7 +107,7 @@ def pack(state: Any, name: str = "state") -> bytes:
 
 
 def unpack(data: bytearray) -> Any:
-    """Deserializes the result of `pack`; its tensors are on the CPU and share the memory of ``data``.
+    """Deserializes the result of `pack`; its tensors are on the CPU, and contiguous ones view ``data``.
 
     Raises ValueError if the bytes are not a packed state.
     """
@@ -192,9 +193,19 @@ def _to_json(value: Any, tensors: list[torch.Tensor], path: str) -> object:
         return _to_json(value.get(), tensors, path)
     if isinstance(value, torch.Tensor) and value.dtype in _DTYPE_NAMES and value.layout == torch.strided:
         tensors.append(value)
-        return {"tensor": len(tensors) - 1}
+        return _tensor_to_json(value, len(tensors) - 1)
     kind = f"{value.dtype} {value.layout}" if isinstance(value, torch.Tensor) else type(value).__name__
     raise ValueError(f"{path} is a {kind}, which cannot be saved; leave it out of the state")
+
+
+def _tensor_to_json(tensor: torch.Tensor, number: int) -> object:
+    """Returns the node of a tensor: its number and, if it is a permuted contiguous one, its order."""
+    node: dict[str, object] = {"tensor": number}
+    if not tensor.is_contiguous():
+        order = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
+        if tensor.permute(order).is_contiguous():
+            node["order"] = order
+    return node
 
 
 def _array_to_tensor(array: np.ndarray[Any, Any], path: str) -> torch.Tensor:
@@ -252,7 +263,11 @@ def _from_json(tree: object, tensors: Mapping[str, torch.Tensor]) -> Any:
         return Piece(shard, tuple(tree["start"]), tuple(tree["shape"]))
     if "array" in tree:
         return _from_json(tree["array"], tensors).numpy()
-    return tensors[str(tree["tensor"])]
+    tensor = tensors[str(tree["tensor"])]
+    if "order" in tree:
+        permuted = torch.empty_permuted(tensor.shape, tree["order"], dtype=tensor.dtype, device="cpu")
+        return permuted.copy_(tensor)
+    return tensor
 
 
 def _mapping_from_json(node: Mapping[str, Any], tensors: Mapping[str, torch.Tensor]) -> object:

@@ -22,6 +22,7 @@ from dance.base.packing import pack, unpack
 from dance.base.snapshot import AllRanks, HasRankState, rank_and_world, unwrap_snapshot
 from dance.base.store import gather_checkpoint_parts, hash_bytes
 from dance.distributed.group import get_group_and_state
+from dance.distributed.optimizer_states import load_state, save_state
 from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.elastic.files import STORE, Manifest, StateFile, fetch_states, read_manifests, write_states
 from dance.elastic.gaps import choose_manifest, compute_priority, is_complete, lacks_shards, warn_of_gaps
@@ -364,7 +365,7 @@ class Checkpoints:
             states = [state]
             if needs_all_states:
                 states += [read_state(source) for source in manifests if source is not manifest]
-            part.load_state_dict(reshard_states(states, part))
+            load_state(part, reshard_states(states, part))
         else:
             _load_plain_state(part, state)
 
@@ -462,7 +463,7 @@ def _extract_state(part: Any) -> object:
     if isinstance(part, HasRankState):
         # Without the second copy that other checkpoint formats need.
         return unwrap_snapshot(part.state_dict())
-    return extract_shards(part.state_dict())
+    return extract_shards(save_state(part))
 
 
 def _load_plain_state(part: Any, state: object) -> None:
@@ -470,7 +471,7 @@ def _load_plain_state(part: Any, state: object) -> None:
     if not isinstance(part, (HasRankState, AllRanks, torch.nn.Module, torch.optim.Optimizer)):
         with suppress(Exception):  # some objects have no state before they are loaded
             state = restore_container_types(state, part.state_dict())
-    part.load_state_dict(state)
+    load_state(part, state)
 
 
 def _renumber_ranks(states: Sequence[dict[str, Any]]) -> None:

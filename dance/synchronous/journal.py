@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from dance.distributed.optimizer_states import save_state
 from dance.synchronous.averager import GradientAverager
 from dance.synchronous.rounds import Outcome, RecordedRound
 from dance.synchronous.state_transfer import count_nbytes
@@ -59,7 +60,7 @@ class Part(TypedDict):
 
 
 def make_mark(state: TrainingState) -> Mark:
-    states = {name: target.state_dict() for name, target in state.objects.items()}
+    states = {name: save_state(target) for name, target in state.objects.items()}
     objects = {name: each for name, each in states.items() if count_nbytes(each) <= _MAX_OBJECT_NBYTES}
     settings = [_read_settings(optimizer) for optimizer in state.optimizers]
     return Mark(counters=state.read_counters(), settings=settings, objects=copy.deepcopy(objects))

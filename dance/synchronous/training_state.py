@@ -12,6 +12,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.distributed.model_tensors import digest
+from dance.distributed.optimizer_states import load_state, save_state
 from dance.lowrank.look_ahead import LookAhead, LookAheadSnapshot
 from dance.synchronous.averager import AveragerState, GradientAverager
 from dance.synchronous.compression import GradientCodec
@@ -211,8 +212,8 @@ class TrainingState:
         return Snapshot(
             method=self.snapshot_method(),
             tensors={name: tensor.detach() for name, tensor in tensors.items()},
-            optimizers=[optimizer.state_dict() for optimizer in self.optimizers],
-            objects={name: target.state_dict() for name, target in self.objects.items()},
+            optimizers=[save_state(optimizer) for optimizer in self.optimizers],
+            objects={name: save_state(target) for name, target in self.objects.items()},
         )
 
     def load(self, snapshot: Snapshot) -> None:
@@ -224,7 +225,7 @@ class TrainingState:
             else:
                 self._replace_buffer(name, values)
         for optimizer, state in zip(self.optimizers, snapshot["optimizers"], strict=True):
-            optimizer.load_state_dict(state)
+            load_state(optimizer, state)
         self.load_objects(snapshot["objects"])
         self.load_method(snapshot["method"])
         self.clear_gradients()
@@ -241,7 +242,7 @@ class TrainingState:
 
     def load_objects(self, states: Mapping[str, object]) -> None:
         for name in self.objects.keys() & states.keys():
-            self.objects[name].load_state_dict(states[name])
+            load_state(self.objects[name], states[name])
 
     def restart_rates(self, rates: Mapping[str, float]) -> None:
         """Sets the rate of "lowrank" for each group of parameters, and measures the link anew."""

@@ -22,6 +22,7 @@ from functools import partial
 from torch.optim.lr_scheduler import LRScheduler
 
 from dance.base.packing import pack
+from dance.distributed.optimizer_states import save_state
 from dance.errors import DanceError
 from dance.gan.attached.advice import log_method_change
 from dance.gan.attached.arguments import LATER_SETTINGS, unwrap_optimizer
@@ -276,7 +277,7 @@ class Checkpoints:
             position=position,
             param_groups=[read_hyperparameters(optimizer) for optimizer in self._optimizers],
             random=get_random_state(self._models.device),
-            objects={name: target.state_dict() for name, target in self._objects.items()},
+            objects={name: save_state(target) for name, target in self._objects.items()},
             schedule_units=self._schedule_units,
             script=self._script,
             batch_counts=self.batch_counts.state_dict(),

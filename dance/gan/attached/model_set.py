@@ -12,6 +12,7 @@ from torch.optim.optimizer import Optimizer, StateDict
 
 from dance.batch_norm import AllSitesNorm
 from dance.batch_norm.finding import is_batch_norm
+from dance.distributed.optimizer_states import load_state, save_state
 from dance.gan.attached.sector_marks import drop_mark
 
 _T = TypeVar("_T")
@@ -86,7 +87,7 @@ class ModelSet:
         """Returns copies of the parameters and buffers, and the states of the optimizers."""
         return {
             "tensors": [tensor.detach().clone() for tensor in self.tensors()],
-            "optimizers": [drop_mark(optimizer.state_dict()) for optimizer in self.optimizers],
+            "optimizers": [drop_mark(save_state(optimizer)) for optimizer in self.optimizers],
         }
 
     def load_state_dict(self, state: ModelState, *, load_weights: bool = True) -> None:
@@ -98,7 +99,7 @@ class ModelSet:
             for tensor, saved_tensor in zip(self.tensors(), state["tensors"], strict=True):
                 tensor.data.copy_(saved_tensor)
         for optimizer, optimizer_state in zip(self.optimizers, state["optimizers"], strict=True):
-            optimizer.load_state_dict(optimizer_state)
+            load_state(optimizer, optimizer_state)
 
 
 def _drop_repeats(values: list[_T]) -> list[_T]:

@@ -10,6 +10,7 @@ from typing import Any, Protocol, cast, runtime_checkable
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from dance.distributed.optimizer_states import load_state
 from dance.gan.attached.arguments import unwrap_optimizer
 from dance.gan.attached.checkpoint_files import Checkpoint
 from dance.gan.attached.model_set import ModelSet
@@ -156,7 +157,7 @@ class Resumption:
             if name not in self.checkpoint.objects:
                 warnings.warn(f"attach: the checkpoint has no {name!r}, which starts anew", stacklevel=4)
             elif name not in replayed_names:
-                target.load_state_dict(self.checkpoint.objects[name])
+                load_state(target, self.checkpoint.objects[name])
                 old_settings = self._old_script.objects[name]
                 warn_about_replaced(name, old_settings, self._script.objects[name], "registering it")
 
