@@ -142,7 +142,8 @@ def attach(
         batch_norm: Whose batches a BatchNorm at a site sees. "all-sites": those of all sites, by offsets that
             cost no round trip. "exact": the same without delay, for "synchronous" only. "local": the layer
             stays as it is. "auto" is "all-sites", unless the discriminators gossip.
-        without: The rules to turn off: "moments", "blending", "label_groups", "drift" and "scaled_rates".
+        without: The rules to turn off: "moments", "blending", "label_groups", "drift", "scaled_rates" and
+            "untrained".
         min_sites: The run saves and raises an error once fewer sites than this are left.
 
     Returns:

@@ -80,7 +80,7 @@ class Averager:
 
         parameters = models.trained_parameters()
         statistics = self.get_statistics()
-        untrained = UntrainedParameters(models)
+        untrained = UntrainedParameters(models if options.method.untrained else ModelSet([], []))
         self.norm = AllSitesNorm([])
         if options.method.batch_norm == "all-sites":
             self.norm = models.make_all_sites_norm(has_replicas=options.choice.has_replicas)
@@ -100,11 +100,12 @@ class Averager:
 
         cluster.allow_heartbeat_delay(_FIRST_ROUND_S)
         self.local_sgd = _ClusterSGD(self.shared_state, cluster, self._codec)  # copies the state of rank 0
-        self.write_to_networks()
         self.shared_state.copy_constants_to(constants)
         # The codec and the ranks of the last round, which can still be read after the group is closed.
         self.codec_name = str(options.codecs.fixed_codecs.get(MODEL, "auto"))
         self.nodes = self.local_sgd.nodes
+        untrained.write_all_to_networks()
+        self.write_to_networks()
 
     def get_statistics(self) -> list[Tensor]:
         """Returns the averaged buffers. They are looked up every time, because a layer may replace them."""
@@ -152,7 +153,7 @@ class Averager:
         self.shared_state.vector.add_(weight_change, alpha=scale)
         self.shared_state.statistics.add_(statistics_change, alpha=scale)
         self.shared_state.parts.include_moving(weight_change)
-        self.shared_state.untrained.add_local_change(scale)
+        self.shared_state.untrained.add_local_change(scale, len(self.nodes))
         return weight_change
 
     def update_norms(self) -> None:
@@ -224,7 +225,7 @@ class Averager:
         """Overwrites the weights and statistics of the networks with their shared copy."""
         weights.assign(self.models.trained_parameters(), self.shared_state.vector)
         weights.assign(self.get_statistics(), self.shared_state.statistics)
-        self.shared_state.untrained.write_to_networks()
+        self.shared_state.untrained.write_to_networks(len(self.nodes))
 
     def adopt_newest_networks(self, step: int) -> None:
         """Gives all ranks of a fixed group the networks of the rank with the latest ``step``."""

@@ -141,6 +141,7 @@ class Worker(Role):
         if self.is_behind_run:
             return None
         self._weight = weight
+        self._shared_state.untrained.begin_epoch()
         self._has_reported_done = False
         self._steps_since_round = -1  # `advance` is called once before the first batch
         if self._cluster.recovery is not None:

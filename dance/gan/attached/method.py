@@ -25,7 +25,7 @@ Layout: TypeAlias = Literal["model-parallel", "data-parallel"]
 BatchNormSetting: TypeAlias = Literal["auto", "all-sites", "exact", "local"]
 BatchNormRule: TypeAlias = Literal["all-sites", "exact", "local", "none"]
 SharingKind: TypeAlias = Literal["gossip", "mean", "none", "local-sgd", "gradients"]
-Rule: TypeAlias = Literal["moments", "blending", "label_groups", "drift", "scaled_rates"]
+Rule: TypeAlias = Literal["moments", "blending", "label_groups", "drift", "scaled_rates", "untrained"]
 
 AVERAGE_EVERY = 10  # steps between two means, or two rounds of local SGD, by default
 MOMENT_ROUNDS = 5  # between two means of the second moments, which change slowly
@@ -80,6 +80,7 @@ class Method:
         blending: Whether a discriminator's BatchNorm blends each batch with its running statistics instead.
         drift: Whether each local step is corrected for the site's drift.
         scaled_rates: Whether adaptive optimizers step with a multiple of their rate.
+        untrained: Whether local SGD averages the parameters that training changes without an optimizer.
         details: Further phrases for the log, such as those of `Role.complete_method`.
     """
 
@@ -94,6 +95,7 @@ class Method:
     blending: bool = False
     drift: bool = False
     scaled_rates: bool = False
+    untrained: bool = False
     details: tuple[str, ...] = ()
 
     def to_dict(self) -> dict[str, object]:
@@ -150,6 +152,7 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
         blending=has_directions and may_blend(choice),
         drift=corrects_steps and "drift" not in choice.without,
         scaled_rates=corrects_steps and "scaled_rates" not in choice.without,
+        untrained=sharing == "local-sgd" and "untrained" not in choice.without,
         details=tuple(details),
     )
 
