@@ -18,7 +18,7 @@ from dance.data.images import ImageData, format_count
 from dance.data.label_table import apply_label_tables
 from dance.data.pages import Page, PageFailure, allow_large_images, list_pages, read_page
 from dance.data.picture import Fit
-from dance.data.pixels import ImageCollector
+from dance.data.pixels import ImageCollector, StoredArray
 from dance.data.reading import map_in_threads, track_progress
 from dance.data.sources import BUILT_IN, SOURCES, find_folder, list_dataset_names
 from dance.errors import DanceError, needed_by
@@ -78,18 +78,26 @@ def load_path(path: Path, fit: Fit, had_labels: bool | None = None) -> ImageData
     source = path
     if path.is_file() and idx.is_idx(path):  # A file of labels stands for the images that it belongs to.
         source = idx.find_related_files(path).images
-    data = _load_directory(path, fit, had_labels) if path.is_dir() else _load_file(path, fit)
+    data = _load_directory(path, fit, had_labels) if path.is_dir() else _load_file(path, fit, had_labels)
     return replace(data, source=source.absolute())
 
 
-def _load_file(path: Path, fit: Fit) -> ImageData:
+def _load_file(path: Path, fit: Fit, had_labels: bool | None) -> ImageData:
     """Reads an IDX file, a CIFAR archive or a file of arrays."""
     name = path.name.split(".")[0]
     if idx.is_idx(path):
         return idx.load_idx(name, idx.find_related_files(path), fit)
     if cifar.find_cifar(path) is not None:
         return cifar.load_cifar(name, path, fit)
-    return from_arrays(name, str(path), open_arrays(path), fit)
+    return from_arrays(name, str(path), _open_as_before(path, had_labels), fit)
+
+
+def _open_as_before(path: Path, had_labels: bool | None) -> dict[str, StoredArray]:
+    """Returns the arrays at a path; without doubtful labels if the resumed run had none."""
+    arrays = open_arrays(path)
+    if had_labels is False:
+        return {key: array for key, array in arrays.items() if not array.is_doubtful}
+    return arrays
 
 
 def _load_directory(path: Path, fit: Fit, had_labels: bool | None) -> ImageData:
@@ -106,7 +114,7 @@ def _load_directory(path: Path, fit: Fit, had_labels: bool | None) -> ImageData:
         return cifar.load_cifar(name, cifar_path, fit)
     tree = scan_folder(str(path))
     if not any(tree.iterate_images()):  # `num_images` would cache a count that still includes masks.
-        arrays = open_arrays(path)
+        arrays = _open_as_before(path, had_labels)
         if arrays:
             return from_arrays(name, str(path), arrays, fit)
     return _load_images(tree, fit, had_labels)

@@ -20,12 +20,14 @@ from dance.data.key_names import keep_letters, means_labels
 from dance.data.label_columns import MIN_ROWS_TO_JUDGE, is_missing
 from dance.data.pixel_cells import Cells
 from dance.data.pixel_lines import MIN_PIXELS, TableError, is_error_cell
-from dance.data.split_lists import are_split_names, is_split_heading
+from dance.data.split_lists import are_split_names, is_split_heading, may_head_classes
 from dance.data.table_files import LABEL_HEADINGS
 from dance.data.tables import ROW_NUMBER_HEADINGS
 
 _CLASS_HEADINGS = (*LABEL_HEADINGS, "digit", "letter", "character", "emotion")
 _ID_HEADING = re.compile(r".*(id|idx|index|file|filename|path)|level|rownames?")
+# Among those, the ids of something that several images may show, such as person_id.
+_GROUP_ID_HEADING = re.compile(r"(?!(image|img|photo|picture|sample|row|record|file)?id$).*id|level")
 # With this share of words a column has names, such as 0 to 9 and A to F. Fewer words are faults in numbers.
 _MIN_WORD_SHARE = 0.2
 _NUM_SAMPLE_ROWS = 2000  # These decide where labels without a heading are.
@@ -33,6 +35,10 @@ _NUM_SAMPLE_ROWS = 2000  # These decide where labels without a heading are.
 _MAX_CLASS_SHARE = 0.75
 _MAX_CLASS_LEVEL = 1 / 8  # of the brightest pixel
 _MAX_SCATTERED_CLASSES = 32  # whose numbers have gaps
+_MAX_SINGLE_IMAGE_CLASSES = 99  # A font has one image for each of ASCII's 95 characters.
+_MAX_CLASS_NUMBER = 1 << 24  # float32 cannot tell larger ones apart
+_MIN_VARIANCE_RATIO = 3.0  # between classes and between images; it is about 1 by chance
+_LISTS_SPLITS = "it lists splits; if it has classes, name it label"
 _TELLS_ROWS_APART = "it tells the rows apart; if it has classes, name it label"
 
 
@@ -44,6 +50,7 @@ class Roles:
         labels: No column, one, or several that are one-hot.
         unused: The extra columns that a user may miss, each with the reason.
         is_guess: Whether another column could be the labels, or these could be an index.
+        has_doubtful_labels: Whether they look like an index or like splits, but nothing else gives any.
         doubtful_pixel: A column like labels in a table without extra columns, which may have lost a pixel.
     """
 
@@ -51,6 +58,7 @@ class Roles:
     labels: list[int] = field(default_factory=list)
     unused: dict[int, str] = field(default_factory=dict)
     is_guess: bool = False
+    has_doubtful_labels: bool = False
     doubtful_pixel: int | None = None
 
 
@@ -62,6 +70,10 @@ def find_roles(cells: Cells) -> Roles:
         roles = _find_pixels_by_values(cells, columns)
     extra_columns = sorted(set(columns).difference(roles.pixels, roles.unused))
     _choose_labels(cells, extra_columns, roles)
+    if not roles.labels and set(columns).difference(roles.pixels) == {0} and _may_have_classes(cells, 0):
+        roles.labels = [0]  # the usual form of a row: a label, and then the pixels
+        roles.has_doubtful_labels = True
+        roles.unused.pop(0, None)
     for column in set(range(cells.values.shape[1])).difference(columns, roles.pixels):
         if cells.get_heading(column) or roles.pixels[0] < column < roles.pixels[-1]:
             roles.unused[column] = "it is empty"
@@ -213,13 +225,43 @@ def _locate_labels(values: NDArray[np.float64]) -> tuple[int, bool]:
     may_be_labels = _has_class_values(values[:, 0]) or _differ(values[:, 0], values[:, 1])
     first_is_pixel = is_background.mean() > _MAX_CLASS_SHARE or not may_be_labels
     if _looks_like_classes(values, last) and (is_conspicuous[last] or first_is_pixel):
-        return last, True
+        return (last if _outweighs_first(values, last) else 0), True
     positions = [int(position) for position in np.flatnonzero(is_conspicuous)]
     positions = [position for position in positions if _looks_like_classes(values, position)]
-    if len(positions) == 1 and first_is_pixel:
+    if len(positions) == 1 and first_is_pixel and _outweighs_first(values, positions[0]):
         return positions[0], True
     only_last_has_integers = _are_integers(values[:, last]) and not _are_integers(values[:, 0])
     return (last if only_last_has_integers else 0), True
+
+
+def _outweighs_first(values: NDArray[np.float64], position: int) -> bool:
+    """Returns whether a column like classes is more probably the labels than the first column.
+
+    One class that dominates looks like the background in a corner, and dark noise looks like classes. But
+    only labels tell something about the images.
+    """
+    first_column = values[:, 0]
+    num_classes = len(np.unique(first_column[np.isfinite(first_column)]))
+    if num_classes < 2 or not _has_class_values(first_column, max_share=1.0):
+        return True
+    images = np.nan_to_num(np.delete(values, [0, position], axis=1), posinf=0, neginf=0)
+    first_share = _compute_explained_share(first_column, images)
+    other_share = _compute_explained_share(values[:, position], images)
+    if first_share == other_share:
+        return not _find_conspicuous(values)[0]
+    return other_share > first_share
+
+
+def _compute_explained_share(column: NDArray[np.float64], images: NDArray[np.float64]) -> float:
+    """Returns the share of the images' variance between the classes of a column; 0 if chance explains it."""
+    deviations = images - images.mean(axis=0)
+    _, classes, counts = np.unique(column, return_inverse=True, return_counts=True)
+    sums = np.zeros((len(counts), images.shape[1]))
+    np.add.at(sums, classes, deviations)
+    between = float((np.square(sums).sum(axis=1) / counts).sum())
+    total = float(np.square(deviations).sum())
+    by_chance = total * (len(counts) - 1) / (len(column) - 1)
+    return (between - by_chance) / total if between > _MIN_VARIANCE_RATIO * by_chance else 0.0
 
 
 def _looks_like_classes(values: NDArray[np.float64], position: int) -> bool:
@@ -228,15 +270,15 @@ def _looks_like_classes(values: NDArray[np.float64], position: int) -> bool:
     return _has_class_values(column) and all(_differ(column, values[:, other]) for other in neighbours)
 
 
-def _has_class_values(column: NDArray[np.float64]) -> bool:
-    """Returns whether a column has a few integers, none of which dominates."""
+def _has_class_values(column: NDArray[np.float64], max_share: float = _MAX_CLASS_SHARE) -> bool:
+    """Returns whether a column has a few integers, none of which fills more than ``max_share`` of it."""
     column = column[np.isfinite(column)]
     if not len(column) or not _are_integers(column):
         return False
     classes, counts = np.unique(column, return_counts=True)
     is_dense = classes[-1] - classes[0] < 2 * len(classes)
     are_few = len(classes) <= min(len(column) / 4, _MAX_SCATTERED_CLASSES)
-    return bool((is_dense or are_few) and counts.max() <= _MAX_CLASS_SHARE * len(column))
+    return bool((is_dense or are_few) and counts.max() <= max_share * len(column))
 
 
 def _are_integers(values: NDArray[np.float64]) -> bool:
@@ -265,7 +307,7 @@ def _choose_labels(cells: Cells, extra_columns: Sequence[int], roles: Roles) -> 
             if not cells.headings or keep_letters(cells.get_heading(column)) not in ROW_NUMBER_HEADINGS:
                 roles.unused[column] = _TELLS_ROWS_APART
         elif is_split_heading(cells.get_heading(column)) or are_split_names(set(cells.list_texts(column))):
-            roles.unused[column] = "it lists splits"
+            roles.unused[column] = _LISTS_SPLITS
         else:
             candidates.append(column)
     if _are_one_hot(cells, named_columns or candidates):
@@ -283,6 +325,21 @@ def _choose_labels(cells: Cells, extra_columns: Sequence[int], roles: Roles) -> 
     for column in candidates:
         if column not in roles.labels:
             roles.unused[column] = f"{cells.describe_column(roles.labels[0])} has the labels"
+
+
+def _may_have_classes(cells: Cells, column: int) -> bool:
+    """Returns whether a column of numbers that looks like an index or like splits could also be labels."""
+    values = cells.values[:, column].astype(np.float64)
+    if find_words(cells, column) or not _are_integers(values) or (np.abs(values) > _MAX_CLASS_NUMBER).any():
+        return False
+    heading = cells.get_heading(column)
+    if is_split_heading(heading):
+        return may_head_classes(heading)
+    num_distinct = len(set(cells.list_texts(column)))
+    if _is_headed_as_index(cells, column):
+        is_group_id = _GROUP_ID_HEADING.fullmatch(keep_letters(heading)) is not None
+        return is_group_id and num_distinct < len(cells.values)
+    return num_distinct <= _MAX_SINGLE_IMAGE_CLASSES
 
 
 def _rank_heading(heading: str) -> tuple[bool, int]:

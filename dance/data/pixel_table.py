@@ -74,7 +74,8 @@ def _read_table(path: Path) -> dict[str, StoredArray]:
         pixels = narrow_to_bytes(pixels)
     arrays = {"images": replace(wrap_array(f"{path}: images", pixels), left_out=tuple(left_out))}
     if labels is not None:
-        arrays["labels"] = wrap_array(f"{path}: labels", labels)
+        stored_labels = wrap_array(f"{path}: labels", labels)
+        arrays["labels"] = replace(stored_labels, is_doubtful=roles.has_doubtful_labels)
     return arrays
 
 
@@ -112,7 +113,12 @@ def _describe_columns(path: Path, cells: Cells, roles: Roles) -> list[str]:
     ]
     if len(notes) > _MAX_COLUMN_NOTES:
         notes[_MAX_COLUMN_NOTES:] = [format_count(len(notes) - _MAX_COLUMN_NOTES, "further column")]
-    if roles.is_guess and roles.labels:
+    if roles.has_doubtful_labels:
+        notes.append(
+            f"{cells.describe_column(roles.labels[0])} of {path.name} as an index or a list of splits (it is "
+            "taken for the labels; to be sure, name it label, index or split in a header)"
+        )
+    elif roles.is_guess and roles.labels:
         notes.append(
             f"{cells.describe_column(roles.labels[0])} of {path.name} from the pixels (it is taken for the "
             "labels; to be sure, name the right column label in a header)"

@@ -35,6 +35,7 @@ class StoredArray:
     Attributes:
         read_blocks: Takes a number of items, and yields the array in blocks of that length.
         left_out: Descriptions of what the reader of its file has skipped.
+        is_doubtful: Whether these labels may be an index or a list of splits instead.
     """
 
     origin: str
@@ -42,6 +43,7 @@ class StoredArray:
     dtype: np.dtype[Any]
     read_blocks: Callable[[int], Iterator[NDArray[Any]]]
     left_out: tuple[str, ...] = ()
+    is_doubtful: bool = False
 
     def read_all(self) -> NDArray[Any]:
         """Returns the whole array as one block."""

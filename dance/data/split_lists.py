@@ -69,6 +69,12 @@ def is_split_heading(heading: str) -> bool:
     return _HEADING.fullmatch(keep_letters(heading)) is not None
 
 
+def may_head_classes(heading: str) -> bool:
+    """Returns whether a heading of splits, such as "set" or "fold", is as usual for the kind of an image."""
+    letters = keep_letters(heading)
+    return any(pattern.fullmatch(letters) for pattern in (_SET_HEADING, _FOLD_HEADING))
+
+
 def are_split_names(values: Collection[str]) -> bool:
     """Returns whether all values are such as "train", "val" or "fold3". A train among vehicles is a class."""
     names = {keep_letters(value) for value in values}.difference(_OTHER_PARTS)

@@ -10,6 +10,7 @@ import pytest
 from dance import data
 from dance.data import pixel_cells
 from dance.data.images import get_class_names
+from dance.data.load import load_path
 from dance.errors import DanceError
 
 PIXELS = np.random.default_rng(0).integers(0, 256, (24, 64))
@@ -93,7 +94,18 @@ def replace_cell(lines, line_number, column, cell):
         (",P", "digit,P", DIGITS, "taken for the labels"),
         (",Unnamed: 0,label,P", "index,shuffled,digit,P", DIGITS, ""),
         ("id,P", "long,P", None, "'id'.* tells the rows apart"),
-        ("", "index,P", None, "tells the rows apart"),
+        ("", "index,P", [str(row) for row in range(24)], "taken for the labels.*name it label, index"),
+        ("", "long,P", None, "tells the rows apart"),
+        ("index,P", "index,P", None, ""),
+        ("person_id,P", "joined,P", [str(row % 12) for row in range(24)], "taken for the labels"),
+        ("person_id,P", "index,P", None, "tells the rows apart.*name it label"),
+        ("image_id,P", "joined,P", None, "tells the rows apart"),
+        ("fold,P", "digit,P", DIGITS, "taken for the labels"),
+        ("set,P", "digit,P", DIGITS, "taken for the labels"),
+        ("set,P", "usage,P", None, "lists splits"),
+        ("split,P", "digit,P", None, "lists splits.*name it label"),
+        ("is_train,P", "is0,P", None, "lists splits"),
+        ("fold,kind,P", "is0,digit,P", DIGITS, "'fold'.*lists splits"),
         ("", "shuffled,digit,P", DIGITS, "tells the rows apart"),
         ("", "index,P,digit", DIGITS, "column 66"),
         ("label,P", "index,digit,P", DIGITS, ""),  # R's row names
@@ -196,6 +208,40 @@ def test_unusual_labels_stay_in_the_first_column(tmp_path, labels):
     pixels = PIXELS[: len(labels)]
     np.savetxt(tmp_path / "a.csv", np.c_[labels, pixels], "%d", ",")
     check(data.load(tmp_path / "a.csv"), list(map(str, labels)), pixels)
+
+
+def load_digits():
+    digits = data.load("digits")
+    return np.rint((digits.images.flatten(1).numpy()[:300] + 1) * 127.5), digits.labels.numpy()[:300]
+
+
+def test_a_long_index_without_a_heading_is_skipped(tmp_path):
+    pixels, _ = load_digits()
+    np.savetxt(tmp_path / "a.csv", np.c_[np.arange(len(pixels)), pixels], "%d", ",")
+    check(data.load(tmp_path / "a.csv"), None, pixels)
+
+
+@pytest.mark.parametrize("noisy_pixel", [32, 63])
+def test_a_rare_class_is_no_corner_and_dark_noise_is_no_label(tmp_path, noisy_pixel):
+    pixels, digits = load_digits()
+    labels = (digits == 0).astype(int)
+    pixels[:, noisy_pixel] = np.random.default_rng(0).integers(0, 3, len(pixels))
+    np.savetxt(tmp_path / "a.csv", np.c_[labels, pixels], "%d", ",")
+    check(data.load(tmp_path / "a.csv"), list(map(str, labels)), pixels)
+
+
+def test_rare_noise_in_a_corner_is_no_class(tmp_path):
+    pixels, digits = load_digits()
+    pixels[:, 0] = np.random.default_rng(0).random(len(pixels)) < 0.1
+    np.savetxt(tmp_path / "a.csv", np.c_[pixels, digits], "%d", ",")
+    check(data.load(tmp_path / "a.csv"), list(map(str, digits)), pixels)
+
+
+def test_a_run_that_had_no_labels_resumes_without_doubtful_ones(tmp_path):
+    load(tmp_path, make_lines("fold,P"))
+    for path in (tmp_path, tmp_path / "a.csv"):
+        check(load_path(path, data.Fit(), had_labels=False), None)
+        check(load_path(path, data.Fit(), had_labels=True))
 
 
 def test_a_header_of_coordinates(tmp_path):
