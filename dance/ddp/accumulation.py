@@ -39,8 +39,7 @@ class AccumulationDetector:
 
     def _watch(self, parameter: torch.Tensor) -> None:
         """Makes autograd call `check_gradients` just before it adds to the gradient of ``parameter``."""
-        if self._hook is not None:
-            self._hook.remove()
+        self.close()
         self._parameter = weakref.ref(parameter)
         # A leaf's AccumulateGrad node can be reached only through the graph of an operation on it.
         with torch.enable_grad():
@@ -50,6 +49,11 @@ class AccumulationDetector:
         accumulator, _ = view_node.next_functions[0]
         assert accumulator is not None
         self._hook = accumulator.register_prehook(partial(_before_accumulation, weakref.ref(self)))
+
+    def close(self) -> None:
+        """Removes its hook from the parameter that it watches."""
+        if self._hook is not None:
+            self._hook.remove()
 
     def end_step(self) -> None:
         """Notes how many gradients are None; if more are None later, they were cleared."""

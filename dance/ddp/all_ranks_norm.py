@@ -41,8 +41,7 @@ class AllRanksNorm:
         if self.setting == "local" or world == 1:
             return
         state = self.state_dict()
-        if self._norm is not None:
-            self._norm.remove()
+        self.close()
         warn_about_scripted_norms(ddp.modules())
         self._norm = AllSitesNorm([ddp.module])
         self._round = None
@@ -53,6 +52,11 @@ class AllRanksNorm:
                 f"dance.ddp: {len(self._norm.layers)} BatchNorm layers see the batches of all {world} ranks, "
                 f"by offsets that travel every {_EVERY} steps; GradScaler.scale is wrapped to read its scale"
             )
+
+    def close(self) -> None:
+        """Gives the layers their own forward pass again."""
+        if self._norm is not None:
+            self._norm.remove()
 
     def start_round(self, step: int, group: dist.ProcessGroup | None, device: torch.device) -> None:
         """Sends the summary ahead of the first bucket, if that is due."""

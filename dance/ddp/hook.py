@@ -77,6 +77,8 @@ def attach(
         state = CompressionState(codec, optimizer=optimizer, **options)
         if copied_state is not None:
             state.load_state_dict(copied_state.state_dict())
+    elif state.is_closed:
+        raise ValueError("attach: state is closed; attach without it, and load its state_dict() afterwards")
     elif options or codec != "auto":
         raise ValueError("attach: state has a codec and options of its own; pass no others, set state.codec")
     elif optimizer is not None:
@@ -119,7 +121,8 @@ def _find_copied_state(ddp: DistributedDataParallel, codec: Algorithm) -> Compre
     if isinstance(hook_state, CompressionState):
         if hook_state.is_copy:
             return hook_state
-        remedy = f"change its codec with state.codec = {str(codec)!r}, or {remedy} for another state"
+        if not hook_state.is_closed:
+            remedy = f"change its codec with state.codec = {str(codec)!r}, or {remedy} for another state"
     raise ValueError(f"attach: a DDP module keeps its first hook, and this one has {hook.__name__}; {remedy}")
 
 
@@ -154,6 +157,8 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
     Returns:
         A future of the bucket's buffer.
     """
+    if state.is_closed:
+        return _reduce_uncompressed(state.module.group, bucket)
     parameters = bucket.parameters()
     description = _describe_bucket(state, bucket, parameters)
     device = parameters[0].device

@@ -127,6 +127,7 @@ class CompressionState(HasRankState):
         self._world = 0  # 0: there are no residuals yet
         self._unchecked_origin: SnapshotOrigin | None = None  # of a snapshot loaded before `bind`
         self.is_copy = False  # a copy, or from a pickle, that was not attached since
+        self.is_closed = False
         self._totals = Totals()
         self._projected_nbytes = 0  # what "lowrank" has saved before its collectives
         self._by_shape = True  # False: residuals are in the memory order of their parameters
@@ -232,7 +233,9 @@ class CompressionState(HasRankState):
         self.norms.bind(ddp)
         if self.look_ahead is not None:
             self.look_ahead.bind(named_parameters(ddp))
-            self._rollback = RollbackWatch(ddp.module, ddp.parameters())
+            if self._rollback is not None:
+                self._rollback.close()
+            self._rollback = RollbackWatch(ddp.module, named_parameters(ddp))
         self._reorder_old_residuals(named_parameters(ddp))
         for pattern in self._rules.find_unused(self.module.sizes):
             example_name = next(iter(self.module.sizes), "")
@@ -244,6 +247,20 @@ class CompressionState(HasRankState):
         self.layout.expect(self.layout.buckets)
 
     serve = bind  # name of version 0.1
+
+    def close(self) -> None:
+        """Undoes `attach`; all ranks call it between the same steps.
+
+        The optimizers and the layers are as before, and gradients travel uncompressed. DDP cannot remove a
+        hook, so that stays, and does what DDP does without one. `stats` and `state_dict` keep working.
+        """
+        self.is_closed = True
+        self.norms.close()
+        self._accumulation.close()
+        if self.look_ahead is not None:
+            self.look_ahead.close()
+        if self._rollback is not None:
+            self._rollback.close()
 
     def _abandon_step(self) -> None:
         """Undoes a step whose backward pass raised an error, after which DDP needs a new module."""
@@ -306,11 +323,11 @@ class CompressionState(HasRankState):
         if parameter is not None:
             self.norms.start_round(self.step, group, parameter.device)
         self._forget_nonfinite_step()
-        if self._rollback is not None and self._rollback.begin_pass():
-            for name in filter(self.residuals.has_residual, self.module.sizes):
+        if self._rollback is not None:
+            for name in filter(self.residuals.has_residual, self._rollback.begin_pass()):
                 self.residuals.residual(name).zero_()
         if self.look_ahead is not None:
-            self.look_ahead.note_pass()
+            self.look_ahead.note_pass(self.low_rank.find_bits(self._codec))
         # Backward passes that accumulate into the same gradients are forgotten together.
         if parameter is None or self._accumulation.starts_cleared(parameter):
             self.residuals.begin_step()
@@ -395,7 +412,7 @@ class CompressionState(HasRankState):
         for name, value in self.factors.stats().items():
             totals[name] += value
         if isinstance(self._codec, LowRankCodec):
-            totals["bits"] = self._codec.bits or self.low_rank.rate.bits
+            totals["bits"] = self.low_rank.find_bits(self._codec)
             totals["outliers"] = self.low_rank.num_outliers
         return totals | link_stats(group=None)  # rate, round trip and loss of the links to other machines
 

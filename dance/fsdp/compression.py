@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 import dance.distributed as dd
+from dance.base.patching import PatchSet
 from dance.base.snapshot import (
     HasRankState,
     check_snapshot_rank,
@@ -82,6 +83,7 @@ class Compression(HasRankState):
         self.messages = find_gradient_messages(module)
         self._budget = make_budget(self.messages)
         self.attached = True
+        self.patches = PatchSet()
         module_ids = []
         for message in self.messages:
             module_ids += [id(fsdp_module) for fsdp_module in message.modules]
@@ -114,7 +116,7 @@ class Compression(HasRankState):
             params = _name_sharded_parameters(self.messages)
             self.look_ahead.check_parameters(params.values())
             self.look_ahead.bind(params)
-            self._rollback = RollbackWatch(module, params.values())
+            self._rollback = RollbackWatch(module, params)
         _COMPRESSIONS.update(dict.fromkeys(module_ids, self))
 
     def _prepare_low_rank(self) -> None:
@@ -147,8 +149,15 @@ class Compression(HasRankState):
             for group in self.replicas.values():
                 group.remove()
             if self.look_ahead is not None:
-                self.look_ahead.bind({})
+                self.look_ahead.close()
+            if self._rollback is not None:
+                self._rollback.close()
+            self.patches.undo()
         self.attached = False
+
+    def close(self) -> None:
+        """Undoes `attach`, as `detach` does."""
+        self.detach()
 
     def options(self) -> dict[str, Any]:
         """Returns the keyword arguments that all its collectives share."""
@@ -234,7 +243,7 @@ class Compression(HasRankState):
         if is_low_rank(self.codec):
             self._prepare_low_rank()  # the codec may have been set since the last step
         if self.look_ahead is not None:
-            self.look_ahead.note_pass()
+            self.look_ahead.note_pass(self.low_rank.find_bits(self.codec))
         if self.feedback is None:
             return
         if numel != message.numel:
@@ -255,9 +264,10 @@ class Compression(HasRankState):
         """Undoes the last step if it was not finite, and begins a new one unless gradients accumulate."""
         if self._nonfinite_calls:
             self.forget_step()
-        if self._rollback is not None and self._rollback.begin_pass():
-            for key in filter(feedback.has_residual, self._reduced_keys):
-                feedback.residual(key).zero_()
+        loaded_names = set() if self._rollback is None else self._rollback.begin_pass()
+        for message in self.messages:
+            if loaded_names and feedback.has_residual(message.key):
+                message.clear_parameters(feedback.residual(message.key), loaded_names)
         last_messages = [message for message in self.messages if message.key in self._reduced_keys]
         # Any message counts: an optimizer may have some of the parameters only, and clear only these.
         if not last_messages or any(message.are_grads_cleared() for message in last_messages):

@@ -12,7 +12,6 @@ import torch.distributed as dist
 import dance.distributed as dd
 from dance.codecs import SPARSE, Codec
 from dance.codecs import codec as to_codec
-from dance.distributed.direct import torch_all_gather, torch_reduce_scatter
 from dance.distributed.request import MIN_BYTES
 from dance.distributed.settings_check import check_same, common_seed, describe_codec
 from dance.errors import UnavailableError
@@ -103,10 +102,13 @@ def attach(
     for message in compression.messages:
         if message.key in compression.replicas:
             compression.replicas[message.key].install()
-        for fsdp_module in message.modules:
-            fsdp_module.set_custom_reduce_scatter(_ReduceScatter(compression, message))
-            if gather_codec is not None:
-                fsdp_module.set_custom_all_gather(_AllGather(compression, gather_codec))
+        fsdp_module = message.modules[0]  # all of them share their collectives
+        reduce_scatter, all_gather = message.get_collectives()
+        fsdp_module.set_custom_reduce_scatter(_ReduceScatter(compression, message))
+        compression.patches.on_undo(partial(fsdp_module.set_custom_reduce_scatter, reduce_scatter))
+        if gather_codec is not None:
+            fsdp_module.set_custom_all_gather(_AllGather(compression, gather_codec))
+            compression.patches.on_undo(partial(fsdp_module.set_custom_all_gather, all_gather))
     return compression
 
 
@@ -151,11 +153,6 @@ class _ReduceScatter(_Collective):
     ) -> dist.Work | None:
         compression = self._compression
         message = self._message
-        if not compression.attached:
-            torch_work: dist.Work | None = torch_reduce_scatter(
-                output_tensor, input_tensor, op, group=group, async_op=async_op
-            )
-            return torch_work
         if op not in (dist.ReduceOp.SUM, dist.ReduceOp.AVG):
             raise ValueError(
                 f"fsdp: gradients can be reduced by SUM and AVG, got {op}; call "
@@ -184,11 +181,6 @@ class _AllGather(_Collective):
         group: dist.ProcessGroup,
         async_op: bool = False,
     ) -> dist.Work | None:
-        if not self._compression.attached:
-            torch_work: dist.Work | None = torch_all_gather(
-                output_tensor, input_tensor, group=group, async_op=async_op
-            )
-            return torch_work
         work = dd.all_gather_into_tensor(
             output_tensor,
             input_tensor,

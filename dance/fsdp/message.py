@@ -56,6 +56,10 @@ class GradientMessage:
     group: Any = field(default=None, compare=False, repr=False)
     param_group: Any = field(default=None, compare=False, repr=False)
 
+    def get_collectives(self) -> tuple[object, object]:
+        """Returns the reduce-scatter and the all-gather that FSDP uses now; it has public setters only."""
+        return self.param_group._reduce_scatter_comm, self.param_group._all_gather_comm
+
     def are_grads_cleared(self) -> bool:
         """Returns whether gradients were cleared, so that the next backward pass does not add to them."""
         grads = [fsdp_param.sharded_param.grad for fsdp_param in self.fsdp_params]
@@ -111,6 +115,13 @@ class GradientMessage:
             padded_grad[: grad.shape[0]] = grad
             shards_by_param.append(padded_grad.reshape(self.world, -1))
         return torch.cat(shards_by_param, dim=1).flatten()
+
+    def clear_parameters(self, flat_grads: torch.Tensor, names: set[str]) -> None:
+        """Sets the gradients of ``names`` to zero, in the whole message or in one rank's row."""
+        rows = flat_grads.view(-1, sum(self._shard_numels))
+        for param, shards in zip(self.parameters, torch.split(rows, self._shard_numels, dim=1), strict=True):
+            if param.name in names:
+                shards.zero_()
 
     def clear_padding(self, flat_grads: torch.Tensor, only_rank: int | None = None) -> None:
         """Sets the padding to zero, in place. With ``only_rank``, ``flat_grads`` is just that rank's row."""

@@ -21,8 +21,17 @@ import torch
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
+from dance.base.patching import PatchSet
 from dance.lowrank.moves import BufferedStep, MixedStep
-from dance.step_hooks import WeakHook, observe_optimizers, register_inner_post_hook, register_inner_pre_hook
+from dance.lowrank.rollback import Trail
+from dance.lowrank.settings import choose_encoding
+from dance.step_hooks import (
+    WeakHook,
+    observe_optimizers,
+    register_inner_post_hook,
+    register_inner_pre_hook,
+    stop_observing,
+)
 
 Optimizers: TypeAlias = Optimizer | Sequence[Optimizer]
 Length: TypeAlias = float | Literal["auto"]
@@ -43,6 +52,7 @@ class LookAheadSnapshot(TypedDict, total=False):
     """Version 0.6 stored offsets instead. They were no part of its weights, and are ignored."""
 
     updates: dict[str, torch.Tensor]  # by parameter name
+    rates: dict[str, float]  # the learning rates of these updates; not in version 0.7
     ages: dict[str, int]  # by the name of a group's first parameter
 
 
@@ -66,9 +76,18 @@ def require_look_ahead(look_ahead: LookAhead | None, codec: object) -> None:
         )
 
 
-def choose_length(group: Mapping[str, Any]) -> float:
-    """Returns by how many updates a parameter group looks ahead. Without momentum that would harm."""
-    return min(_SHARE_OF_LAG * compute_lag(group), _MAX_AUTOMATIC_LENGTH)
+def choose_length(group: Mapping[str, Any], bits: float | None = None) -> float:
+    """Returns by how many updates a parameter group looks ahead. Without momentum that would harm.
+
+    ``bits`` is the rate of "lowrank". SGD does not normalize its updates, so a length L divides its largest
+    stable learning rate by 1 + 2 L. It gets only what the delay of the factors needs, which grows as they
+    shrink.
+    """
+    length = min(_SHARE_OF_LAG * compute_lag(group), _MAX_AUTOMATIC_LENGTH)
+    is_sgd = "dampening" in group
+    if is_sgd and bits is not None and choose_encoding(bits).density < 1.0:
+        return min(length, max(1.0, 1.0 / bits))
+    return length
 
 
 def compute_lag(group: Mapping[str, Any]) -> float:
@@ -92,7 +111,9 @@ class _Follower:
     """What the look-ahead keeps of one optimizer."""
 
     updates: dict[str, torch.Tensor] = field(default_factory=dict)  # see `BufferedStep`
+    rates: dict[str, float] = field(default_factory=dict)  # likewise
     ages: dict[str, int] = field(default_factory=dict)  # the steps in which each group has looked ahead
+    trail: Trail | None = None  # of the parameters that have updates
     steps: dict[str, _Step] = field(default_factory=dict)  # of its groups, while it steps
     call: dict[str, object] | None = None  # the keywords of that step, which differ from a nested one's
     opened_at: int = 0  # the latest backward pass at that time; after a newer one, that step has raised
@@ -101,7 +122,23 @@ class _Follower:
 
     def forget(self) -> None:
         self.updates.clear()
+        self.rates.clear()
         self.ages.clear()
+        self.trail = None
+
+    def forget_replaced(self, place: str) -> None:
+        """Drops the updates of the weights that the script has replaced, as in a rollback."""
+        names = [] if self.trail is None else self.trail.find_replaced(place)
+        if self.updates and self.updates.keys() <= set(names):
+            self.ages.clear()
+        for name in names:
+            self.updates.pop(name, None)
+
+    def follow_weights(self, params: Mapping[str, torch.Tensor]) -> None:
+        """Makes the trail include ``params``, whose step is about to begin."""
+        known_params = {} if self.trail is None else self.trail.params
+        if not params.keys() <= known_params.keys():
+            self.trail = Trail({**known_params, **params})
 
     def begin_steps(self) -> None:
         for name, step in self.steps.items():
@@ -127,6 +164,8 @@ class LookAhead:
         self._followers: weakref.WeakKeyDictionary[Optimizer, _Follower] = weakref.WeakKeyDictionary()
         self._names: dict[torch.Tensor, str] = {}
         self._loaded = _Follower()  # has what was loaded, until an optimizer steps those parameters
+        self._patches = PatchSet()
+        self._bits: float | None = None
         self._last_pass = 0
         self._num_fresh_passes = 0
         self._num_steps = 0
@@ -137,7 +176,7 @@ class LookAhead:
 
     def find_length(self, group: Mapping[str, Any]) -> float:
         """Returns the length for a parameter group; a subclass may have another rule."""
-        return choose_length(group) if self.length == "auto" else self.length
+        return choose_length(group, self._bits) if self.length == "auto" else self.length
 
     def add_optimizers(self, optimizers: Optimizers) -> None:
         for optimizer in optimizers if isinstance(optimizers, (list, tuple)) else [optimizers]:
@@ -159,10 +198,10 @@ class LookAhead:
             group.get("use_muon", "ns_steps" in group) for group in optimizer.param_groups
         )
         with suppress(AttributeError):  # many wrappers do not initialize their base class
-            optimizer.register_load_state_dict_post_hook(WeakHook(self._forget))
+            self._patches.on_undo(optimizer.register_load_state_dict_post_hook(WeakHook(self._forget)).remove)
         if not is_wrapper:
-            register_inner_pre_hook(optimizer, WeakHook(self._before_step))
-            register_inner_post_hook(optimizer, WeakHook(self._after_step))
+            self._patches.on_undo(register_inner_pre_hook(optimizer, WeakHook(self._before_step)).remove)
+            self._patches.on_undo(register_inner_post_hook(optimizer, WeakHook(self._after_step)).remove)
 
     def notice_optimizer(self, optimizer: Optimizer) -> None:
         """Follows ``optimizer`` if it is new, and has parameters of this model."""
@@ -183,8 +222,15 @@ class LookAhead:
         if self.length != 0:
             observe_optimizers(self)
 
-    def note_pass(self) -> None:
-        """Notes a backward pass whose gradients are reduced."""
+    def close(self) -> None:
+        """Removes its hooks. The weights stay where they are, and `state_dict` keeps its result."""
+        self._names = {}
+        self._patches.undo()
+        stop_observing(self)
+
+    def note_pass(self, bits: float | None = None) -> None:
+        """Notes a backward pass whose gradients are reduced; by "lowrank", if it has ``bits``."""
+        self._bits = bits
         self._last_pass += 1
 
     def count_fresh_gradients(self) -> None:
@@ -210,6 +256,7 @@ class LookAhead:
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if not callable(closure) and not self._claim_pass(optimizer):
             return None
+        follower.forget_replaced("before the step")
         follower.steps = self._plan_steps(optimizer, has_grads=not callable(closure))
         follower.call = kwargs
         follower.opened_at = self._last_pass
@@ -231,7 +278,10 @@ class LookAhead:
         def run_closure() -> object:
             follower.shift(1)
             follower.steps = {}  # in case it raises
+            if follower.trail is not None:
+                follower.trail.resample()  # the two shifts have rounded the weights
             loss = closure()
+            follower.forget_replaced("in the closure")
             follower.steps = steps
             follower.opened_at = self._last_pass
             follower.shift(-1)
@@ -266,6 +316,8 @@ class LookAhead:
             key = next(iter(params))
             if key in self._loaded.ages:
                 follower.ages[key] = self._loaded.ages.pop(key)
+            if is_adam and not any(optimizer.state.get(param) for param in params.values()):
+                follower.ages.pop(key, None)  # the script has cleared the momentum
             age = follower.ages.get(key, 0) + 1
             beta1 = float(group["betas"][0]) if is_adam and not group["maximize"] else 0.0
             if length * (1.0 - beta1) <= _MAX_MIXED_SHARE * beta1:
@@ -274,10 +326,16 @@ class LookAhead:
             elif group.get("lr") != 0:
                 for name in self._loaded.updates.keys() & params.keys():
                     follower.updates[name] = self._loaded.updates.pop(name)
+                for name in self._loaded.rates.keys() & params.keys():
+                    follower.rates[name] = self._loaded.rates.pop(name)
+                follower.follow_weights(params)
                 if has_grads:
                     params = {name: param for name, param in params.items() if param.grad is not None}
                 lr = float(group.get("lr") or 1.0)
-                steps[key] = BufferedStep(follower.updates, params, length * (1.0 - _FADE_DECAY**age), lr)
+                faded_length = length * (1.0 - _FADE_DECAY**age)
+                steps[key] = BufferedStep(
+                    follower.updates, follower.rates, params, length=faded_length, lr=lr
+                )
             if key in steps and not follower.is_announced:
                 follower.is_announced = True
                 means = "by its momentum" if isinstance(steps[key], MixedStep) else "with a copy of the last"
@@ -291,6 +349,8 @@ class LookAhead:
             follower.call = None  # its closure refers to the optimizer
             for step in follower.steps.values():
                 step.finish()
+            if follower.trail is not None:
+                follower.trail.end_step()
             follower.steps = {}
 
     def _forget(self, optimizer: Optimizer) -> None:
@@ -304,6 +364,8 @@ class LookAhead:
         for follower in (*self._followers.values(), self._loaded):
             for name, update in follower.updates.items():
                 snapshot["updates"][name] = update.to("cpu", copy=True)
+                if name in follower.rates:
+                    snapshot.setdefault("rates", {})[name] = follower.rates[name]
             snapshot["ages"].update(follower.ages)
         return snapshot
 
@@ -314,7 +376,9 @@ class LookAhead:
         if snapshot is None or self.length == 0:
             snapshot = {}
         updates = {name: update.clone() for name, update in snapshot.get("updates", {}).items()}
-        self._loaded = _Follower(updates=updates, ages=dict(snapshot.get("ages", {})))
+        self._loaded = _Follower(
+            updates=updates, rates=dict(snapshot.get("rates", {})), ages=dict(snapshot.get("ages", {}))
+        )
 
 
 def _list_params(optimizers: Iterable[Optimizer]) -> set[torch.Tensor]:

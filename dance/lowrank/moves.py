@@ -12,6 +12,10 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch.optim import Optimizer
 
+# Of the learning rate, by which a stored update grows with it. Not all of an update need be proportional to
+# the rate: an optimizer may clip the weights, and a tiny update is mostly rounding.
+_MAX_RISE = 2.0
+
 
 def get_local_weights(param: torch.Tensor) -> torch.Tensor:
     """Returns this rank's elements of a parameter, as a tensor whose changes autograd does not see."""
@@ -61,12 +65,20 @@ class BufferedStep:
 
     ``updates`` has ``length`` times each parameter's last update, divided by the learning rate. Like a
     momentum, it counts for less after the rate has fallen. During the step the buffer holds the old weights.
+    ``rates`` has the learning rates of those updates, if they are known.
     """
 
     def __init__(
-        self, updates: dict[str, torch.Tensor], params: Mapping[str, torch.Tensor], length: float, lr: float
+        self,
+        updates: dict[str, torch.Tensor],
+        rates: dict[str, float],
+        params: Mapping[str, torch.Tensor],
+        *,
+        length: float,
+        lr: float,
     ) -> None:
         self._updates = updates
+        self._rates = rates
         self._params = params
         self._length = length
         self._lr = lr
@@ -76,6 +88,13 @@ class BufferedStep:
             update = updates.pop(name, None)
             if update is not None and update.shape == weights.shape:
                 updates[name] = update.to(weights)
+                self._limit_rise(name)
+
+    def _limit_rise(self, name: str) -> None:
+        rise = self._lr / self._rates.get(name, self._lr)
+        if rise > _MAX_RISE:
+            self._updates[name] *= _MAX_RISE / rise
+            self._rates[name] = self._lr / _MAX_RISE
 
     def shift(self, sign: int) -> None:
         """Moves the weights ahead for a ``sign`` of 1, and back for -1."""
@@ -96,4 +115,5 @@ class BufferedStep:
             torch._foreach_sub_(buffers, [self._weights[name] for name in self._old_weights])
             torch._foreach_mul_(buffers, -self._length / self._lr)
             self._updates.update(self._old_weights)
+            self._rates.update(dict.fromkeys(self._old_weights, self._lr))
         self.shift(1)

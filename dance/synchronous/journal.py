@@ -156,7 +156,7 @@ def _replay_entry(state: TrainingState, entry: Entry) -> None:
         round_ = RecordedRound(entry["number"], entry["outcome"])  # type: ignore[typeddict-item]
         averager.follow_loss_scale(entry["loss_scale"])  # type: ignore[typeddict-item]
         averager.average([None] * len(averager.params), 0.0, round_)
-        state.look_ahead.note_pass()
+        state.look_ahead.note_pass(round_.bits)
         return
     optimizer = state.optimizers[entry["optimizer"]]
     _write_settings(optimizer, entry["settings"])

@@ -67,7 +67,7 @@ class Lockstep:
             name: GradientWatch(averager.params.values(), partial(self._average, name))
             for name, averager in state.averagers.items()
         }
-        self._rollback = RollbackWatch(state.model, state.params.values())
+        self._rollback = RollbackWatch(state.model, state.params)
         self._num_rounds: Counter[str] = Counter()  # by group
         self._num_steps: Counter[str] = Counter()  # that have used a new round
         self._rounds_at_step: dict[tuple[int, str], int] = {}  # by optimizer and group
@@ -203,9 +203,7 @@ class Lockstep:
         state = self.state
         averager = state.averagers[name]
         grads = self._watches[name].settle()
-        if self._rollback.begin_pass():
-            for each in state.averagers.values():
-                each.load_residuals({})
+        self._drop_residuals(self._rollback.begin_pass())
         averager.follow_loss_scale(state.read_loss_scale())
         # A step that only accumulates has no round, so the riders take the next one.
         is_due = state.step < SHARE_EVERY or state.step // SHARE_EVERY != state.shared_step // SHARE_EVERY
@@ -223,9 +221,14 @@ class Lockstep:
                 break
             grads = [param.grad for param in averager.params.values()]
         self.step_nodes = round_.nodes
-        state.look_ahead.note_pass()
+        state.look_ahead.note_pass(round_.bits)
         self._num_rounds[name] += 1
         self._warn_about_unused_rounds(name)
+
+    def _drop_residuals(self, names: set[str]) -> None:
+        for averager in self.state.averagers.values():
+            for name in names & averager.residuals.keys():
+                averager.residuals[name].zero_()
 
     def _record(self, name: str, round_: Round) -> None:
         averager = self.state.averagers[name]
@@ -312,6 +315,8 @@ class Lockstep:
         self.end_step()
         for watch in self._watches.values():
             watch.close()
+        self._rollback.close()
+        self.state.look_ahead.close()
         for handle in self._handles:
             handle.remove()
         self.state.look_ahead.bind({})

@@ -2,6 +2,7 @@
 
 import copy
 import logging
+from collections import defaultdict
 from functools import partial
 
 import pytest
@@ -225,6 +226,88 @@ def test_a_diverged_run_returns_to_its_checkpoint(make_optimizer):
     script.weight.data.copy_(weight)
     script.optimizer.load_state_dict(optimizer_state)
     assert torch.equal(script.train(), Script(make_optimizer).train())
+
+
+def copy_into(script, weight):
+    script.weight.data.copy_(weight)
+    script.optimizer.state.clear()
+
+
+def assign(script, weight):
+    script.weight.data = weight.clone()
+    script.optimizer.state = defaultdict(dict)
+
+
+@pytest.mark.parametrize("habit", ["plain", "closure"])
+@pytest.mark.parametrize("roll_back", [copy_into, assign])
+@pytest.mark.parametrize(("lr", "steps"), [(LR, 1), (LR, 9), (1e3, 2), (1e3, 9), (torch.inf, 3)])
+@pytest.mark.parametrize("make_optimizer", [ADAM, SGD, partial(torch.optim.RMSprop, lr=LR, momentum=0.9)])
+def test_nothing_outlives_a_rollback_that_calls_no_hook(make_optimizer, lr, steps, roll_back, habit):
+    script = Script(make_optimizer)
+    weight = script.weight.detach().clone()
+    for _ in range(2):
+        script.optimizer.param_groups[0]["lr"] = lr
+        script.train(steps, habit)
+        roll_back(script, weight)
+    script.optimizer.param_groups[0]["lr"] = LR
+    assert torch.equal(script.train(habit=habit), Script(make_optimizer).train(habit=habit))
+
+
+def test_a_rollback_within_a_closure_drops_the_update():
+    script = Script(SGD)
+    weight = script.weight.detach().clone()
+    script.optimizer.param_groups[0]["lr"] = torch.inf
+    script.train(3)
+    script.optimizer.param_groups[0]["lr"] = LR
+    script.optimizer.step(lambda: (copy_into(script, weight), script.backward()))
+    torch.testing.assert_close(script.weight.data, weight - 1.3 * LR * compute_grad(weight))
+
+
+CONSTRAINTS = {
+    "clipping": lambda weight: weight.clamp_(-1, 1),
+    "mask": lambda weight: weight.mul_(torch.arange(8) == 0),
+    "decay": lambda weight: weight.mul_(0.9),
+    "unit rows": lambda weight: weight.div_(weight.norm(dim=1, keepdim=True)),
+}
+
+
+@pytest.mark.parametrize("habit", ["plain", "closure"])
+@pytest.mark.parametrize("constrain", CONSTRAINTS.values(), ids=CONSTRAINTS)
+def test_a_change_after_every_step_is_no_rollback(constrain, habit):
+    script = Script(SGD)
+    script.backward = lambda: (constrain(script.weight.data), Script.backward(script))
+    script.train(habit=habit)
+    assert script.look_ahead.state_dict()["ages"]["weight"] >= STEPS - 1  # the first change is a surprise
+
+
+class Clipping(torch.optim.SGD):
+    def step(self):
+        super().step()
+        self.param_groups[0]["params"][0].data.clamp_(-0.5, 0.5)
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_a_rising_rate_does_not_amplify_what_the_optimizer_has_clipped(resumes):
+    """The first step clips by up to 0.5, and looks ahead by 0.3 times that. The second stays within it."""
+    script = Script(partial(Clipping, lr=1e-6, momentum=0.9))
+    script.train(1)
+    if resumes:
+        script.look_ahead.load_state_dict(script.look_ahead.state_dict())
+    script.optimizer.param_groups[0]["lr"] = LR
+    assert script.train(1).abs().max() < 0.5 + 0.3 * 0.5
+
+
+@pytest.mark.parametrize(("bits", "length"), [(0.25, 3), (0.5, 2), (1, 1), (1.9, 1), (2, 3), (None, 3)])
+def test_sgd_looks_only_as_far_as_the_factors_lag(bits, length):
+    assert choose_length(SGD([torch.zeros(1)]).param_groups[0], bits) == pytest.approx(length)
+    assert choose_length(ADAM([torch.zeros(1)]).param_groups[0], bits) == pytest.approx(3)
+
+
+@pytest.mark.parametrize("make_optimizer", [ADAM, SGD])
+def test_after_close_the_optimizer_steps_by_itself(make_optimizer):
+    script = Script(make_optimizer)
+    script.look_ahead.close()
+    torch.testing.assert_close(script.train(), extrapolate(make_optimizer, 0), **ROUNDING)
 
 
 @pytest.mark.parametrize("make_optimizer", [ADAM, SGD])

@@ -102,7 +102,25 @@ def count_residuals_after_loading_a_layer():
     script.optimizer.zero_grad()
     (0 * script.ddp(torch.ones(1, 64))).sum().backward()
     residuals = script.state.state_dict()["residuals"]["residuals"]
-    return sum(int(residual.count_nonzero()) for residual in residuals.values())
+    return {name for name, residual in residuals.items() if not residual.any()}
+
+
+def follow_with_a_target(when):
+    """Returns whether a frozen layer that loads other weights in every step leaves training as it was."""
+
+    def add_target(model):
+        model[1].target = nn.Linear(4, 4).requires_grad_(False)
+
+    def update_target():
+        weights = script.model.state_dict()
+        script.model.load_state_dict(weights | {"1.target.bias": weights["1.target.bias"] + 1})
+
+    script = Script(SGD, add_target)
+    for step in range(6):
+        weights = script.train([step], update_target if when == "before the step" else None)
+        if when == "after the step":
+            update_target()
+    return int((weights != Script(SGD, add_target).train(range(6))).sum()) == 4  # the target's bias
 
 
 def prune(habit):
@@ -129,6 +147,8 @@ def run_habits(rank, world):
         for everywhere in (True, False):
             results["rollback", name, everywhere] = roll_back(OPTIMIZERS[name], loads_at_all_ranks=everywhere)
     results["layer"] = count_residuals_after_loading_a_layer()
+    for when in ("before the step", "after the step"):
+        results["target", when] = follow_with_a_target(when)
     results["evaluation"] = evaluate_other_weights()
     for habit in ("hook", "late hook", "after backward", "rule", "none"):
         results["pruning", habit] = prune(habit)
@@ -163,8 +183,13 @@ def test_ranks_stay_equal_whichever_of_them_loads_the_weights(name, everywhere):
     assert torch.equal(first, second)
 
 
-def test_loading_a_part_of_the_model_drops_the_residuals():
-    assert collect("layer") == [0, 0]
+def test_loading_a_part_of_the_model_drops_its_residuals():
+    assert collect("layer") == [{"2.weight", "2.bias"}] * 2
+
+
+@pytest.mark.parametrize("when", ["before the step", "after the step"])
+def test_a_target_network_keeps_the_residuals(when):
+    assert all(collect(("target", when)))
 
 
 def test_weights_that_are_swapped_for_an_evaluation_change_nothing():
