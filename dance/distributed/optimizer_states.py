@@ -43,7 +43,7 @@ class _Slot:
 def save_state(target: Any) -> Any:
     """Returns ``target.state_dict()``; for an optimizer with the notes that `load_state` needs."""
     state = target.state_dict()
-    if not isinstance(target, Optimizer):
+    if not _is_optimizer(target):
         return state
     own_dtypes = []
     own_layouts = []
@@ -61,7 +61,7 @@ def save_state(target: Any) -> Any:
 
 def load_state(target: Any, state: Any) -> None:
     """Loads a result of `save_state`, or of ``state_dict``, into ``target``."""
-    if not isinstance(target, Optimizer) or not isinstance(state, dict):
+    if not _is_optimizer(target) or not isinstance(state, dict):
         target.load_state_dict(state)
         return
     own_dtypes = set(state.get(_OWN_DTYPES, ()))
@@ -78,6 +78,11 @@ def load_state(target: Any, state: Any) -> None:
             if slot.path not in own_layouts and _has_other_strides(slot.tensor, param):
                 like_param = torch.empty_like(param, dtype=slot.tensor.dtype, device=slot.tensor.device)
                 slot.replace(like_param.copy_(slot.tensor))
+
+
+def _is_optimizer(target: object) -> bool:
+    """Wrappers may inherit from `Optimizer` without its constructor, and then lack its attributes."""
+    return isinstance(target, Optimizer) and hasattr(target, "state") and hasattr(target, "param_groups")
 
 
 def _list_params(groups: Any) -> list[Any]:

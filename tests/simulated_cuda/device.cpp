@@ -332,6 +332,32 @@ void check_devices(const std::string& name, const std::vector<c10::IValue>& give
   }
 }
 
+// Whether equal indices are equal places in the memory of both tensors, which has no gaps.
+bool share_layout(const Tensor& first, const Tensor& second) {
+  if (first.sizes() != second.sizes() || !first.is_non_overlapping_and_dense()) return false;
+  for (int64_t dim = 0; dim < first.dim(); ++dim) {
+    if (first.size(dim) > 1 && first.stride(dim) != second.stride(dim)) return false;
+  }
+  return true;
+}
+
+// Raises as CUDA's fused optimizers do (check_fast_path_restrictions in ATen/native/ForeachUtils.h). The CPU's would
+// mix up the elements.
+void check_fused_optimizer(const c10::FunctionSchema& schema, const std::vector<c10::IValue>& given) {
+  static const std::set<std::string> names{"aten::_fused_adam_", "aten::_fused_adamw_", "aten::_fused_sgd_",
+                                           "aten::_fused_adagrad_"};
+  if (names.count(schema.name()) == 0) return;
+  const std::vector<Tensor> params = given[0].toTensorVector();
+  for (size_t k = 0; k < given.size(); ++k) {
+    if (!given[k].isTensorList() || schema.arguments()[k].name() == "state_steps") continue;
+    const std::vector<Tensor> tensors = given[k].toTensorVector();
+    for (size_t index = 0; index < tensors.size(); ++index) {
+      TORCH_CHECK(tensors[index].dtype() == params[0].dtype() && share_layout(params[index], tensors[index]),
+                  "params and ", schema.arguments()[k].name(), " must have same dtype, device, and layout");
+    }
+  }
+}
+
 // Runs any operation that the CPU has on the tensors' own memory.
 void run(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   const auto& schema = op.schema();
@@ -369,6 +395,7 @@ void run(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   }
   const Device place(kDevice, device && device->has_index() ? device->index() : current_device);
   check_devices(schema.name(), given, place);
+  check_fused_optimizer(schema, given);
   use(reads, writes, place.index(), schema.name());
   if (waits(schema.name())) wait_for_stream(place.index());
   op.callBoxed(stack);
@@ -423,6 +450,16 @@ Tensor& copy(Tensor& self, const Tensor& from, bool non_blocking) {
     }
   }
   return self;
+}
+
+// Before torch 2.11 CUDA may write all targets in the dtype of the first, without an error.
+void copy_each(at::TensorList targets, at::TensorList sources, bool non_blocking) {
+  TORCH_CHECK(!targets.empty() && targets.size() == sources.size(), "_foreach_copy_ needs as many sources as targets");
+  for (const Tensor& target : targets) {
+    TORCH_CHECK(kIsOther || target.dtype() == targets[0].dtype(),
+                "_foreach_copy_ into targets of several dtypes corrupts them on CUDA before torch 2.11");
+  }
+  for (size_t k = 0; k < targets.size(); ++k) targets[k].copy_(sources[k], non_blocking);
 }
 
 Tensor make(at::IntArrayRef size, std::optional<at::IntArrayRef> strides, std::optional<at::ScalarType> dtype,
@@ -487,6 +524,7 @@ IMPLEMENT(aten, KIND, m) {
   m.impl("set_.source_Storage_storage_offset", &set_storage);
   m.impl("resize_", &resize);
   m.impl("copy_", &copy);
+  m.impl("_foreach_copy_", &copy_each);
   m.impl("record_stream", &record_stream);
   // torch would look for a library of the GPU's.
   m.impl("convolution", torch::CppFunction::makeFromBoxedFunction<&run>());
