@@ -167,6 +167,31 @@ def update_codebook(rank):
     return generator.codebook.item(), generator.frozen.item(), generator.own.item()
 
 
+def write_own_parameters(rank, without=(), folder=None, epochs=2):
+    """Returns a calibration, a moving average that only rank 1 updates, and a value that all sites update."""
+    generator, discriminator = nn.Linear(1, 1), nn.Linear(1, 1)
+    optimizers = [torch.optim.SGD(network.parameters(), 0.1) for network in (generator, discriminator)]
+    for name in ("calibration", "average", "codebook"):
+        generator.register_parameter(name, nn.Parameter(torch.tensor(float(rank)), requires_grad=False))
+    options = {"layout": "data-parallel", "without": without, "checkpoints": folder}
+    gan = attach(generator, discriminator, *optimizers, **options)
+    for _ in range(gan.epoch, epochs):
+        generator.calibration.add_(rank)
+        for _ in gan.batches(range(15)):
+            generator.codebook.add_(rank)
+            if rank == 1:
+                generator.average.lerp_(torch.tensor(1.0), 0.1)
+            descend(optimizers[0], generator.bias.sum())
+    gan.close()
+    return generator.calibration.item(), generator.average.item(), generator.codebook.item()
+
+
+def write_own_parameters_in_three_ways(folder, rank):
+    write_own_parameters(rank, folder=folder, epochs=1)
+    resumed = write_own_parameters(rank, folder=folder)
+    return write_own_parameters(rank), resumed, write_own_parameters(rank, without=["untrained"])
+
+
 def resume_whole_weights(rank):
     """Returns the weights of a run with one vector, as in 0.6, and of one that resumes it in parts."""
 
@@ -265,6 +290,15 @@ def test_parameters_that_change_without_an_optimizer_are_averaged():
         assert codebook == pytest.approx(0.3 + 15 * (1 + 4 + 9) / (1 + 2 + 3))
         assert frozen == torch.tensor(0.3).item()
         assert own == pytest.approx(0.3 + 15 * rank)
+
+
+def test_only_parameters_that_move_at_several_sites_are_averaged(tmp_path):
+    average = 1 - 0.9**30
+    results = run_ranks(partial(write_own_parameters_in_three_ways, tmp_path), 3)
+    for rank, (uninterrupted, resumed, unshared) in enumerate(results):
+        assert uninterrupted == pytest.approx((2 * rank, average, 30 * (0 + 1 + 2) / 3), rel=1e-5)
+        assert resumed == pytest.approx(uninterrupted, rel=1e-5)
+        assert unshared == pytest.approx((2 * rank, average * (rank == 1), 30 * rank), rel=1e-5)
 
 
 def test_a_state_with_the_weights_as_a_whole_continues_with_its_residuals():
