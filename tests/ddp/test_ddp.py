@@ -14,7 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from ddp_terms import ROUNDING, Ledger, Terms, backward, coefficients, equal_at_all_ranks, owed, same, wrap
-from processes import run_ranks
+from processes import HANGS_S, run_ranks
 from torch.nn.parallel import DistributedDataParallel
 
 import dance
@@ -374,7 +374,7 @@ def _late(rank: int) -> list[int]:
         loss = ddp(coefficients(rank, 2))
         handed.clear()
         if rank == 1:
-            store.wait([algorithm], timedelta(seconds=30))
+            store.wait([algorithm], timedelta(seconds=HANGS_S))
         loss.backward()
     return counts
 

@@ -135,9 +135,8 @@ def test_collectives_take_the_arguments_of_torch_by_name_and_position() -> None:
 
 
 def _one_compresses(rank: int) -> str:
-    group = impatient_group(3)
     x = torch.ones(NUMEL)
-    dd.all_reduce(x, codec="int8", group=group)
+    group = impatient_group(1, lambda group: dd.all_reduce(x, codec="int8", group=group))
     with pytest.raises((PeerError, RuntimeError)) as caught:
         dd.all_reduce(x, codec="int8" if rank else "none", group=group)
     dist.barrier()

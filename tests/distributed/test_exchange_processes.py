@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from copy import deepcopy
@@ -13,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_ranks
+from processes import HANGS_S, run_ranks
 
 import dance
 from dance import topology
@@ -130,7 +131,7 @@ def _raw(exchange: ProcessGroupExchange, *buffers: bytes) -> None:
 def _faulty(rank: int) -> Any:
     receive = Recorder(dist.irecv)
     setattr(dist, "irecv", receive)  # noqa: B010  # a pass-through: the real operations run
-    exchange = ProcessGroupExchange(timeout_s=30)
+    exchange = ProcessGroupExchange(timeout_s=HANGS_S)
     x = _input(7)
     errors: list[str] = []
 
@@ -187,7 +188,7 @@ def test_a_receiver_outlives_what_faulty_peers_send() -> None:
 
 
 def _left_over(rank: int) -> list[str]:
-    one, two = ProcessGroupExchange(timeout_s=30), ProcessGroupExchange(timeout_s=30)
+    one, two = ProcessGroupExchange(timeout_s=HANGS_S), ProcessGroupExchange(timeout_s=HANGS_S)
     packet = dance.encode(_input(3), "int8")
     if rank == 0:
         payload = dance.encode(_input(4), "int8").to_bytes()[64:]
@@ -398,7 +399,7 @@ class _DeviceKind:
 
 def _any_payload(rank: int) -> list[bool]:
     """Payloads in memory that torch does not take: on a device, and read-only."""
-    exchange = ProcessGroupExchange(timeout_s=30)
+    exchange = ProcessGroupExchange(timeout_s=HANGS_S)
     x = _input(3).numpy()
     expect = Expected(source=0, target=1, kind="gossip", shape=(NUMEL,))
     if rank == 1:
@@ -423,19 +424,22 @@ def test_payloads_are_sent_from_whatever_memory_they_lie_in() -> None:
 
 def _surprise(rank: int) -> list[str]:
     """An error that nobody foresaw, in one of several threads: the others finish, and it is raised."""
-    exchange = ProcessGroupExchange(timeout_s=30)
+    exchange = ProcessGroupExchange(timeout_s=HANGS_S)
     packet = dance.encode(_input(rank), "int8")
     if rank:
         for _ in range(2):
             exchange.deliver([Message(source=rank, target=0, kind="gossip", packet=packet)], [])
         return []
     received, done = exchange._receive_message, []
+    has_failed = threading.Event()
 
     def faulty(each: Any) -> Any:
-        if each.expect.source == 1 and not done:
+        if each.expect.source == 1 and not has_failed.is_set():
             received(each)
+            has_failed.set()
             raise ZeroDivisionError("unforeseen")
-        time.sleep(0.2)
+        assert has_failed.wait(HANGS_S)
+        time.sleep(0.2)  # in which a `deliver` that leaves its threads behind would return
         done.append(each.expect.source)
         return received(each)
 

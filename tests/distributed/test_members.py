@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from faults import nodes
+from faults import SILENCE_S, nodes
+from ports import reserved_port
 
 from dance.distributed.members import Members, host
 from dance.distributed.members.connection import Meeting, listens
@@ -26,10 +27,12 @@ pytestmark = pytest.mark.processes
 ALL = (0, 1, 2, 3)
 
 
-def _adds_up(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
+def _adds_up(
+    port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any], timeout_s: float = SILENCE_S
+) -> None:
     """Adds up the nodes' numbers until an operation fails; says who is there and why it failed."""
     store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
-    members = Members(store, node, ALL, timeout_s=5.0)
+    members = Members(store, node, ALL, timeout_s=timeout_s)
     reason = ""
     while True:
         group = members.regroup()
@@ -61,7 +64,7 @@ def test_killed_nodes_are_named_and_return() -> None:
 
 @pytest.mark.slow
 def test_a_frozen_node_is_left_out_and_returns() -> None:
-    with nodes(_adds_up, *ALL) as run:
+    with nodes(partial(_adds_up, timeout_s=5.0), *ALL) as run:
         run.next(*ALL)
         run.signal(SIGSTOP, 1)
         for answer in run.next(0, 2, 3):
@@ -126,9 +129,6 @@ def test_the_store_outlives_the_node_that_started_it() -> None:
 def test_the_store_outlives_a_node_that_is_killed_before_its_first_heartbeat(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
     slept: list[float] = []
 
     def sleep(seconds: float) -> None:
@@ -138,7 +138,8 @@ def test_the_store_outlives_a_node_that_is_killed_before_its_first_heartbeat(
         slept.append(seconds)
 
     monkeypatch.setattr(host, "time", SimpleNamespace(sleep=sleep))
-    host.serve(port)
+    with reserved_port() as port:
+        host.serve(port)
     assert sum(slept) >= host._IDLE_S
 
 
@@ -193,10 +194,7 @@ def _hosts_or_comes_twice(port: int, node: int, say: Callable[[Any], None], hear
 
 
 def test_a_member_that_is_closed_while_it_moves_to_a_new_store_has_left() -> None:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
-    with nodes(_hosts_or_comes_twice, 0, 1) as run:
+    with reserved_port() as port, nodes(_hosts_or_comes_twice, 0, 1) as run:
         run.tell(port, 0, 1)
         assert run.next(0, 1) == ["there"] * 2
         run.signal(SIGKILL, 0)

@@ -1,9 +1,11 @@
 """`dd.links()` shows the meters by which each method chooses."""
 
+import time
+
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_ranks
+from processes import HANGS_S, run_ranks
 from torch import nn
 
 import dance
@@ -96,7 +98,8 @@ def read_gan(rank):
     g_adam = torch.optim.Adam(g.parameters())
     d_adam = torch.optim.Adam(d.parameters())
     gan = dance.gan.attach(g, d, g_adam, d_adam, main_has_data=True)
-    for _ in gan.batches(range(40)):
+
+    def train_step():
         fake = g(torch.randn(16, 8))
         d_adam.zero_grad()
         (d(fake.detach()) - d(torch.randn(16, 1024))).mean().backward()
@@ -104,7 +107,18 @@ def read_gan(rank):
         g_adam.zero_grad()
         d(fake).neg().mean().backward()
         g_adam.step()
-    assert dd.links()[1 - rank].rate_mbps > 0
+
+    def has_measured():
+        meter = dd.links().get(1 - rank)
+        is_measured = torch.tensor(int(meter is not None and (meter.rate_mbps or 0) > 0))
+        dist.all_reduce(is_measured, dist.ReduceOp.MIN)
+        return bool(is_measured)
+
+    deadline_s = time.monotonic() + HANGS_S / 2
+    while gan.step == 0 or not has_measured():  # a thread times the messages, whenever it gets a core
+        assert time.monotonic() < deadline_s
+        for _ in gan.batches(range(40)):
+            train_step()
     gan.close()
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_ranks
+from processes import HANGS_S, run_ranks
 
 import dance
 import dance.distributed as dd
@@ -23,7 +23,7 @@ NUMEL = 20000
 
 
 def _group() -> Any:
-    return dist.new_group(timeout=timedelta(seconds=30))
+    return dist.new_group(timeout=timedelta(seconds=HANGS_S))
 
 
 def _results(rank: int, world: int) -> None:

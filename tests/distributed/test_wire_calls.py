@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_ranks
+from processes import HANGS_S, run_ranks
 from test_distributed import _small_rules
 
 import dance.distributed as dd
@@ -57,7 +57,7 @@ def _refused(call: Call, text: str, group: dist.ProcessGroup) -> None:
 def _groups() -> Iterator[dist.ProcessGroup]:
     """A group can stand a few refused calls only."""
     while True:
-        group = dist.new_group(timeout=timedelta(seconds=30))
+        group = dist.new_group(timeout=timedelta(seconds=HANGS_S))
         for _ in range(8):
             yield group
 
@@ -162,7 +162,7 @@ def _late_row(rank: int) -> None:
             torch.ones(3 * 512), torch.ones(512), codec="bf16", min_bytes=0, group=group
         ),
     ]
-    group = dist.new_group(timeout=timedelta(seconds=30))
+    group = dist.new_group(timeout=timedelta(seconds=HANGS_S))
     _refused(calls[rank == 2], "it calls all_(reduce|gather), this rank", group)
 
 

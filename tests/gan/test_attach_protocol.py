@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 import torch
+from clocks import stopped_clock
 from processes import run_once
 from torch import nn
 
@@ -175,8 +176,9 @@ def run_scripts(rank, _):
         "exact calls": find_exact_calls(rank),
         "rate": step_with_rank_as_rate(rank),
         "steps": count_with_stats(rank),
-        "early stop": outlast_sites(rank),
     }
+    with stopped_clock(habits):
+        results["early stop"] = outlast_sites(rank)
     with patch.object(habits, "_MAX_IDLE_S", 0.0):
         results["endless loop"] = outlast_sites(rank)
     return results

@@ -10,7 +10,6 @@ import re
 import runpy
 import shlex
 import signal
-import socket
 import statistics
 import subprocess
 import sys
@@ -20,6 +19,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from ports import reserved_port
 from processes import run_ranks, wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -72,10 +72,8 @@ def run(example: Path, *more: str) -> list[str]:
         return [done.stdout]
     world = int(words[words.index(RANKS) + 1])
     arguments = words[words.index(str(example.relative_to(ROOT))) + 1 :]
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    return run_ranks(run_rank, world, str(example), world, port, arguments)
+    with reserved_port() as port:
+        return run_ranks(run_rank, world, str(example), world, port, arguments)
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.stem)

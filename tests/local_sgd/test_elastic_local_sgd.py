@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from faults import nodes
+from faults import SILENCE_S, nodes
 from torch import nn
 
 import dance
@@ -38,7 +38,7 @@ def train(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], A
     back.
     """
     store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
-    members = Members(store, node, ALL, timeout_s=5.0)
+    members = Members(store, node, ALL, timeout_s=SILENCE_S)
     torch.manual_seed(node)
     model = nn.Sequential(nn.Linear(20, 300), nn.Tanh(), nn.Linear(300, 1))
     owed: dict[str, torch.Tensor] = {}
@@ -99,7 +99,7 @@ def test_the_others_go_on_and_a_lost_node_returns() -> None:
 
 def meet(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
     store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
-    members = Members(store, node, ALL, timeout_s=5.0)
+    members = Members(store, node, ALL, timeout_s=SILENCE_S)
     difference = hear() if node == 2 else None
     model = nn.Linear(3, 4 if difference == "model" else 3)
     if difference == "version":
@@ -130,7 +130,7 @@ def spoils(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], 
     """Weights and statistics of node 1 turn to NaN once; the weights of node 2 do so in every step."""
     store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
-    local = LocalSGD(model, every=4, delay=hear(), members=Members(store, node, ALL))
+    local = LocalSGD(model, every=4, delay=hear(), members=Members(store, node, ALL, timeout_s=SILENCE_S))
     steps = 0
     while local.round < 12:
         steps += 1
@@ -163,7 +163,7 @@ def saves(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], A
     """Adds 1 to its weight in each round, and saves as often as it is told."""
     store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
     method, folder, rounds, save = hear()
-    model, members = nn.Linear(1, 1, bias=False), Members(store, node, (0, 1))
+    model, members = nn.Linear(1, 1, bias=False), Members(store, node, (0, 1), timeout_s=SILENCE_S)
     nn.init.zeros_(model.weight)
     if method == "gossip":
         method = dance.ChocoGossip(model, dance.topology.ring(2), "none", members=members)

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from faults import nodes
+from faults import SILENCE_S, nodes
 from processes import run_once
 from torch import nn
 
@@ -197,7 +197,7 @@ def test_invalid_settings_name_a_remedy(options: dict[str, Any]) -> None:
 
 def train_as_member(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
     store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
-    members = Members(store, node, range(WORLD), timeout_s=10.0)
+    members = Members(store, node, range(WORLD), timeout_s=SILENCE_S)
     model = nn.Linear(4, 4)
     optimizer = torch.optim.Adam(model.parameters())
     local = LocalSGD(model, every=2, delay=1, extra_steps=EXTRA, scale_lr=optimizer, members=members)

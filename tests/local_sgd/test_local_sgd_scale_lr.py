@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from faults import nodes
+from faults import SILENCE_S, nodes
 from processes import run_once
 from tiers import slow_except
 from torch import nn
@@ -160,7 +160,8 @@ def _steps(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], 
     store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
     weight = nn.Parameter(torch.zeros(1))
     optimizer, weight.grad = Adam([weight], RATE), torch.ones(1)
-    local = LocalSGD({"w": weight}, every=1, members=Members(store, node, (0, 1, 2)), scale_lr=optimizer)
+    members = Members(store, node, (0, 1, 2), timeout_s=SILENCE_S)
+    local = LocalSGD({"w": weight}, every=1, members=members, scale_lr=optimizer)
     while True:
         before = weight.item()
         optimizer.step()

@@ -4,23 +4,30 @@ from __future__ import annotations
 
 import math
 import re
-import time
 import warnings
+from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
 import torch.distributed as dist
+from clocks import stopped_clock
 from processes import run_once
 from torch import nn
 
 import dance
 from benchmarks.outside import tcp_bytes
-from dance.local_sgd import LocalSGD, rounds
+from dance.distributed import execution
+from dance.distributed.gloo import receiver
+from dance.distributed.gloo.wire import Wire
+from dance.local_sgd import LocalSGD, rounds, wait_timer, waiting
+from dance.local_sgd.message import Costs
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.waiting import Delays, advise
 
 SIDE, STEPS = 300, 8
+STEP_S, LATE_S = 1 / 32, 1 / 4
 UPDATES = ("equal", "unrelated")
 
 
@@ -45,14 +52,29 @@ def _bytes_of_ddp() -> int:
     return tcp_bytes() - before
 
 
-def _with_a_slow_rank(rank: int, patience_s: float) -> tuple[dict[str, Any], list[str]]:
-    """Steps take 0.1 s at the last rank, and no time at the others."""
-    rounds._PATIENCE_S = patience_s
+def _with_a_slow_rank(patience_s: float) -> tuple[dict[str, Any], list[str]]:
+    """On this rank's clock a step takes STEP_S, and the last rank begins each message LATE_S later."""
     local = LocalSGD(nn.Linear(2, 2), every=1)
-    with warnings.catch_warnings(record=True) as caught:
+    late_peers: set[int] = set()
+    wait_for_message = Wire.wait_for_message
+
+    def wait(wire: Wire, work: dist.Work, collective: str, operation: str, peer: int) -> None:
+        wait_for_message(wire, work, collective, operation, peer)
+        if peer in late_peers:
+            late_peers.remove(peer)
+            clock.now_s += LATE_S
+
+    with (
+        stopped_clock(execution, receiver, wait_timer, waiting) as clock,
+        patch.object(Wire, "wait_for_message", wait),
+        patch.object(rounds, "Costs", partial(Costs, began_s=clock.now_s)),
+        patch.object(rounds, "_PATIENCE_S", patience_s),
+        warnings.catch_warnings(record=True) as caught,
+    ):
         warnings.simplefilter("always")
-        for _ in range(8):
-            time.sleep(0.1 * (rank == dist.get_world_size() - 1))
+        for _ in range(STEPS):
+            clock.now_s += STEP_S
+            late_peers.add(dist.get_world_size() - 1)
             local.step()
     return local.stats(), [str(each.message) for each in caught]
 
@@ -73,7 +95,7 @@ def _figures(rank: int, world: int) -> dict[Any, Any]:
     for _ in range(3 * rank):  # a collective would hang, or confuse the next one
         local.stats()
     local.sync()
-    return found | {"patient": _with_a_slow_rank(rank, 1e9), "slow": _with_a_slow_rank(rank, 0.0)}
+    return found | {"patient": _with_a_slow_rank(1e9), "slow": _with_a_slow_rank(0.0)}
 
 
 @pytest.mark.processes
@@ -105,8 +127,9 @@ class TestStats:
     def test_a_rank_that_mostly_waits_warns_once(self, world: int) -> None:
         found = run_once(_figures, world)[0]
         stats, (text,) = found["slow"]
-        assert stats["wait_s"] > 0.0
-        assert re.search(rf"\d+% of the time; rank {world - 1} is slower.* delay=1, extra_steps=\d+", text)
+        assert stats["wait_s"] == STEPS * LATE_S
+        # Ranks wait for 8 of 9 parts of the time, and are advised the steps of two waits.
+        assert re.search(rf"89% of the time; rank {world - 1} is slower.* delay=1, extra_steps=16 ", text)
         assert found["patient"][1] == []
 
 

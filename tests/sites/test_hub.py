@@ -18,6 +18,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from processes import HANGS_S
 
 asyncssh = pytest.importorskip("asyncssh")
 
@@ -79,7 +80,7 @@ async def until(happened: Callable[[], object]) -> None:
 
 
 def in_loop(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
-    return wraps(test)(lambda: asyncio.run(asyncio.wait_for(test(), 120.0)))
+    return wraps(test)(lambda: asyncio.run(asyncio.wait_for(test(), HANGS_S)))
 
 
 async def offer(end: End, rank: int, handler: Any) -> tuple[int, Any]:
@@ -194,6 +195,7 @@ async def test_a_site_gets_no_shell_no_files_and_no_other_port() -> None:
         assert not hub.absent()
 
 
+@mock.patch.object(hubs, "_ANSWER_S", HANGS_S)  # a site that answers later would be replaced by its copy
 @in_loop
 async def test_strangers_copies_and_other_names_are_refused_and_disturb_nobody() -> None:
     async with started() as (run, hub, _, _):

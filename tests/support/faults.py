@@ -12,6 +12,9 @@ from typing import Any
 
 from processes import HANGS_S, dump_stacks, forkserver, prepare
 
+# The `timeout_s` of members that may be killed, but never freeze: no pause of a busy machine is so long.
+SILENCE_S = HANGS_S / 6
+
 
 class Nodes:
     """Runs ``function(port, node, say, hear)`` in a process for each node; ``port`` is that of a TCPStore.

@@ -25,6 +25,7 @@ from typing import Any
 _SLOWDOWN = max(1, round(os.getloadavg()[0] / (2 * (os.cpu_count() or 1))))
 # Only a test that hangs takes so long. Set the variable for a debugger.
 HANGS_S = float(os.environ.get("DANCE_HANGS_S", 180 * _SLOWDOWN))
+_DUMP_S = 30.0  # for hanging ranks to write their stacks; a frozen one never does
 # Imported once for all ranks. DistributedDataParallel and optimizers import torch._dynamo: 2 s a process.
 _PRELOADED = ["pytest", "torch._dynamo", "dance.ddp", "dance.elastic", "dance.gossip", "dance.local_sgd"]
 _PRELOADED += ["dance.gan.attached", "dance.synchronous"]
@@ -42,12 +43,13 @@ def wait_for(happened: Callable[[], bool], *processes: subprocess.Popen[Any]) ->
         time.sleep(0.05)
 
 
-def impatient_group(seconds: float) -> Any:
-    """A group of all ranks whose operations time out after ``seconds``; it may take longer to connect."""
+def impatient_group(seconds: float, warm_up: Callable[[Any], object] = lambda group: None) -> Any:
+    """A group of all ranks that times out after ``seconds``, except for connecting and ``warm_up``."""
     import torch
     import torch.distributed as dist
 
     group = dist.new_group(timeout=timedelta(seconds=HANGS_S))
+    warm_up(group)
     dist.barrier(group)
     group._get_backend(torch.device("cpu"))._set_default_timeout(timedelta(seconds=seconds))
     return group
@@ -121,6 +123,9 @@ def _answers(workers: Sequence[Any], pipes: Sequence[Connection], folder: Path) 
         handles = [each for rank in silent for each in (pipes[rank], workers[rank].sentinel)]
         if not (ready := wait(handles, deadline_s - time.monotonic())):
             dump_stacks(workers)
+            end_s = time.monotonic() + _DUMP_S
+            while not all("in _work" in stacks(rank) for rank in silent) and time.monotonic() < end_s:
+                time.sleep(0.05)
             raise AssertionError(f"no answer from ranks {silent} in {HANGS_S:g} s{stacks(*silent)}")
         errors = []
         for rank in (rank for rank in silent if {pipes[rank], workers[rank].sentinel} & {*ready}):

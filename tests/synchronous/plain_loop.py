@@ -15,6 +15,7 @@ from pathlib import Path
 import faults
 import torch
 import torch.distributed as dist
+from processes import wait_for
 from torch import nn
 
 import dance.synchronous
@@ -24,6 +25,7 @@ from dance.elastic import Checkpoints
 from dance.synchronous.pipe import Pipe
 
 ALL = (0, 1, 2)
+LAG_STEPS = 6  # that the others take while a node has the fault "lag"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +48,7 @@ class Script:
     # The rest usually differs between processes.
     phase: str = ""  # of its fault: one of `PHASES`, or "computing"
     at_step: int = 0
-    fault: str = "kill"  # or "pause", "report", "wait", "sleep", "drift", "rate"
+    fault: str = "kill"  # or "pause", "report", "wait", "sleep", "lag", "drift", "rate"
     burst_s: float = 0.0  # added to each burst of a catch-up
 
 
@@ -143,7 +145,7 @@ def train(port, node, say, hear):
         course.total = script.total
     log = record_log()
     computed = []
-    strike_if_due = prepare_fault(script, learner, lambda: run.step >= script.at_step, say, hear)
+    strike_if_due = prepare_fault(script, learner, lambda: run.step >= script.at_step, say, hear, store)
     try:
         while run.begin_step(course.total):
             computed.append(run.step)
@@ -153,6 +155,7 @@ def train(port, node, say, hear):
             learner.update(run.step)
             run.end_step()
             course.record(run.last_nodes, script.groups)
+            store.add("computed batches", 1)
     except (dance.errors.PeerError, ValueError) as error:
         say(error)
         return
@@ -173,8 +176,11 @@ def record_log():
     return log
 
 
-def prepare_fault(script, learner, is_time, say, hear):
-    """Lets the script's fault strike once. Returns the function to call in the phase "computing"."""
+def prepare_fault(script, learner, is_time, say, hear, store=None):
+    """Lets the script's fault strike once. Returns the function to call in the phase "computing".
+
+    The fault "lag" needs the ``store`` in which `train` counts the batches of all nodes.
+    """
     has_struck = threading.Event()
 
     def is_due():
@@ -187,6 +193,9 @@ def prepare_fault(script, learner, is_time, say, hear):
             learner.optimizer.param_groups[0]["lr"] /= 2
         elif script.fault == "sleep":
             time.sleep(3 * script.timeout_s)
+        elif script.fault == "lag":
+            awaited = store.add("computed batches", 0) + LAG_STEPS * len(script.nodes)
+            wait_for(lambda: store.add("computed batches", 0) >= awaited)
         has_struck.set()
         if script.fault == "kill" and script.phase == "within the round":
             time.sleep(1.0)  # the first peer completes the round meanwhile

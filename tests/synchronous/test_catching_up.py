@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from faults import SILENCE_S
 from plain_loop import ALL, Script, check, running, start
 
 from benchmarks.faults.phases import FEEDER, NEWCOMER
@@ -38,10 +39,11 @@ def start_pair(script, **first):
     "habit", [pytest.param(habit, marks=slow if index else ()) for index, habit in enumerate(HABITS)]
 )
 def test_the_replay_of_a_new_node_is_exact_so_that_nobody_waits_for_tensors(habit):
-    script = Script(nodes=PAIR, groups=(ALL,), **HABITS[habit])
+    script = Script(nodes=PAIR, groups=(ALL,), timeout_s=SILENCE_S, **HABITS[habit])
     with start_pair(script) as nodes:
         nodes.next(1)
-        start(nodes, 2, replace(script, burst_s=0.3))
+        start(nodes, 2, replace(script, phase="copying", fault="lag"))
+        nodes.next(2)
         results = nodes.next(*ALL)
     check(script, results)
     (_, step, _, num_replayed), *_ = results[2].find("it has replayed")

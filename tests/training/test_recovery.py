@@ -25,6 +25,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from ports import reserved_port
 from processes import HANGS_S, dump_stacks, forkserver, prepare, run_ranks
 from tiers import slow_except
 
@@ -107,13 +108,10 @@ def _node(work: Callable[..., None], folder: Path, port: int, node: int, faults:
 
 def _supervise(work: Callable[..., None], folder: Path, faults: Sequence[Fault]) -> str:
     """Runs all nodes to their end, and starts killed ones again. Returns what they have printed."""
-    # Bound, so that no other socket is given this port while node 0 is away.
-    with socket.socket() as kept:
-        kept.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        kept.bind(("127.0.0.1", 0))
+    with reserved_port() as port:
 
         def start(node: int) -> Any:
-            arguments = work, folder, kept.getsockname()[1], node, faults
+            arguments = work, folder, port, node, faults
             process = forkserver().Process(target=_node, args=arguments)
             process.start()
             return process
