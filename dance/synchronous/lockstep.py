@@ -319,6 +319,5 @@ class Lockstep:
         self.state.look_ahead.close()
         for handle in self._handles:
             handle.remove()
-        self.state.look_ahead.bind({})
         if self._team is not None:
             self._team.close()
