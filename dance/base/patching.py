@@ -124,6 +124,10 @@ class PatchSet:
             self.on_undo(partial(_remove_entry, lambda: warnings, "filters", lambda: new_filter))
 
 
+FOR_PROCESS = PatchSet()
+"""The changes of `compress_all` and of invitations, which are never undone: calls and groups outlive both."""
+
+
 class SharedPatch:
     """Changes that ``install`` makes for the first user, and that are undone when the last one releases them.
 

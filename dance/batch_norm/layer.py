@@ -19,6 +19,7 @@ from torch._compile import _disable_dynamo
 from torch.nn import functional as F  # noqa: N812
 from torch.overrides import TorchFunctionMode
 
+from dance.base.patching import PatchSet
 from dance.batch_norm.finding import count_channels, is_own_call
 from dance.batch_norm.function import Vectors, count_values, get_ones, normalize
 from dance.batch_norm.loss_scale import LOSS_SCALE
@@ -83,17 +84,13 @@ class SharedLayer:
         self._calls: deque[_Call] = deque(maxlen=_MAX_RECOMPUTED_CALLS)
         if isinstance(vars(module).get("forward"), _Forward):  # of an earlier run
             vars(module)["forward"].layer.remove()
-        self._earlier_forward = vars(module).get("forward")
         self._stub = _Forward(self)
-        vars(module)["forward"] = self._stub
+        self._patches = PatchSet()
+        self._patches.set(module, "forward", self._stub)
         self.set_active(True)
 
     def remove(self) -> None:
-        attributes = vars(self.module)
-        if attributes.get("forward") is self._stub:
-            del attributes["forward"]
-            if self._earlier_forward is not None:
-                attributes["forward"] = self._earlier_forward
+        self._patches.undo()
         self.set_active(False)  # for a wrapper that has kept it
 
     def set_active(self, is_active: bool) -> None:

@@ -7,7 +7,6 @@ forward pass.
 
 from __future__ import annotations
 
-import functools
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -15,36 +14,32 @@ from typing import Any
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
+from dance.base.patching import PatchSet, SharedPatch
+
 
 class _LossScale:
     def __init__(self) -> None:
-        self._watchers: weakref.WeakSet[object] = weakref.WeakSet()
+        self._patch = SharedPatch(self._wrap_scale)
         self._plain_scale: Callable[..., Any] = GradScaler.scale
-        self._wrapper: Callable[..., Any] | None = None
         self._scaler: weakref.ref[GradScaler] | None = None
         self._value: Tensor | None = None
 
     def watch(self, watcher: object) -> None:
         """Wraps the method until all watchers are released. The wrapper changes no result."""
-        self._watchers.add(watcher)
-        if self._wrapper is not None:
-            return
-        plain_scale = self._plain_scale = GradScaler.scale
-
-        @functools.wraps(plain_scale)
-        def scale(scaler: GradScaler, outputs: Any) -> Any:
-            self._scaler = weakref.ref(scaler) if scaler.is_enabled() else None
-            self._value = None
-            return plain_scale(scaler, outputs)
-
-        GradScaler.scale = self._wrapper = scale  # type: ignore[method-assign,assignment]
+        self._patch.acquire(watcher)
 
     def release(self, watcher: object) -> None:
-        """Restores the method after the last watcher, unless that would remove a wrapper around ours."""
-        self._watchers.discard(watcher)
-        if not self._watchers and GradScaler.scale is self._wrapper:
-            GradScaler.scale = self._plain_scale  # type: ignore[method-assign]
-            self._wrapper = None
+        """Restores the method after the last watcher."""
+        self._patch.release(watcher)
+
+    def _wrap_scale(self, patches: PatchSet) -> None:
+        self._plain_scale = GradScaler.scale
+        patches.wrap(GradScaler, "scale", self._note_scale)
+
+    def _note_scale(self, original: Callable[..., Any], scaler: GradScaler, outputs: Any) -> Any:
+        self._scaler = weakref.ref(scaler) if scaler.is_enabled() else None
+        self._value = None
+        return original(scaler, outputs)
 
     def note_forward(self) -> None:
         self._scaler = None

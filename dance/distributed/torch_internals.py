@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import wraps
 from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
 
@@ -26,9 +25,9 @@ import torch.distributed.distributed_c10d as c10d
 from torch._C._distributed_c10d import PrefixStore as PrefixStore
 from torch._C._distributed_c10d import Store as Store
 from torch._C._distributed_c10d import TCPStore as TCPStore
-from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
+from dance.base.patching import FOR_PROCESS
 from dance.base.tcp.connection import Address, normalize_address
 
 _NEVER_SENT_TAG = (1 << 31) - 100
@@ -222,6 +221,11 @@ def batch_address_reads() -> Iterator[None]:
             os.environ.pop(_BATCH_VARIABLE, None)
 
 
+def count_groups() -> int:
+    """Returns the number of process groups that have this process."""
+    return len(c10d._world.pg_map)
+
+
 def list_gloo_groups() -> list[dist.ProcessGroup]:
     """Returns the groups of this process that move CPU tensors with gloo. Any thread may call it."""
     backends_by_group = c10d._world.pg_backend_config.copy()
@@ -267,57 +271,46 @@ def _parse_listener(record: bytes) -> Address:
 
 def intercept_new_groups(around: Callable[..., Any]) -> None:
     """Makes torch create every process group by ``around(create, size, rank, members, ...)``."""
-    _intercept(c10d, "_new_process_group_helper", around)
+    FOR_PROCESS.wrap(c10d, "_new_process_group_helper", around)
 
 
 def intercept_new_stores(around: Callable[..., Any]) -> None:
     """Makes every rendezvous create its store by ``around(create, host, port, rank, size, ...)``."""
-    _intercept(sys.modules["torch.distributed.rendezvous"], "_create_c10d_store", around)
+    FOR_PROCESS.wrap(sys.modules["torch.distributed.rendezvous"], "_create_c10d_store", around)
 
 
 def intercept_batches(start: Callable[..., Any], end: Callable[..., Any]) -> None:
     """Wraps the start and the launch of NCCL's batches, as ``around(original, group, device)``."""
-    _intercept(dist.ProcessGroup, "_start_coalescing", start)
-    _intercept(dist.ProcessGroup, "_end_coalescing", end)
+    FOR_PROCESS.wrap(dist.ProcessGroup, "_start_coalescing", start)
+    FOR_PROCESS.wrap(dist.ProcessGroup, "_end_coalescing", end)
 
 
-def _intercept(owner: object, name: str, around: Callable[..., Any]) -> None:
-    """Replaces the function ``owner.name`` by ``around(original, ...)``."""
-    original = vars(owner)[name]  # getattr would strip a method of pybind11 of what binds it
-
-    @wraps(original)
-    def wrapper(*args: object, **kwargs: object) -> object:
-        return around(original, *args, **kwargs)
-
-    setattr(owner, name, wrapper)
-
-
-_DDP_MODULES: WeakKeyDictionary[DistributedDataParallel, None] = WeakKeyDictionary()  # an ordered set
-
-
-def _record_ddp_module(parent: torch.nn.Module, name: str, child: torch.nn.Module | None) -> None:
-    """Called by torch whenever a module gets a submodule, as DDP does in its constructor."""
-    if isinstance(parent, DistributedDataParallel):
-        _DDP_MODULES[parent] = None
-
-
-register_module_module_registration_hook(_record_ddp_module)
-
-
-def all_ddp_modules() -> Iterator[DistributedDataParallel]:
+def all_ddp_modules(*, with_frozen: bool = True) -> Iterator[DistributedDataParallel]:
     """Yields the DDP modules of this process, for callers that were handed only a parameter or a model.
 
-    Those constructed since this file was imported come first. Only then is the garbage collector asked, for
-    older ones and copies; that is slow, and misses those that `gc.freeze` has hidden.
+    It asks the garbage collector, which is slow. Those that `gc.freeze` has hidden come last, and only
+    ``with_frozen``: to see them it must unfreeze and freeze again, which also freezes all younger objects.
+    So a caller stops at the module that it looks for.
     """
-    recorded = list(_DDP_MODULES)
-    yield from recorded
+    visible_modules = _search_ddp_modules()
+    yield from visible_modules
+    if not with_frozen or gc.get_freeze_count() == 0:
+        return
+    gc.collect()  # garbage must not be frozen
+    gc.unfreeze()
+    try:
+        all_modules = _search_ddp_modules()
+    finally:
+        gc.freeze()
+    yield from (ddp for ddp in all_modules if ddp not in visible_modules)
+
+
+def _search_ddp_modules() -> list[DistributedDataParallel]:
     ddp_classes: list[type] = [DistributedDataParallel]
     for ddp_class in ddp_classes:
         ddp_classes.extend(ddp_class.__subclasses__())
-    for referrer in gc.get_referrers(*ddp_classes):
-        if type(referrer) in ddp_classes and referrer not in recorded and hasattr(referrer, "module"):
-            yield referrer
+    referrers = gc.get_referrers(*ddp_classes)
+    return [each for each in referrers if type(each) in ddp_classes and hasattr(each, "module")]
 
 
 def count_collectives(group: dist.ProcessGroup | None = None) -> int:
@@ -338,7 +331,7 @@ def after_new_group(callback: Callable[[dist.ProcessGroup], object]) -> None:
             callback(group)
         return group, store
 
-    _intercept(c10d, "_new_process_group_helper", create)
+    FOR_PROCESS.wrap(c10d, "_new_process_group_helper", create)
 
 
 def before_shutdown(callback: Callable[[dist.ProcessGroup], object]) -> None:
@@ -349,9 +342,9 @@ def before_shutdown(callback: Callable[[dist.ProcessGroup], object]) -> None:
         original(group)
 
     if hasattr(dist.ProcessGroup, "shutdown"):
-        _intercept(dist.ProcessGroup, "shutdown", shut_down)
+        FOR_PROCESS.wrap(dist.ProcessGroup, "shutdown", shut_down)
     else:  # torch 2.6
-        _intercept(c10d, "_shutdown_backend", shut_down)
+        FOR_PROCESS.wrap(c10d, "_shutdown_backend", shut_down)
 
 
 def work_of_future(future: torch.futures.Future[list[torch.Tensor]]) -> dist.Work:

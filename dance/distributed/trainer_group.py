@@ -10,11 +10,12 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from functools import wraps
 from importlib import import_module
 from importlib.util import find_spec
 
 import torch.distributed as dist
+
+from dance.base.patching import PatchSet
 
 _stand_in: _StandIn | None = None
 _is_late = False
@@ -23,11 +24,16 @@ _is_late = False
 def init_own_group() -> None:
     """Makes a group of this process alone the default group."""
     init = dist.distributed_c10d.init_process_group
+    hook = sys.excepthook
     init("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
+    sys.excepthook = hook  # torch would mark the tracebacks of every node as those of rank 0
 
 
-def expect_trainer(*, all_start: bool) -> None:
-    """Prepares for a trainer that the script may build. With ``all_start`` no node is absent or ahead."""
+def expect_trainer(patches: PatchSet, *, all_start: bool) -> None:
+    """Prepares for a trainer that the script may build, until `release` or until ``patches`` are undone.
+
+    With ``all_start`` no node is absent or ahead.
+    """
     global _stand_in, _is_late
     release()
     _is_late = dist.is_initialized() and dist.get_world_size() > 1
@@ -35,6 +41,7 @@ def expect_trainer(*, all_start: bool) -> None:
         return  # the launcher's store also serves the trainer's group
     if sys.modules.keys() & {"accelerate", "transformers"} and find_spec("accelerate") is not None:
         _stand_in = _StandIn()
+        patches.on_undo(_stand_in.remove)
 
 
 def is_late() -> bool:
@@ -54,26 +61,19 @@ class _StandIn:
     """Wraps the constructor of Accelerate's `PartialState`, which then reports the launcher's rank."""
 
     def __init__(self) -> None:
-        self._state_class = import_module("accelerate.state").PartialState
-        self._original_init: Callable[..., None] = self._state_class.__init__
         self._group: dist.ProcessGroup | None = None
-
-        @wraps(self._original_init)
-        def init(state: object, *args: object, **kwargs: object) -> None:
-            self._init_state(state, *args, **kwargs)
-
-        self._state_class.__init__ = init
+        self._patches = PatchSet()
+        self._patches.wrap(import_module("accelerate.state").PartialState, "__init__", self._init_state)
 
     def remove(self) -> None:
-        self._state_class.__init__ = self._original_init
+        self._patches.undo()
 
-    def _init_state(self, state: object, *args: object, **kwargs: object) -> None:
-        init_process_group = dist.init_process_group
-        dist.init_process_group = self._init_group
-        try:
-            self._original_init(state, *args, **kwargs)
-        finally:
-            dist.init_process_group = init_process_group
+    def _init_state(
+        self, original: Callable[..., None], state: object, *args: object, **kwargs: object
+    ) -> None:
+        with PatchSet() as patches:
+            patches.set(dist, "init_process_group", self._init_group)
+            original(state, *args, **kwargs)
         if self._group is not None and self._group is dist.group.WORLD:
             rank = int(os.environ["RANK"])
             num_processes = max(int(os.environ["WORLD_SIZE"]), rank + 1)

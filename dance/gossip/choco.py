@@ -235,6 +235,11 @@ class ChocoGossip(HasRankState):
         self.exchange = replica.exchange
         self._write_parameters()
 
+    def close(self) -> None:
+        """Leaves a run that survives lost nodes, and otherwise does nothing: gossip registers no hooks."""
+        if self._replica is not None:
+            self._replica.leave()
+
     def rejoin(self, state: Mapping[str, Any]) -> None:
         """With ``members``: resumes from this node's `state_dict`, after its parameters were loaded.
 

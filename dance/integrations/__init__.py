@@ -78,7 +78,8 @@ def attach(
             "lowrank" gradients by default, and survives lost nodes.
 
     Returns:
-        The attachment, which has the figures of the run and can average the ranks' models on demand.
+        The attachment, which has the figures of the run and can average the ranks' models on demand. Its
+        `Attachment.close` restores the trainer.
 
     Raises:
         ValueError: For another kind of trainer, one under DeepSpeed, FSDP1 or tensor parallelism, one that is
@@ -102,7 +103,7 @@ def attach(
     else:
         attachment = Run(codec, every, options)
         import_module(f"{__name__}.{adapter}").install(trainer, attachment)
-    trainer._dance_attachment = attachment
+    attachment.patches.set(trainer, "_dance_attachment", attachment)
     return attachment
 
 

@@ -10,7 +10,7 @@ import atexit
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
-from functools import cache, wraps
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -22,13 +22,14 @@ from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import load
 from safetensors.torch import load_file
 
+from dance.base.patching import PatchSet, SharedPatch
 from dance.distributed.torch_internals import all_ddp_modules
 from dance.errors import NonFiniteError
 from dance.integrations import checkpoints, report, sharded
 from dance.integrations.accelerate_steps import StepTracker
 from dance.integrations.gathers import Gathers
 from dance.integrations.loaders import Loaders
-from dance.integrations.patching import Flag, around, warn
+from dance.integrations.patching import Flag, warn
 from dance.integrations.preparing import Preparation, set_up_accelerator
 from dance.integrations.run import Run
 
@@ -42,7 +43,7 @@ def install(accelerator: Accelerator, run: Run) -> None:
     def add_model(model: torch.nn.Module) -> None:
         """Starts compression for a model that has just been prepared."""
         if run.is_local and not hasattr(model, "no_sync"):  # programs expect this method of DDP
-            vars(model)["no_sync"] = nullcontext
+            run.patches.set(model, "no_sync", nullcontext)
         run.add_model(model)
 
     step_tracker = StepTracker(accelerator, run)
@@ -51,7 +52,9 @@ def install(accelerator: Accelerator, run: Run) -> None:
     preparation = Preparation(accelerator, run, add_model)
     _Checkpointing(accelerator, run)  # like `Loaders` and `Gathers`, it lives on in the methods it replaces
     _follow_schedulers(accelerator, run)
-    _intercept_accelerates_local_sgd()
+    if run.is_local:
+        _ACCELERATES_LOCAL_SGD.acquire(run)
+        run.patches.on_undo(partial(_ACCELERATES_LOCAL_SGD.release, run))
     if run.has_extra_steps:
         run.notices.say(
             "if your loop counts steps, it must leave out those after which the attachment is_late"
@@ -69,7 +72,7 @@ def install(accelerator: Accelerator, run: Run) -> None:
 def _add_stats_to_logs(accelerator: Accelerator, run: Run) -> None:
     """Makes ``accelerator.log`` also log the statistics of ``run``."""
 
-    @around(accelerator, "log")
+    @run.patches.around(accelerator, "log")
     def log(
         original: Callable[..., None], values: Mapping[str, object], *args: object, **kwargs: object
     ) -> None:
@@ -83,7 +86,7 @@ def _follow_end_of_training(
 ) -> None:
     """Ends ``run`` when the program frees its models, ends its training, or exits."""
 
-    @around(accelerator, "free_memory")
+    @run.patches.around(accelerator, "free_memory")
     def free_memory(original: Callable[..., object], *objects: object) -> object:
         """Averages and forgets the models, so that the program can prepare new ones."""
         with suppress(NonFiniteError):  # a diverged model must not prevent the next attempt
@@ -94,7 +97,7 @@ def _follow_end_of_training(
         preparation.trained_models.clear()
         return original(*objects)
 
-    @around(accelerator, "end_training")
+    @run.patches.around(accelerator, "end_training")
     def end_training(original: Callable[[], None]) -> None:
         """Averages the models and prints the summary, before Accelerate destroys the process group."""
         _sync_at_end(run, "end_training()")
@@ -102,17 +105,20 @@ def _follow_end_of_training(
         run.leave()
         original()
 
-    atexit.register(_end_at_exit, weakref.ref(run))  # many programs never call end_training
+    end_at_exit = partial(_end_at_exit, weakref.ref(run))
+    atexit.register(end_at_exit)  # many programs never call end_training
+    run.patches.on_undo(partial(atexit.unregister, end_at_exit))
 
 
 def _add_prepared_models(accelerator: Accelerator, run: Run) -> None:
     """Adds the models that were prepared before `attach`. Accelerate does not keep their DDP wrappers."""
     for model in accelerator._models:
         is_trained = any(param.requires_grad for param in model.parameters())
-        ddp = next((ddp for ddp in all_ddp_modules() if ddp.module is model), None)
+        has_ddp = is_trained and run.members is None and not sharded.is_sharded(model)
+        ddp = next((ddp for ddp in all_ddp_modules(with_frozen=has_ddp) if ddp.module is model), None)
         if ddp is not None:
             if run.is_local:
-                vars(ddp)["forward"] = model.forward  # gradients now bypass DDP
+                run.patches.set(ddp, "forward", model.forward)  # gradients now bypass DDP
             run.add_model(ddp)
         elif is_trained and (run.members is not None or sharded.is_sharded(model)):
             # This lets a sharded model load whole tensors, and under local SGD separates its replicas.
@@ -169,14 +175,14 @@ def _follow_schedulers(accelerator: Accelerator, run: Run) -> None:
         """Replaces the ``step`` of a prepared scheduler where the run needs that."""
         takes_metric = isinstance(wrapper.scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
         if takes_metric and run.is_local and run.members is None:
-            around(wrapper, "step")(step_on_mean)
+            run.patches.wrap(wrapper, "step", step_on_mean)
         if run.has_extra_steps:
-            around(wrapper, "step")(skip_extra_steps)
+            run.patches.wrap(wrapper, "step", skip_extra_steps)
 
     for wrapper in accelerator._schedulers:
         patch_step(wrapper)
 
-    @around(accelerator, "prepare_scheduler")
+    @run.patches.around(accelerator, "prepare_scheduler")
     def prepare_scheduler(original: Callable[..., AcceleratedScheduler], scheduler: object) -> object:
         wrapper = original(scheduler)
         if wrapper is not scheduler:  # otherwise it was prepared before
@@ -184,30 +190,24 @@ def _follow_schedulers(accelerator: Accelerator, run: Run) -> None:
         return wrapper
 
 
-@cache
-def _intercept_accelerates_local_sgd() -> None:
-    """Keeps Accelerate's own `LocalSGD` from sending whole models, unnoticed, for an attached Accelerator."""
-    original = AccelerateLocalSGD.__enter__
+def _enter_accelerates_local_sgd(original: Callable[..., object], context: AccelerateLocalSGD) -> object:
+    """Turns the averaging of Accelerate's own `LocalSGD` off if the Accelerator has that of dance."""
+    run = getattr(context.accelerator, "_dance_attachment", None) if context.enabled else None
+    if run is not None and run.is_local:
+        run.notices.warn_once(
+            f"Accelerate's LocalSGD(local_sgd_steps={context.local_sgd_steps}) is ignored, since the "
+            "option every sets the interval; remove it, and call wait_for_everyone() where it ended"
+        )
+        run.patches.set(context, "step", lambda: None)
+        run.patches.set(context, "_sync_and_avg_model_params", context.accelerator.wait_for_everyone)
+    return original(context)
 
-    @wraps(original)
-    def enter(context: AccelerateLocalSGD) -> object:
-        """Warns if the Accelerator is attached; under local SGD also turns the context's averaging off."""
-        run = getattr(context.accelerator, "_dance_attachment", None) if context.enabled else None
-        if run is not None and run.is_local:
-            run.notices.warn_once(
-                f"Accelerate's LocalSGD(local_sgd_steps={context.local_sgd_steps}) is ignored, since the "
-                "option every sets the interval; remove it, and call wait_for_everyone() where it ended"
-            )
-            context.step = lambda: None
-            context._sync_and_avg_model_params = context.accelerator.wait_for_everyone
-        elif run is not None:
-            run.notices.warn_once(
-                "Accelerate's LocalSGD sends the model uncompressed; remove it, and pass "
-                f"every={context.local_sgd_steps} to attach"
-            )
-        return original(context)
 
-    AccelerateLocalSGD.__enter__ = enter
+def _intercept_accelerates_local_sgd(patches: PatchSet) -> None:
+    patches.wrap(AccelerateLocalSGD, "__enter__", _enter_accelerates_local_sgd)
+
+
+_ACCELERATES_LOCAL_SGD = SharedPatch(_intercept_accelerates_local_sgd)
 
 
 class _Checkpointing:
@@ -218,13 +218,13 @@ class _Checkpointing:
         self._run = run
         self._loaded_folder = ""
         self._saving = Flag()  # true within `with self._saving`
-        accelerator.register_load_state_pre_hook(self._before_load)
-        accelerator.register_save_state_pre_hook(self._before_save)
-        around(accelerator, "load_state")(self._load_state)
-        around(accelerator, "save_state")(self._save_state)
-        around(accelerator, "get_state_dict")(self._get_state_dict)
+        run.patches.on_undo(accelerator.register_load_state_pre_hook(self._before_load).remove)
+        run.patches.on_undo(accelerator.register_save_state_pre_hook(self._before_save).remove)
+        run.patches.wrap(accelerator, "load_state", self._load_state)
+        run.patches.wrap(accelerator, "save_state", self._save_state)
+        run.patches.wrap(accelerator, "get_state_dict", self._get_state_dict)
         if run.is_local and run.members is None:
-            around(accelerator, "wait_for_everyone")(self._wait_for_everyone)
+            run.patches.wrap(accelerator, "wait_for_everyone", self._wait_for_everyone)
 
     def _is_sharded_by_program(self) -> bool:
         """Returns whether the program has sharded a model itself, so that Accelerate cannot save it."""

@@ -14,7 +14,7 @@ from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
 
 from dance.integrations.loaders import check_has_extra_batches
-from dance.integrations.patching import around, warn
+from dance.integrations.patching import warn
 from dance.integrations.run import Run
 from dance.integrations.sharded import list_parameters
 from dance.local_sgd import LocalSGD
@@ -33,8 +33,8 @@ class StepTracker:
         self._stepped_optimizers: dict[LocalSGD, set[AcceleratedOptimizer]] = defaultdict(set)
         for optimizer in accelerator._optimizers:
             self._follow(optimizer)
-        around(accelerator, "prepare_optimizer")(self._prepare_optimizer)
-        around(accelerator, "backward")(self._backward)
+        run.patches.wrap(accelerator, "prepare_optimizer", self._prepare_optimizer)
+        run.patches.wrap(accelerator, "backward", self._backward)
 
     def clear(self) -> None:
         """Forgets all models."""
@@ -65,7 +65,7 @@ class StepTracker:
         # The `eval()` of a schedule-free optimizer changes the weights, which are then averaged.
         run.add_optimizer(optimizer.optimizer, after_eval=run.averaging.sync_after_optimizer_eval)
 
-        @around(optimizer, "step")
+        @run.patches.around(optimizer, "step")
         def step(original: Callable[..., object], *args: object, **kwargs: object) -> object:
             result = original(*args, **kwargs)
             if self._accelerator.sync_gradients:  # not while gradients accumulate

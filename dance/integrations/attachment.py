@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from dance.base.patching import PatchSet
 from dance.integrations.options import check_options
 from dance.integrations.report import collect_figures
 from dance.local_sgd import LocalSGD
@@ -19,13 +20,18 @@ class Attachment:
         states: For each model that is trained, its `dance.local_sgd.LocalSGD`, `dance.ddp.CompressionState`
             or `dance.fsdp.Compression`; empty until the trainer has prepared its models, and in a single
             process.
+        patches: What the adapter has changed in the trainer; `close` undoes it.
     """
 
     def __init__(self, codec: Any, every: Any, options: Mapping[str, Any]) -> None:
         self.is_local = every is not None
         self.states: list[Any] = []
+        self.patches = PatchSet()
         self._options = check_options(codec, every, options)
         self._setup_nbytes = 0  # what the adapter has sent outside of the states
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        vars(self).update({"patches": PatchSet(), **state})  # pickles of version 0.7 and earlier have none
 
     @property
     def _local_sgds(self) -> list[LocalSGD]:
@@ -73,3 +79,12 @@ class Attachment:
         for local in self._local_sgds:
             if not local.in_sync:
                 local.sync()
+
+    def close(self) -> None:
+        """Gives the trainer its own methods and callbacks back, and closes the `states`; all ranks call it.
+
+        It averages nothing, so under local SGD call `sync` first, unless the trainer has ended its training.
+        With ``members`` this node leaves the run. The trainer can then be attached again, and `stats` still
+        works. Models and loaders stay as they were prepared. A second call does nothing.
+        """
+        self.patches.undo()

@@ -16,7 +16,6 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from dance.distributed.members import Members
 from dance.integrations import checkpoints, sharded
 from dance.integrations.extra_batches import draw_extra_batches
-from dance.integrations.patching import around
 from dance.integrations.run import Run
 
 _STEERING_EVENTS = ("on_step_end", "on_epoch_end", "on_log")
@@ -211,12 +210,12 @@ class MembersCallback(DanceCallback):
         args = trainer.args
         node = members.node
         if node != 0:  # nodes may share a disk
-            args.output_dir = os.path.join(args.output_dir, f"node-{node:04}")
+            run.patches.set(args, "output_dir", os.path.join(args.output_dir, f"node-{node:04}"))
         common_seed = args.seed if args.data_seed is None else args.data_seed
-        args.data_seed = common_seed + node  # each node shuffles its data differently
-        trainer.accelerator.dataloader_config.data_seed = args.data_seed
+        run.patches.set(args, "data_seed", common_seed + node)  # each node shuffles its data differently
+        run.patches.set(trainer.accelerator.dataloader_config, "data_seed", args.data_seed)
 
-        @around(trainer, "set_initial_training_values")
+        @run.patches.around(trainer, "set_initial_training_values")
         def add_epoch(original: Callable[..., tuple[int, ...]], *args: object, **kwargs: object) -> object:
             """Plans one epoch more, so that the data cannot run out before ``max_steps``."""
             num_epochs, *other_values = original(*args, **kwargs)

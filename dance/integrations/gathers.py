@@ -15,7 +15,7 @@ from accelerate import Accelerator
 from accelerate.utils import recursively_apply
 
 from dance.distributed.bypass import bypass
-from dance.integrations.patching import Flag, around, find_caller
+from dance.integrations.patching import Flag, find_caller
 from dance.integrations.run import Run
 
 # TRL's functions that gather in every step, only to log a metric. They also call the user's model and loss,
@@ -40,7 +40,7 @@ class Gathers:
         self._run = run
         self._is_training = is_training
         for name in ("gather", "reduce", "pad_across_processes"):
-            around(accelerator, name)(partial(self._call, name))
+            run.patches.wrap(accelerator, name, partial(self._call, name))
 
     def _call(self, name: str, original: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Replaces the Accelerator's collective ``name``, whose method is ``original``."""

@@ -16,7 +16,7 @@ from dance.integrations.lightning_checkpoints import Checkpointing, find_scaler
 from dance.integrations.lightning_metrics import StepMetrics
 from dance.integrations.lightning_steps import ExtraSteps
 from dance.integrations.own_data import compare_datasets
-from dance.integrations.patching import ANY_PROGRAM, after, around, check_library, warn_if_launched
+from dance.integrations.patching import ANY_PROGRAM, check_library, warn_if_launched
 from dance.integrations.run import Run
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ def install(trainer: Trainer, run: Run) -> None:
         )
     library, _, _ = package.partition(".")
     check_library(library, trainer, _REQUIRED_ATTRIBUTES)
-    trainer.callbacks.insert(0, _make_callback(package, run))
+    run.patches.insert(trainer, "callbacks", 0, _make_callback(package, run))
 
 
 def _make_callback(package: str, run: Run) -> _Hooks:
@@ -87,13 +87,15 @@ class _Hooks:
 
     def _change_trainer(self, trainer: Trainer) -> None:
         """Replaces the methods of ``trainer`` that save, divide the data and end the training."""
-        trainer.strategy._ddp_kwargs["init_sync"] = False  # the run sends only the weights that differ
+        # The run sends only the weights that differ.
+        ddp_kwargs = trainer.strategy._ddp_kwargs | {"init_sync": False}
+        self._run.patches.set(trainer.strategy, "_ddp_kwargs", ddp_kwargs)
         self._run.device = trainer.strategy.root_device
         self._checkpointing = Checkpointing(trainer, self._run)
-        around(trainer._data_connector, "_resolve_sampler")(
-            partial(self._resolve_sampler, trainer.global_rank)
+        self._run.patches.wrap(
+            trainer._data_connector, "_resolve_sampler", partial(self._resolve_sampler, trainer.global_rank)
         )
-        after(trainer.fit_loop, "on_run_end", self._end_run)
+        self._run.patches.after(trainer.fit_loop, "on_run_end", self._end_run)
 
     def on_load_checkpoint(self, trainer: Trainer, module: object, checkpoint: Mapping[str, Any]) -> None:
         """Reads how the checkpoint's run has divided its data, before Lightning prepares the loaders."""
@@ -186,17 +188,17 @@ class _LocalHooks(_Hooks):
         super()._change_trainer(trainer)
         loop = trainer.fit_loop.epoch_loop
         self._metrics = StepMetrics(trainer, self._run)
-        around(trainer.strategy, "configure_ddp")(lambda original: None)
+        self._run.patches.wrap(trainer.strategy, "configure_ddp", lambda original: None)
         if hasattr(loop, "_broadcast_sigterm_tensor"):
-            around(loop, "_broadcast_sigterm_tensor")(lambda original: None)
+            self._run.patches.wrap(loop, "_broadcast_sigterm_tensor", lambda original: None)
         # Hooks of a batch, of a validation and of an epoch may all ask to stop.
-        after(loop, "advance", partial(self._agree_on_stop, trainer))
-        after(loop, "on_advance_end", partial(self._agree_on_stop, trainer))
-        after(trainer.fit_loop, "on_advance_end", partial(self._agree_on_stop, trainer))
+        self._run.patches.after(loop, "advance", partial(self._agree_on_stop, trainer))
+        self._run.patches.after(loop, "on_advance_end", partial(self._agree_on_stop, trainer))
+        self._run.patches.after(trainer.fit_loop, "on_advance_end", partial(self._agree_on_stop, trainer))
         signals = trainer._signal_connector
         self._requeue = signals._slurm_sigusr_handler_fn
-        around(signals, "_sigterm_notifier_fn")(partial(self._defer_signal, "SIGTERM"))
-        around(signals, "_slurm_sigusr_handler_fn")(partial(self._defer_signal, "requeue"))
+        self._run.patches.wrap(signals, "_sigterm_notifier_fn", partial(self._defer_signal, "SIGTERM"))
+        self._run.patches.wrap(signals, "_slurm_sigusr_handler_fn", partial(self._defer_signal, "requeue"))
 
     def _defer_signal(self, reason: str, original: Callable[..., None], *args: object) -> None:
         """Makes a signal at any rank take effect at all ranks after the same step, if they are training."""

@@ -12,7 +12,7 @@ from torch.amp.grad_scaler import GradScaler
 
 from dance.integrations import checkpoints
 from dance.integrations.division import Division, SavedEpoch
-from dance.integrations.patching import Flag, around
+from dance.integrations.patching import Flag
 from dance.integrations.run import Run
 from dance.local_sgd.emergency import GRACE_S
 
@@ -65,11 +65,11 @@ class Checkpointing:
         self._run = run
         self._rank_files: dict[str, str] = {}  # by this rank's name for the checkpoint
         self._saving_alone = Flag()  # true within a `with` block on it
-        around(trainer, "save_checkpoint")(self._save)
-        around(trainer.strategy, "remove_checkpoint")(self._remove)
+        run.patches.wrap(trainer, "save_checkpoint", self._save)
+        run.patches.wrap(trainer.strategy, "remove_checkpoint", self._remove)
         if run.is_local:
-            around(trainer.strategy, "barrier")(self._barrier)
-            around(trainer.strategy, "reduce_boolean_decision")(self._decide)
+            run.patches.wrap(trainer.strategy, "barrier", self._barrier)
+            run.patches.wrap(trainer.strategy, "reduce_boolean_decision", self._decide)
 
     def is_emergency(self) -> bool:
         """Returns whether the other ranks may be at other steps, or gone."""

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 import torch
 import torch.distributed as dist
 
-from dance.integrations.patching import around
 from dance.integrations.run import Run
 
 if TYPE_CHECKING:
@@ -43,9 +42,9 @@ class StepMetrics:
         self._metrics: dict[str, _Metric] = {}
         self._is_reduced = True
         loop = trainer.fit_loop.epoch_loop
-        around(loop._results, "update_metrics")(self._record)
-        around(trainer.strategy, "reduce")(self._postpone_reduction)
-        around(loop, "_get_monitor_value")(self._average_for_scheduler)
+        run.patches.wrap(loop._results, "update_metrics", self._record)
+        run.patches.wrap(trainer.strategy, "reduce", self._postpone_reduction)
+        run.patches.wrap(loop, "_get_monitor_value", self._average_for_scheduler)
 
     def begin_batch(self) -> None:
         """Notes that a training step begins, whose reductions are postponed."""

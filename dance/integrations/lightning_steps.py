@@ -5,9 +5,11 @@ from __future__ import annotations
 import inspect
 from collections import OrderedDict
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
+from dance.base.patching import PatchSet
 from dance.integrations.extra_batches import draw_extra_batches
 
 
@@ -64,10 +66,9 @@ class ExtraSteps:
             loop.automatic_optimization.optim_progress,
             loop.manual_optimization.optim_step_progress,
         )
-        with ExitStack() as stack:
+        with PatchSet() as patches:
             for counter in counters:
-                stack.callback(counter.load_state_dict, counter.state_dict())
+                patches.on_undo(partial(counter.load_state_dict, counter.state_dict()))
             for config in self._trainer.lr_scheduler_configs:  # a manual training_step steps them
-                config.scheduler.step = lambda *args, **options: None
-                stack.callback(delattr, config.scheduler, "step")
+                patches.set(config.scheduler, "step", lambda *args, **options: None)
             yield

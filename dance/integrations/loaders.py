@@ -16,9 +16,9 @@ from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, IterableD
 from accelerate.utils import recursively_apply, send_to_device
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
+from dance.base.patching import PatchSet
 from dance.integrations.extra_batches import draw_extra_batches
 from dance.integrations.own_data import RANDOM, UNREADABLE, Shares, compare_datasets, compare_streams
-from dance.integrations.patching import around
 from dance.integrations.run import Run
 from dance.integrations.stream_evaluation import StreamEvaluation
 
@@ -47,9 +47,9 @@ class Loaders:
         self.has_own_stream = False
         self._accelerator = accelerator
         self._run = run
-        around(accelerator, "prepare_data_loader")(self._prepare)
-        around(accelerator, "gather_for_metrics")(self._gather_for_metrics)
-        around(accelerator, "skip_first_batches")(_skip_first_batches)
+        run.patches.wrap(accelerator, "prepare_data_loader", self._prepare)
+        run.patches.wrap(accelerator, "gather_for_metrics", self._gather_for_metrics)
+        run.patches.wrap(accelerator, "skip_first_batches", _skip_first_batches)
 
     def _prepare(
         self,
@@ -106,13 +106,9 @@ class Loaders:
     @contextmanager
     def _without_dispatch(self) -> Iterator[None]:
         """Within the block Accelerate prepares loaders that every rank reads itself."""
-        config = self._accelerator.dataloader_config
-        setting = config.dispatch_batches
-        config.dispatch_batches = False
-        try:
+        with PatchSet() as patches:
+            patches.set(self._accelerator.dataloader_config, "dispatch_batches", False)
             yield
-        finally:
-            config.dispatch_batches = setting
 
     def _follow_passes(
         self,

@@ -1,16 +1,18 @@
-"""Replaces methods of a trainer, after checking that its library is one that the adapter knows."""
+"""What adapters need to replace methods of a trainer: a check of its library, and the script's frame.
+
+Trainers lack callbacks for some events, and a subclass could not be combined with the user's own.
+"""
 
 from __future__ import annotations
 
 import os
 import sys
 import warnings
-from collections.abc import Callable, Iterable
-from functools import wraps
+from collections.abc import Iterable
 from operator import attrgetter
-from types import FrameType, MethodType
+from types import FrameType
 
-from dance.base import slurm
+from dance.base import patching, slurm
 
 TESTED = {
     "accelerate": "1.16",
@@ -94,7 +96,7 @@ def warn_if_launched(remedy: str, *, remedy_under_srun: str = "") -> None:
 
 def find_caller(*libraries: str) -> tuple[FrameType, int]:
     """Returns the innermost frame outside of this package and of ``libraries``, and its stack level."""
-    skipped_prefixes = tuple(f"{package}." for package in (__package__, *libraries))
+    skipped_prefixes = tuple(f"{package}." for package in (__package__, patching.__name__, *libraries))
     frame = sys._getframe(1)
     stacklevel = 1
     while frame.f_back is not None:
@@ -104,42 +106,3 @@ def find_caller(*libraries: str) -> tuple[FrameType, int]:
         frame = frame.f_back
         stacklevel += 1
     return frame, stacklevel
-
-
-def around(owner: object, name: str) -> Callable[[Callable[..., object]], None]:
-    """Returns a decorator that replaces the method ``name`` of the object ``owner``.
-
-    The decorated function gets the original method and the arguments. Trainers lack callbacks for some of
-    these events, and a subclass could not be combined with the user's own.
-    """
-    original = getattr(owner, name)
-
-    def replace(replacement: Callable[..., object]) -> None:
-        """Gives ``owner`` a method with the original's signature that calls ``replacement``."""
-
-        @wraps(getattr(original, "__func__", original))
-        def method(_: object, *args: object, **kwargs: object) -> object:
-            return replacement(original, *args, **kwargs)
-
-        setattr(owner, name, MethodType(method, owner))
-
-    return replace
-
-
-def before(owner: object, name: str, action: Callable[[], object]) -> None:
-    """Calls ``action`` whenever the method ``name`` of ``owner`` is about to be called."""
-
-    @around(owner, name)
-    def act_first(original: Callable[..., object], *args: object, **kwargs: object) -> object:
-        action()
-        return original(*args, **kwargs)
-
-
-def after(owner: object, name: str, action: Callable[[], object]) -> None:
-    """Calls ``action`` whenever the method ``name`` of ``owner`` has returned."""
-
-    @around(owner, name)
-    def act_last(original: Callable[..., object], *args: object, **kwargs: object) -> object:
-        result = original(*args, **kwargs)
-        action()
-        return result

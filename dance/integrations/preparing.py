@@ -11,9 +11,10 @@ from accelerate import Accelerator, DistributedDataParallelKwargs, ParallelismCo
 from torch.nn.parallel import DistributedDataParallel
 
 from dance.base import slurm
+from dance.base.patching import PatchSet
 from dance.integrations import sharded
 from dance.integrations.members import leave_default_group
-from dance.integrations.patching import ANY_PROGRAM, after, around, check_library, warn_if_launched
+from dance.integrations.patching import ANY_PROGRAM, check_library, warn_if_launched
 from dance.integrations.run import Run
 
 _REQUIRED_ATTRIBUTES = (
@@ -90,8 +91,8 @@ class Preparation:
         self._accelerator = accelerator
         self._is_local = run.is_local
         self._on_prepared = on_prepared
-        around(accelerator, "prepare_model")(self._prepare_model)
-        after(accelerator, "prepare", self._after_prepare)
+        run.patches.wrap(accelerator, "prepare_model", self._prepare_model)
+        run.patches.after(accelerator, "prepare", self._after_prepare)
 
     def _prepare_model(
         self,
@@ -116,12 +117,10 @@ class Preparation:
         if evaluation_mode or is_known or has_ddp or not _is_trained(model) or accelerator.is_fsdp2:
             return original(model, device_placement=device_placement, evaluation_mode=evaluation_mode)
         _unmark(model)  # after an evaluation it would never be wrapped
-        ddp_handler = accelerator.ddp_handler
-        accelerator.ddp_handler = _WithoutBroadcast(ddp_handler)
-        try:  # for evaluation a model is placed, cast and compiled as for training, but not wrapped in DDP
+        with PatchSet() as patches:
+            patches.set(accelerator, "ddp_handler", _WithoutBroadcast(accelerator.ddp_handler))
+            # For evaluation a model is placed, cast and compiled as for training, but not wrapped in DDP.
             model = original(model, device_placement=device_placement, evaluation_mode=not needs_ddp)
-        finally:
-            accelerator.ddp_handler = ddp_handler
         self._add(model)
         return model
 

@@ -8,7 +8,9 @@ traffic.
 from __future__ import annotations
 
 import secrets
+import weakref
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
@@ -31,7 +33,6 @@ from dance.integrations.averaging import Averaging
 from dance.integrations.division import Division
 from dance.integrations.options import check_gradient_options
 from dance.integrations.overheads import CollectiveWatch, SocketCounter, warn_of_broadcast_buffers
-from dance.integrations.patching import around
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.overheads import describe_sharding
 
@@ -54,6 +55,8 @@ class Run(Attachment):
         division: Keeps the length of the epochs of a resumed run.
         averaging: Averages the models outside of their schedule.
     """
+
+    _has_left = False
 
     def __init__(self, codec: Any, every: Any, options: Mapping[str, Any]) -> None:
         super().__init__(codec, every, options)
@@ -83,7 +86,7 @@ class Run(Attachment):
         return vars(self) | {"_interruptions": None}
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
-        vars(self).update(state)
+        super().__setstate__(state)
         if "division" not in state:  # a pickle of version 0.6 or earlier
             self.division = Division(self.notices)
 
@@ -116,6 +119,8 @@ class Run(Attachment):
             if state.look_ahead is not None:
                 state.look_ahead.add_optimizers(self._optimizers)
             num_ranks = dist.get_world_size()
+        if self.members is None:  # or else `leave` closes it
+            self.patches.on_undo(partial(_close_state, weakref.ref(state)))  # also if `clear` forgets it
         self.states.append(state)
         self.models.append(model)
         self._has_ended = False
@@ -213,7 +218,7 @@ class Run(Attachment):
         vars(optimizer).pop("eval", None)  # as replaced by an earlier run
         evaluated_step = self.steps
 
-        @around(optimizer, "eval")
+        @self.patches.around(optimizer, "eval")
         def evaluate(original: Callable[..., object], *args: object, **kwargs: object) -> object:
             """Runs ``optimizer.eval()``, and ``after_eval`` if this is the first call since a step."""
             nonlocal evaluated_step
@@ -296,6 +301,7 @@ class Run(Attachment):
         """With ``members``, leaves the other nodes; ``finished`` is that of `LocalSGD.close`."""
         if self.members is None:
             return
+        self._has_left = True
         if self.states:
             self.states[0].close(finished=finished)
         else:
@@ -372,3 +378,20 @@ class Run(Attachment):
             other_nbytes = self._sockets.read() - (self.bytes_sent - self._resumed_nbytes)
         is_fsdp = isinstance(self.states[0], dance.fsdp.Compression)
         self.notices.say(report.format_last_line(self.stats(), other_nbytes, sharded=is_fsdp))
+
+    def close(self) -> None:
+        try:
+            self.stop_listening()
+            if not self._has_left:
+                self.leave()
+        finally:
+            super().close()
+            self.models = []
+            self._optimizers = []
+            self.averaging.clear()
+
+
+def _close_state(state_ref: weakref.ref[report.State]) -> None:
+    state = state_ref()
+    if state is not None:
+        state.close()

@@ -13,12 +13,13 @@ from transformers import Trainer
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from transformers.training_args import ParallelMode
 
+from dance.base.patching import PatchSet
 from dance.distributed.bypass import bypass
 from dance.integrations import checkpoints, report, sharded
 from dance.integrations.callbacks import DanceCallback, MembersCallback, collect_parts, is_sharded_by_program
 from dance.integrations.gathers import Gathers
 from dance.integrations.loaders import Loaders
-from dance.integrations.patching import after, around, before, check_library
+from dance.integrations.patching import check_library
 from dance.integrations.preparing import Preparation, set_up_accelerator
 from dance.integrations.run import Run
 from dance.integrations.transformers_division import read_division
@@ -52,11 +53,12 @@ def install(trainer: Trainer, run: Run) -> None:
         callback = MembersCallback(trainer, run, run.members)
     # This keeps Accelerate from broadcasting the model and, under local SGD, from averaging its gradients.
     Preparation(accelerator, run, on_prepared=lambda model: None)  # the callback adds the model
-    trainer.callback_handler.callbacks.insert(1, callback)  # after the one that decides when to save and stop
-    after(trainer.callback_handler, "on_train_end", callback.end_run)
+    # The callback follows the one that decides when to save and stop.
+    run.patches.insert(trainer.callback_handler, "callbacks", 1, callback)
+    run.patches.after(trainer.callback_handler, "on_train_end", callback.end_run)
     _save_and_resume(trainer, run, callback)
 
-    @around(trainer, "train")
+    @run.patches.around(trainer, "train")
     def train(original: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Trains, and after Ctrl-C keeps a following save from waiting for the other ranks."""
         run.refuse_sharded_optimizer(trainer.optimizer)  # Accelerate would fail to read its state
@@ -67,7 +69,7 @@ def install(trainer: Trainer, run: Run) -> None:
             run.averaging.is_alone = True
             raise
 
-    @around(trainer, "log")
+    @run.patches.around(trainer, "log")
     def log(original: Callable[..., None], logs: dict[str, object], *args: object, **kwargs: object) -> None:
         """Adds the statistics of the run to the logs of training, but not to those of evaluations."""
         if "loss" in logs or "train_loss" in logs:
@@ -80,10 +82,10 @@ def install(trainer: Trainer, run: Run) -> None:
         if run.is_local:
             # Notes weights that callbacks have swapped in, such as a moving average, so that they are
             # averaged uncompressed.
-            after(trainer.callback_handler, "on_epoch_begin", run.averaging.find_swaps)
+            run.patches.after(trainer.callback_handler, "on_epoch_begin", run.averaging.find_swaps)
             _keep_steps_local(trainer, run, callback)
             _evaluate_together(trainer, run, callback)
-            _log_own_loss(trainer, callback)
+            _log_own_loss(trainer, run, callback)
             _stop_together(trainer, run, callback)
 
 
@@ -101,14 +103,14 @@ def _check_trainer(trainer: Trainer, run: Run) -> None:
 
 def _save_and_resume(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
     """Adds each rank's file to the checkpoints, and averages before a model is saved."""
-    before(
+    run.patches.before(
         trainer,
         "_load_from_checkpoint",
         lambda: sharded.prepare_if_sharded(trainer.model, is_local=run.is_local),
     )
-    before(trainer, "save_model", partial(run.averaging.sync_if_all, "save_model"))
+    run.patches.before(trainer, "save_model", partial(run.averaging.sync_if_all, "save_model"))
 
-    @around(trainer, "_save_checkpoint")
+    @run.patches.around(trainer, "_save_checkpoint")
     def save_checkpoint(original: Callable[..., None], model: torch.nn.Module, trial: object) -> None:
         """Averages and saves; a rank at which the trainer removes no old checkpoints does so here."""
         callback.sync("a checkpoint")
@@ -120,7 +122,7 @@ def _save_and_resume(trainer: Trainer, run: Run, callback: DanceCallback) -> Non
             )
             checkpoints.remove_old(latest_folder, trainer.args.save_total_limit, state.best_global_step)
 
-    @around(trainer, "_save")
+    @run.patches.around(trainer, "_save")
     def save_model(
         original: Callable[..., None], output_dir: str | None = None, state_dict: object = None
     ) -> None:
@@ -129,13 +131,13 @@ def _save_and_resume(trainer: Trainer, run: Run, callback: DanceCallback) -> Non
             state_dict = sharded.gather_state(trainer.model, keeps_state=trainer.args.should_save)
         original(output_dir, state_dict=state_dict)
 
-    @around(trainer, "_save_optimizer_and_scheduler")
+    @run.patches.around(trainer, "_save_optimizer_and_scheduler")
     def save_optimizer(original: Callable[..., None], folder: str) -> None:
         """Also writes this rank's own file into the checkpoint."""
         checkpoints.save_in(folder, run, collect_parts(trainer))
         original(folder)
 
-    @around(trainer, "_load_optimizer_and_scheduler")
+    @run.patches.around(trainer, "_load_optimizer_and_scheduler")
     def load_optimizer(original: Callable[..., None], folder: str | None) -> None:
         """Notes the checkpoint, from which the callback loads this rank's file when training begins."""
         callback.checkpoint = folder
@@ -153,18 +155,17 @@ def _divide_data(trainer: Trainer, run: Run) -> None:
     loaders = Loaders(accelerator, run)
     loaders.purpose = "evaluation"
     # The trainer has kept the method that `Loaders` has just replaced.
-    trainer.gather_function = partial(
-        accelerator.gather_for_metrics, use_gather_object=trainer.args.eval_use_gather_object
-    )
+    gather = partial(accelerator.gather_for_metrics, use_gather_object=trainer.args.eval_use_gather_object)
+    run.patches.set(trainer, "gather_function", gather)
 
-    @around(trainer, "train")
+    @run.patches.around(trainer, "train")
     def train(original: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Reads how the checkpoint's run has divided its data, before the trainer prepares its loader."""
         checkpoint = args[0] if args else kwargs.get("resume_from_checkpoint")
         run.division = read_division(trainer, run, checkpoint)
         return original(*args, **kwargs)
 
-    @around(trainer, "get_train_dataloader")
+    @run.patches.around(trainer, "get_train_dataloader")
     def get_train_dataloader(original: Callable[[], object]) -> object:
         """Prepares the loader as one for training, and refuses epochs that may differ between ranks."""
         loaders.purpose = "training"
@@ -188,7 +189,7 @@ def _keep_steps_local(trainer: Trainer, run: Run, callback: DanceCallback) -> No
     """
     accelerator = trainer.accelerator
     if accelerator.use_seedable_sampler:  # shuffles alike at all ranks without a broadcast in each epoch
-        accelerator.rng_types = []
+        run.patches.set(accelerator, "rng_types", [])
     gathers = Gathers(accelerator, run, is_training=lambda: callback.is_training)
 
     def count_tokens(original: Callable[..., object], *args: object, **kwargs: object) -> object:
@@ -198,17 +199,19 @@ def _keep_steps_local(trainer: Trainer, run: Run, callback: DanceCallback) -> No
 
     for name in _TOKEN_COUNTERS:
         if hasattr(trainer, name):  # or else its gathers reach all ranks, and warn
-            around(trainer, name)(count_tokens)
+            run.patches.wrap(trainer, name, count_tokens)
 
-    @around(trainer, "store_flos")
+    @run.patches.around(trainer, "store_flos")
     def store_flos(original: Callable[[], None]) -> None:
         """Adds up the floating-point operations as if every rank had done as many as this one."""
         trainer.state.total_flos += accelerator.num_processes * trainer.current_flos
         trainer.current_flos = 0
 
     if _is_sharded_by_transformers(trainer):
-        around(trainer, "_sync_replicated_trainable_parameters")(
-            lambda original, model: _average_within_site(model, accelerator)
+        run.patches.wrap(
+            trainer,
+            "_sync_replicated_trainable_parameters",
+            lambda original, model: _average_within_site(model, accelerator),
         )
 
 
@@ -225,11 +228,11 @@ def _evaluate_together(trainer: Trainer, run: Run, callback: DanceCallback) -> N
             callback.is_training = was_training
             run.restart_watch()  # the evaluation must not cause a warning about the program's collectives
 
-    around(trainer, "evaluate")(evaluate)
-    around(trainer, "predict")(evaluate)
+    run.patches.wrap(trainer, "evaluate", evaluate)
+    run.patches.wrap(trainer, "predict", evaluate)
 
 
-def _log_own_loss(trainer: Trainer, callback: DanceCallback) -> None:
+def _log_own_loss(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
     """Lets each rank log its own loss, unless the program may decide by it.
 
     The trainer gathers the loss if the property ``parallel_mode`` of its arguments says that there are
@@ -239,9 +242,10 @@ def _log_own_loss(trainer: Trainer, callback: DanceCallback) -> None:
     undistributed_class = type(
         args_class.__name__, (args_class,), {"parallel_mode": ParallelMode.NOT_DISTRIBUTED}
     )
+    class_swap = PatchSet()
     is_loss_due = False
 
-    @around(trainer, "_maybe_log_save_evaluate")
+    @run.patches.around(trainer, "_maybe_log_save_evaluate")
     def log_save_evaluate(original: Callable[..., None], *args: object, **kwargs: object) -> None:
         """Lets the ranks agree on what follows this step, and hides the others while the loss is read."""
         nonlocal is_loss_due
@@ -249,18 +253,16 @@ def _log_own_loss(trainer: Trainer, callback: DanceCallback) -> None:
         is_loss_due = (
             trainer.control.should_log and trainer.state.global_step > trainer._globalstep_last_logged
         )
-        if is_loss_due and not callback.needs_mean_loss():
-            trainer.args.__class__ = undistributed_class
-        try:
+        with class_swap:
+            if is_loss_due and not callback.needs_mean_loss():
+                class_swap.set_class(trainer.args, undistributed_class)
             original(*args, **kwargs)
-        finally:
-            trainer.args.__class__ = args_class
 
-    @around(trainer, "log")
+    @run.patches.around(trainer, "log")
     def log(original: Callable[..., None], *args: object, **kwargs: object) -> None:
         """Restores the class of the arguments, logs, and lets the ranks agree on callbacks' requests."""
         nonlocal is_loss_due
-        trainer.args.__class__ = args_class
+        class_swap.undo()
         original(*args, **kwargs)
         if is_loss_due:  # callbacks have seen it, and evaluation and saving follow
             is_loss_due = False
@@ -305,4 +307,4 @@ def _stop_together(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
         jit_manager = getattr(other_callback, "jit_manager", None)
         if jit_manager is not None:
             callback.handles_signals = True
-            around(jit_manager, "_enable_checkpoint")(enable_checkpoint)
+            run.patches.wrap(jit_manager, "_enable_checkpoint", enable_checkpoint)

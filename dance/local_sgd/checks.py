@@ -164,7 +164,7 @@ class Checks:
         self.has_stepped = True
         resume_check = self.resume_check
         self.resume_check = None
-        self.warn_about_ddp(all_ddp_modules(), shared)
+        self.warn_about_ddp(all_ddp_modules(with_frozen=False), shared)
         model = shared.model
         if resume_check is not None:
             resume_check.check(model.loaded, model.sample())

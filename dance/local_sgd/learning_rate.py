@@ -46,6 +46,12 @@ class RateScale:
             _HOOKS[optimizer] = _Hooks(optimizer)
         _HOOKS[optimizer].scale = ref(self)
 
+    def close(self) -> None:
+        """Removes the hooks from the optimizers that no other `RateScale` has taken over."""
+        for optimizer in self.optimizers:
+            if optimizer in _HOOKS and _HOOKS[optimizer].scale() is self:
+                _HOOKS.pop(optimizer).remove()
+
     def factor(self, optimizer: Optimizer) -> float:
         """Returns the factor of the learning rate of ``optimizer``."""
         class_names = [base.__name__ for base in type(optimizer).__mro__]
@@ -80,8 +86,15 @@ class _Hooks:
     def __init__(self, optimizer: Optimizer) -> None:
         self.scale: Callable[[], RateScale | None] = lambda: None  # a weak reference, set by `RateScale.add`
         self._settings: list[_ScaledSetting] = []
-        register_inner_pre_hook(optimizer, self._before_step)
-        register_inner_post_hook(optimizer, self.restore_settings)
+        self._handles = [
+            register_inner_pre_hook(optimizer, self._before_step),
+            register_inner_post_hook(optimizer, self.restore_settings),
+        ]
+
+    def remove(self) -> None:
+        self.restore_settings()
+        for handle in self._handles:
+            handle.remove()
 
     def _before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]

@@ -23,7 +23,7 @@ class LoadWatcher:
         self._model = weakref.ref(model)
         self._handles = weakref.WeakKeyDictionary[torch.nn.Module, RemovableHandle]()
         self._names_by_id: dict[int, str] = {}
-        weakref.finalize(model, self._remove_hooks)
+        weakref.finalize(model, self.remove_hooks)
 
     def watch(self, module: torch.nn.Module) -> None:
         """Registers this hook once on ``module``, if that has parameters of its own and takes hooks."""
@@ -47,7 +47,7 @@ class LoadWatcher:
         if model is not None:
             model.note_loaded(module, state, prefix)
 
-    def _remove_hooks(self) -> None:
+    def remove_hooks(self) -> None:
         for handle in self._handles.values():
             handle.remove()
 

@@ -450,15 +450,21 @@ class LocalSGD(HasRankState):
         return self._replica.recovery.roster.nodes
 
     def close(self, *, finished: bool | None = None) -> None:
-        """Ends ``scale_lr``. With ``members``, also leaves the run; the other nodes continue.
+        """Ends ``scale_lr``, and removes all hooks. With ``members`` it leaves the run, which continues.
 
         Args:
             finished: Whether this node has trained to the end, as for `Members.close`. If a round has just
                 ended, it then stays until the others have that round too.
         """
-        self._scale = None
-        if self._replica is not None:
-            self._replica.close(finished=finished)
+        if self._scale is not None:
+            self._scale.close()
+            self._scale = None
+        try:
+            if self._replica is not None:
+                self._replica.close(finished=finished)
+        finally:
+            self._rounds.swaps.close()
+            self._rounds.shared.model.unwatch()
 
     def rejoin(self, state: Mapping[str, Any]) -> None:
         """Loads this node's snapshot; with ``members`` all nodes then resume from the newest model."""

@@ -346,6 +346,12 @@ class TrackedModel:
         for _, module in self.modules():
             self._watcher.watch(module)
 
+    def unwatch(self) -> None:
+        """Removes those hooks; a further step registers them again."""
+        if self._watcher is not None:
+            self._watcher.remove_hooks()
+            self._watcher = None
+
     def note_loaded(self, module: torch.nn.Module, state: Mapping[str, object], prefix: str) -> None:
         """Copies the trained weights in ``state`` that ``module`` is about to load."""
         assert self._watcher is not None

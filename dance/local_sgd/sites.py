@@ -19,7 +19,7 @@ from dance.distributed.device_packets import coding_device
 from dance.distributed.group import get_group_and_state
 from dance.distributed.hierarchy import GroupLike, Sites, process_group
 from dance.distributed.settings_check import GroupGather, check_same, gather_settings
-from dance.distributed.torch_internals import PrefixStore, all_ddp_modules, get_store
+from dance.distributed.torch_internals import PrefixStore, all_ddp_modules, count_groups, get_store
 from dance.local_sgd import checks
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.placement import Placement
@@ -121,7 +121,8 @@ def _find_largest_mesh(model: TrackedModel) -> DeviceMesh | None:
 def _find_ddp(model: TrackedModel) -> DistributedDataParallel | None:
     """Returns the DDP module that reduces the model's gradients: one within it, or else one around it."""
     # The chain is lazy, so the slow search for all DDP modules of the process runs only if it is needed.
-    modules = chain((module for _, module in model.modules()), all_ddp_modules())
+    has_subgroups = count_groups() > 1  # without one, DDP forms no site
+    modules = chain((module for _, module in model.modules()), all_ddp_modules(with_frozen=has_subgroups))
     return checks.find_ddp(modules, model.trained.values())
 
 

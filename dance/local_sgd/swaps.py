@@ -9,23 +9,21 @@ Swapped weights are far from the shared ones, and a codec would spoil them. The 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import cache
 from typing import TypedDict
 from weakref import WeakSet
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from dance.distributed.model_tensors import get_real_values
 from dance.local_sgd.model import Tensors, TrackedModel
 from dance.local_sgd.overheads import warn_if_sharded
 from dance.local_sgd.warning import warn
+from dance.step_hooks import observe_optimizers, stop_observing
 
 _MAX_PROBED_TENSORS = 24
 _PROBES_PER_TENSOR = 32
 _SWAPPED_SHARE = 0.05  # of the probes; if fewer change, the program has only clipped some weights
 _JUMP_STEPS = 5.0  # a change of this many times the latest step is not part of training
-_WATCHERS: WeakSet[SwapWatcher] = WeakSet()
 _SWAPS_UNTIL_WARNING = 3
 
 
@@ -69,8 +67,11 @@ class SwapWatcher:
         self._expected_probes: _Probes | None = None
         self._has_averaged_swap = False  # since the latest step
         self._num_averaged_swaps = 0
-        _register_optimizer_hook()
-        _WATCHERS.add(self)
+        observe_optimizers(self)  # `LocalSGD` is not told which ones train its model
+
+    def close(self) -> None:
+        """Stops following optimizers, until a step shows that training goes on."""
+        stop_observing(self)
 
     def find_swap(self) -> bool:
         """Returns whether the weights were replaced since the latest step.
@@ -89,7 +90,11 @@ class SwapWatcher:
         return is_swapped
 
     def after_step(self) -> None:
-        """Records the present weights as learned."""
+        """Records the present weights as learned, and follows optimizers again after `close`."""
+        observe_optimizers(self)
+        self._record_learned()
+
+    def _record_learned(self) -> None:
         if not self._optimized_ids:
             return
         names = [name for name, param in self._model.trained.items() if id(param) in self._optimized_ids]
@@ -113,9 +118,9 @@ class SwapWatcher:
         if self._has_averaged_swap and self._learned_probes is not None:
             self._expected_probes = self._probe(self._learned_probes.names)
         else:
-            self.after_step()
+            self._record_learned()
 
-    def before_optimizer_step(self, optimizer: torch.optim.Optimizer) -> None:
+    def notice_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Checks the weights from which training goes on, if ``optimizer`` steps some of this model."""
         param_ids: set[int] = set()
         for group in optimizer.param_groups:
@@ -224,16 +229,3 @@ class SwapWatcher:
         self._learned_probes = None
         self._has_averaged_swap = False
         self._expected_probes = None if state is None else _Probes(list(state["names"]), state["values"])
-
-
-def _notify_watchers(optimizer: torch.optim.Optimizer, args: object, kwargs: object) -> None:
-    """Tells all watchers of this process that ``optimizer`` is about to step."""
-    for watcher in list(_WATCHERS):
-        watcher.before_optimizer_step(optimizer)
-
-
-@cache
-def _register_optimizer_hook() -> None:
-    """Follows all optimizers of this process, since `LocalSGD` is not told which ones train its model."""
-    # Unlike torch.compiler.disable, this does not import the compiler.
-    register_optimizer_step_pre_hook(torch._disable_dynamo(_notify_watchers))  # type: ignore[attr-defined]

@@ -25,6 +25,7 @@ import torch
 import torch.distributed as dist
 
 from dance.base.launch import exit_with_parent
+from dance.base.patching import FOR_PROCESS
 from dance.base.site_names import (
     FOLDER_VARIABLE,
     NEW_GROUP_RANKS,
@@ -93,7 +94,7 @@ def tunnel_gloo(network: int, invited_rank: int) -> None:
         _check_ranks(self, ranks, later_addresses <= called_addresses and calling_sites <= earlier_sites)
         report("formed")
 
-    gloo.__init__ = init
+    FOR_PROCESS.set(gloo, "__init__", init)
 
 
 def _is_world_size(size: int) -> bool:
@@ -137,14 +138,7 @@ def note_members() -> None:
 
 def report_members() -> None:
     """Tells the tunnel when the program creates `Members`, which can lose and admit sites."""
-    original_init: Callable[..., None] = Members.__init__
-
-    @wraps(original_init)
-    def init(*args: object, **kwargs: object) -> None:
-        _report("members")
-        original_init(*args, **kwargs)
-
-    Members.__init__ = init  # type: ignore[method-assign]
+    FOR_PROCESS.before(Members, "__init__", partial(_report, "members"))
 
 
 def meet_at_hub(store_port: int) -> None:
@@ -307,7 +301,7 @@ def _name_sites_in_tracebacks() -> None:
             error.args = (add_site_names(str(error)),)
         original_hook(kind, error, traceback)
 
-    sys.excepthook = hook
+    FOR_PROCESS.set(sys, "excepthook", hook)
 
 
 def install(*, network: int, rank: int, store_port: int, launcher_pid: int | None = None) -> None:

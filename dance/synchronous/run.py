@@ -9,16 +9,15 @@ import logging
 import math
 import sys
 import time
+import traceback
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
-import torch
 from torch.optim import Optimizer
 
-from dance.batch_norm.loss_scale import LOSS_SCALE
 from dance.distributed.connections import link_stats
 from dance.distributed.members import Members
 from dance.distributed.recovery import AbortError, Recovery
@@ -62,7 +61,6 @@ class SynchronousRun:
         self._is_closed = False
         self._warns_outside_step = True
         self._has_checked_scaler = False
-        LOSS_SCALE.watch(self)
         self._handles = [
             optimizer.register_step_pre_hook(self._before_step) for optimizer in state.optimizers
         ]
@@ -231,9 +229,9 @@ class SynchronousRun:
             time.sleep(_POLL_S)
             self._lockstep.meet()
 
-    def _before_step(self, _optimizer: Optimizer, *_: object) -> None:
+    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
         if self._lockstep.in_step and not self._has_checked_scaler:
-            self._check_scaler()
+            self._check_scaler(optimizer)
         if self._warns_outside_step and not self._lockstep.in_step and not self._state.is_replaying:
             self._warns_outside_step = False
             warnings.warn(
@@ -242,10 +240,9 @@ class SynchronousRun:
                 stacklevel=3,
             )
 
-    def _check_scaler(self) -> None:
+    def _check_scaler(self, optimizer: Optimizer) -> None:
         self._has_checked_scaler = True
-        LOSS_SCALE.release(self)
-        if not self._state.list_scalers() and LOSS_SCALE.read(torch.empty(0, device="cpu")) is not None:
+        if not self._state.list_scalers() and _is_stepped_by_scaler(optimizer):
             warnings.warn(
                 "attach: a GradScaler scales the loss, but is not registered. The residuals cannot follow "
                 "its scale, and a returning node would have another one; call run.register(scaler=scaler)",
@@ -322,8 +319,14 @@ class SynchronousRun:
             return
         self._is_closed = True
         atexit.unregister(self._close_at_exit)
-        LOSS_SCALE.release(self)
         for handle in self._handles:
             handle.remove()
         self._lockstep.close()
         self.members.close(finished=finished, resumable=True)
+
+
+def _is_stepped_by_scaler(optimizer: Optimizer) -> bool:
+    """Returns whether an enabled GradScaler has called the step that ``optimizer`` is about to take."""
+    if hasattr(optimizer, "found_inf"):  # the scaler gives that to a fused optimizer
+        return True
+    return any(frame.f_code.co_name == "_maybe_opt_step" for frame, _ in traceback.walk_stack(None))

@@ -74,7 +74,7 @@ def _scaled(rank: int) -> float:
     return ledger.gap({name: x / scale for name, x in owed(state).items()})
 
 
-def test_a_registered_hook_finds_its_module_after_gc_freeze_or_names_a_remedy() -> None:
+def test_a_registered_hook_finds_its_module_after_gc_freeze() -> None:
     run_ranks(_frozen, 2)
 
 
@@ -89,8 +89,8 @@ def _frozen(rank: int) -> None:
     assert states[0].stats()["bytes_sent"] > 0
 
     copies[0].register_comm_hook(states[1], dance.ddp.compress_hook)
-    with pytest.raises(ValueError, match=r"gc.freeze\(\); call dance.ddp.attach\(ddp, state=state\)"):
-        backward(copies[0], coefficients(rank, 0))
+    assert same(backward(copies[0], coefficients(rank, 0)), expected)
+    assert gc.get_freeze_count() > 0
 
     dance.ddp.attach(copies[1], state=states[2])
     assert same(backward(copies[1], coefficients(rank, 0)), expected)

@@ -35,3 +35,13 @@ def test_the_library_does_not_ask_whether_it_runs_under_an_invitation() -> None:
 
 def test_replicas_use_no_private_members_of_their_owners() -> None:
     assert library_files_with(r"\b_?(local|node|fresh)\._[a-z]") == set()
+
+
+def test_methods_and_classes_are_replaced_only_through_the_module_with_undo() -> None:
+    """The exceptions mark each gradient until it is read, and give a copy its plain class."""
+    assert files_with(r"method-assign") == {"base/startup/dance_hooks.py"}  # it runs before dance is imported
+    assert files_with(r"\.__class__ = ") == {
+        "base/patching.py",
+        "gan/attached/hosted.py",
+        "synchronous/gradient_watch.py",
+    }

@@ -17,12 +17,14 @@ import torch.distributed as dist
 
 from dance.base import slurm
 from dance.base.launch import check_launcher_variables
+from dance.base.patching import PatchSet
 from dance.base.site_names import get_withdrawn_ranks
 from dance.distributed.members.connection import Notes
 from dance.distributed.members.proposal import Expulsion, Proposer
 from dance.distributed.members.records import History
 from dance.distributed.members.seat import Group, Seat, pause_polling
 from dance.distributed.torch_internals import Store
+from dance.distributed.tracebacks import unmark_tracebacks
 from dance.distributed.trainer_group import expect_trainer
 from dance.errors import PeerError
 
@@ -72,6 +74,8 @@ class Members:
         self._num_rounds = 0
         self._num_saved_rounds = 0
         self._seat = Seat(store, node, timeout_s, group_timeout or dist.default_pg_timeout, joins=joins)
+        self._patches = PatchSet()
+        self._patches.on_undo(unmark_tracebacks)  # a group marks them if it becomes the default one
         atexit.register(self._close_at_exit)  # threads must not wake up in an interpreter that is gone
 
     @classmethod
@@ -95,7 +99,7 @@ class Members:
         nodes = set(range(world_size)) - get_withdrawn_ranks()  # those are no longer invited to the run
         nodes.add(rank)
         members = cls(host.join(rank), rank, nodes, timeout_s=timeout_s, joins=joins)
-        expect_trainer(all_start=not members.joins and len(nodes) == world_size)
+        expect_trainer(members._patches, all_start=not members.joins and len(nodes) == world_size)
         return members
 
     @property
@@ -274,7 +278,8 @@ class Members:
         if finished is None:
             finished = sys.exc_info()[1] is None
             resumable = True
-        self._seat.close(partial(self._record_finish, resumable=resumable) if finished else None)
+        with self._patches:
+            self._seat.close(partial(self._record_finish, resumable=resumable) if finished else None)
 
     def _close_at_exit(self) -> None:
         self.close(finished=not hasattr(sys, "last_value"), resumable=True)  # an uncaught exception sets it

@@ -59,7 +59,6 @@ The data parallel layout, in which every site trains a whole GAN
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Literal
@@ -67,6 +66,7 @@ from typing import Literal
 from torch import nn
 from torch.optim import Optimizer
 
+from dance.base.patching import PatchSet
 from dance.distributed.members import Members
 from dance.gan.attached import arguments, stages
 from dance.gan.attached.batches import LoaderLengths
@@ -215,9 +215,10 @@ def attach(
         role = builder.make_role()
     builder.resume(role, start)
 
+    patches = PatchSet()
     if builder.rank == MAIN_RANK and not is_alone:
         # Rank 0 may take no steps of its own, but the script steps its schedulers there, too.
-        warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler\.step\(\)` before")
+        patches.ignore_warnings(r"Detected call of `lr_scheduler\.step\(\)` before")
     gan = AttachedGan(
         role,
         builder.rank,
@@ -227,6 +228,7 @@ def attach(
         lengths=lengths,
         checkpoints=builder.checkpoints,
         attendance=builder.attendance,
+        patches=patches,
         # The saved position within the epoch does not apply to a rank that has joined a run in progress.
         resumed_batches=0 if role.has_joined else start.position.batch,
     )

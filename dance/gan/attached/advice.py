@@ -139,6 +139,8 @@ class ModelParallelTrafficMeter:
     def close(self) -> None:
         """Stops counting."""
         self._hook.remove()
+        # torch leaves this entry behind, and `torch.compile` would take it for a global hook.
+        nn.modules.module._global_forward_hooks_with_kwargs.pop(self._hook.id, None)
 
     def has_seen_conditions(self) -> bool:
         """Returns whether the last call had labels or images among its inputs, instead of only noise."""

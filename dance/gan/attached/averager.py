@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from dance.base.patching import PatchSet
 from dance.batch_norm import AllSitesNorm
 from dance.codecs import Codec
 from dance.distributed.bypass import bypass
@@ -51,6 +52,7 @@ class _ClusterSGD(LocalSGD):
         members = None if cluster.recovery is None else cluster.recovery.members
         group = cluster.group.message_group if members is None else None
         super().__init__(shared_state, every=1, codec=codec, group=group, members=members, hierarchical=False)
+        self._rounds.swaps.close()  # no optimizer steps the shared state
 
     def _enter(self, *args: object, **kwargs: object) -> Recovery:
         assert self._recovery is not None
@@ -74,6 +76,7 @@ class Averager:
         self.has_fixed_group = cluster.recovery is None
         self.wait_s = 0.0
         self._cluster = cluster
+        self._patches = PatchSet()
         self._codec: Codec | Auto = options.codecs.fixed_codecs.get(MODEL, Auto(_AUTO_CODECS))
         self._has_extra_steps = options.extra_steps > 0
         self._statistics_locations = _find_statistics(models)
@@ -172,9 +175,14 @@ class Averager:
 
     def start_round(self) -> Future[None]:
         """Starts to average in a thread."""
-        # The filter is permanent, because `warnings.catch_warnings` is not thread-safe.
-        warnings.filterwarnings("ignore", _IGNORED_WARNINGS, module=r"dance\.gan\.")
+        # The filter lasts until `close`, because `warnings.catch_warnings` is not thread-safe.
+        self._patches.ignore_warnings(_IGNORED_WARNINGS, module=r"dance\.gan\.")
         return round_threads.run_in_thread(self._sync, self.shared_state.vector.device)
+
+    def close(self) -> None:
+        """Restores the BatchNorm layers and the filters of warnings."""
+        self.norm.remove()
+        self._patches.undo()
 
     def wait_for_round(self, future: Future[None]) -> None:
         """Blocks until the round of `start_round` has ended, and raises its error if it has failed."""

@@ -8,16 +8,16 @@ in for the rows of the other sites.
 
 from __future__ import annotations
 
-from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
 import torch
 from torch import Tensor, nn
 
+from dance.base.patching import PatchSet
 from dance.batch_norm import find_layers_before_head
 from dance.batch_norm.function import Vectors, normalize
-from dance.gan.attached.forward_stub import ForwardStub, override_attribute
+from dance.gan.attached.forward_stub import ForwardStub
 from dance.gan.attached.method import Choice, may_blend, resolve_method
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.noise.sectors import Sectors
@@ -50,18 +50,18 @@ class BlendedNorms:
         self._sectors = sectors
         layers = list_head_norms(discriminators) if may_blend(choice) and not choice.has_replicas else []
         self._stubs = {layer: ForwardStub(layer, partial(self._forward, layer)) for layer in layers}
-        self._overrides = ExitStack()
+        self._overrides = PatchSet()
         self._is_installed = False
 
     def install(self) -> None:
         if not self._is_installed:
             self._is_installed = True
             for layer, stub in self._stubs.items():
-                override_attribute(layer, "forward", stub, self._overrides)
+                self._overrides.set(layer, "forward", stub)
 
     def remove(self) -> None:
         self._is_installed = False
-        self._overrides.close()
+        self._overrides.undo()
 
     def _forward(self, layer: nn.BatchNorm1d, input: Tensor) -> Tensor:  # the name of torch's argument
         if layer.training and resolve_method(self._choice, self._sectors).blending:

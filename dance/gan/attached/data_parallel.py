@@ -480,8 +480,8 @@ class Worker(Role):
         return stats
 
     def close(self, *, failed: bool) -> None:
-        self._training.pause()
-        self._averager.norm.remove()
+        self._training.close()
+        self._averager.close()
         if self._traffic_meter is not None:
             self._traffic_meter.close()
         self._cluster.close(finished=not failed)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
 
 from torch import nn
 
@@ -22,13 +21,3 @@ class ForwardStub:
     def __reduce__(self) -> tuple[object, ...]:
         """Makes a copy look up the method on the new module, which has no instance attributes yet."""
         return getattr, (self._module, self._name)
-
-
-def override_attribute(owner: object, name: str, value: object, stack: ExitStack) -> None:
-    """Sets an attribute of an instance until ``stack`` closes."""
-    attributes = vars(owner)
-    if name in attributes:
-        stack.callback(attributes.__setitem__, name, attributes[name])
-    else:
-        stack.callback(attributes.pop, name, None)
-    attributes[name] = value

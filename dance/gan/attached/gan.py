@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from dance.base.patching import PatchSet
 from dance.distributed.connections import link_stats
 from dance.errors import PeerError
 from dance.gan.attached.advice import log_method_change
@@ -82,6 +83,7 @@ class AttachedGan:
         checkpoints: Checkpoints | None = None,
         resumed_batches: int = 0,
         attendance: Attendance | None = None,
+        patches: PatchSet | None = None,
     ) -> None:
         self.rank = rank
         role.sectors.rank = rank
@@ -108,7 +110,9 @@ class AttachedGan:
         self._unknown_optimizers = WeakSet[Optimizer]()  # that the role has dealt with
         # An optimizer step before the first epoch suggests that the script does not use `batches` at all.
         self._warns_on_early_step = layout == "data-parallel" and not self._is_alone
-        self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
+        self._patches = patches or PatchSet()
+        # The hook is global, since it also looks for optimizers that the script has not passed.
+        self._patches.on_undo(register_optimizer_step_pre_hook(self._before_optimizer_step).remove)
         atexit.register(self._close_at_exit)
 
     @property
@@ -435,7 +439,7 @@ class AttachedGan:
             return
         self._is_closed = True
         atexit.unregister(self._close_at_exit)
-        self._hook.remove()
+        self._patches.undo()
         try:
             self._loop.close(failed=failed)
         finally:

@@ -52,8 +52,12 @@ class InputWatch:
         if self._num_batches <= _WATCHED_BATCHES:
             self._batch_tensors = list(find_tensors(batch))
         else:
-            self._batch_tensors = []
-            self._hook.remove()
+            self.close()
+
+    def close(self) -> None:
+        """Stops watching."""
+        self._batch_tensors = []
+        self._hook.remove()
 
     def _check_inputs(self, _: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         """Warns once if an argument of the generator comes from the batch, and notes if it is plain noise.

@@ -17,8 +17,9 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor, nn
 
+from dance.base.patching import PatchSet
 from dance.gan.attached import stand_ins
-from dance.gan.attached.forward_stub import ForwardStub, override_attribute
+from dance.gan.attached.forward_stub import ForwardStub
 from dance.gan.attached.modes import CallModes
 from dance.gan.attached.remote import RemoteGenerator
 
@@ -32,7 +33,7 @@ class HostedGenerator(RemoteGenerator):
     def _take_over(self, generator: nn.Module) -> None:
         """Prepares the stubs and the stand-ins of the gradients, without changing ``generator`` yet."""
         self._generator = generator
-        self._stubs: ExitStack | None = None  # while stubs are installed; closing it removes them
+        self._stubs: PatchSet | None = None  # while stubs are installed
         self._forward_stub = ForwardStub(generator, torch.compiler.disable(self._forward))  # type: ignore[no-untyped-call]
         self._local_forward = generator.forward
         self._indices = {id(parameter): index for index, parameter in enumerate(self._parameters)}
@@ -70,19 +71,18 @@ class HostedGenerator(RemoteGenerator):
         """Overrides ``forward``, the optimizer's ``step`` and the class of each parameter, once."""
         if self._stubs is not None:
             return
-        self._stubs = ExitStack()
+        self._stubs = PatchSet()
         self._local_forward = self._generator.forward
-        override_attribute(self._generator, "forward", self._forward_stub, self._stubs)
+        self._stubs.set(self._generator, "forward", self._forward_stub)
         for name, value in self._make_optimizer_stubs().items():
-            override_attribute(self._optimizer, name, value, self._stubs)
+            self._stubs.set(self._optimizer, name, value)
         for parameter in self._parameters:
-            self._stubs.callback(setattr, parameter, "__class__", type(parameter))
-            parameter.__class__ = _make_hosted_class(type(parameter))
+            self._stubs.set_class(parameter, _make_hosted_class(type(parameter)))
 
     def _remove_stubs(self) -> None:
         """Undoes `_install_stubs`."""
         if self._stubs is not None:
-            self._stubs.close()
+            self._stubs.undo()
             self._stubs = None
 
     def _forward(self, *args: object, **kwargs: object) -> object:

@@ -61,6 +61,11 @@ class LocalTraining:
         restore_rates(self._rate_scale.optimizers)
         self._overrides.close()
 
+    def close(self) -> None:
+        """Pauses for good, and removes the hooks of the learning rates."""
+        self.pause()
+        self._rate_scale.close()
+
     def state_dict(self) -> LocalTrainingState:
         return {
             "drift": None if self.drift is None else self.drift.per_step.clone(),

@@ -10,7 +10,6 @@ A run ``is_exact`` if it has one site and no compression; it must then give the 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -22,8 +21,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from dance.base.patching import PatchSet
 from dance.gan.attached import stand_ins, trees
-from dance.gan.attached.forward_stub import override_attribute
 from dance.gan.attached.modes import CallModes, Modes
 from dance.gan.attached.protocol import (
     Call,
@@ -122,22 +121,22 @@ class RemoteGenerator:
 
         They stay so until `stand_ins.release`.
         """
-        undo = ExitStack()
+        patches = PatchSet()
         named_tensors = [*generator.named_parameters(), *generator.named_buffers()]
         for index, (name, tensor) in enumerate(named_tensors):
-            stand_ins.convert(tensor, self.gradients, index, name, undo)
-        override_attribute(generator, "forward", torch.compiler.disable(self._forward), undo)  # type: ignore[no-untyped-call]
+            stand_ins.convert(tensor, self.gradients, index, name, patches)
+        patches.set(generator, "forward", torch.compiler.disable(self._forward))  # type: ignore[no-untyped-call]
         generator_hook = generator.register_state_dict_pre_hook(  # type: ignore[no-untyped-call]
             lambda *_: stand_ins.refuse("the generator's state_dict")
         )
-        undo.callback(generator_hook.remove)
+        patches.on_undo(generator_hook.remove)
         self._optimizer.state.clear()
         optimizer_hook = self._optimizer.register_state_dict_pre_hook(
             lambda _: stand_ins.refuse("the state of its optimizer")
         )
-        undo.callback(optimizer_hook.remove)
+        patches.on_undo(optimizer_hook.remove)
         for name, stub in self._make_optimizer_stubs().items():
-            override_attribute(self._optimizer, name, stub, undo)
+            patches.set(self._optimizer, name, stub)
 
     def _make_optimizer_stubs(self) -> dict[str, object]:
         """Returns the attributes that turn the optimizer's steps into requests."""

@@ -9,13 +9,13 @@ Stand-ins are subclasses of Tensor, so torch passes every operation on them to `
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, NoReturn, Protocol
 
 import torch
 from torch import Tensor, nn
 
+from dance.base.patching import PatchSet
 from dance.gan.attached.role import GIVE_MAIN_DATA, USE_DATA_PARALLEL
 
 # These do not read a tensor's values, so they can run on a stand-in.
@@ -94,7 +94,7 @@ class _StandIn(Tensor):
 
     _remote: _RemoteTensor
     _gradient: _Gradient | None = None
-    _undo: ExitStack  # of the conversion of the whole generator
+    _patches: PatchSet  # of the conversion of the whole generator
 
     @classmethod
     def __torch_function__(
@@ -136,29 +136,28 @@ def refuse(usage: str) -> NoReturn:
     )
 
 
-def convert(tensor: Tensor, gradients: GradientAccess, index: int, name: str, undo: ExitStack) -> None:
-    """Turns a parameter or a buffer into a stand-in until ``undo`` closes, and frees its memory."""
+def convert(tensor: Tensor, gradients: GradientAccess, index: int, name: str, patches: PatchSet) -> None:
+    """Turns a parameter or a buffer into a stand-in until ``patches`` are undone, and frees its memory."""
     gradient = make_gradient(tensor, gradients, index, name)
     # Only finite buffers are averaged, so a later stage must find the same ones finite as rank 0 does.
     is_finite_buffer = not isinstance(tensor, nn.Parameter) and bool(tensor.isfinite().all())
     tensor.data = _make_placeholder(tensor)
     tensor.grad = None
     remote = _RemoteTensor(gradients, index, f"the generator's {name!r}")
-    vars(tensor).update(_remote=remote, _gradient=gradient, _undo=undo)
-    undo.callback(_restore, tensor, type(tensor), is_finite_buffer)
-    tensor.__class__ = _Weight if isinstance(tensor, nn.Parameter) else _StandIn
+    vars(tensor).update(_remote=remote, _gradient=gradient, _patches=patches)
+    patches.on_undo(lambda: _restore(tensor, is_finite_buffer))
+    patches.set_class(tensor, _Weight if isinstance(tensor, nn.Parameter) else _StandIn)
 
 
 def release(tensor: Tensor) -> None:
     """If ``tensor`` is a stand-in, undoes the conversion of its generator, which then needs new values."""
     if isinstance(tensor, _StandIn):
-        tensor._undo.close()
+        tensor._patches.undo()
 
 
-def _restore(tensor: Tensor, original_class: type[Tensor], is_finite_buffer: bool) -> None:
-    """Gives a stand-in its class and its memory back. All but finite buffers keep their placeholder's NaN."""
-    tensor.__class__ = original_class
-    for name in ("_remote", "_gradient", "_undo"):
+def _restore(tensor: Tensor, is_finite_buffer: bool) -> None:
+    """Gives a former stand-in its memory back. All but finite buffers keep their placeholder's NaN."""
+    for name in ("_remote", "_gradient", "_patches"):
         delattr(tensor, name)
     tensor.data = tensor.data.clone(memory_format=torch.contiguous_format)
     if is_finite_buffer:

@@ -91,6 +91,8 @@ class ScriptWatch:
         return nullcontext() if self._collective_watch is None else self._collective_watch.announce_leaving()
 
     def close(self) -> None:
+        if self._input_watch is not None:
+            self._input_watch.close()
         if self._collective_watch is not None:
             self._collective_watch.stop()
 

@@ -16,6 +16,7 @@ from functools import cache, wraps
 import torch
 import torch.distributed as dist
 
+from dance.base.patching import FOR_PROCESS
 from dance.distributed.torch_internals import hide_from_compiler, work_of_future
 from dance.errors import DanceError
 
@@ -144,7 +145,7 @@ def _forward_methods(names: tuple[str, ...]) -> None:
     """
     for name in names:
         if hasattr(dist.Work, name):
-            setattr(dist.Work, name, _make_forwarder(name))
+            FOR_PROCESS.set(dist.Work, name, _make_forwarder(name))
 
 
 def _make_forwarder(name: str) -> Callable[..., object]:

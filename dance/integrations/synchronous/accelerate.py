@@ -12,7 +12,7 @@ from torch import nn
 
 from dance.integrations import report
 from dance.integrations.members import leave_default_group
-from dance.integrations.patching import around, before, check_library
+from dance.integrations.patching import check_library
 from dance.integrations.synchronous import checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
 from dance.integrations.synchronous.node import Node, Options
@@ -42,14 +42,15 @@ class _AcceleratorAttachment(SynchronousAttachment):
         self._has_looped = False
         project = accelerator.project_configuration
         if project.automatic_checkpoint_naming:
-            project.project_dir = str(checkpoints.get_node_folder(project.project_dir, self._number))
+            node_folder = checkpoints.get_node_folder(project.project_dir, self._number)
+            self.patches.set(project, "project_dir", str(node_folder))
         self._loaded_folder = ""
-        accelerator.register_load_state_pre_hook(self._before_load)
-        around(accelerator, "load_state")(self._load_state)
-        around(accelerator, "save_state")(self._save_state)
-        around(accelerator, "log")(self._log)
-        before(accelerator, "backward", self._check_loop)
-        before(accelerator, "end_training", self._close)
+        self.patches.on_undo(accelerator.register_load_state_pre_hook(self._before_load).remove)
+        self.patches.wrap(accelerator, "load_state", self._load_state)
+        self.patches.wrap(accelerator, "save_state", self._save_state)
+        self.patches.wrap(accelerator, "log", self._log)
+        self.patches.before(accelerator, "backward", self._check_loop)
+        self.patches.before(accelerator, "end_training", self._leave)
 
     def _start(self) -> Node:
         """Returns the node, which the first call makes."""
@@ -106,12 +107,6 @@ class _AcceleratorAttachment(SynchronousAttachment):
                 "attach: with members the run drives the loop, or else this node would train alone; write "
                 "`for batch in attached.batches(loader, steps):` or `for step in attached.steps(steps):`"
             )
-
-    def _close(self) -> None:
-        if self._node is None:
-            self._settings.members.close()
-        else:
-            self._node.close()
 
     def _log(
         self, original: Callable[..., None], values: Mapping[str, object], *args: object, **kwargs: object

@@ -23,6 +23,7 @@ class SynchronousAttachment(Attachment):
         self.notices = Notices(at_every_rank=True)
         self._settings = options
         self._node: Node | None = None
+        self._has_left = False
         self._objects: dict[str, Stateful] = {}
 
     @property
@@ -55,6 +56,19 @@ class SynchronousAttachment(Attachment):
     def stats(self) -> dict[str, Any]:
         """Returns `dance.synchronous.SynchronousRun.stats`, ``ddp_bytes``, and the last step's ``ranks``."""
         return {} if self._node is None else self._node.stats()
+
+    def close(self) -> None:
+        try:
+            self._leave()
+        finally:
+            super().close()
+
+    def _leave(self) -> None:
+        if self._node is not None:
+            self._node.close()
+        elif not self._has_left:
+            self._settings.members.close()
+        self._has_left = True
 
     def _adopt(self, node: Node) -> None:
         self._node = node

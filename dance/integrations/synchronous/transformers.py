@@ -23,7 +23,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from dance.integrations import report
 from dance.integrations.members import leave_default_group
-from dance.integrations.patching import after, around, check_library
+from dance.integrations.patching import check_library
 from dance.integrations.synchronous import checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
 from dance.integrations.synchronous.node import Node, Options
@@ -72,16 +72,19 @@ class _TrainerAttachment(SynchronousAttachment):
         self._has_own_weights = False  # since the others have taken the last step without this node
         args = trainer.args
         self._shared_folder = Path(args.output_dir)
-        args.output_dir = str(checkpoints.get_node_folder(args.output_dir, options.members.node))
-        trainer.callback_handler.callbacks.insert(0, _Callback(self._start, self._end_step))
-        after(trainer.callback_handler, "on_step_end", self._skip_own_weights)
-        around(trainer, "train")(self._train)
-        around(trainer, "set_initial_training_values")(lambda original, args, _: original(args, iter(())))
-        around(trainer, "get_resumed_dataloader")(lambda _, loader, _num_batches: loader)
-        around(trainer, "get_batch_samples")(self._get_batch_samples)
-        around(trainer, "_load_optimizer_and_scheduler")(self._load_optimizer)
-        around(trainer, "_save_checkpoint")(self._save_checkpoint)
-        around(trainer, "log")(self._log)
+        node_folder = checkpoints.get_node_folder(args.output_dir, options.members.node)
+        self.patches.set(args, "output_dir", str(node_folder))
+        self.patches.insert(trainer.callback_handler, "callbacks", 0, _Callback(self._start, self._end_step))
+        self.patches.after(trainer.callback_handler, "on_step_end", self._skip_own_weights)
+        self.patches.wrap(trainer, "train", self._train)
+        self.patches.wrap(
+            trainer, "set_initial_training_values", lambda original, args, _: original(args, iter(()))
+        )
+        self.patches.wrap(trainer, "get_resumed_dataloader", lambda _, loader, _num_batches: loader)
+        self.patches.wrap(trainer, "get_batch_samples", self._get_batch_samples)
+        self.patches.wrap(trainer, "_load_optimizer_and_scheduler", self._load_optimizer)
+        self.patches.wrap(trainer, "_save_checkpoint", self._save_checkpoint)
+        self.patches.wrap(trainer, "log", self._log)
 
     @property
     def _started_node(self) -> Node:
