@@ -6,6 +6,7 @@ import signal
 from dataclasses import replace
 
 import pytest
+from faults import SILENCE_S
 from plain_loop import ALL, Script, check, running, start
 
 from benchmarks.faults.phases import REPAIR, STEP
@@ -26,8 +27,15 @@ KILLS = [
 
 @pytest.mark.parametrize(("phase", "codec"), KILLS)
 def test_the_survivors_of_a_kill_train_on_the_batches_that_took_part(phase, codec):
-    script = Script(total=14, codec=codec)
-    with running({0: script, 1: replace(script, phase=phase, at_step=AT_STEP), 2: script}) as nodes:
+    script = Script(total=14, codec=codec, timeout_s=SILENCE_S)
+    scripts = {0: script, 1: replace(script, phase=phase, at_step=AT_STEP), 2: script}
+    if (phase, codec) == MAIN_CASE:  # node 1 lives until node 0 has completed the round
+        scripts[0] = replace(script, phase="after the round", at_step=AT_STEP, fault="report")
+        scripts[1] = replace(scripts[1], fault="wait")
+    with running(scripts) as nodes:
+        if (phase, codec) == MAIN_CASE:
+            assert nodes.next(0, 1) == ["struck"] * 2
+            nodes.signal(signal.SIGKILL, 1)
         results = nodes.next(0, 2)
     check(script, results)
     assert all(result.computed == list(range(14)) for result in results)
