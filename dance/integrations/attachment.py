@@ -84,7 +84,7 @@ class Attachment:
         """Gives the trainer its own methods and callbacks back, and closes the `states`; all ranks call it.
 
         It averages nothing, so under local SGD call `sync` first, unless the trainer has ended its training.
-        With ``members`` this node leaves the run. The trainer can then be attached again, and `stats` still
-        works. Models and loaders stay as they were prepared. A second call does nothing.
+        With ``members`` this node leaves the run. `stats` still works, and a second call does nothing.
+        Models and loaders stay as they were prepared, so a model in DDP cannot be attached again.
         """
         self.patches.undo()

@@ -206,6 +206,10 @@ def use_trainer(rank: int, line: dict[str, Any], has_members: bool) -> list[str]
     assert trainer.args.output_dir == "out"
     if not has_members:
         trainer.train()
+    if not has_members and attached.is_local:  # a DDP module takes no second hook
+        attached = dance.integrations.attach(trainer, **line)
+        trainer.train()
+        assert attached.bytes_sent > 0
     return [name for name in changes if not name.endswith((".model_wrapped", ".optimizer", ".lr_scheduler"))]
 
 
@@ -222,7 +226,8 @@ def use_lightning(rank: int, line: dict[str, Any], has_members: bool) -> list[st
         trainer.fit(module, DataLoader(rows(8), 2))
         attached.close()
     assert "init_sync" not in trainer.strategy._ddp_kwargs
-    return [name for name in changes if not name.endswith(("._model", "._lightning_module"))]
+    assert module.forward.__func__ is type(module).forward  # Lightning's DDP leaves it on the instance
+    return [name for name in changes if not name.endswith(("._model", "._lightning_module", ".forward"))]
 
 
 @pytest.mark.slow
