@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 import pytest
-from released.programs import catalogue, changes, freezing, launching, records
+from released.programs import catalogue, changes, freezing, launching, records, sharing
 from released.programs.program import Launch, Program
 
 pytestmark = pytest.mark.released
@@ -17,16 +17,17 @@ RELEASES = ROOT / "tests" / "released"
 RECORDS = {
     path.parent.name: records.read(path.parent) for path in sorted(RELEASES.glob(f"*/{records.RECORDS}"))
 }
+GROUPS = sharing.group_releases([RELEASES / release for release in RECORDS])
 
 
 def list_cases(*, long_examples: bool) -> list[object]:
     cases = []
-    for release, records_by_name in RECORDS.items():
-        for name, record in records_by_name.items():
-            if long_examples == (record.program.is_slow and name.startswith("example-")):
-                is_slow = record.program.is_slow or name.startswith(("example-", "page-"))
-                marks = [pytest.mark.slow] if is_slow else []
-                cases.append(pytest.param(release, name, marks=marks, id=f"{release}-{name}"))
+    for name, releases in GROUPS:
+        program = RECORDS[releases[-1]][name].program
+        if long_examples == (program.is_slow and name.startswith("example-")):
+            is_slow = program.is_slow or name.startswith(("example-", "page-"))
+            marks = [pytest.mark.slow] if is_slow else []
+            cases.append(pytest.param(releases, name, marks=marks, id=f"{'+'.join(releases)}-{name}"))
     return cases
 
 
@@ -39,30 +40,71 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def assert_recorded_results(release: str, name: str, unpacked: Path) -> None:
-    record = RECORDS[release][name]
-    quantities = records.replay(name, record.program, unpacked / release)
-    changed = changes.find_changed_quantities(changes.read(), release, name)
-    faults = changes.find_faults(record, quantities, changed)
-    assert not faults, "\n".join([f"{name} of {release}; see tests/released/changes.toml", *faults])
+def assert_recorded_results(releases: list[str], name: str, unpacked: Path) -> None:
+    """Replays a program that these releases have in common once, and judges it by the record of each."""
+    quantities = records.replay(name, RECORDS[releases[-1]][name].program, unpacked / releases[-1])
+    faults = []
+    for release in releases:
+        changed = changes.find_changed_quantities(changes.read(), release, name)
+        lines = changes.find_faults(RECORDS[release][name], quantities, changed)
+        faults += [f"{name} of {release}, {line}" for line in lines]
+    assert not faults, "\n".join(["see tests/released/changes.toml", *faults])
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(("release", "name"), list_cases(long_examples=False))
-def test_a_released_program_gives_its_recorded_results(release: str, name: str, unpacked: Path) -> None:
-    assert_recorded_results(release, name, unpacked)
+@pytest.mark.parametrize(("releases", "name"), list_cases(long_examples=False))
+def test_a_released_program_gives_its_recorded_results(
+    releases: list[str], name: str, unpacked: Path
+) -> None:
+    assert_recorded_results(releases, name, unpacked)
 
 
 @pytest.mark.processes
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize(("release", "name"), list_cases(long_examples=True))
-def test_a_long_released_example_takes_its_steps(release: str, name: str, unpacked: Path) -> None:
-    script = RECORDS[release][name].program.launches[0].command[0]
-    released_text = (unpacked / release / "sources" / script).read_text()
+@pytest.mark.parametrize(("releases", "name"), list_cases(long_examples=True))
+def test_a_long_released_example_takes_its_steps(releases: list[str], name: str, unpacked: Path) -> None:
+    script = RECORDS[releases[-1]][name].program.launches[0].command[0]
+    released_text = (unpacked / releases[-1] / "sources" / script).read_text()
     is_unchanged = (ROOT / script).exists() and (ROOT / script).read_text() == released_text
-    if is_unchanged and not RECORDS[release][name].quantities:
+    if is_unchanged and not any(RECORDS[release][name].quantities for release in releases):
         pytest.skip("test_examples.py runs the same text to its end")
-    assert_recorded_results(release, name, unpacked)
+    assert_recorded_results(releases, name, unpacked)
+
+
+def test_every_record_is_judged_once() -> None:
+    judged = [(release, name) for name, releases in GROUPS for release in releases]
+    assert sorted(judged) == sorted((release, name) for release in RECORDS for name in RECORDS[release])
+
+
+@pytest.mark.parametrize(
+    ("edited", "ranks", "is_shared"),
+    [
+        ("sources/scripts/other.py", 2, True),
+        ("stored/other/state.pt", 2, True),
+        ("sources/scripts/other.py", 3, False),
+        ("sources/scripts/train.py", 2, False),
+        ("sources/scripts/layers.py", 2, False),
+        ("stored/resumed/state.pt", 2, False),
+    ],
+)
+def test_releases_share_a_replay_only_if_its_inputs_are_equal(
+    edited: str, ranks: int, is_shared: bool, tmp_path: Path
+) -> None:
+    old_texts = {
+        "sources/scripts/train.py": "from model import Model",
+        "sources/scripts/model.py": "import layers",
+        "sources/scripts/layers.py": "",
+        "stored/resumed/state.pt": "",
+    }
+    for release, texts, world in (("old", old_texts, 2), ("new", old_texts | {edited: "edited"}, ranks)):
+        sources = tmp_path / release / "unpacked"
+        for path, text in texts.items():
+            (sources / path).parent.mkdir(parents=True, exist_ok=True)
+            (sources / path).write_text(text)
+        record = records.Record(Program([Launch(["scripts/train.py"], world)]), {"printed": [release]}, {})
+        records.write(tmp_path / release, {"resumed": record}, sources)
+    groups = [releases for _, releases in sharing.group_releases([tmp_path / "old", tmp_path / "new"])]
+    assert groups == ([["old", "new"]] if is_shared else [["old"], ["new"]])
 
 
 def test_changes_name_recorded_programs_and_quantities() -> None:
