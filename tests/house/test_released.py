@@ -10,6 +10,7 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from copy import deepcopy
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +47,11 @@ SINCE_0_2 = [release for release in RELEASED if release.name != "0.1.0"]
 SINCE_0_3 = [release for release in SINCE_0_2 if release.name != "0.2.0"]
 SINCE_0_4 = [release for release in SINCE_0_3 if release.name != "0.3.0"]
 SINCE_0_6 = [release for release in SINCE_0_4 if release.name not in ("0.4.0", "0.5.0")]
+SINCE_0_7 = [release for release in SINCE_0_6 if release.name != "0.6.0"]
+ATTACHED_GANS = [
+    *product(SINCE_0_4, attached_gans.LAYOUTS),
+    *product(SINCE_0_7, attached_gans.METHODS),
+]
 
 
 @pytest.fixture(scope="module")
@@ -255,15 +261,14 @@ def test_checkpoints_of_a_trainer_go_on(release: Path, tmp_path: Path) -> None:
                 np.testing.assert_allclose(now[way], then[way], rtol=0, atol=1e-4, err_msg=way)
 
 
-@pytest.mark.parametrize("layout", attached_gans.LAYOUTS)
-@pytest.mark.parametrize("release", SINCE_0_4, ids=lambda path: path.name)
-def test_states_of_an_attached_gan_go_on(release: Path, layout: str) -> None:
+@pytest.mark.parametrize(("release", "way"), ATTACHED_GANS, ids=lambda value: getattr(value, "name", value))
+def test_states_of_an_attached_gan_go_on(release: Path, way: str) -> None:
     """The last epoch moves a weight by about 0.01; the bound allows for other roundings to int8."""
     folder = release / "attached_gans"
-    resumed = run_ranks(attached_gans.go_on, attached_gans.RANKS, folder, layout)
+    resumed = run_ranks(attached_gans.go_on, attached_gans.RANKS, folder, way)
     for rank, weights in enumerate(resumed):
         with np.load(folder / f"ends-{rank}.npz") as ends:
-            np.testing.assert_allclose(weights, ends[layout], rtol=0, atol=2e-3, err_msg=f"rank {rank}")
+            np.testing.assert_allclose(weights, ends[way], rtol=0, atol=2e-3, err_msg=f"rank {rank}")
 
 
 @pytest.mark.parametrize("release", SINCE_0_6, ids=lambda path: path.name)

@@ -1,4 +1,7 @@
-"""States of `dance.gan.attach` in both layouts, at three ranks of which the first has no data."""
+"""States of `dance.gan.attach` in both layouts and by its named methods, at three ranks.
+
+The first rank has no data, unless the method needs it.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ import dance
 RANKS = 3
 SAVED, EPOCHS = 2, 3
 LAYOUTS = ("model-parallel", "data-parallel")
+METHODS = ("ac-gan", "synchronous")
 
 
 def _descend(optimizer: torch.optim.Optimizer, losses: torch.Tensor) -> None:
@@ -22,17 +26,18 @@ def _descend(optimizer: torch.optim.Optimizer, losses: torch.Tensor) -> None:
     optimizer.step()
 
 
-def _train(rank: int, layout: Any, folder: Path, *, resume: bool) -> Any:
+def _train(rank: int, way: str, folder: Path, *, resume: bool) -> Any:
     """Saves after `SAVED` epochs, or resumes there; returns the weights that this rank has trained."""
     torch.manual_seed(rank)
     points = torch.randn(160, 2) + rank
-    loader = points.split(16) if rank else None
+    loader = points.split(16) if rank or way == "synchronous" else None
     generator = nn.Sequential(nn.Linear(8, 32), nn.Tanh(), nn.Linear(32, 2))
     discriminator = nn.Sequential(nn.Linear(2, 128), nn.Tanh(), nn.Linear(128, 1))
     g_optimizer = torch.optim.Adam(generator.parameters(), 1e-3)
     d_optimizer = torch.optim.Adam(discriminator.parameters(), 1e-3)
-    gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer, layout=layout, codec="int8")
-    path = folder / f"{layout}-{rank}.pt"
+    options: dict[str, Any] = {"layout": way} if way in LAYOUTS else {"method": way}
+    gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer, codec="int8", **options)
+    path = folder / f"{way}-{rank}.pt"
     if resume:
         gan.load_state_dict(torch.load(path, weights_only=True))
         assert gan.epoch == SAVED
@@ -50,12 +55,12 @@ def _train(rank: int, layout: Any, folder: Path, *, resume: bool) -> Any:
 
 
 def begin(rank: int, folder: Path) -> None:
-    """Writes a state for each layout, and ends-RANK.npz with the ends of the uninterrupted runs."""
+    """Writes a state for each layout and method, and ends-RANK.npz with the ends of uninterrupted runs."""
     folder.mkdir(exist_ok=True)
-    ends = {layout: _train(rank, layout, folder, resume=False) for layout in LAYOUTS}
+    ends = {way: _train(rank, way, folder, resume=False) for way in (*LAYOUTS, *METHODS)}
     np.savez(folder / f"ends-{rank}.npz", **ends)
 
 
-def go_on(rank: int, folder: Path, layout: str) -> Any:
+def go_on(rank: int, folder: Path, way: str) -> Any:
     """The generator of rank 0, or the discriminator of a site, at the end of the resumed run."""
-    return _train(rank, layout, folder, resume=True)
+    return _train(rank, way, folder, resume=True)

@@ -18,7 +18,7 @@ MODULES = (
     *("bandwidth", "codecs", "data", "ddp", "distributed", "errors", "exchange", "feedback", "fsdp", "gan"),
     *("gan.models", "gossip", "local_sgd", "metrics", "operators", "partition", "plan", "policy", "powersgd"),
     *("report", "topology", "distributed.members", "elastic", "gan.by_hand", "race", "race.strategies"),
-    *("integrations", "patches"),
+    *("integrations", "patches", "synchronous"),
 )
 COMMANDS = (
     *("info", "bench", "codecs", "train", "compare", "calibrate", "calibrate gan", "data list", "data fetch"),

@@ -14,6 +14,8 @@ from released.programs.program import Launch, Program
 _STEPS = ["steps"]
 _PRINTED = ["printed"]
 _COMPLETION: list[str] = []
+# Under Adam, a few other codes of the factors of "lowrank" change single updates too much to compare them.
+_NO_UPDATES = ["losses", "rates", "steps"]
 
 
 def _launch(command: str, ranks: int = 2, attach: dict[str, Any] | None = None, **fields: Any) -> Launch:
@@ -32,10 +34,16 @@ def _gan(flags: str, attach: dict[str, Any], ranks: int = 2, **fields: Any) -> L
     return _launch(f"scripts/gan_sites.py {flags}", ranks, attach, **fields)
 
 
+def _preempt_gan(flags: str, attach: dict[str, Any]) -> Program:
+    """Resumes the checkpoints that the release has saved when it was stopped in the second epoch."""
+    saving = attach | {"checkpoints": "checkpoints"}
+    preempted = _gan(f"{flags} --epochs 3 --preempt 17", saving, killed=[0, 1])
+    return Program([_gan(f"{flags} --epochs 3", saving)], stored=[preempted])
+
+
 def _list_gans(layout: str) -> dict[str, Program]:
     """Returns the programs that both layouts have."""
     exact = {"layout": layout, "codec": "none", "main_has_data": True}
-    saving = exact | {"checkpoints": "checkpoints"}
     epochs = 5 if layout == "model-parallel" else 2  # second moments are first shared in step 50
     programs = {
         "sectors": Program([_gan("", exact, 3)]),
@@ -47,9 +55,7 @@ def _list_gans(layout: str) -> dict[str, Program]:
         "hidden-tensor": Program([_gan("--generator norm --keep-hidden", exact)]),
         "extra-steps": Program([_gan("", exact | {"extra_steps": 2}, 3)], quantities=_COMPLETION),
         "own-resume": Program([_gan("--own-resume", exact)], stored=[_gan("--own-resume --epochs 1", exact)]),
-        "preempted": Program(
-            [_gan("--epochs 3", saving)], stored=[_gan("--epochs 3 --preempt 17", saving, killed=[0, 1])]
-        ),
+        "preempted": _preempt_gan("", exact),
     }
     if layout == "model-parallel":
         del programs["hidden-tensor"]  # the sites do not have the generator's layers
@@ -60,6 +66,22 @@ def _list_gans(layout: str) -> dict[str, Program]:
     else:
         programs["skewed-labels"] = Program([_gan("--generator norm --plain-noise --labels", exact)])
     return {f"gan-{layout}-{name}": program for name, program in programs.items()}
+
+
+def _list_gan_methods() -> dict[str, Program]:
+    published = {"method": "ac-gan", "layout": "model-parallel", "codec": "none", "main_has_data": False}
+    exact = {"method": "synchronous", "layout": "data-parallel", "codec": "none", "main_has_data": True}
+    factors = exact | {"codec": "lowrank:bits=4"}
+    norms = "--plain-noise --generator norm --discriminator cnn"
+    programs = {
+        "ac-gan": Program([_gan("--plain-noise", published, 3)]),
+        "ac-gan-preempted": _preempt_gan("", published | {"main_has_data": True}),
+        "synchronous": Program([_gan(f"{norms} --epochs 3", exact)]),
+        "synchronous-exact-norm": Program([_gan(norms, exact | {"batch_norm": "exact"})]),
+        "synchronous-lowrank": Program([_gan("--plain-noise --epochs 1", factors)]),
+        "synchronous-preempted": _preempt_gan(norms, exact),
+    }
+    return {f"gan-{name}": program for name, program in programs.items()}
 
 
 def _gradients(flags: str, ranks: int = 2, killed: tuple[int, ...] = (), **attach: Any) -> Launch:
@@ -91,6 +113,47 @@ def _list_gradients(wrapper: str, ranks: int) -> dict[str, Program]:
             stored=[_gradients("--save --kill-in-save 4", killed=(0, 1), codec="int8")],
         )
     return {f"{wrapper}-{name}": program for name, program in programs.items()}
+
+
+def _warm_up(flags: str, **attach: Any) -> Launch:
+    return _launch(f"scripts/ddp_warm_up.py {flags}", 2, attach)
+
+
+def _list_warm_ups() -> dict[str, Program]:
+    shared = {"codec": "int8", "batch_norm": "all-ranks"}  # offsets begin with the second exchange
+    programs = {
+        "lowrank-warm-up": Program([_warm_up("--pass-optimizer", codec="lowrank:bits=4")]),
+        "batch-norm": Program([_warm_up("--norm --stop 32", **shared)]),
+        "batch-norm-resumed": Program(
+            [_warm_up("--norm --stop 32", **shared)], stored=[_warm_up("--norm --stop 24 --save", **shared)]
+        ),
+    }
+    return {f"ddp-{name}": program for name, program in programs.items()}
+
+
+def _nodes(command: str, codec: str) -> Launch:
+    return _launch(f"scripts/{command}", 2, {"codec": codec}, launcher="nodes")
+
+
+def _list_synchronous() -> dict[str, Program]:
+    script = "synchronous_steps.py"
+    factors = "lowrank:bits=1"
+    programs = {
+        "lowrank": Program([_nodes(script, factors)]),
+        "lowrank-resumed": Program([_nodes(script, factors)], stored=[_nodes(f"{script} --stop 4", factors)]),
+        "int8-own-resume": Program(
+            [_nodes(f"{script} --adam --own-resume", "int8")],
+            stored=[_nodes(f"{script} --adam --own-resume --stop 4", "int8")],
+        ),
+        "transformers": Program([_nodes("transformers_members.py", factors)], quantities=_NO_UPDATES),
+        "transformers-resumed": Program(
+            [_nodes("transformers_members.py", factors)],
+            stored=[_nodes("transformers_members.py --save", factors)],
+            quantities=_NO_UPDATES,
+        ),
+        "accelerate": Program([_nodes("accelerate_members.py", factors)], quantities=_NO_UPDATES),
+    }
+    return {f"synchronous-{name}": program for name, program in programs.items()}
 
 
 def _local(flags: str, attach: dict[str, Any], **fields: Any) -> Launch:
@@ -130,8 +193,7 @@ def _list_trainers(trainer: str) -> dict[str, Program]:
     factors = {"codec": "lowrank:bits=1", "min_bytes": 0}
     local = {"codec": "int8", "every": 3}
     programs = {
-        # Under Adam, a few other codes of the factors change single updates too much to compare them.
-        "lowrank": Program([_launch(script, 2, factors)], quantities=["losses", "rates", "steps"]),
+        "lowrank": Program([_launch(script, 2, factors)], quantities=_NO_UPDATES),
         "local-sgd": Program([_launch(script, 2, local | {"scale_lr": True})]),
         "own-data-resumed": Program(
             [_launch(f"{script} --own-data --resume", 2, local)],
@@ -172,7 +234,7 @@ EXAMPLES = {
     "demo": Program([_alone("examples/demo.py --epochs 2", "fresh")], quantities=_COMPLETION, is_slow=True),
     "digits_as_png": _example("digits_as_png.py photos", 1, _PRINTED),
     "elastic_local_sgd": _example("elastic_local_sgd.py --rounds 2 --every 4", 2, None),
-    "elastic_lowrank": _example("elastic_lowrank.py --steps 8", 2, None),
+    "elastic_lowrank": _example("elastic_lowrank.py --steps 8", 2, _STEPS),
     "elastic_training": _example("elastic_training.py --steps 6 --every 3", 2, None),
     "exchange_ring": _example("exchange_ring.py", 1, _PRINTED),
     "follow_weights": _with_gpt2("follow_weights.py --steps 2"),
@@ -241,8 +303,11 @@ _PAGE_PROGRAMS = {
 PROGRAMS = {
     **_list_gans("model-parallel"),
     **_list_gans("data-parallel"),
+    **_list_gan_methods(),
     **_list_gradients("ddp", 2),
     **_list_gradients("hsdp", 4),
+    **_list_warm_ups(),
+    **_list_synchronous(),
     **_list_local_sgd(),
     **_list_trainers("transformers"),
     **_list_trainers("accelerate"),
