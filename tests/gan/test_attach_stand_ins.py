@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
 from unittest.mock import Mock
 
 import pytest
 import torch
 from torch import nn
 
+from dance.base.patching import PatchSet
 from dance.gan.attached import stand_ins
 
 
@@ -18,7 +18,7 @@ def generator(request):
     gradients.exists.return_value = request.param
     module = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3))
     for index, (name, tensor) in enumerate(module.state_dict(keep_vars=True).items()):
-        stand_ins.convert(tensor, gradients, index, name, ExitStack())
+        stand_ins.convert(tensor, gradients, index, name, PatchSet())
     return module
 
 
