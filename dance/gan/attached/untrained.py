@@ -3,7 +3,7 @@
 Each has a shared copy on the CPU, which `LocalSGD` sends uncompressed, and only if it has changed. Most are
 frozen and may be large, so a site only compares their norms.
 
-A parameter *moves* if it changes during an epoch. Until it has moved at some rank, every rank keeps the value
+A parameter moves if it changes during an epoch. Until it has moved at some rank, every rank keeps the value
 that its script has written. And a rank at which alone it moves, as a moving average does under
 ``gan.is_main``, keeps its value and passes it on undiluted.
 """
