@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from dance import policy as policy
     from dance import race as race
     from dance import topology as topology
+    from dance.attaching import attach as attach
     from dance.cli import bench as bench
     from dance.cli import roofline as roofline
     from dance.codecs import feedback as feedback
@@ -85,7 +86,10 @@ __all__ = [
 if not TYPE_CHECKING:  # or type checkers would accept any name
 
     def __getattr__(name: str) -> object:
-        """Imports a submodule, or `ChocoGossip`, when it is first used."""
+        """Imports a submodule, `attach` or `ChocoGossip`, when it is first used."""
+        if name == "attach":
+            with _needed_by("dance.attach"):
+                return importlib.import_module("dance.attaching").attach
         if name == "ChocoGossip":
             return __getattr__("gossip").ChocoGossip
         if not name.startswith("_"):
@@ -104,4 +108,4 @@ def __dir__() -> list[str]:
     modules = {module.name for module in iter_modules(__path__)} | {
         old.split(".")[1] for old in _moved.MOVED_MODULES
     }
-    return sorted({*__all__, "ChocoGossip", *(name for name in modules if name[0] != "_")})
+    return sorted({*__all__, "attach", "ChocoGossip", *(name for name in modules if name[0] != "_")})

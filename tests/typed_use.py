@@ -14,6 +14,9 @@ import dance.distributed as dd
 
 def uses(ddp: DistributedDataParallel, tensor: torch.Tensor) -> None:
     assert_type(dance.ddp.attach(ddp, codec="int8"), dance.ddp.CompressionState)
+    state = dance.attach(ddp, torch.optim.AdamW(ddp.parameters()))
+    assert_type(state, "dance.ddp.CompressionState | dance.fsdp.Compression")
+    assert_type(dance.attach(object()), dance.integrations.Attachment)
     assert_type(dance.gan.run(dance.gan.RunConfig()), dance.gan.Result)
     assert_type(dd.all_reduce(tensor, codec="int8"), "dd.Work | None")
     assert_type(dance.ChocoGossip, type[dance.gossip.ChocoGossip])

@@ -154,24 +154,29 @@ class _Passes:
     def __init__(self, run: DryRun, fields: dict[str, Any]) -> None:
         self._run = run
         self._num_tiles = fields["num_tiles"]
-        self._verdicts = (ctypes.c_float * (3 * self._num_tiles)).from_address(fields["verdicts"])
+        self._verdicts = (ctypes.c_float * (5 * self._num_tiles)).from_address(fields["verdicts"])
         run.tally.message_numels.append(fields["numel"])
 
     def prepare(self) -> None:
         self._run.tally.launches += 1
         self._run.tally.tile_launches.append(self._num_tiles)
 
-    orthonormalize = report = prepare
+    orthonormalize = report = accept_late = prepare
 
     def accept(self) -> None:
         self.prepare()
-        self._verdicts[:] = [1.0, 0.0, 0.0] * self._num_tiles
+        self._verdicts[:] = [1.0, 0.0, 0.0, 1.0, 1.0] * self._num_tiles
 
     def gather(self, first_tile: int, shape: tuple[int, ...], *_: int) -> None:
         self._run_on_rows(shape, num_accesses=3)
 
-    def scatter(self, first_tile: int, shape: tuple[int, ...], *_: int) -> None:
-        self._run_on_rows(shape, num_accesses=6)
+    def scatter(self, first_tile: int, shape: tuple[int, ...], *matrices: int) -> None:
+        self._run_on_rows(shape, num_accesses=4 + sum(map(bool, matrices)))
+
+    deduct = gather
+
+    def unpack(self, first_tile: int, shape: tuple[int, ...], *_: int) -> None:
+        self._run_on_rows(shape, num_accesses=1)
 
     def _run_on_rows(self, shape: tuple[int, ...], num_accesses: int) -> None:
         self._run.tally.launches += 1

@@ -19,9 +19,11 @@ import dance.ddp
 from benchmarks.gpu_counts.count import Count
 from benchmarks.gpu_counts.dry_run import DryRun, Tally
 from dance.cli.bench.llama import CODEC, LLAMA_1B
+from dance.distributed.hierarchy import get_twin
 from dance.distributed.torch_internals import get_store
 
 NUMEL = sum(shape.numel() for shape in LLAMA_1B.list_shapes())
+LATE_CODEC = f"{CODEC},wait=0.125"
 _FIRST_STEPS = 5  # DDP regroups its buckets, plans are made, and the hook looks for masked gradients
 
 
@@ -48,20 +50,21 @@ class _Weights(torch.nn.Module):
         return torch.stack([weight.sum() for weight in self.weights]).sum()
 
 
-def count_steps(*, is_distant: bool) -> Tallies:
-    return run_ranks(_count_at_rank, 2, is_distant)[0]
+def count_steps(*, is_distant: bool, codec: str = CODEC) -> Tallies:
+    return run_ranks(_count_at_rank, 2, is_distant, codec)[0]
 
 
-def _count_at_rank(rank: int, is_distant: bool) -> Tallies:
+def _count_at_rank(rank: int, is_distant: bool, codec: str) -> Tallies:
     simulated_gpu.start(simulated_gpu.build())
     torch.ops.simulated.fill_new_memory(False)
     group = simulated_nccl.new_group()
-    get_store(group).set("dance/is_distant", str(is_distant))
+    for sending_group in (group, get_twin(group)):
+        get_store(sending_group).set("dance/is_distant", str(is_distant))
     run = DryRun()
     with run, run.replace_kernels(), torch.autograd.set_multithreading_enabled(False):
         ddp = torch.nn.parallel.DistributedDataParallel(_Weights(), process_group=group, init_sync=False)
         optimizer = torch.optim.AdamW(ddp.parameters(), foreach=True)
-        state = dance.ddp.attach(ddp, CODEC, optimizer=optimizer)
+        state = dance.ddp.attach(ddp, codec, optimizer=optimizer)
 
         def step() -> None:
             optimizer.zero_grad()
@@ -84,9 +87,9 @@ def _count_at_rank(rank: int, is_distant: bool) -> Tallies:
 
 
 def measure() -> list[Count]:
-    return list_counts("distant", count_steps(is_distant=True)) + list_counts(
-        "near", count_steps(is_distant=False)
-    )
+    counts = list_counts("distant", count_steps(is_distant=True))
+    counts += list_counts("near", count_steps(is_distant=False))
+    return counts + list_counts("near, late", count_steps(is_distant=False, codec=LATE_CODEC))
 
 
 def list_counts(distance: str, tallies: Tallies) -> list[Count]:

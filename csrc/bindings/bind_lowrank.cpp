@@ -36,11 +36,13 @@ void check_count_bits(uint32_t count_bits) {
   }
 }
 
-lowrank::Source make_lowrank_source(const lowrank::Tiling& tiling, double density, uint64_t bucket, uint64_t dtype,
-                                    uint64_t grad_offset, uintptr_t residual, uintptr_t histories, uintptr_t powers,
-                                    uintptr_t lifetimes, uintptr_t codes) {
+lowrank::Source make_lowrank_source(const lowrank::Tiling& tiling, double density, double wait, uint64_t bucket,
+                                    uint64_t dtype, uint64_t grad_offset, uintptr_t residual, uintptr_t histories,
+                                    uintptr_t powers, uintptr_t lifetimes, uintptr_t codes, uint64_t debt_rank,
+                                    uintptr_t debts, uintptr_t debt_codes, uintptr_t debt_scales) {
   return {tiling,
           density,
+          wait,
           bucket,
           dtype,
           grad_offset,
@@ -48,7 +50,11 @@ lowrank::Source make_lowrank_source(const lowrank::Tiling& tiling, double densit
           as_pointer<lowrank::History>(histories),
           as_pointer<float>(powers),
           as_pointer<float>(lifetimes),
-          as_pointer<int8_t>(codes)};
+          as_pointer<int8_t>(codes),
+          debt_rank,
+          as_pointer<lowrank::Debt>(debts),
+          as_pointer<int8_t>(debt_codes),
+          as_pointer<float>(debt_scales)};
 }
 
 lowrank::Layout make_lowrank_layout(const std::vector<lowrank::Source>& sources, uint64_t parity, uint32_t count_bits) {
@@ -69,8 +75,8 @@ py::list list_tiles(const lowrank::Tiling& tiling) {
 py::list list_tile_runs(const lowrank::Layout& layout) {
   py::list runs;
   for (const lowrank::Run& run : layout.runs) {
-    runs.append(py::make_tuple(run.rows, run.columns, run.rank, run.sends_rows, run.first_tile, run.num_tiles,
-                               run.start.basis, run.start.factor));
+    runs.append(py::make_tuple(run.rows, run.columns, run.rank, run.prompt_rank, run.debt_rank, run.sends_rows,
+                               run.first_tile, run.num_tiles, run.start.basis, run.start.factor, run.start.prompt));
   }
   return runs;
 }
@@ -83,7 +89,8 @@ py::tuple read_tile_verdicts(const lowrank::Layout& layout, uintptr_t verdicts) 
 PlacedMessage make_message(uint64_t num_tiles, uint64_t numel, uint32_t count_bits, uint32_t seed, float weight,
                            float share, uintptr_t tiles, uintptr_t grads, uintptr_t verdicts, uintptr_t reports,
                            uintptr_t scales, uintptr_t row_peaks, uintptr_t bases, uintptr_t local_factors,
-                           uintptr_t mean_factors, uintptr_t errors, int device, uintptr_t stream) {
+                           uintptr_t mean_factors, uintptr_t errors, uintptr_t late_factors, uintptr_t late_errors,
+                           uintptr_t late_scales, uintptr_t late_bases, int device, uintptr_t stream) {
   if (num_tiles == 0 || numel < num_tiles) throw ArgumentError("lowrank: expected tiles with elements");
   check_count_bits(count_bits);
   const Message message{num_tiles,
@@ -101,7 +108,11 @@ PlacedMessage make_message(uint64_t num_tiles, uint64_t numel, uint32_t count_bi
                         as_pointer<float>(bases),
                         as_pointer<float>(local_factors),
                         as_pointer<float>(mean_factors),
-                        as_pointer<const float>(errors)};
+                        as_pointer<const float>(errors),
+                        as_pointer<float>(late_factors),
+                        as_pointer<const float>(late_errors),
+                        as_pointer<float>(late_scales),
+                        as_pointer<int8_t>(late_bases)};
   return {message, {device, stream}};
 }
 
@@ -124,7 +135,8 @@ bool is_side(uint32_t length) { return length >= 1 && length <= lowrank::kMaxSid
 
 void run_on_rows(RowPass pass, const PlacedMessage& placed, const Stack& stack) {
   const bool has_tiles = uint64_t{stack.first_tile} + stack.num_tiles <= placed.message.num_tiles;
-  if (!has_tiles || !is_side(stack.rows) || !is_side(stack.columns)) {
+  const uint32_t side = pass == RowPass::unpack ? stack.columns / 2 : stack.columns;  // that pass takes both sides
+  if (!has_tiles || !is_side(stack.rows) || !is_side(side)) {
     throw ArgumentError("lowrank: expected a stack of the message's tiles, with sides of 1 to 1024");
   }
   if (placed.device.ordinal < 0) {
@@ -134,16 +146,17 @@ void run_on_rows(RowPass pass, const PlacedMessage& placed, const Stack& stack) 
   }
 }
 
-void gather(const PlacedMessage& placed, uint32_t first_tile, const StackShape& shape, uintptr_t local_matrix) {
-  run_on_rows(RowPass::gather, placed,
-              {first_tile, shape[0], shape[1], shape[2], as_pointer<float>(local_matrix), nullptr});
+template <RowPass pass>
+void run_on_matrix(const PlacedMessage& placed, uint32_t first_tile, const StackShape& shape, uintptr_t local_matrix) {
+  run_on_rows(pass, placed,
+              {first_tile, shape[0], shape[1], shape[2], as_pointer<float>(local_matrix), nullptr, nullptr});
 }
 
 void scatter(const PlacedMessage& placed, uint32_t first_tile, const StackShape& shape, uintptr_t local_matrix,
-             uintptr_t mean_matrix) {
-  run_on_rows(
-      RowPass::scatter, placed,
-      {first_tile, shape[0], shape[1], shape[2], as_pointer<float>(local_matrix), as_pointer<float>(mean_matrix)});
+             uintptr_t mean_matrix, uintptr_t debt_matrix) {
+  run_on_rows(RowPass::scatter, placed,
+              {first_tile, shape[0], shape[1], shape[2], as_pointer<float>(local_matrix),
+               as_pointer<float>(mean_matrix), as_pointer<float>(debt_matrix)});
 }
 
 void bind_lowrank_layout(py::module_& module) {
@@ -159,9 +172,11 @@ void bind_lowrank_layout(py::module_& module) {
       .def("count_values_per_direction", &Tiling::count_values_per_direction)
       .def("find_max_rank", &Tiling::find_max_rank, py::arg("density"));
   py::class_<lowrank::Source>(module, "LowRankSource", py::module_local())
-      .def(py::init(&make_lowrank_source), py::kw_only(), py::arg("tiling"), py::arg("density"), py::arg("bucket"),
-           py::arg("dtype"), py::arg("grad_offset"), py::arg("residual"), py::arg("histories"), py::arg("powers"),
-           py::arg("lifetimes"), py::arg("codes"));
+      .def(py::init(&make_lowrank_source), py::kw_only(), py::arg("tiling"), py::arg("density"), py::arg("wait"),
+           py::arg("bucket"), py::arg("dtype"), py::arg("grad_offset"), py::arg("residual"), py::arg("histories"),
+           py::arg("powers"), py::arg("lifetimes"), py::arg("codes"), py::arg("debt_rank") = 0, py::arg("debts") = 0,
+           py::arg("debt_codes") = 0, py::arg("debt_scales") = 0);
+  module.def("choose_prompt_rank", lowrank::choose_prompt_rank, py::arg("rank"), py::arg("wait"));
   py::class_<Layout>(module, "LowRankLayout", py::module_local())
       .def(py::init(&make_lowrank_layout), py::arg("sources"), py::kw_only(), py::arg("parity"), py::arg("count_bits"))
       .def_readonly("numel", &Layout::numel)
@@ -170,6 +185,7 @@ void bind_lowrank_layout(py::module_& module) {
       .def_property_readonly("report_numel", [](const Layout& layout) { return layout.sizes.report; })
       .def_property_readonly("basis_numel", [](const Layout& layout) { return layout.sizes.basis; })
       .def_property_readonly("factor_numel", [](const Layout& layout) { return layout.sizes.factor; })
+      .def_property_readonly("late_numel", [](const Layout& layout) { return layout.sizes.late; })
       .def("copy_table", copy_tile_table)
       .def("list_runs", list_tile_runs)
       .def("read_verdicts", read_tile_verdicts, py::arg("verdicts"));
@@ -184,17 +200,26 @@ void bind_lowrank(py::module_& module) {
       .def(py::init(&make_message), py::kw_only(), py::arg("num_tiles"), py::arg("numel"), py::arg("count_bits"),
            py::arg("seed"), py::arg("weight"), py::arg("share"), py::arg("tiles"), py::arg("grads"),
            py::arg("verdicts"), py::arg("reports"), py::arg("scales"), py::arg("row_peaks"), py::arg("bases"),
-           py::arg("local_factors"), py::arg("mean_factors"), py::arg("errors"), py::arg("device"), py::arg("stream"))
+           py::arg("local_factors"), py::arg("mean_factors"), py::arg("errors"), py::arg("late_factors") = 0,
+           py::arg("late_errors") = 0, py::arg("late_scales") = 0, py::arg("late_bases") = 0, py::arg("device"),
+           py::arg("stream"))
       .def("prepare", run_on_tiles<TilePass::prepare>, without_gil)
       .def("orthonormalize", run_on_tiles<TilePass::orthonormalize>, without_gil)
       .def("report", run_on_tiles<TilePass::report>, without_gil)
       .def("accept", run_on_tiles<TilePass::accept>, without_gil)
+      .def("accept_late", run_on_tiles<TilePass::accept_late>, without_gil)
       .def("compute_grams", run_products<lowrank::ProductPass::grams>, without_gil)
       .def("compute_factors", run_products<lowrank::ProductPass::factors>, without_gil)
       .def("expand_factors", run_products<lowrank::ProductPass::expand>, without_gil)
-      .def("gather", gather, py::arg("first_tile"), py::arg("shape"), py::arg("local_matrix"), without_gil)
+      .def("deduct_late", run_products<lowrank::ProductPass::deduct>, without_gil)
+      .def("gather", run_on_matrix<RowPass::gather>, py::arg("first_tile"), py::arg("shape"), py::arg("local_matrix"),
+           without_gil)
+      .def("deduct", run_on_matrix<RowPass::deduct>, py::arg("first_tile"), py::arg("shape"), py::arg("local_matrix"),
+           without_gil)
+      .def("unpack", run_on_matrix<RowPass::unpack>, py::arg("first_tile"), py::arg("shape"), py::arg("local_matrix"),
+           without_gil)
       .def("scatter", scatter, py::arg("first_tile"), py::arg("shape"), py::arg("local_matrix"), py::arg("mean_matrix"),
-           without_gil);
+           py::arg("debt_matrix"), without_gil);
 }
 
 }  // namespace dance

@@ -6,7 +6,7 @@
 namespace dance::lowrank {
 
 // The matrix products, together with the passes over rows next to them. On a GPU torch multiplies instead.
-enum class ProductPass : uint8_t { grams, factors, expand };
+enum class ProductPass : uint8_t { grams, factors, expand, deduct };
 constexpr uint32_t kBlockRows = 24;  // of a tile, which they take at once
 
 // Run a pass with the threads and the CPU target in use.

@@ -1,8 +1,11 @@
 // Gives the tiles of a message their places in its arrays.
 #include "lowrank/layout.h"
 
+#include <algorithm>
 #include <array>
 #include <map>
+
+#include "base/error.h"
 
 namespace dance::lowrank {
 namespace {
@@ -34,17 +37,26 @@ TileRecord describe_tile(const Source& source, uint64_t index, uint64_t parity) 
   record.lifetimes = source.lifetimes == nullptr ? nullptr : source.lifetimes + tile.position;
   record.codes = source.codes == nullptr ? nullptr : source.codes + tile.position;
   record.code_stride = source.tiling.num_positions;
+  record.prompt_rank = choose_prompt_rank(record.rank, source.wait);
+  record.debt_rank = source.debt_rank;
+  if (record.rank - record.prompt_rank > record.debt_rank) throw ArgumentError("lowrank: expected room for the debt");
+  if (source.debt_rank > 0) {
+    record.debt = source.debts + index;
+    record.debt_codes = source.debt_codes + tile.position;
+    record.debt_scales = source.debt_scales + tile.position;
+  }
   return record;
 }
 
 // Returns the tiles by kind, and the kinds in the order of their first tiles.
 std::vector<std::vector<Member>> group_tiles(const std::vector<Source>& sources, uint64_t parity) {
   std::vector<std::vector<Member>> groups;
-  std::map<std::array<uint64_t, 5>, uint64_t> group_numbers;
+  std::map<std::array<uint64_t, 6>, uint64_t> group_numbers;
   for (uint64_t source = 0; source < sources.size(); ++source) {
     for (uint64_t index = 0; index < sources[source].tiling.tiles.size(); ++index) {
       const TileRecord record = describe_tile(sources[source], index, parity);
-      const std::array kind{record.rows, record.columns, record.rank, record.next_rank, record.sends_rows};
+      const std::array kind{record.rows,        record.columns,   record.rank,
+                            record.prompt_rank, record.next_rank, record.sends_rows};
       const auto [entry, is_new] = group_numbers.try_emplace(kind, groups.size());
       if (is_new) groups.emplace_back();
       groups[entry->second].push_back({source, record});
@@ -60,14 +72,20 @@ void place_tile(TileRecord& record, Offsets& next, uint32_t count_bits) {
   record.basis_offset = next.basis;
   record.gram_offset = next.gram;
   record.factor_offset = next.factor;
+  record.prompt_offset = next.prompt;
+  record.late_offset = next.late;
   const uint64_t rows_per_word = kExactBits / count_bits;
   const uint64_t num_words = record.lifetimes == nullptr ? 0 : (record.rows + rows_per_word - 1) / rows_per_word;
   const bool sends_rows = record.sends_rows != 0;
-  next.report += kRowCounts + num_words;
+  const uint64_t factor_length = sends_rows ? record.rows : record.columns;
+  record.veto_offset = next.report + kRowCounts + num_words;
+  next.report = record.veto_offset + (record.debt_rank > 0 ? 1 : 0);
   next.position += record.rows + record.columns;
   next.basis += record.rank * (sends_rows ? record.columns : record.rows);
   next.gram += record.rank * record.rank;
-  next.factor += (record.rank == 0 ? record.rows : record.rank) * (sends_rows ? record.rows : record.columns);
+  next.prompt += (record.rank == 0 ? record.rows : record.prompt_rank) * factor_length;
+  next.late += (record.rank - record.prompt_rank) * factor_length;
+  next.factor = next.prompt + next.late;
 }
 
 }  // namespace
@@ -77,9 +95,11 @@ Layout::Layout(const std::vector<Source>& sources, uint64_t parity, uint32_t cou
   for (std::vector<Member>& members : group_tiles(sources, parity)) {
     sizes.gram = sizes.factor;  // a run's Gram matrices lie in the place of its factors, which is large enough
     const TileRecord& kind = members[0].record;
-    runs.push_back({kind.rows, kind.columns, kind.rank, kind.sends_rows != 0, table.size(), members.size(), sizes});
+    runs.push_back({kind.rows, kind.columns, kind.rank, kind.prompt_rank, /*debt_rank=*/0, kind.sends_rows != 0,
+                    table.size(), members.size(), sizes});
     for (auto& [source, record] : members) {
       place_tile(record, sizes, count_bits);
+      runs.back().debt_rank = std::max(runs.back().debt_rank, record.debt_rank);
       if (sources[source].tiling.is_matrix()) tile_numbers_[source].push_back(table.size());
       numel += record.rows * record.columns;
       table.push_back(record);

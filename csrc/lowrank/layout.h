@@ -12,23 +12,28 @@ namespace dance::lowrank {
 // One gradient of a message, with its residual and state. These are the fields of TileRecord, for the whole tensor.
 struct Source {
   Tiling tiling;
-  double density;
+  double density, wait;
   uint64_t bucket, dtype, grad_offset;
   float* residual;
   History* histories;
   float* powers;
   float* lifetimes;
   int8_t* codes;
+  uint64_t debt_rank;
+  Debt* debts;
+  int8_t* debt_codes;
+  float* debt_scales;
 };
 
 // A place in each array of a message.
 struct Offsets {
-  uint64_t report = 0, position = 0, basis = 0, gram = 0, factor = 0;
+  uint64_t report = 0, position = 0, basis = 0, gram = 0, factor = 0, prompt = 0, late = 0;
 };
 
 // The consecutive tiles that have one shape, rank and side, so that a GPU can multiply them together.
 struct Run {
-  uint64_t rows, columns, rank;
+  uint64_t rows, columns, rank, prompt_rank;
+  uint64_t debt_rank;  // the largest of its tiles
   bool sends_rows;
   uint64_t first_tile, num_tiles;
   Offsets start;

@@ -13,8 +13,19 @@ namespace {
 
 inline View view_basis(const Tile& tile) { return {tile.basis(), tile.rank, tile.basis_length(), tile.basis_length()}; }
 
-inline View view_factor(const Tile& tile, float* factor) {
-  return {factor, tile.directions(), tile.factor_length(), tile.factor_length()};
+inline View view_factor(const Tile& tile, float* factor, uint32_t directions) {
+  return {factor, directions, tile.factor_length(), tile.factor_length()};
+}
+
+// Returns a matrix of codes, whose rows are `stride` apart, as floats.
+inline View convert_to(Scratch& scratch, const int8_t* codes, uint32_t rows, uint32_t columns, uint64_t stride) {
+  const View target = scratch.take(rows, columns);
+  for (uint32_t i = 0; i < rows; ++i) {
+    const int8_t* __restrict row_codes = codes + i * stride;
+    float* __restrict values = target.row(i);
+    for (uint32_t j = 0; j < columns; ++j) values[j] = static_cast<float>(row_codes[j]);
+  }
+  return target;
 }
 
 inline View copy_to(Scratch& scratch, const View& source) {
@@ -29,14 +40,23 @@ inline View transpose_to(Scratch& scratch, const View& source) {
   return target;
 }
 
-// Lists the cache lines of gradient and residual in a block of a tile.
-template <Dtype dtype>
+// Lists cache lines in a block of a tile.
 class BlockLines {
  public:
+  // Those of gradient and residual.
+  template <Dtype dtype>
   Prefetches list(const Tile& tile, uint32_t top) {
     const char** end = lines_;
     for (uint32_t row = top; row < at_most(top + kBlockRows, tile.rows); ++row) {
       end = append(end, find_gradient<dtype>(tile, row), tile.columns);
+      end = append(end, tile.record.residual + row * tile.record.stride, tile.columns);
+    }
+    return {lines_, end};
+  }
+
+  Prefetches list_residual(const Tile& tile, uint32_t top) {
+    const char** end = lines_;
+    for (uint32_t row = top; row < at_most(top + kBlockRows, tile.rows); ++row) {
       end = append(end, tile.record.residual + row * tile.record.stride, tile.columns);
     }
     return {lines_, end};
@@ -68,24 +88,19 @@ void gather_block(const Team& team, const Tile& tile, uint32_t top, const View& 
   for (uint32_t i = 0; i < balanced.rows; ++i) gather<dtype>(team, tile, top + i, balanced.row(i));
 }
 
-template <Dtype dtype, class Team>
-void scatter_block(const Team& team, const Tile& tile, uint32_t top, const View& sent, const View& mean) {
-  for (uint32_t i = 0; i < sent.rows; ++i) scatter<dtype>(team, tile, top + i, sent.row(i), mean.row(i));
-}
-
 // local factor = basis * balanced', if the tile sends its rows, and else basis * balanced.
 template <Dtype dtype, class Team>
 void compute_factor(const Team& team, const Tile& tile, Scratch scratch) {
-  const View factor = view_factor(tile, tile.local_factor());
+  const View factor = view_factor(tile, tile.local_factor(), tile.directions());
   if (tile.rank == 0) return gather_block<dtype>(team, tile, 0, factor);
   const View basis = tile.sends_rows() ? transpose_to(scratch, view_basis(tile)) : view_basis(tile);
   const View product = tile.sends_rows() ? scratch.take(kBlockRows, tile.rank) : scratch.take(tile.rank, tile.columns);
   const View block = scratch.take(kBlockRows, tile.columns);
-  BlockLines<dtype> lines;
+  BlockLines lines;
   for (uint32_t top = 0; top < tile.rows; top += kBlockRows) {
     const View balanced = block.take_rows(0, tile.rows - top);
     gather_block<dtype>(team, tile, top, balanced);
-    Prefetches next_block = lines.list(tile, top + kBlockRows);
+    Prefetches next_block = lines.list<dtype>(tile, top + kBlockRows);
     if (tile.sends_rows()) {
       multiply(balanced, basis, product, /*adds=*/false, next_block);
       transpose(product.take_rows(0, balanced.rows), factor.take_columns(top, kBlockRows));
@@ -96,29 +111,81 @@ void compute_factor(const Team& team, const Tile& tile, Scratch scratch) {
   if (!tile.sends_rows()) copy(product, factor);
 }
 
-// Multiplies the local and the mean factor by the basis, and scatters the results to residual and gradient.
+// The matrix by_row' * by_column of a tile, a block at a time. `by_column` comes from a Scratch.
+struct Product {
+  View by_row, by_column, left_block, block;
+
+  View compute_block(uint32_t top, Prefetches& prefetches) const {
+    const View left = left_block.take_rows(0, by_row.columns - top);
+    transpose(by_row.take_columns(top, kBlockRows), left);
+    multiply(left, by_column, block, /*adds=*/false, prefetches);
+    return block.take_rows(0, left.rows);
+  }
+};
+
+inline Product make_product(const View& by_row, const View& by_column, Scratch& scratch) {
+  const View left_block = scratch.take(kBlockRows, by_row.rows);
+  return {by_row, by_column, left_block, scratch.take(kBlockRows, by_column.columns)};
+}
+
+// Returns the product of a factor and a basis. The one with a value for each column comes from a Scratch.
+inline Product join(const Tile& tile, const View& factor, const View& basis, Scratch& scratch) {
+  return tile.sends_rows() ? make_product(factor, basis, scratch) : make_product(basis, factor, scratch);
+}
+
+inline View copy_if(bool is_needed, Scratch& scratch, const View& source) {
+  return is_needed ? copy_to(scratch, source) : source;
+}
+
+inline Product unpack_debt(const Tile& tile, Scratch& scratch) {
+  const uint32_t directions = tile.debt_directions();
+  const int8_t* codes = tile.record.debt_codes;
+  const View by_row = convert_to(scratch, codes, directions, tile.rows, tile.record.code_stride);
+  const View by_column = convert_to(scratch, codes + tile.rows, directions, tile.columns, tile.record.code_stride);
+  return make_product(by_row, by_column, scratch);
+}
+
+// Multiplies the prompt directions of the local and the mean factor by the basis, and scatters the results to residual
+// and gradient, together with the debt.
 template <Dtype dtype, class Team>
 void expand_factors(const Team& team, const Tile& tile, Scratch scratch) {
-  const View local_factor = view_factor(tile, tile.local_factor());
-  const View mean_factor = view_factor(tile, tile.mean_factor());
-  if (tile.rank == 0) return scatter_block<dtype>(team, tile, 0, local_factor, mean_factor);
-  // A matrix is by_row' * by_column. One of these is its factor, and the other the basis.
-  const View basis = view_basis(tile);
-  const View sent_by_row = tile.sends_rows() ? local_factor : basis;
-  const View sent_by_column = copy_to(scratch, tile.sends_rows() ? basis : local_factor);
-  const View mean_by_column = tile.sends_rows() ? sent_by_column : copy_to(scratch, mean_factor);
-  const View left_block = scratch.take(kBlockRows, tile.rank);
-  const View sent = scratch.take(kBlockRows, tile.columns);
-  const View mean = scratch.take(kBlockRows, tile.columns);
-  BlockLines<dtype> lines;
+  const Part part = tile.prompt();
+  const View local_factor = view_factor(tile, part.local, part.directions);
+  const View mean_factor = view_factor(tile, part.mean, part.directions);
+  const bool is_whole = tile.rank == 0;
+  const bool has_debt = tile.debt_directions() > 0;
+  const Product debt_product = has_debt ? unpack_debt(tile, scratch) : Product{};
+  Product sent_product{};
+  Product mean_product{};
+  if (!is_whole) {
+    const View basis = copy_if(tile.sends_rows(), scratch, view_basis(tile).take_rows(0, part.directions));
+    sent_product = join(tile, copy_if(!tile.sends_rows(), scratch, local_factor), basis, scratch);
+    mean_product = join(tile, copy_if(!tile.sends_rows(), scratch, mean_factor), basis, scratch);
+  }
+  BlockLines lines;
   for (uint32_t top = 0; top < tile.rows; top += kBlockRows) {
-    const View left = left_block.take_rows(0, tile.rows - top);
-    Prefetches this_block = lines.list(tile, top);
-    transpose(sent_by_row.take_columns(top, kBlockRows), left);
-    multiply(left, sent_by_column, sent, /*adds=*/false, this_block);
-    if (tile.sends_rows()) transpose(mean_factor.take_columns(top, kBlockRows), left);
-    multiply(left, mean_by_column, mean, /*adds=*/false, this_block);
-    scatter_block<dtype>(team, tile, top, sent.take_rows(0, left.rows), mean);
+    Prefetches this_block = is_whole ? Prefetches{} : lines.list<dtype>(tile, top);
+    const View debt = has_debt ? debt_product.compute_block(top, this_block) : View{};
+    const View sent = is_whole ? local_factor.take_rows(top, kBlockRows) : sent_product.compute_block(top, this_block);
+    const View mean = is_whole ? mean_factor.take_rows(top, kBlockRows) : mean_product.compute_block(top, this_block);
+    for (uint32_t i = 0; i < sent.rows; ++i) scatter<dtype>(team, tile, top + i, sent.row(i), mean.row(i), debt.row(i));
+  }
+}
+
+// Multiplies the late directions of the local factor by the basis, and deducts the result from the residual.
+template <class Team>
+void deduct_late(const Team& team, const Tile& tile, Scratch scratch) {
+  if (!tile.is_split()) return;
+  const Part late = tile.late();
+  const uint32_t length = tile.basis_length();
+  const View basis = convert_to(scratch, tile.late_basis(), late.directions, length, length);
+  const View factor = copy_if(!tile.sends_rows(), scratch, view_factor(tile, late.local, late.directions));
+  const Product product = join(tile, factor, basis, scratch);
+  BlockLines lines;
+  for (uint32_t top = 0; top < tile.rows; top += kBlockRows) {
+    Prefetches this_block = lines.list_residual(tile, top);
+    const View sent = product.compute_block(top, this_block);
+    for (uint32_t i = 0; i < sent.rows; ++i) deduct(team, tile, top + i, sent.row(i));
   }
 }
 
@@ -136,6 +203,8 @@ void run_product(ProductPass pass, const Team& team, const Tile& tile, Scratch s
   const auto dtype = static_cast<Dtype>(tile.record.dtype);
   if (pass == ProductPass::grams) {
     compute_gram(tile, scratch);
+  } else if (pass == ProductPass::deduct) {
+    deduct_late(team, tile, scratch);
   } else if (dtype == Dtype::float32) {
     run_product_as<Dtype::float32>(pass, team, tile, scratch);
   } else if (dtype == Dtype::float16) {

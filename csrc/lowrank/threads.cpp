@@ -33,14 +33,15 @@ struct alignas(64) CacheLine {
   float values[16];
 };
 
-// Returns a bound on the scratch that products.h takes for a tile: two factors and three blocks, with their padding.
+// Returns a bound on the scratch that products.h takes for a tile: two factors, both sides of its debt, and
+// six blocks, with their padding.
 uint64_t count_scratch_lines(const Message& message) {
   uint64_t max_lines = 0;
   for (uint64_t index = 0; index < message.num_tiles; ++index) {
     const TileRecord& tile = message.tiles[index];
-    const uint64_t padded_side = std::max(tile.rows, tile.columns) + 32;
-    const uint64_t numel = (2 * (tile.rank + 32) + 3 * uint64_t{kBlockRows}) * padded_side;
-    if (tile.rank > 0) max_lines = std::max(max_lines, numel * sizeof(float) / sizeof(CacheLine) + 1);
+    const uint64_t padded_side = std::max({tile.rows, tile.columns, tile.debt_rank}) + 32;
+    const uint64_t numel = (2 * (tile.rank + tile.debt_rank + 32) + 6 * (uint64_t{kBlockRows} + 8)) * padded_side;
+    if (tile.rank + tile.debt_rank > 0) max_lines = std::max(max_lines, numel * sizeof(float) / sizeof(CacheLine) + 1);
   }
   return max_lines;
 }

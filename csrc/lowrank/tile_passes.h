@@ -194,7 +194,8 @@ DANCE_HD float decode_size(float sum, const Tile& tile, const History& history) 
   return knows_size(history) ? square_root(sum) * history.usual_size : sum * square_root(tile.message.share);
 }
 
-// Writes this rank's report: the norm of its factor, the size of its gradient, and the rows that have one.
+// Writes this rank's report: the norm of its factor, the size of its gradient, and the rows that have one. It also
+// copies the factor to where the all-reduces take it.
 template <class Team>
 DANCE_HD void report(const Team& team, const Tile& tile) {
   const uint32_t rows = tile.rows;
@@ -203,12 +204,18 @@ DANCE_HD void report(const Team& team, const Tile& tile) {
   const float* row_peaks = tile.row_peaks();
   float* report_fields = tile.report();
 
+  for (uint64_t k = 0; k < tile.directions(); ++k) {
+    const float* __restrict local = factor + k * length;
+    float* __restrict mean = tile.mean_direction(k);
+    for (uint32_t i = team.first(); i < length; i += Team::kSize) mean[i] = local[i];
+  }
   const float norm = find_norm(team, factor, tile.directions(), length);
   const float size = tile.message.weight * find_norm(team, row_peaks, 1, rows);
   const bool has_gradient = find_peak(team, row_peaks, 1, rows) > 0.0f;
   if (team.first() == 0) {
     report_fields[kNorm] = norm;
     report_fields[kGradientSize] = has_gradient ? encode_size(size, *tile.record.history) : 0.0f;
+    if (tile.record.debt_rank > 0) tile.message.reports[tile.record.veto_offset] = tile.record.debt->veto;
   }
   if (tile.record.lifetimes == nullptr) return;
   // Packs a count of 0 or 1 for each row into floats, in which the all-reduce adds them up as integers.
@@ -243,20 +250,22 @@ DANCE_HD float age_rows(const Team& team, const Tile& tile) {
   return fold<Fold::maximum>(team, tile.rows);
 }
 
-// Divides the mean factor by `code_size` and rounds it, and turns the local factor into this rank's part of that. The
-// parts of all ranks add up to the rounded mean. Positions with the scale 0 are cleared.
+// Rounds the mean factor to codes, such that its peak becomes kMaxCode, and returns the value of one unit. It turns the
+// local factor into this rank's share of that; the shares of all ranks add up to the rounded mean. Positions with the
+// scale 0 are cleared.
 template <class Team>
-DANCE_HD void round_factors(const Team& team, const Tile& tile, float code_size) {
+DANCE_HD float round_factors(const Team& team, const Tile& tile, const Part& part) {
   const uint32_t length = tile.factor_length();
-  const float* __restrict scales = tile.scales() + tile.first_factor_position();
+  const float code_size = larger(find_peak(team, part.mean, part.directions, length), kNegligible) / kMaxCode;
+  const float* __restrict scales = part.scales + tile.first_factor_position();
   const float inverse_size = 1.0f / code_size;
   const float share = tile.message.share;
   const bool is_whole = tile.rank == 0;
-  for (uint64_t k = 0; k < tile.directions(); ++k) {
+  for (uint64_t k = 0; k < part.directions; ++k) {
     const uint64_t start = k * length;
-    float* __restrict mean = tile.mean_factor() + start;
-    float* __restrict local = tile.local_factor() + start;
-    const float* __restrict errors = tile.errors() + start;
+    float* __restrict mean = part.mean + start;
+    float* __restrict local = part.local + start;
+    const float* __restrict errors = part.errors + start;
     for (uint32_t i = team.first(); i < length; i += Team::kSize) {
       const float exact = mean[i] * (scales[i] == 0.0f ? 0.0f : inverse_size);
       const float code = is_whole ? exact : round_to_integer(exact);
@@ -265,14 +274,15 @@ DANCE_HD void round_factors(const Team& team, const Tile& tile, float code_size)
       mean[i] = code;
     }
   }
+  return code_size;
 }
 
 // Moves the powers of the side that was sent towards those of this step. `team.energies` holds the mean factor's sum of
 // squares at each position, which is still balanced. Positions with the scale 0 keep their powers.
 template <class Team>
-DANCE_HD void update_powers(const Team& team, const Tile& tile, float steps) {
+DANCE_HD void update_powers(const Team& team, const Tile& tile, const Part& part, float steps) {
   const uint32_t length = tile.factor_length();
-  const float* scales = tile.scales() + tile.first_factor_position();
+  const float* scales = part.scales + tile.first_factor_position();
   float* powers = tile.record.powers + tile.first_factor_position();
   for (uint32_t i = team.first(); i < length; i += Team::kSize) team.terms[i] = scales[i] == 0.0f ? 0.0f : 1.0f;
   const float num_live = fold<Fold::sum>(team, length);
@@ -301,7 +311,7 @@ DANCE_HD void store_factor(const Team& team, const Tile& tile) {
     for (uint32_t i = team.first(); i < length; i += Team::kSize) codes[i] = newer_codes[i];
   }
   for (uint64_t k = 0; k < tile.rank; ++k) {
-    const float* __restrict mean = tile.mean_factor() + k * length;
+    const float* __restrict mean = tile.mean_direction(k);
     int8_t* __restrict codes = tile.record.codes + k * tile.record.code_stride + tile.first_factor_position();
     for (uint32_t i = team.first(); i < length; i += Team::kSize) {
       codes[i] = static_cast<int8_t>(static_cast<int32_t>(mean[i]));
@@ -309,9 +319,12 @@ DANCE_HD void store_factor(const Team& team, const Tile& tile) {
   }
 }
 
-// Updates the history, the powers and the basis from a step whose factors have the `norm`, and whose gradients `size`.
+// Updates the history, the powers and the basis, once `part`, the last of the factor, has arrived.
 template <class Team>
-DANCE_HD void learn(const Team& team, const Tile& tile, History history, float norm, float size) {
+DANCE_HD void learn(const Team& team, const Tile& tile, const Part& part, History history) {
+  const float norm_bound = tile.report()[kNorm];
+  const float norm = norm_bound > 0.0f ? unit_of(tile, history) * norm_bound : 0.0f;
+  const float size = decode_size(tile.report()[kGradientSize], tile, history);
   // After a divergence and a return to a checkpoint, all that the tile remembers is wrong. A batch with a tiny gradient
   // does not look like that, because the residual keeps up the norm.
   const bool has_collapsed = kCollapse * larger(norm, size) < larger(last_norm_of(tile, history), history.usual_size);
@@ -319,7 +332,7 @@ DANCE_HD void learn(const Team& team, const Tile& tile, History history, float n
     for (uint32_t i = team.first(); i < tile.rows + tile.columns; i += Team::kSize) tile.record.powers[i] = 1.0f;
     history = {};
   } else {
-    update_powers(team, tile, history.steps);
+    update_powers(team, tile, part, history.steps);
     history.usual_size = larger(size, kUsualDecay * history.usual_size);
   }
   store_factor(team, tile);
@@ -332,58 +345,148 @@ DANCE_HD void learn(const Team& team, const Tile& tile, History history, float n
   if (team.first() == 0) *tile.record.history = history;
 }
 
+// Returns the norm of the codes whose squares `team.energies` holds.
+template <class Team>
+DANCE_HD float find_code_norm(const Team& team, const Tile& tile) {
+  for (uint32_t i = team.first(); i < tile.factor_length(); i += Team::kSize) team.terms[i] = team.energies[i];
+  return square_root(fold<Fold::sum>(team, tile.factor_length()));
+}
+
+// Turns the scales that balance into those that make a gradient of the codes of `part`, times `weight`.
+template <class Team>
+DANCE_HD void invert_scales(const Team& team, const Tile& tile, const Part& part, float code_size, float code_norm,
+                            float weight) {
+  // A mean that exceeds the sum of the ranks' norms is mostly noise from larger tiles in the same packet, as in the
+  // first step. It is damped as by a Wiener filter, so that the noise cannot build up in the residual.
+  const float signal_share = smaller(tile.report()[kNorm] / (code_size * larger(code_norm, 1.0f)), 1.0f);
+  const float damped_code_size = code_size * signal_share * signal_share * weight;
+  // The scales of the rows also turn codes back into values, and divide by the norm of a basis vector twice: the tile
+  // is multiplied by the basis on its way in and again on its way out.
+  const float row_factor = tile.rank == 0 ? damped_code_size : damped_code_size / (kMaxCode * kMaxCode);
+  for (uint32_t i = team.first(); i < tile.rows + tile.columns; i += Team::kSize) {
+    part.scales[i] = part.scales[i] == 0.0f ? 0.0f : (i < tile.rows ? row_factor : 1.0f) / part.scales[i];
+  }
+}
+
+// Returns the gain of the tile's debt, which this step delivers unless a rank has vetoed that. One thread calls it.
+DANCE_HD float take_debt(const Tile& tile) {
+  if (tile.record.debt_rank == 0) return 0.0f;
+  Debt& debt = *tile.record.debt;
+  const float gain = tile.message.reports[tile.record.veto_offset] == 0.0f ? debt.gain : 0.0f;
+  debt.gain = 0.0f;
+  debt.veto = 0.0f;
+  return gain;
+}
+
+// Copies what `accept_late` needs of the scales and of the basis.
+template <class Team>
+DANCE_HD void keep_for_late(const Team& team, const Tile& tile) {
+  const Part late = tile.late();
+  for (uint32_t i = team.first(); i < tile.rows + tile.columns; i += Team::kSize) late.scales[i] = tile.scales()[i];
+  const float* __restrict basis = tile.basis() + uint64_t{tile.prompt_rank} * tile.basis_length();
+  int8_t* __restrict codes = tile.late_basis();
+  const uint32_t numel = late.directions * tile.basis_length();
+  for (uint32_t i = team.first(); i < numel; i += Team::kSize) {
+    codes[i] = static_cast<int8_t>(static_cast<int32_t>(basis[i]));
+  }
+}
+
 // Takes the results of the all-reduce: rounds the mean factor to 8 bits, learns from it, and writes the scales that
 // undo the balancing. A tile that is not finite becomes NaN, and one that no rank has used 0; both keep their state.
 template <class Team>
 DANCE_HD void accept(const Team& team, const Tile& tile) {
   const History history = *tile.record.history;
-  const uint32_t rows = tile.rows;
-  const uint32_t positions = rows + tile.columns;
-  const uint32_t length = tile.factor_length();
-  const float* report_fields = tile.report();
-  const float* mean = tile.mean_factor();
-  float* scales = tile.scales();
-  const float norm_bound = report_fields[kNorm];  // the sum of the ranks' norms
-  if (!is_finite(norm_bound) || report_fields[kGradientSize] == 0.0f) {
-    const float scale = is_finite(norm_bound) ? 0.0f : bits_float(kNanBits);
-    for (uint32_t row = team.first(); row < rows; row += Team::kSize) scales[row] = scale;
-    if (team.first() == 0) *tile.verdict = {/*residual_share=*/0.0f, /*is_outlier=*/0.0f, /*has_unused_rows=*/1.0f};
+  const Part part = tile.prompt();
+  const bool is_tile_finite = is_finite(tile.report()[kNorm]);
+  const float reported_size = tile.report()[kGradientSize];
+  const float debt_gain = is_tile_finite && team.first() == 0 ? take_debt(tile) : 0.0f;
+  if (!is_tile_finite || reported_size == 0.0f) {
+    const float scale = is_tile_finite ? 0.0f : bits_float(kNanBits);
+    for (uint32_t row = team.first(); row < tile.rows; row += Team::kSize) part.scales[row] = scale;
+    if (tile.is_split()) keep_for_late(team, tile);
+    if (team.first() == 0) {
+      *tile.verdict = {/*residual_share=*/0.0f, /*is_outlier=*/0.0f, /*has_unused_rows=*/1.0f, 0.0f, debt_gain};
+    }
     return;
   }
 
-  // Rounds the mean factor to codes. `code_size` is the value of one unit, such that the peak becomes kMaxCode.
   const float has_unused_rows = tile.record.lifetimes == nullptr ? 0.0f : age_rows(team, tile);
-  const float code_size = larger(find_peak(team, mean, tile.directions(), length), kNegligible) / kMaxCode;
-  round_factors(team, tile, code_size);
-  add_squares(team, mean, 1.0f, tile.directions(), length, team.energies);
-  for (uint32_t i = team.first(); i < length; i += Team::kSize) team.terms[i] = team.energies[i];
-  const float code_norm = square_root(fold<Fold::sum>(team, length));
+  const float code_size = round_factors(team, tile, part);
+  add_squares(team, part.mean, 1.0f, part.directions, tile.factor_length(), team.energies);
+  const float code_norm = find_code_norm(team, tile);
 
   // The script's clipping sees only what is sent. So the residual takes no more of an outlier than of a gradient at the
   // limit. The tile learns nothing from it but to expect larger ones, in case they persist.
-  const float reported_size = report_fields[kGradientSize];
   const bool is_outlier = knows_size(history) && reported_size > kOutlierGrowth * kOutlierGrowth;
   float residual_share = 1.0f;
   if (is_outlier) {
     residual_share = reported_size < kMaxReport ? kOutlierGrowth / square_root(reported_size) : 0.0f;
     if (team.first() == 0) tile.record.history->usual_size = kOutlierGrowth * history.usual_size;
-  } else {
-    const float norm = norm_bound > 0.0f ? unit_of(tile, history) * norm_bound : 0.0f;
-    learn(team, tile, history, norm, decode_size(reported_size, tile, history));
+  } else if (!tile.is_split()) {
+    learn(team, tile, part, history);
   }
   team.sync();
-  if (team.first() == 0) *tile.verdict = {residual_share, is_outlier ? 1.0f : 0.0f, has_unused_rows};
-
-  // A mean that exceeds the bound is mostly noise from larger tiles in the same packet, as in the first step. It is
-  // damped as by a Wiener filter, so that the noise cannot build up in the residual.
-  const float signal_share = smaller(norm_bound / (code_size * larger(code_norm, 1.0f)), 1.0f);
-  const float damped_code_size = code_size * signal_share * signal_share;
-  // Inverts the scales. Those of the rows also turn codes back into values, and divide by the norm of a basis vector
-  // twice: the tile is multiplied by the basis on its way in and again on its way out.
-  const float row_factor = tile.rank == 0 ? damped_code_size : damped_code_size / (kMaxCode * kMaxCode);
-  for (uint32_t i = team.first(); i < positions; i += Team::kSize) {
-    scales[i] = scales[i] == 0.0f ? 0.0f : (i < rows ? row_factor : 1.0f) / scales[i];
+  if (team.first() == 0) {
+    *tile.verdict = {residual_share, is_outlier ? 1.0f : 0.0f, has_unused_rows, code_size, debt_gain};
   }
+  if (tile.is_split()) keep_for_late(team, tile);
+  invert_scales(team, tile, part, code_size, code_norm, /*weight=*/1.0f);
+}
+
+// Stores the late directions as the tile's debt.
+template <class Team>
+DANCE_HD void store_debt(const Team& team, const Tile& tile, const Part& late) {
+  const uint32_t factor_length = tile.factor_length();
+  const uint32_t basis_length = tile.basis_length();
+  for (uint64_t k = 0; k < late.directions; ++k) {
+    int8_t* codes = tile.record.debt_codes + k * tile.record.code_stride;
+    int8_t* __restrict factor_codes = codes + tile.first_factor_position();
+    int8_t* __restrict basis_codes = codes + tile.first_basis_position();
+    const float* __restrict mean = late.mean + k * factor_length;
+    const int8_t* __restrict basis = tile.late_basis() + k * basis_length;
+    for (uint32_t i = team.first(); i < factor_length; i += Team::kSize) {
+      factor_codes[i] = static_cast<int8_t>(static_cast<int32_t>(mean[i]));
+    }
+    for (uint32_t i = team.first(); i < basis_length; i += Team::kSize) basis_codes[i] = basis[i];
+  }
+  for (uint32_t i = team.first(); i < tile.rows + tile.columns; i += Team::kSize) {
+    tile.record.debt_scales[i] = late.scales[i];
+  }
+  if (team.first() == 0) {
+    tile.record.debt->gain = 1.0f;
+    tile.record.debt->directions = static_cast<float>(late.directions);
+  }
+}
+
+// Does the same for the results of the late all-reduce, which become the debt. Of an outlier they keep only as much as
+// the residual, because they would swamp the next gradient.
+template <class Team>
+DANCE_HD void accept_late(const Team& team, const Tile& tile) {
+  const History history = *tile.record.history;
+  const Verdict verdict = *tile.verdict;
+  const Part late = tile.late();
+  if (!is_finite(tile.report()[kNorm]) || verdict.residual_share == 0.0f) {
+    for (uint32_t row = team.first(); row < tile.rows; row += Team::kSize) late.scales[row] = 0.0f;
+    return;
+  }
+
+  const uint32_t length = tile.factor_length();
+  const float code_size = round_factors(team, tile, late);
+  add_squares(team, late.mean, 1.0f, late.directions, length, team.energies);
+  const float code_norm = find_code_norm(team, tile);
+  if (verdict.is_outlier == 0.0f) {
+    // Adds the energies of the prompt directions, in units of the larger codes.
+    const float unit = larger(code_size, verdict.code_size);
+    const float late_weight = code_size / unit;
+    add_squares(team, tile.prompt().mean, verdict.code_size / unit, tile.prompt_rank, length, team.terms);
+    for (uint32_t i = team.first(); i < length; i += Team::kSize) {
+      team.energies[i] = team.energies[i] * late_weight * late_weight + team.terms[i];
+    }
+    learn(team, tile, late, history);
+  }
+  team.sync();
+  invert_scales(team, tile, late, code_size, code_norm, verdict.residual_share);
+  store_debt(team, tile, late);
 }
 
 template <class Team>
@@ -395,8 +498,10 @@ DANCE_HD void run_on_tile(TilePass pass, const Team& team, const Message& messag
     orthonormalize(team, tile);
   } else if (pass == TilePass::report) {
     report(team, tile);
-  } else {
+  } else if (pass == TilePass::accept) {
     accept(team, tile);
+  } else if (tile.is_split()) {
+    accept_late(team, tile);
   }
 }
 

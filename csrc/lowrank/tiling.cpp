@@ -36,6 +36,10 @@ uint64_t choose_rows(const std::vector<uint64_t>& shape, uint64_t numel) {
 
 }  // namespace
 
+uint64_t choose_prompt_rank(uint64_t rank, double wait) {
+  return std::min(rank, static_cast<uint64_t>(std::max(1.0, std::nearbyint(wait * static_cast<double>(rank)))));
+}
+
 // The short factor of a thin tile, such as a LoRA adapter, costs little. It gets a higher rank, with several of the
 // latest long factors as its basis.
 Ranks Rectangle::choose_ranks(double density) const {

@@ -11,6 +11,9 @@ struct Ranks {
   uint64_t by_row, by_column;
 };
 
+// Returns for how many of `rank` directions a step waits, if that is the share `wait` of them.
+uint64_t choose_prompt_rank(uint64_t rank, double wait);
+
 // The tile of a flat gradient that begins at element `offset`, with rows `stride` apart. Arrays by position hold its
 // rows and then its columns, from `position` on.
 struct Rectangle {

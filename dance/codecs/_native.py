@@ -26,6 +26,7 @@ LowRankTiling = _core.LowRankTiling
 LowRankSource = _core.LowRankSource
 LowRankLayout = _core.LowRankLayout
 LowRankPasses = _core.LowRankPasses
+choose_prompt_rank = _core.choose_prompt_rank
 Reduction = _core.Reduction
 Meter = _core.Meter
 codecs = _core.codecs

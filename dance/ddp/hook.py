@@ -26,6 +26,7 @@ from dance.ddp.low_rank import announce_bucket, uses_low_rank
 from dance.ddp.parameters import find_ddp_module
 from dance.ddp.reduction import reduce_batch
 from dance.ddp.state import CompressionState
+from dance.ddp.timing import begin_stall, end_stall
 from dance.distributed.bypass import bypass
 from dance.distributed.group import get_group_and_state
 from dance.distributed.settings_check import check_same, common_seed
@@ -162,14 +163,17 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
     parameters = bucket.parameters()
     description = _describe_bucket(state, bucket, parameters)
     device = parameters[0].device
-    _, group_state = get_group_and_state(state.module.group)
+    _, group_state = get_group_and_state(state.group)
     use_stream = group_state.use_side_stream  # on a GPU, the backward pass does not wait for the hook's work
+    stall = begin_stall(state, device, is_first=bucket.index() == 0)
     if uses_low_rank(state):
         announce_bucket(state, bucket.buffer(), is_first=bucket.index() == 0)
         if device.type == "cuda":  # nor does the link wait for the arithmetic of the next message
             use_stream = state.low_rank.stream.run_after_current
     with use_stream(device):
         # The first bucket begins the step. The parameter tells whether gradients are being accumulated.
+        if bucket.index() == 0 and not uses_low_rank(state):
+            state.low_rank.end_overlap()
         state.begin(parameters[0])
         if description is None:
             future = _reduce_uncompressed(state.module.group, bucket)
@@ -177,6 +181,7 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
             future = _reduce_bucket(state, description, bucket.buffer())
         if bucket.is_last():
             _finish_step(state)
+    end_stall(stall, future, is_last=bucket.is_last())
     return future
 
 

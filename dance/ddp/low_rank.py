@@ -21,11 +21,13 @@ from dance.distributed.meters import GroupLink
 from dance.lowrank.budget import Budget
 from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
+from dance.lowrank.rate import Outlook
 from dance.lowrank.settings import LowRankCodec
 
 # Messages of a step. More of them overlap better with the backward pass, and fewer fill a GPU better.
 MAX_MESSAGES = 6
 _MAX_DISTANT_MESSAGES = 4  # over NCCL, where each waits for the link's delay after the one before it
+_LATE_MESSAGE_NUMEL = 1 << 22  # on a CPU; a small prompt part gains less by leaving early than its calls cost
 _BUCKET_NUMEL = 1 << 23  # holds one of DDP's usual buckets
 
 
@@ -41,8 +43,10 @@ def announce_bucket(state: CompressionState, buffer: torch.Tensor, *, is_first: 
     if is_first:
         assert state.look_ahead is not None
         floor_bits = state.module.budget.choose_floor_bits(under_muon=state.look_ahead.follows_muon)
-        ends = list_message_ends(state.module.budget, _count_messages(state, buffer.device))
-        state.low_rank.begin_step(state.codec, floor_bits, _make_peers(state), buffer.device, ends)
+        outlook = Outlook(floor_bits=floor_bits, compute_s=state.pace.clock.compute_s)
+        state.low_rank.begin_step(state.codec, outlook, _make_peers(state), buffer.device)
+        num_messages = _count_messages(state, buffer.device)
+        state.low_rank.message_ends = list_message_ends(state.module.budget, num_messages)
     state.low_rank.rate.add_bucket(buffer.numel())
 
 
@@ -61,7 +65,9 @@ def list_message_ends(budget: Budget, num_messages: int) -> list[int]:
 
 
 def _count_messages(state: CompressionState, device: torch.device) -> int:
-    group_state = get_state(state.module.group)
+    if state.low_rank.rate.wait < 1.0 and device.type == "cpu":
+        return min(MAX_MESSAGES, 1 + state.module.budget.numel // _LATE_MESSAGE_NUMEL)
+    group_state = get_state(state.group)
     is_gloo = group_state.choose_backend(device).is_gloo  # there distant messages travel together
     return _MAX_DISTANT_MESSAGES if not is_gloo and group_state.is_distant else MAX_MESSAGES
 
@@ -104,11 +110,11 @@ def _get_residuals(
 
 
 def _make_peers(state: CompressionState) -> Peers:
-    module = state.module
+    group = state.group
     return Peers(
-        world=dist.get_world_size(module.group),
-        submit=lambda request: submit_bucket(request, module.group, state.sites),
-        link=GroupLink(module.group),
+        world=dist.get_world_size(group),
+        submit=partial(submit_bucket, group=group, sites=state.sites),
+        link=GroupLink(group),
         hierarchical=state.hierarchical,
         seed=state.seed,
         count=state.count_low_rank,

@@ -87,6 +87,7 @@ def _reduce_low_rank(state: CompressionState, batch: Batch) -> Futures:
 
 def _reduce_encoded(state: CompressionState, batch: Batch, parts: Sequence[CodecPart]) -> Futures:
     """Reduces ``parts`` by compressed collectives: one call for those with residuals, one for the others."""
+    state.low_rank.settle(batch.bucket.names)  # in the last step they may have been sent as factors
     futures = []
     for with_feedback in (True, False):
         call_parts = [part for part in parts if state.keeps_residual(part.codec) is with_feedback]
@@ -122,7 +123,7 @@ def _start_all_reduce(
         two_hops=with_feedback,
         window_nbytes=_WINDOW_NBYTES,  # a larger call is sent in several pieces, one after another
     )
-    work = submit_bucket(request, state.module.group, state.sites)
+    work = submit_bucket(request, state.group, state.sites)
 
     def store_results() -> None:
         for part, grads in zip(parts, grads_by_part, strict=True):

@@ -13,6 +13,7 @@ grouping. So the state also records the buckets of the last step.
 from __future__ import annotations
 
 import warnings
+import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -39,14 +40,16 @@ from dance.ddp.snapshot import RankSnapshot, RankStates, SnapshotOrigin, reorder
 from dance.distributed import CallStats, Work
 from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.connections import link_stats
-from dance.distributed.hierarchy import GroupLike, parse_sites
+from dance.distributed.hierarchy import GroupLike, get_twin, parse_sites
+from dance.distributed.meters import add_carrier
 from dance.distributed.settings_check import describe_codec
 from dance.distributed.staging import copy_to_host
 from dance.distributed.totals import Totals
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
 from dance.lowrank.reducer import Reducer
 from dance.lowrank.rollback import RollbackWatch
-from dance.lowrank.settings import LowRankCodec
+from dance.lowrank.settings import LowRankCodec, may_be_late
+from dance.pace.report import Pace
 from dance.policy import Auto, Policy
 
 
@@ -75,6 +78,8 @@ class CompressionState(HasRankState):
         group: The sites, one in each row, as a 2-D `DeviceMesh` or as lists of the module's ranks. By default
             they are the machines of torchrun.
         batch_norm: With "all-ranks", BatchNorm sees the batches of all ranks (docs/batch_norm.md).
+        report: Print after some steps, and at the end, how long a step computes and waits, and how much the
+            other machines add. `stats` then has these figures too.
 
     Example:
         >>> ddp.register_comm_hook(dance.ddp.CompressionState("int8"), dance.ddp.compress_hook)
@@ -96,7 +101,11 @@ class CompressionState(HasRankState):
         optimizer: Optimizers | None = None,
         look_ahead: Length | None = None,
         batch_norm: BatchNormSetting = "local",
+        report: bool = False,
     ) -> None:
+        self.pace = Pace(reports=report)
+        if report:
+            weakref.finalize(self, self.pace.end)  # also at exit
         self.norms = AllRanksNorm(batch_norm)
         self.look_ahead = make_look_ahead(optimizer, look_ahead)
         self.low_rank = Reducer()
@@ -170,6 +179,8 @@ class CompressionState(HasRankState):
             "group": self.sites,
             "batch_norm": self.norms.setting,
         }
+        if self.pace.reports:
+            options["report"] = True
         if self.look_ahead is not None:  # the copy follows no optimizer until it is attached
             options |= {"optimizer": (), "look_ahead": self.look_ahead.length}
         return _copied, (type(self), options, unpack_snapshot(self.state_dict()))
@@ -202,6 +213,18 @@ class CompressionState(HasRankState):
             require_look_ahead(self.look_ahead, algorithm)
             self.residuals.undo = False  # it needs no copy to skip a step that is not finite
         self._codec = algorithm
+
+    @property
+    def group(self) -> dist.ProcessGroup | None:
+        """The group of the hook's messages. The script's own collectives must not queue behind late ones."""
+        group = self.module.group
+        if group is None or group.size() == 1 or not may_be_late(self._codec):
+            return group
+        if self.sites is not None:  # their messages have connections of their own
+            return group
+        twin = get_twin(group)
+        add_carrier(group, twin, range(group.size()))
+        return twin
 
     def find_rule(self, name: str) -> Codec | None:
         """Returns the codec that ``rules`` give a parameter, if any."""
@@ -255,6 +278,7 @@ class CompressionState(HasRankState):
         hook, so that stays, and does what DDP does without one. `stats` and `state_dict` keep working.
         """
         self.is_closed = True
+        self.pace.end()
         self.norms.close()
         self._accumulation.close()
         if self.look_ahead is not None:
@@ -324,7 +348,9 @@ class CompressionState(HasRankState):
             self.norms.start_round(self.step, group, parameter.device)
         self._forget_nonfinite_step()
         if self._rollback is not None:
-            for name in filter(self.residuals.has_residual, self._rollback.begin_pass()):
+            loaded_names = self._rollback.begin_pass()
+            self.low_rank.drop_late(loaded_names)
+            for name in filter(self.residuals.has_residual, loaded_names):
                 self.residuals.residual(name).zero_()
         if self.look_ahead is not None:
             self.look_ahead.note_pass(self.low_rank.find_bits(self._codec))
@@ -347,6 +373,7 @@ class CompressionState(HasRankState):
         """
         if not self._world:
             return  # before the first step
+        self.low_rank.drop_late(self.module.sizes)
         self.residuals.forget_step(applied)
         if applied == 0.0:
             self.factors.forget_step()
@@ -405,15 +432,19 @@ class CompressionState(HasRankState):
         """Returns the totals of this rank, as `dance.distributed.stats` does, and the number of steps.
 
         With "lowrank", ``bits`` is the present number of bits per parameter, and ``outliers`` counts the
-        earlier steps whose gradient was too large to enter the residuals in full.
+        earlier steps whose gradient was too large to enter the residuals in full. With its option ``wait``,
+        that entry is the present share of the directions that a step waits for. With ``report``,
+        ``compute_s`` and ``wait_s`` are the seconds of all steps, and ``speedup`` is the examples per second
+        relative to this machine alone.
         """
         totals = {"steps": self.step, **self._totals.read()}
         totals["raw_bytes"] += self._projected_nbytes
         for name, value in self.factors.stats().items():
             totals[name] += value
         if isinstance(self._codec, LowRankCodec):
-            totals["bits"] = self.low_rank.find_bits(self._codec)
+            totals |= self.low_rank.describe_setting(self._codec)
             totals["outliers"] = self.low_rank.num_outliers
+        totals |= self.pace.stats()
         return totals | link_stats(group=None)  # rate, round trip and loss of the links to other machines
 
     def rescale(self, factor: float) -> None:
@@ -432,6 +463,7 @@ class CompressionState(HasRankState):
         """
         self._forget_nonfinite_step()
         self.low_rank.read_last_step()
+        self.low_rank.settle()
         policy_state = None
         if hasattr(self._codec, "state_dict"):
             policy_state = (self._codec.state_dict(),)  # checkpoint libraries do not flatten a tuple

@@ -32,6 +32,7 @@ GroupLike: TypeAlias = "dist.ProcessGroup | DeviceMesh | Sequence[Sequence[int]]
 
 # By process group: its hierarchy for given sites, and under None for its machines.
 _HIERARCHIES: WeakKeyDictionary[dist.ProcessGroup, dict[Sites | None, Hierarchy | None]] = WeakKeyDictionary()
+_TWINS: WeakKeyDictionary[dist.ProcessGroup, dist.ProcessGroup] = WeakKeyDictionary()
 # The groups of meshes, by their ranks and backends; dropped together with the default group.
 _GROUPS: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[tuple[int, ...], str], dist.ProcessGroup]] = (
     WeakKeyDictionary()
@@ -194,6 +195,16 @@ def find_site_place(group: GroupLike, device: torch.device, sites: Sites | None 
         return None
     lanes = range(hierarchy.index, hierarchy.num_lanes, hierarchy.size)
     return SitePlace(hierarchy.site, len(hierarchy.sites), lanes, hierarchy.num_lanes)
+
+
+def get_twin(group: dist.ProcessGroup) -> dist.ProcessGroup:
+    """Returns a group of the same ranks with connections of its own. All ranks make the first call together.
+
+    Its calls neither queue behind those of ``group``, nor must they keep an order with them.
+    """
+    if group not in _TWINS:
+        _TWINS[group] = _new_subgroup(group, dist.get_process_group_ranks(group), f"{group.group_name} twin")
+    return _TWINS[group]
 
 
 def hierarchies(group: dist.ProcessGroup) -> set[Hierarchy]:

@@ -55,7 +55,7 @@ def read_meters(group: dist.ProcessGroup) -> dict[int, LinkMeter]:
     meters = _read_own_meters(group)
     for carrier, ranks in carriers.items():
         if is_registered(carrier):
-            for sender, meter in _read_own_meters(carrier).items():
+            for sender, meter in read_meters(carrier).items():
                 meters[ranks[sender]] = meter
     return dict(sorted(meters.items()))
 

@@ -104,6 +104,10 @@ class Stopwatch:
         else:
             self._times_s.append(time.monotonic())
 
+    def wait(self) -> None:
+        """Returns when a GPU has passed the last stage."""
+        wait_for_event(self._events[-1] if self._events else None)
+
     def seconds(self) -> list[float]:
         """Returns the durations of the stages; a GPU must have passed the last one."""
         if self._device.type == "cuda":

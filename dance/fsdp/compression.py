@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn
-from weakref import WeakValueDictionary
 
 import torch
 import torch.distributed as dist
@@ -26,16 +26,18 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.feedback_snapshot import Place, check_residuals, widen_shard
 from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.staging import copy_to_host
-from dance.fsdp.low_rank import describe_shards, make_budget, make_peers
+from dance.fsdp.low_rank import describe_shards, make_budget, make_peers, make_team
 from dance.fsdp.message import GradientMessage, find_gradient_messages
 from dance.fsdp.replicas import ReplicaGroup, get_replica_group
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
+from dance.lowrank.rate import Outlook
 from dance.lowrank.reducer import Reducer
 from dance.lowrank.rollback import RollbackWatch
-from dance.lowrank.settings import LowRankCodec, is_low_rank
+from dance.lowrank.settings import LowRankCodec, is_low_rank, may_be_late
+from dance.pace.report import Pace
 
 # Results of attach, by id of the FSDP module. Each keeps its modules alive, so that no id is reused.
-_COMPRESSIONS: WeakValueDictionary[int, Compression] = WeakValueDictionary()
+_COMPRESSIONS: weakref.WeakValueDictionary[int, Compression] = weakref.WeakValueDictionary()
 _SAME_MODEL = "load it into the model that it was saved with"
 
 
@@ -73,6 +75,7 @@ class Compression(HasRankState):
         hierarchical: bool = True,
         optimizer: Optimizers | None = None,
         look_ahead: Length | None = None,
+        report: bool = False,
     ) -> None:
         if is_low_rank(codec):
             codec = LowRankCodec.parse(str(codec))
@@ -105,7 +108,11 @@ class Compression(HasRankState):
                 self.replicas[message.key] = ReplicaGroup(
                     message, group, partial(self._sum_between_replicas, message)
                 )
+        self.pace = Pace(reports=report and len(self.replicas) == len(self.messages))
+        if report:
+            weakref.finalize(self, self.pace.end)  # also at exit
         self._reduced_keys: set[str] = set()  # of the messages of this backward pass, or the last
+        self._first_key: str | None = None  # of the message with which the clock begins a step
         self._nonfinite_calls = NonFiniteCalls()  # true if one of them had NaN or infinity, at any rank
         self.bytes_sent = {"gradients": 0, "parameters": 0}
         self.raw_bytes = {"gradients": 0, "parameters": 0}
@@ -153,11 +160,24 @@ class Compression(HasRankState):
             if self._rollback is not None:
                 self._rollback.close()
             self.patches.undo()
+            self.pace.end()
         self.attached = False
 
     def close(self) -> None:
         """Undoes `attach`, as `detach` does."""
         self.detach()
+
+    def stats(self) -> dict[str, float]:
+        """Returns this rank's ``bytes_sent`` and ``raw_bytes``, and the other figures that
+        `dance.ddp.CompressionState.stats` has for "lowrank" and for ``report``.
+        """
+        figures: dict[str, float] = {
+            "bytes_sent": sum(self.bytes_sent.values()),
+            "raw_bytes": sum(self.raw_bytes.values()),
+        }
+        if is_low_rank(self.codec):
+            figures |= self.low_rank.describe_setting(LowRankCodec.parse(str(self.codec)))
+        return figures | self.pace.stats()
 
     def options(self) -> dict[str, Any]:
         """Returns the keyword arguments that all its collectives share."""
@@ -181,10 +201,21 @@ class Compression(HasRankState):
     ) -> None:
         """All-reduces this rank's shard of a message in place, compressed."""
         self.check(message, shard.numel() * message.world)
+        stall = None
+        if self.pace.reports or may_be_late(self.codec):
+            self.pace.team = self.pace.team or make_team(self._budget, group)
+            if self._first_key is None:
+                self._first_key = message.key
+            if message.key == self._first_key:
+                self.pace.begin_step()
+            stall = self.pace.clock.begin_stall(shard.device)
         if is_low_rank(self.codec):
             self._reduce_low_rank(message, shard, group)
         else:
+            self.low_rank.end_overlap()
             self.reduce(message, partial(dd.all_reduce, shard, group=group), shard).wait()
+        if stall is not None:
+            stall.lap()
 
     def _reduce_low_rank(
         self, message: GradientMessage, shard: torch.Tensor, group: dist.ProcessGroup
@@ -194,10 +225,9 @@ class Compression(HasRankState):
         assert self.look_ahead is not None
         peers = make_peers(group, self.seed, partial(self._count_bytes, "gradients"))
         if len(self._reduced_keys) == 1:
-            if self._is_in_step:
-                self.low_rank.finish_step()
             floor_bits = self._budget.choose_floor_bits(under_muon=self.look_ahead.follows_muon)
-            self.low_rank.begin_step(self.codec, floor_bits, peers, shard.device)
+            outlook = Outlook(floor_bits=floor_bits, compute_s=self.pace.clock.compute_s)
+            self.low_rank.begin_step(self.codec, outlook, peers, shard.device)
         self._is_in_step = len(self._reduced_keys) < len(self.messages)
         if self.low_rank.encoding.is_plain or shard.nbytes < self.min_bytes:
             self.reduce(message, partial(dd.all_reduce, shard, group=group), shard).wait()
@@ -207,6 +237,12 @@ class Compression(HasRankState):
             )
             self.low_rank.wait()
         if not self._is_in_step:
+            self.low_rank.finish_step()
+
+    def _finish_open_step(self) -> None:
+        """Ends a step of "lowrank" in which some messages have not come."""
+        if self._is_in_step:
+            self._is_in_step = False
             self.low_rank.finish_step()
 
     def count(self, kind: str, work: dd.Work) -> None:
@@ -224,6 +260,8 @@ class Compression(HasRankState):
     def forget_step(self, applied: float = 0.0) -> None:
         """Restores the residuals from before the last step (`dance.ddp.CompressionState.forget_step`)."""
         if self.feedback is not None and self._reduced_keys:
+            self._finish_open_step()
+            self.low_rank.drop_late([param.name for message in self.messages for param in message.parameters])
             self.feedback.forget_step(applied)
         self._nonfinite_calls.clear()
 
@@ -264,7 +302,9 @@ class Compression(HasRankState):
         """Undoes the last step if it was not finite, and begins a new one unless gradients accumulate."""
         if self._nonfinite_calls:
             self.forget_step()
+        self._finish_open_step()
         loaded_names = set() if self._rollback is None else self._rollback.begin_pass()
+        self.low_rank.drop_late(loaded_names)
         for message in self.messages:
             if loaded_names and feedback.has_residual(message.key):
                 message.clear_parameters(feedback.residual(message.key), loaded_names)
@@ -287,6 +327,7 @@ class Compression(HasRankState):
         if self._nonfinite_calls:
             self.forget_step()
         self.low_rank.read_last_step()
+        self.low_rank.settle()
         state = unwrap_snapshot(self.feedback.make_snapshot(copy_to_host))
         residuals: dict[str, torch.Tensor] = {}
         places: dict[str, Place] = {}

@@ -34,6 +34,7 @@ def attach(
     hierarchical: bool = True,
     optimizer: Optimizers | None = None,
     look_ahead: Length | None = None,
+    report: bool = False,
 ) -> Compression:
     """Compresses the communication of FSDP2 modules. All ranks call it, after ``fully_shard``.
 
@@ -49,7 +50,7 @@ def attach(
         hierarchical: Reduce gradients exactly within each site, and compress them between sites: the replicas
             of a 2-D mesh (HSDP), or else the machines of torchrun. With False the reduce-scatter is
             compressed on all links, and the all-reduce between replicas is not.
-        optimizer, look_ahead: As for `dance.ddp.CompressionState`.
+        optimizer, look_ahead, report: As for `dance.ddp.CompressionState`. The report needs replicas.
 
     Returns:
         The state, for statistics and checkpoints.
@@ -85,6 +86,7 @@ def attach(
         hierarchical=hierarchical,
         optimizer=optimizer,
         look_ahead=look_ahead,
+        report=report,
     )
     settings = {
         "codec": describe_codec(str(codec) if is_low_rank(codec) else compression.codec),

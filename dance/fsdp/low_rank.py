@@ -8,6 +8,7 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
+from dance.base import slurm
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.device_packets import coding_device
 from dance.distributed.execution import submit
@@ -18,6 +19,7 @@ from dance.fsdp.message import GradientMessage
 from dance.lowrank.budget import Budget
 from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
+from dance.pace.report import Team
 
 
 def make_peers(group: dist.ProcessGroup, seed: int, count: Callable[[Work, int], None]) -> Peers:
@@ -28,6 +30,16 @@ def make_peers(group: dist.ProcessGroup, seed: int, count: Callable[[Work, int],
         hierarchical=True,
         seed=seed,
         count=count,
+    )
+
+
+def make_team(budget: Budget, group: dist.ProcessGroup) -> Team:
+    return Team(
+        size=group.size(),
+        member="replica",
+        numel=budget.numel,
+        link=GroupLink(group),
+        is_speaker=slurm.get_local_rank(dist.get_rank(), dist.get_world_size()) == 0,
     )
 
 

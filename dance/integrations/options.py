@@ -15,6 +15,9 @@ from dance.local_sgd.arguments import as_codec, check_arguments, check_extra_ste
 from dance.local_sgd.limits import Limits
 from dance.lowrank.settings import is_low_rank
 
+RECOMMENDED = "recommended"  # the codec of `dance.attach`, which `choose_codec` replaces for a model
+RECOMMENDED_FOR_REPLICAS = "lowrank:wait=auto"
+
 
 def _list_options(function: Callable[..., object]) -> set[str]:
     """Returns the names of the options of a class or function that compresses a model."""
@@ -31,10 +34,13 @@ def check_options(codec: object, every: object, options: Mapping[str, Any]) -> d
     if codec is not None:
         kwargs["codec"] = codec
     if every is None:
-        if is_low_rank(codec) or kwargs.get("look_ahead") is not None:
+        if is_low_rank(codec) or codec == RECOMMENDED or kwargs.get("look_ahead") is not None:
             kwargs["optimizer"] = ()  # the run adds the trainer's, once they exist
         hook_names = kwargs.keys() & {"optimizer", *_list_options(CompressionState)}
-        CompressionState(**{name: kwargs[name] for name in hook_names})  # its constructor checks them
+        hook_options = {name: kwargs[name] for name in hook_names}
+        if codec == RECOMMENDED:
+            hook_options["codec"] = RECOMMENDED_FOR_REPLICAS
+        CompressionState(**hook_options)  # its constructor checks them
     elif is_low_rank(codec):
         raise ValueError(f"attach: the codec {codec!r} sends gradients in every step; leave every out")
     else:

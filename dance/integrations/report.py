@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Mapping
 from typing import Any
 
 import torch
 
 from dance.base import slurm
+from dance.base.say import say as say_with
 from dance.base.snapshot import rank_and_world
 from dance.ddp import CompressionState
 from dance.distributed.connections import link_stats
 from dance.distributed.settings_check import describe_codec
 from dance.fsdp import Compression
+from dance.integrations.options import RECOMMENDED
 from dance.integrations.patching import warn
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.overheads import NEGLIGIBLE_NBYTES
-from dance.lowrank.settings import LowRankCodec
+from dance.lowrank.settings import LowRankCodec, may_be_late
 
 State = LocalSGD | CompressionState | Compression  # of local SGD, DDP and FSDP
 
@@ -28,9 +29,12 @@ TEXT_TRACKERS = ("tensorboard", "wandb")  # trackers that log strings without a 
 _LOGGED_FIGURES = (
     "bytes_sent",
     "ddp_bytes",
+    "compute_s",
     "wait_s",
+    "speedup",
     "codec",
     "bits",
+    "wait",
     "link_mbps",
     "link_is_lower_bound",
     "round_trip_s",
@@ -44,12 +48,7 @@ _LOGGED_FIGURES = (
 
 def say(text: str) -> None:
     """Logs a line, which is visible unless the level of the logger "dance.integrations" is set higher."""
-    if _LOG.level > logging.INFO:
-        return
-    if _LOG.hasHandlers() and _LOG.isEnabledFor(logging.INFO):
-        _LOG.info("dance: %s", text)
-    else:
-        print(f"dance: {text}", file=sys.stderr, flush=True)
+    say_with(_LOG, text)
 
 
 class Notices:
@@ -93,14 +92,11 @@ def collect_figures(state: State) -> dict[str, Any]:
         figures = {"codec": describe_codec(state.codec), **link_stats(group=None)}
         if isinstance(state.codec, LowRankCodec):
             figures["codec"] = str(state.codec)
-            figures["bits"] = state.codec.bits or state.low_rank.rate.bits
-        if isinstance(state, Compression):
-            figures["bytes_sent"] = int(sum(state.bytes_sent.values()))
-            figures["ddp_bytes"] = int(sum(state.raw_bytes.values()))
-        else:
-            totals = state.stats()
-            figures["bytes_sent"] = int(totals["bytes_sent"])
-            figures["ddp_bytes"] = int(totals["raw_bytes"])
+            figures |= state.low_rank.describe_setting(state.codec)
+        totals = state.stats()
+        figures["bytes_sent"] = int(totals["bytes_sent"])
+        figures["ddp_bytes"] = int(totals["raw_bytes"])
+        figures |= state.pace.stats()
     return {name: value for name, value in figures.items() if value is not None}
 
 
@@ -121,12 +117,15 @@ def format_first_line(
     """Returns the line that says what will be sent, and how often."""
     numel = sum(param.numel() for param in model.parameters() if param.requires_grad)
     codec = options.get("codec")
-    if not isinstance(codec, str):
-        codec = describe_codec(state.codec)
+    if not isinstance(codec, str) or codec == RECOMMENDED:
+        codec = str(state.codec) if isinstance(state.codec, LowRankCodec) else describe_codec(state.codec)
     if not isinstance(state, LocalSGD):
         line = f"{num_ranks} ranks send the gradients of {numel:,} parameters in every step"
         looks_ahead = state.look_ahead is not None and state.look_ahead.length != 0
-        return f"{line}, with codec {codec}" + (" and a look-ahead in the optimizer" if looks_ahead else "")
+        line += f", with codec {codec}"
+        if options.get("report"):
+            return line + _explain(state, looks_ahead=looks_ahead)
+        return line + (" and a look-ahead in the optimizer" if looks_ahead else "")
     if options["every"] == "auto":
         interval = "at an interval that they choose"
     elif state.every > 1:
@@ -141,6 +140,16 @@ def format_first_line(
     if options.get("scale_lr"):
         line += "; scale_lr raises the learning rate of optimizers like Adam"
     return line
+
+
+def _explain(state: CompressionState | Compression, *, looks_ahead: bool) -> str:
+    """Returns the clauses that say how training differs from that without dance."""
+    text = ""
+    if may_be_late(state.codec):
+        text += "; on a slow link most of each gradient arrives one step late"
+    if looks_ahead:
+        text += "; optimizer.step() now keeps the weights a few updates ahead, if it has momentum"
+    return text
 
 
 def format_last_line(figures: Mapping[str, float], other_nbytes: int, *, sharded: bool) -> str:
@@ -161,7 +170,7 @@ def format_last_line(figures: Mapping[str, float], other_nbytes: int, *, sharded
         line += f" ({rival_nbytes / sent_nbytes:,.1f} times as much)"
     if has_other_traffic:
         line += f"; both include {_format_size(other_nbytes)} for collectives of the program and the trainer"
-    if "wait_s" in figures:
+    if "wait_s" in figures and "compute_s" not in figures:  # otherwise the next line has it
         line += f"; it waited {figures['wait_s']:,.1f} s for messages"
     return line
 

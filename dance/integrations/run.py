@@ -165,9 +165,9 @@ class Run(Attachment):
         """
         is_sharded = sharded.is_sharded(model)
         check_gradient_options(self._options, sharded=is_sharded)
+        options = self._options | {"codec": sharded.choose_codec(model, self._options.get("codec", "auto"))}
         if is_sharded:
             sharded.check_spans_all(model)
-            options = {"codec": "auto"} | self._options
             return dance.fsdp.attach(model, **options)
         ddp = find_ddp_module(model)
         warn_of_broadcast_buffers(ddp)
@@ -180,7 +180,7 @@ class Run(Attachment):
             hierarchical=self._options.get("hierarchical", True),
         )
         self._setup_nbytes += sum(byte_counts)
-        return dance.ddp.attach(ddp, **self._options)
+        return dance.ddp.attach(ddp, **options)
 
     def _open_store(self, purpose: str) -> Store:
         """Returns a part of the default group's store that only this run uses, for this ``purpose``."""
@@ -378,6 +378,9 @@ class Run(Attachment):
             other_nbytes = self._sockets.read() - (self.bytes_sent - self._resumed_nbytes)
         is_fsdp = isinstance(self.states[0], dance.fsdp.Compression)
         self.notices.say(report.format_last_line(self.stats(), other_nbytes, sharded=is_fsdp))
+        if not self.is_local:
+            for state in self.states:
+                state.pace.end()
 
     def close(self) -> None:
         try:

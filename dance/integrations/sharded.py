@@ -5,13 +5,16 @@ Local SGD treats each model group as a site.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 import torch
 import torch.distributed as dist
 
 from dance.distributed.bypass import bypass
+from dance.fsdp.message import find_gradient_messages
+from dance.fsdp.replicas import get_replica_group
 from dance.fsdp.sites import separate_replicas
+from dance.integrations.options import RECOMMENDED, RECOMMENDED_FOR_REPLICAS
 from dance.integrations.patching import ANY_PROGRAM
 from dance.local_sgd.overheads import describe_sharding
 
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.tensor import DTensor
 
+_Codec = TypeVar("_Codec")
 WITHIN_SITES = (
     "shard the model within each site, as with ParallelismConfig(dp_replicate_size=SITES, "
     "dp_shard_size=RANKS_OF_A_SITE), or leave every out to compress the collectives of FSDP"
@@ -60,6 +64,17 @@ def is_sharded(model: torch.nn.Module) -> bool:
             f"{ANY_PROGRAM}"
         )
     return has_fsdp
+
+
+def choose_codec(model: torch.nn.Module, codec: _Codec) -> _Codec | str:
+    """Returns ``codec``, or in place of "recommended" the best one for ``model``."""
+    if codec != RECOMMENDED:
+        return codec
+    if is_sharded(model) and any(
+        get_replica_group(message) is None for message in find_gradient_messages(model)
+    ):
+        return "int8"
+    return RECOMMENDED_FOR_REPLICAS
 
 
 def prepare_if_sharded(model: torch.nn.Module, *, is_local: bool) -> None:

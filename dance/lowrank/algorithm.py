@@ -17,6 +17,13 @@ weak ones, which Adam amplifies, get their share of the bits. A vector is its ow
 A gradient of more than three times the tile's usual size is an *outlier*. Clipping sees only what is sent, so
 the residual takes only as much of the rest as a gradient at that limit would leave.
 
+A step may wait for only the first directions, which are the largest. With ``late`` for the others::
+
+    residual = unbalance(A - (P - error)[first] Q[first]')    `expand`
+    gradient = unbalance(mean[first] Q[first]') + debt
+    residual -= unbalance((P - error)[late] Q[late]')         `settle`, before the next `project`
+    debt = unbalance(mean[late] Q[late]')                     kept as its two factors
+
 Matrix products differ between processors, except those of small integers. So ``mean`` and Q are rounded to 8
 bits, which makes the gradient and the Gram matrix exact in any order of summation, also in TF32. All other
 shared arithmetic is in the core. Factors and bases are stored transposed, with a direction in each row.
@@ -26,7 +33,7 @@ tests/support/lowrank_oracle.py has the same method in plain PyTorch.
 
 from __future__ import annotations
 
-from dance.lowrank.plan import Message
+from dance.lowrank.plan import LatePart, Message
 
 
 def project(message: Message) -> None:
@@ -36,10 +43,15 @@ def project(message: Message) -> None:
     message.passes.orthonormalize()
     message.products.compute_factors()
     message.passes.report()  # the factor's norm, the gradient's size, and which rows have one
-    message.factors.copy_(message.local_factors)
 
 
 def expand(message: Message) -> None:
     """Writes gradients, residuals and states, after the all-reduce of ``message``."""
     message.passes.accept()  # subtracts its errors, rounds the mean factors and learns from them
     message.products.expand_factors()
+
+
+def settle(late: LatePart) -> None:
+    """Writes residuals, debts and states, after `expand` and after the all-reduce of ``late``."""
+    late.passes.accept_late()
+    late.make_products().deduct_late()

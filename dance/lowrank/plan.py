@@ -13,7 +13,34 @@ from dance.lowrank.products import BatchedProducts
 from dance.lowrank.tiles import TileState
 
 Sources = dict[str, _native.LowRankSource]  # by parameter name
-_VERDICT_FIELDS = 3  # Verdict in csrc/lowrank/message.h
+_VERDICT_FIELDS = 5  # Verdict in csrc/lowrank/message.h
+
+
+@dataclass(frozen=True, kw_only=True)
+class LatePart:
+    """What outlasts the step of a message. A second all-reduce adds up ``factors``, and leaves ``errors``.
+
+    Attributes:
+        bases: Those of the late directions, as 8-bit integers.
+        local_factors, prompt_factors, reports, passes: The message's own.
+        held: The other arrays that the passes still use.
+    """
+
+    layout: _native.LowRankLayout
+    factors: torch.Tensor
+    errors: torch.Tensor
+    bases: torch.Tensor
+    local_factors: torch.Tensor
+    prompt_factors: torch.Tensor
+    reports: torch.Tensor
+    passes: _native.LowRankPasses
+    held: Sequence[torch.Tensor]
+
+    def make_products(self) -> _native.LowRankPasses | BatchedProducts:
+        if not self.factors.is_cuda:
+            return self.passes
+        arrays = self.bases.float(), self.local_factors, self.prompt_factors
+        return BatchedProducts(self.layout, self.passes, *arrays)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,6 +52,7 @@ class Message:
         passes: The core's passes over these arrays; on a GPU they run in the stream that allocated them.
         products: What multiplies the matrices. On the CPU the core does, within its passes over rows.
         held: The other arrays whose addresses the passes have.
+        late: None if the step waits for all directions. Otherwise ``factors`` has only the prompt ones.
     """
 
     grads: Sequence[torch.Tensor]
@@ -37,6 +65,7 @@ class Message:
     passes: _native.LowRankPasses
     products: _native.LowRankPasses | BatchedProducts
     held: Sequence[torch.Tensor]
+    late: LatePart | None
 
 
 class Plan:
@@ -65,14 +94,15 @@ class Plan:
         device = self._table.device
         addresses = torch.tensor([bucket.data_ptr() for bucket in grads], dtype=torch.int64, device="cpu")
         addresses = upload(addresses, device)
-        factors = torch.empty(layout.factor_numel, dtype=torch.float32, device=device)
-        local_factors = torch.empty_like(factors)
+        factors = torch.empty(layout.factor_numel - layout.late_numel, dtype=torch.float32, device=device)
+        local_factors = factors.new_empty(layout.factor_numel)
         errors = torch.zeros_like(factors)
         bases = factors.new_empty(layout.basis_numel)
         reports = factors.new_empty(layout.report_numel)
         scales = factors.new_empty(layout.num_positions)
         row_peaks = torch.empty_like(scales)
         verdicts = factors.new_empty(layout.num_tiles, _VERDICT_FIELDS)
+        late_arrays = self._allocate_late_arrays(factors)
         passes = _native.LowRankPasses(
             num_tiles=layout.num_tiles,
             numel=layout.numel,
@@ -90,11 +120,25 @@ class Plan:
             local_factors=local_factors.data_ptr(),
             mean_factors=factors.data_ptr(),
             errors=errors.data_ptr(),
+            **{name: array.data_ptr() for name, array in late_arrays.items()},
             device=factors.get_device(),
             stream=torch.cuda.current_stream(device).cuda_stream if factors.is_cuda else 0,
         )
         arrays = bases, local_factors, factors
         products = BatchedProducts(layout, passes, *arrays) if factors.is_cuda else passes
+        late = None
+        if late_arrays:
+            late = LatePart(
+                layout=layout,
+                factors=late_arrays["late_factors"],
+                errors=late_arrays["late_errors"],
+                bases=late_arrays["late_bases"],
+                local_factors=local_factors,
+                prompt_factors=factors,
+                reports=reports,
+                passes=passes,
+                held=(self._table, verdicts, late_arrays["late_scales"]),
+            )
         return Message(
             grads=grads,
             factors=factors,
@@ -106,4 +150,17 @@ class Plan:
             passes=passes,
             products=products,
             held=(self._table, addresses, scales, row_peaks),
+            late=late,
         )
+
+    def _allocate_late_arrays(self, like: torch.Tensor) -> dict[str, torch.Tensor]:
+        """Returns the arrays of the late directions by their names in the core; none without any."""
+        layout = self.layout
+        if layout.late_numel == 0:
+            return {}
+        return {
+            "late_factors": like.new_empty(layout.late_numel),
+            "late_errors": like.new_zeros(layout.late_numel),
+            "late_scales": like.new_empty(layout.num_positions),
+            "late_bases": like.new_empty(layout.basis_numel, dtype=torch.int8),
+        }

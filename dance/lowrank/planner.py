@@ -29,25 +29,48 @@ class Gradients:
     budget: Budget
 
 
+@dataclass(frozen=True, kw_only=True)
+class _Plans:
+    """The plans of a message by parity, and the ``conditions`` for which they were made.
+
+    With ``has_spare_room`` they still deliver the larger debts of earlier conditions, and serve only once.
+    """
+
+    conditions: object
+    by_parity: list[Plan]
+    has_spare_room: bool
+
+
 class Planner:
-    """Makes a plan once, and again when the buckets, the rate or the reported rows have changed."""
+    """Makes a plan once, and again when the buckets, the setting or the reported rows have changed."""
 
     def __init__(self, states: Mapping[str, TileState]) -> None:
         self.states = dict(states)
-        # By the names of a message's parameters: the conditions for its plans, and those by parity.
-        self._plans: dict[tuple[str, ...], tuple[object, list[Plan]]] = {}
+        self._plans: dict[tuple[str, ...], _Plans] = {}  # by the names of a message's parameters
 
-    def get_plan(self, buckets: Sequence[Gradients], *, density: float, step: int, world: int) -> Plan:
-        """Returns the plan of a message of ``buckets``."""
+    def get_plan(
+        self, buckets: Sequence[Gradients], *, density: float, step: int, world: int, wait: float = 1.0
+    ) -> Plan:
+        """Returns the plan of a message of ``buckets``, none of whose late parts may still be on its way."""
         names = tuple([name for bucket in buckets for name in bucket.names])
         layout = [(len(bucket.names), bucket.values.dtype) for bucket in buckets]
         addresses = [residual.data_ptr() for bucket in buckets for residual in bucket.residuals]
-        conditions = (density, world, layout, addresses)
-        if names not in self._plans or self._plans[names][0] != conditions:
+        conditions = (density, wait, world, layout, addresses)
+        plans = self._plans.get(names)
+        is_new = plans is None or plans.conditions != conditions
+        if plans is None or is_new or plans.has_spare_room:
             self._drop_plans(set(names))
-            self._plans[names] = conditions, self._make_plans(buckets, density, world)
-        _, plans = self._plans[names]
-        return plans[step % 2]
+            sources: Sources = {}
+            has_spare_room = False
+            for number, bucket in enumerate(buckets):
+                has_spare_room |= self._prepare_states(bucket, density, wait, keeps_room=is_new)
+                sources |= self._describe_bucket(bucket, number, density, wait)
+            residuals = [residual for bucket in buckets for residual in bucket.residuals]
+            states = [self.states[name] for name in sources]
+            by_parity = [Plan(sources, residuals, states, parity=parity, world=world) for parity in (0, 1)]
+            plans = _Plans(conditions=conditions, by_parity=by_parity, has_spare_room=has_spare_room)
+            self._plans[names] = plans
+        return plans.by_parity[step % 2]
 
     def stop_reporting_rows(self, names: set[str]) -> None:
         for name in names:
@@ -67,18 +90,16 @@ class Planner:
     def _drop_plans(self, names: set[str]) -> None:
         self._plans = {key: plans for key, plans in self._plans.items() if names.isdisjoint(key)}
 
-    def _make_plans(self, buckets: Sequence[Gradients], density: float, world: int) -> list[Plan]:
-        sources: Sources = {}
-        for number, bucket in enumerate(buckets):
-            sources |= self._describe_bucket(bucket, number, density)
-        residuals = [residual for bucket in buckets for residual in bucket.residuals]
-        states = [self.states[name] for name in sources]
-        return [Plan(sources, residuals, states, parity=parity, world=world) for parity in (0, 1)]
+    def drop_debts(self) -> None:
+        """Forgets the late parts that have arrived; all ranks call it."""
+        names = {name for name, state in self.states.items() if state.debt_rank}
+        for name in names:
+            self.states[name].set_debt_rank(0)
+        self._drop_plans(names)
 
-    def _describe_bucket(self, bucket: Gradients, number: int, density: float) -> Sources:
-        """Prepares the states of a bucket's parameters, and returns where the core finds their arrays."""
-        sources = {}
-        offset = 0
+    def _prepare_states(self, bucket: Gradients, density: float, wait: float, *, keeps_room: bool) -> bool:
+        """Fits the states of a bucket's parameters; returns whether any has room for larger debts."""
+        has_spare_room = False
         for name, shape, residual in zip(bucket.names, bucket.shapes, bucket.residuals, strict=True):
             tiling = _native.LowRankTiling(shape)
             if not tiling:
@@ -89,19 +110,44 @@ class Planner:
             elif state.powers.device != residual.device:
                 state = state.copy_to(residual.device)
             self.states[name] = state
-            tensor_density = bucket.budget.choose_density(shape, density)
-            state.set_rank(tiling.find_max_rank(tensor_density))
+            rank = tiling.find_max_rank(bucket.budget.choose_density(shape, density))
+            state.set_rank(rank)
+            late_rank = rank - _native.choose_prompt_rank(rank, wait)
+            if keeps_room and state.debt_rank > late_rank:
+                has_spare_room = True
+            else:
+                state.set_debt_rank(late_rank)
+        return has_spare_room
+
+    def _describe_bucket(self, bucket: Gradients, number: int, density: float, wait: float) -> Sources:
+        """Returns where the core finds the arrays of a bucket's parameters."""
+        sources = {}
+        offset = 0
+        for name, shape, residual in zip(bucket.names, bucket.shapes, bucket.residuals, strict=True):
+            tiling = _native.LowRankTiling(shape)
+            if not tiling:
+                continue
+            state = self.states[name]
             sources[name] = _native.LowRankSource(
                 tiling=tiling,
-                density=tensor_density,
+                density=bucket.budget.choose_density(shape, density),
+                wait=wait,
                 bucket=number,
                 dtype=DTYPES.index(format_dtype(bucket.values.dtype)),
                 grad_offset=offset,
                 residual=residual.data_ptr(),
                 histories=state.histories.data_ptr(),
                 powers=state.powers.data_ptr(),
-                lifetimes=0 if state.lifetimes is None else state.lifetimes.data_ptr(),
+                lifetimes=_get_address(state.lifetimes),
                 codes=state.factors.data_ptr(),
+                debt_rank=state.debt_rank,
+                debts=_get_address(state.debts),
+                debt_codes=_get_address(state.debt_codes),
+                debt_scales=_get_address(state.debt_scales),
             )
             offset += shape.numel()
         return sources
+
+
+def _get_address(tensor: torch.Tensor | None) -> int:
+    return 0 if tensor is None else tensor.data_ptr()

@@ -1,11 +1,12 @@
-"""`Rate`: the bits per parameter of each step, on which all ranks agree."""
+"""`Rate`: the setting of each step, on which all ranks agree."""
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import accumulate
 
 import torch
@@ -19,21 +20,40 @@ from dance.distributed.streams import Download, Stopwatch, record_event, upload,
 from dance.distributed.work import Work
 from dance.lowrank.peers import Peers
 from dance.lowrank.rate_choice import RATES, RateChoice, StepCost
-from dance.lowrank.settings import choose_encoding
+from dance.lowrank.settings import LowRankCodec, Setting, choose_encoding
+from dance.lowrank.wait_choice import LATE_SETTINGS, WaitChoice
 
 _LOG = logging.getLogger("dance.lowrank")
 _STEPS_PER_VOTE_AT_FLOOR = 3  # there its bytes count, and the rate cannot fall; above it every step has one
+_PROMPT_SETTINGS = [Setting(bits) for bits in RATES]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outlook:
+    """What the automatic setting needs to know of the training.
+
+    Attributes:
+        floor_bits: The lowest rate of a step that waits for everything.
+        compute_s: The time of a recent step without communication; 0 if it is not known.
+        allows_late: Whether the optimizers tolerate late directions.
+    """
+
+    floor_bits: float
+    compute_s: float = 0.0
+    allows_late: bool = True
 
 
 class Rate:
-    """Keeps a fixed rate, or measures the steps and lets the ranks vote.
+    """Keeps a fixed setting, or measures the steps and lets the ranks vote.
 
     A vote travels in the first message of a step, and its result holds from the next one.
     """
 
-    def __init__(self, bits: float) -> None:
+    def __init__(self, bits: float, wait: float = 1.0) -> None:
         self.bits = bits
+        self.wait = wait
         self._choice = RateChoice()
+        self._wait_choice = WaitChoice()
         self._timer: _StepTimer | None = None
         self._vote: _Vote | None = None
         self._num_steps = 0
@@ -42,34 +62,53 @@ class Rate:
     def follows_link(self) -> bool:
         return self._timer is not None
 
-    def begin_step(
-        self, fixed_bits: float | None, floor_bits: float, peers: Peers, device: torch.device
-    ) -> None:
-        """Sets `bits`. Like `add_bucket`, it is called in the stream of the backward pass."""
+    @property
+    def _setting(self) -> Setting:
+        return Setting(self.bits, self.wait)
+
+    def begin_step(self, codec: LowRankCodec, outlook: Outlook, peers: Peers, device: torch.device) -> None:
+        """Sets `bits` and `wait`. Like `add_bucket`, it is called in the stream of the backward pass."""
         last_timer = self._timer
         last_vote = self._vote
         self._timer = None
         self._vote = None
-        if fixed_bits is not None:
-            self.bits = fixed_bits
+        if codec.bits is not None:
+            self.bits = codec.bits
+            self.wait = float(codec.wait)
             return
-        self._choice.floor_bits = floor_bits
+        may_be_late = codec.wait == "auto" and outlook.allows_late
+        floor = Setting(outlook.floor_bits)
+        self._choice.floor_bits = floor.bits
         if last_timer is not None and last_timer.calls:
-            cost = last_timer.read(self.bits)
-            self._choice.observe(cost, _read_link(peers.link, last_timer.calls))
+            self._observe(last_timer, outlook, peers, may_be_late=may_be_late)
         if last_vote is not None:
             self._change(last_vote.read())
-        if self.bits not in RATES or self.bits < floor_bits:
-            self.bits = floor_bits
+        # From the slowest link to the fastest.
+        settings = [*LATE_SETTINGS, *_PROMPT_SETTINGS] if may_be_late else _PROMPT_SETTINGS
+        if self._setting not in settings or (self.wait == 1.0 and self.bits < floor.bits):
+            self.bits, self.wait = floor
 
         self._num_steps += 1
-        interval = _STEPS_PER_VOTE_AT_FLOOR if self.bits == floor_bits else 1
-        if last_timer is not None and self._num_steps % interval == 0:
+        is_due = self._num_steps % _STEPS_PER_VOTE_AT_FLOOR == 0 or self.bits > floor.bits or may_be_late
+        if last_timer is not None and is_due:
+            proposal = self._setting if self._setting.is_late else Setting(self._choice.propose(self.bits))
+            if may_be_late and proposal == self._setting and (proposal.is_late or proposal == floor):
+                proposal = self._wait_choice.propose(self._setting)
             has_wire_times = any(call.wire_s is not None for call in last_timer.calls)
-            self._vote = _Vote(self._choice.propose(self.bits), has_wire_times, peers, device)
+            self._vote = _Vote(proposal, settings, has_wire_times, peers, device)
             if choose_encoding(self.bits).is_plain:  # the step has no message
                 self._vote.send_alone()
         self._timer = _StepTimer(device)
+
+    def _observe(self, timer: _StepTimer, outlook: Outlook, peers: Peers, *, may_be_late: bool) -> None:
+        cost = timer.read(self.bits)
+        link = _read_link(peers.link, timer.calls)
+        if not self._setting.is_late:
+            self._choice.observe(cost, link)
+        if may_be_late:
+            self._wait_choice.observe(
+                self._setting, cost, link, floor_bits=outlook.floor_bits, compute_s=outlook.compute_s
+            )
 
     def take_ballots(self, device: torch.device) -> list[Bundle]:
         """Returns what a message on ``device`` must add up besides its own arrays."""
@@ -103,10 +142,14 @@ class Rate:
         if self._timer is not None:
             self._timer.finish()
 
-    def _change(self, bits: float) -> None:
-        if bits != self.bits:
-            _LOG.info("dance: lowrank now sends %g bits per parameter, instead of %g", bits, self.bits)
-        self.bits = bits
+    def _change(self, setting: Setting) -> None:
+        if setting.bits != self.bits:
+            _LOG.info(
+                "dance: lowrank now sends %g bits per parameter, instead of %g", setting.bits, self.bits
+            )
+        if setting.wait != self.wait:
+            _LOG.info("dance: a step of lowrank now waits for %g %% of the directions", 100 * setting.wait)
+        self.bits, self.wait = setting
 
 
 class _StepTimer:
@@ -157,10 +200,18 @@ def _read_link(link: GroupLink | None, calls: list[CallStats]) -> Reading | None
 
 
 class _Vote:
-    """Counts the ranks in favour of each rate."""
+    """Counts the ranks in favour of each of the ``settings``, which begin with that for the slowest link."""
 
-    def __init__(self, bits: float, has_wire_times: bool, peers: Peers, device: torch.device) -> None:
-        ballot = [rate == bits for rate in RATES] + [has_wire_times]
+    def __init__(
+        self,
+        proposal: Setting,
+        settings: Sequence[Setting],
+        has_wire_times: bool,
+        peers: Peers,
+        device: torch.device,
+    ) -> None:
+        self._settings = settings
+        ballot = [setting == proposal for setting in settings] + [has_wire_times]
         self._counts = upload(torch.tensor(ballot, dtype=torch.float32, device="cpu"), device)
         self._ballots = [make_bundle(self._counts, NONE, "low-rank vote")]  # until they are sent
         self._peers: Peers | None = peers
@@ -195,13 +246,13 @@ class _Vote:
         if self._counts.is_cuda:  # it was made in the stream of the backward pass
             self._counts.record_stream(torch.cuda.current_stream(self._counts.device))
 
-    def read(self) -> float:
-        """Returns the rate that suits the slowest link.
+    def read(self) -> Setting:
+        """Returns the setting that suits the slowest link.
 
         Without times on the wire, as over NCCL, a call's time includes the wait for later ranks. Then only
         the last one to arrive has measured the link, and it proposes the highest rate.
         """
         assert self._download is not None
         *counts, ranks_with_wire_times = self._download.wait().tolist()
-        proposals = [rate for rate, count in zip(RATES, counts, strict=True) if count]
-        return min(proposals) if ranks_with_wire_times else max(proposals)
+        proposals = [setting for setting, count in zip(self._settings, counts, strict=True) if count]
+        return proposals[0] if ranks_with_wire_times else proposals[-1]

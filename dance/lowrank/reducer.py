@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from bisect import bisect
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TypedDict
 
 import torch
@@ -23,11 +24,12 @@ from dance.distributed.streams import Download, SideStream, refuse_capture
 from dance.distributed.work import Work
 from dance.errors import PeerError
 from dance.lowrank.algorithm import expand, project
+from dance.lowrank.late import LateParts
 from dance.lowrank.masks import MaskWatch
 from dance.lowrank.peers import Peers
 from dance.lowrank.plan import Message, Plan
 from dance.lowrank.planner import Gradients, Planner
-from dance.lowrank.rate import Rate
+from dance.lowrank.rate import Outlook, Rate
 from dance.lowrank.settings import MIN_AUTOMATIC_BITS, Encoding, LowRankCodec, choose_encoding
 from dance.lowrank.tiles import TileState
 
@@ -38,7 +40,11 @@ _STEPS_PER_SLIP = 4
 _MIN_OUTLIER_SHARE = 0.25  # of the tiles, for a step to count; single ones are outliers by chance
 
 
-class ReducerSnapshot(TypedDict):
+class _OptionalEntries(TypedDict, total=False):
+    wait: float  # only while directions are late
+
+
+class ReducerSnapshot(_OptionalEntries):
     """The entries of `Reducer.state_dict`, which are equal at all ranks."""
 
     step: int
@@ -73,11 +79,14 @@ class Reducer:
     calls, in the current stream. A message that is not finite at some rank becomes NaN at all ranks and keeps
     its state. The other messages of that step start anew, so no copy of the residuals is needed.
 
+    While late parts travel, the residuals still include them. Call `settle` before any other use of these.
+
     Args:
         snapshot: A result of `state_dict` to continue from. The link is measured anew.
 
     Attributes:
         stream: For the caller to compute in on a GPU, beside the backward pass and the group's collectives.
+        message_ends: A message leaves when the step's elements reach one of these.
         num_outliers: The steps whose gradient was an outlier in many tiles; each counts when the next begins.
     """
 
@@ -85,15 +94,16 @@ class Reducer:
         if snapshot is None:
             snapshot = {"step": 0, "bits": MIN_AUTOMATIC_BITS, "tiles": {}}
         states = {name: TileState(**fields).copy_to(_CPU) for name, fields in snapshot["tiles"].items()}
-        self.rate = Rate(snapshot["bits"])
+        self.rate = Rate(snapshot["bits"], snapshot.get("wait", 1.0))
         self.stream = SideStream()
         self.num_outliers = 0
         self._planner = Planner(states)
         self._step = snapshot["step"]  # chooses sides and seeds
-        self._message_ends: Sequence[int] = ()
+        self.message_ends: Sequence[int] = ()
         self._numel = 0  # of the buckets of this step so far
         self._waiting: list[_Bucket] = []  # for the rest of their message
         self._transfers: deque[_Transfer] = deque()
+        self._late = LateParts()
         self._masks = MaskWatch()
         # What the last step has found. It is read in the next one, so that the host need not wait for a GPU.
         self._verdicts: list[tuple[Plan, Download, CallStats]] = []
@@ -107,21 +117,23 @@ class Reducer:
         """Returns the present rate under ``codec``; None unless that is "lowrank"."""
         return (codec.bits or self.rate.bits) if isinstance(codec, LowRankCodec) else None
 
+    def describe_setting(self, codec: LowRankCodec) -> dict[str, float]:
+        """Returns the present "bits" under ``codec``, and "wait" if it has that option."""
+        figures = {"bits": codec.bits or self.rate.bits}
+        if codec.wait != 1.0:
+            figures["wait"] = self.rate.wait if codec.wait == "auto" else codec.wait
+        return figures
+
     def begin_step(
-        self,
-        settings: LowRankCodec,
-        floor_bits: float,
-        peers: Peers,
-        device: torch.device,
-        message_ends: Sequence[int] = (),
+        self, settings: LowRankCodec, outlook: Outlook, peers: Peers, device: torch.device
     ) -> None:
-        """Chooses the rate. A message leaves when the step's elements reach one of ``message_ends``."""
+        """Chooses the setting."""
         refuse_capture(device)
-        self._message_ends = message_ends
         self._numel = 0
         self.read_last_step()
-        self.rate.begin_step(settings.bits, floor_bits, peers, working_device(device))
+        self.rate.begin_step(settings, outlook, peers, working_device(device))
         if self.encoding.is_plain:
+            self.end_overlap()
             self._planner.drop_all_plans()
 
     def start(self, gradients: Gradients, peers: Peers, *, weight: float) -> Future[torch.Tensor]:
@@ -132,10 +144,10 @@ class Reducer:
             self._send()
         future: Future[torch.Tensor] = Future(devices=[grads.device] if grads.is_cuda else None)
         self._waiting.append(_Bucket(gradients=gradients, weight=weight, peers=peers, future=future))
-        num_sent = bisect(self._message_ends, self._numel)
+        num_sent = bisect(self.message_ends, self._numel)
         self._numel += grads.numel()
         is_last = self._numel == gradients.budget.numel  # `wait` follows, which sends without a thread
-        if bisect(self._message_ends, self._numel) > num_sent and not is_last:
+        if bisect(self.message_ends, self._numel) > num_sent and not is_last:
             self._send()
         return future
 
@@ -145,8 +157,9 @@ class Reducer:
         self._waiting = []
         peers = buckets[0].peers
         gradients = [bucket.gradients for bucket in buckets]
+        self.settle([name for bucket in gradients for name in bucket.names])
         plan = self._planner.get_plan(
-            gradients, density=self.encoding.density, step=self._step, world=peers.world
+            gradients, density=self.encoding.density, wait=self.rate.wait, step=self._step, world=peers.world
         )
         _native.sync_threads_with_torch(self._numel if gradients[0].values.is_cpu else 0)
         shared_seed = self._derive_seed(0)  # over gloo, the ranks' own seeds may differ
@@ -176,19 +189,27 @@ class Reducer:
             window_nbytes=_WINDOW_NBYTES if self.rate.follows_link else None,  # such calls are always timed
         )
         work = peers.submit(request)
+        if message.late is not None:
+            self._late.add(plan, message.late, request, peers)
         self._transfers.append(_Transfer(buckets=buckets, plan=plan, message=message, work=work))
         # A call that NCCL has only enqueued counts as done. Waiting for the newest would leave the link idle.
         while len(self._transfers) > 1 and self._transfers[0].work.get_future().done():
             self._complete(self._transfers.popleft())
 
-    def wait(self) -> None:
-        """Completes all buckets that were started."""
+    def wait(self, *, num_left: int = 0) -> None:
+        """Completes all buckets that were started, but for those of the last ``num_left`` messages."""
         if self._waiting:
             self._send(is_awaited=not self._transfers)
-        while self._transfers:
+        while len(self._transfers) > num_left:
             self._complete(self._transfers.popleft())
 
     def finish_step(self) -> None:
+        self.wait(num_left=1)
+        if self._late.has_unsent:
+            # They must not delay the last prompt part, and can travel during its arithmetic.
+            for transfer in self._transfers:
+                transfer.work.wait()
+            self._late.send(partial(self._derive_seed, phase="late lowrank"))
         self.wait()
         self.rate.finish_step()
         self._step += 1
@@ -199,8 +220,28 @@ class Reducer:
         while self._transfers:
             with suppress(RuntimeError, PeerError):  # the error that ended the step
                 self._transfers.popleft().work.wait()
+        self._late.abandon(self.rate)
         self._verdicts = []
-        self.rate = Rate(self.rate.bits)
+        self.rate = Rate(self.rate.bits, self.rate.wait)
+
+    def settle(self, names: Sequence[str] | None = None) -> None:
+        """Waits for the late parts of ``names``, or of all parameters, and deducts them from residuals.
+
+        It sends nothing and changes no later result, so one rank may call it alone.
+        """
+        self._late.take_in(self.rate, names)
+
+    def drop_late(self, names: Collection[str]) -> None:
+        """Makes all ranks drop the late parts of ``names``; call it before you clear their residuals."""
+        if names:
+            self.settle()
+        for name in self._planner.states.keys() & names:
+            self._planner.states[name].veto_debts()
+
+    def end_overlap(self) -> None:
+        """Drops all late parts, before a step that cannot deliver them; all ranks call it."""
+        self.settle()
+        self._planner.drop_debts()
 
     def _complete(self, transfer: _Transfer) -> None:
         message = transfer.message
@@ -248,22 +289,30 @@ class Reducer:
         finite_plans = [plan for plan, _, stats in results if not stats.found_nonfinite()]
         if len(finite_plans) < len(results):
             self._step -= 1  # the next step takes its place
+            self.settle()
             for plan in finite_plans:  # they have taken in a skipped step, at too high a loss scale
                 _LOG.info("dance: a step was not finite; lowrank clears the residuals that took it in")
                 self._planner.restart(plan)
         elif has_unused_matrix and self._derive_seed(0) % _STEPS_PER_SLIP == 0:
             self._step += 1  # or a matrix that is used in every second step would always send one side
 
-    def _derive_seed(self, run_seed: int) -> int:
-        return derive_seed(run_seed, step=self._step, sender=0, key="", phase="lowrank")
+    def _derive_seed(self, run_seed: int, phase: str = "lowrank") -> int:
+        return derive_seed(run_seed, step=self._step, sender=0, key="", phase=phase)
 
     def rescale(self, factor: float) -> None:
-        """Expects gradients that are ``factor`` times as large; the caller scales the residuals."""
+        """Expects gradients that are ``factor`` times as large; call it before you scale residuals."""
+        if factor == 1.0:
+            return
+        self.settle()
         for state in self._planner.states.values():
             state.rescale(factor)
 
     def state_dict(self) -> ReducerSnapshot:
         """Returns copies of all state but the residuals, on the CPU."""
         self.read_last_step()
-        tiles = {name: vars(state.copy_to(_CPU)) for name, state in self._planner.states.items()}
-        return {"step": self._step, "bits": self.rate.bits, "tiles": tiles}
+        self.settle()
+        tiles = {name: state.copy_to(_CPU).to_dict() for name, state in self._planner.states.items()}
+        snapshot: ReducerSnapshot = {"step": self._step, "bits": self.rate.bits, "tiles": tiles}
+        if self.rate.wait != 1.0:
+            snapshot["wait"] = self.rate.wait
+        return snapshot

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import ClassVar
+from typing import ClassVar, Literal, NamedTuple
 
 from dance.codecs import Codec, codec
 from dance.codecs.base import parse
@@ -18,14 +19,41 @@ _PLAIN_CODECS = {32: codec("none"), 16: codec("bf16"), 8: codec("int8")}  # by t
 
 @dataclass(frozen=True, kw_only=True)
 class LowRankCodec:
-    """The settings of ``"lowrank"``, whose rate follows the link, or of ``"lowrank:bits=0.25"``."""
+    """The settings of ``"lowrank"``.
+
+    Attributes:
+        bits: The rate; None follows the link.
+        wait: The share of each factor's directions for which a step waits. The others travel during the next
+            step. With "auto" it follows the link, together with the rate.
+    """
 
     name: ClassVar[str] = "lowrank"
     examples: ClassVar[tuple[str, ...]] = ("lowrank", "lowrank:bits=0.25")
 
     bits: float | None = None
+    wait: float | Literal["auto"] = 1.0
 
     def __post_init__(self) -> None:
+        self._check_bits()
+        if self.wait != "auto":
+            object.__setattr__(self, "wait", _parse_share(self.wait))
+        self._check_wait()
+
+    def _check_wait(self) -> None:
+        if self.wait == 1.0:
+            return
+        if (self.wait == "auto") != (self.bits is None):
+            raise ValueError(
+                f"lowrank: the link chooses both bits and wait, or neither, got {str(self)!r}; pass "
+                "'lowrank:wait=auto', or two numbers as in 'lowrank:bits=0.25,wait=0.125'"
+            )
+        if self.bits is not None and choose_encoding(self.bits).density == 1.0:
+            raise ValueError(
+                f"lowrank: only factors can be late, and {self.bits:g} bits send whole gradients; pass fewer "
+                "than 2 bits, or leave wait out"
+            )
+
+    def _check_bits(self) -> None:
         if self.bits is not None and not _MIN_BITS <= self.bits <= MAX_BITS:
             raise ValueError(
                 f"lowrank: expected {_MIN_BITS:g} to {MAX_BITS:g} bits per parameter, got {self.bits:g}; "
@@ -37,7 +65,33 @@ class LowRankCodec:
         return parse(text, {cls.name: cls})
 
     def __str__(self) -> str:
-        return self.name if self.bits is None else f"{self.name}:bits={self.bits:g}"
+        options = [] if self.bits is None else [f"bits={self.bits:g}"]
+        if self.wait != 1.0:
+            options.append("wait=auto" if self.wait == "auto" else f"wait={self.wait:g}")
+        return f"{self.name}:{','.join(options)}" if options else self.name
+
+
+def _parse_share(wait: float | str) -> float:
+    with suppress(ValueError):
+        if 0.0 < float(wait) <= 1.0:
+            return float(wait)
+    raise ValueError(f"lowrank: expected wait=auto, or a share above 0 and up to 1 such as 0.125, got {wait}")
+
+
+class Setting(NamedTuple):
+    """What one step does: its rate, and the share of the directions that it waits for."""
+
+    bits: float
+    wait: float = 1.0
+
+    @property
+    def is_late(self) -> bool:
+        return self.wait < 1.0
+
+
+def may_be_late(codec: object) -> bool:
+    """Returns whether ``codec`` is this method, with messages that may outlast their step."""
+    return isinstance(codec, LowRankCodec) and codec.wait != 1.0
 
 
 def is_low_rank(codec_or_text: object) -> bool:

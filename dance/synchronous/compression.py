@@ -19,9 +19,9 @@ from dance.distributed.work import Work
 from dance.lowrank.budget import Budget
 from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
-from dance.lowrank.rate import Rate
+from dance.lowrank.rate import Outlook, Rate
 from dance.lowrank.reducer import Reducer, ReducerSnapshot
-from dance.lowrank.settings import LowRankCodec, is_low_rank
+from dance.lowrank.settings import LowRankCodec, is_low_rank, may_be_late
 from dance.synchronous.rounds import Round
 
 GradientCodec: TypeAlias = LowRankCodec | Codec
@@ -29,12 +29,15 @@ GradientCodec: TypeAlias = LowRankCodec | Codec
 
 def parse_gradient_codec(setting: Like | LowRankCodec) -> GradientCodec:
     """Returns the codec that the argument ``codec`` names; "auto" is "lowrank" at the link's rate."""
-    if isinstance(setting, LowRankCodec):
-        return setting
     if setting == "auto":
         return LowRankCodec()
-    if isinstance(setting, str) and is_low_rank(setting):
-        return LowRankCodec.parse(setting)
+    if is_low_rank(setting):
+        settings = LowRankCodec.parse(setting) if isinstance(setting, str) else setting
+        if may_be_late(settings):
+            raise ValueError(
+                f"attach: only DDP and HSDP let directions be late, got {str(setting)!r}; leave wait out"
+            )
+        return settings
     if not isinstance(setting, (str, Codec)) or is_policy(setting):
         raise ValueError(
             f'attach: expected as codec "lowrank", "lowrank:bits=1", "none" or one such as "int8", '
@@ -140,7 +143,7 @@ class Compression:
         )
         floor_bits = gradients.budget.choose_floor_bits(under_muon=self.follows_muon)
         voters = make_peers(submit=partial(_carry_vote, round_))
-        reducer.begin_step(settings, floor_bits, voters, gradients.values.device)
+        reducer.begin_step(settings, Outlook(floor_bits=floor_bits), voters, gradients.values.device)
         round_.bits = reducer.rate.bits
         plain_codec = reducer.encoding.choose_plain_codec(gradients.values.element_size())
         if plain_codec is None:

@@ -17,7 +17,9 @@ import pytest
 import torch
 import torch.distributed as dist
 from processes import HANGS_S, run_ranks
+from sharded_net import fsdp
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 from torch.utils.data import DataLoader
 from torch_state import recording_changes
 from trainers import LINE, Net, arguments, at_ranks, lit, rows, take_step
@@ -105,6 +107,27 @@ def use_method(rank: int, method: str) -> list[str]:
 @pytest.mark.parametrize("method", ["synchronous", "local SGD", "gossip"])
 def test_a_method_restores_everything(method: str) -> None:
     assert run_ranks(use_method, 2, method) == [[], []]
+
+
+def use_wrapper(rank: int, wrapper: str) -> list[str]:
+    model, _ = make_network()
+    if wrapper == "DDP":
+        model = nn.parallel.DistributedDataParallel(model)
+    else:
+        fsdp.fully_shard(model, mesh=init_device_mesh("cpu", (2, 1), mesh_dim_names=("replica", "shard")))
+    optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+    train(model, optimizer)
+    with recording_changes(model, optimizer) as changes:
+        state = dance.attach(model, optimizer)
+        train(model, optimizer)
+        state.close()
+    train(model, optimizer)
+    return changes
+
+
+@pytest.mark.parametrize("wrapper", ["DDP", "HSDP"])
+def test_a_wrapped_model_gets_everything_back(wrapper: str) -> None:
+    assert run_ranks(use_wrapper, 2, wrapper) == [[], []]
 
 
 def swap_after_close(rank: int) -> bool:

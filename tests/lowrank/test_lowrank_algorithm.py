@@ -9,7 +9,7 @@ import torch
 from lowrank_oracle import PlainLowRank
 
 from dance.codecs import _native
-from dance.lowrank.algorithm import expand, project
+from dance.lowrank.algorithm import expand, project, settle
 from dance.lowrank.budget import Budget
 from dance.lowrank.planner import Gradients, Planner
 from dance.lowrank.products import BatchedProducts
@@ -24,6 +24,12 @@ def use_batched_products(plan, message):
     return replace(message, products=BatchedProducts(plan.layout, message.passes, *arrays))
 
 
+def settle_as_a_gpu(late):
+    late.passes.accept_late()
+    arrays = late.bases.float(), late.local_factors, late.prompt_factors
+    BatchedProducts(late.layout, late.passes, *arrays).deduct_late()
+
+
 class Ranks:
     """One tensor at several ranks, whose factors are added up after ``lose`` of each was dropped."""
 
@@ -35,7 +41,7 @@ class Ranks:
         self.lose = lose
         self.steps = 0
 
-    def step(self, grads, density=0.125):
+    def step(self, grads, density=0.125, wait=1.0):
         grads = grads.clone()
         world = len(grads)
         self.messages = []
@@ -47,7 +53,7 @@ class Ranks:
                 residuals=[residual],
                 budget=Budget([]),
             )
-            plan = planner.get_plan([gradients], density=density, step=self.steps, world=world)
+            plan = planner.get_plan([gradients], density=density, step=self.steps, world=world, wait=wait)
             message = plan.allocate([grad], weight=1 / world, seed=self.steps)
             self.messages.append(use_batched_products(plan, message) if self.is_batched else message)
             project(self.messages[-1])
@@ -58,6 +64,12 @@ class Ranks:
             message.reports.copy_(reports)
             message.errors.copy_(errors)
             expand(message)
+        if self.messages[0].late is not None:
+            factors = torch.stack([message.late.factors for message in self.messages])
+            for message, errors in zip(self.messages, self.lose * factors, strict=True):
+                message.late.factors.copy_((1 - self.lose) * factors.sum(0))
+                message.late.errors.copy_(errors)
+                (settle_as_a_gpu if self.is_batched else settle)(message.late)
         self.steps += 1
         torch.testing.assert_close(grads, grads[0].expand_as(grads), rtol=0, atol=0, equal_nan=True)
         return grads[0]
@@ -72,8 +84,9 @@ def seed():
     torch.manual_seed(0)
 
 
+@pytest.mark.parametrize(("wait", "prompt_rank"), [(1.0, None), (0.3, 2), (0.01, 1)])
 @pytest.mark.parametrize("outlier", [1, 20])
-def test_steps_are_those_of_the_plain_version(outlier):
+def test_steps_are_those_of_the_plain_version(outlier, wait, prompt_rank):
     """Rounding a basis of n = 64 values to 1/127 costs sqrt(n / 12) / 127 = 1.8 %. A step uses it twice, and
     rounds and dithers its factor about as much; independent errors add up over the steps."""
     ranks = Ranks(3, (48, 64), lose=0.2)
@@ -82,8 +95,8 @@ def test_steps_are_those_of_the_plain_version(outlier):
     for step in range(1, 6):
         grads = torch.randn(3, 48, 64) * sizes
         grads[0] *= outlier if step == 3 else 1
-        result = ranks.step(grads)
-        plain = plain or PlainLowRank(3, 48, ranks.messages[0].bases.view(-1, 64).T)
+        result = ranks.step(grads, wait=wait)
+        plain = plain or PlainLowRank(3, 48, ranks.messages[0].bases.view(-1, 64).T, prompt_rank)
         expected = plain.step(grads, lambda factors: (0.8 * factors.sum(0), 0.2 * factors))
         bound = 4 * 0.018 * math.sqrt(step)
         assert distance(result, expected) < bound
@@ -102,12 +115,57 @@ def test_nothing_is_lost_while_the_rate_changes(shape, dtype):
     assert (ranks.residuals.sum(0) - unsent).abs().max() < 18 * 4 * 2**-20
 
 
+@pytest.mark.parametrize("is_batched", [False, True])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("shape", SHAPES, ids=str)
+def test_nothing_is_lost_while_directions_are_late(shape, dtype, is_batched):
+    ranks = Ranks(3, shape, lose=0.1, is_batched=is_batched)
+    unsent = 0.0
+    settings = [(0.1, 0.125)] * 2 + [
+        (0.5, 0.125),
+        (0.02, 0.5),
+        (0.3, 0.125),
+        (1.0, 1.0),
+        (0.3, 0.1),
+        (0.1, 1.0),
+    ]
+    for density, wait in settings:
+        grads = (1 + torch.randn(3, *shape)).to(dtype)
+        unsent += grads.double().mean(0) - ranks.step(grads, density, wait)
+    # 48 updates, each with a few float32 roundings of values below 32.
+    assert (ranks.residuals.sum(0) - unsent).abs().max() < 48 * 4 * 2**-20
+    ranks.step(grads, 0.1)
+    assert ranks.planners[0].states["w"].debt_rank == 0
+
+
+def test_one_rank_can_drop_the_late_directions_for_all():
+    ranks = Ranks(3, (40, 50))
+    for vetoes in (True, False):
+        ranks.step(torch.randn(3, 40, 50), wait=0.25)
+        if vetoes:
+            ranks.planners[1].states["w"].veto_debts()
+        assert ranks.step(torch.zeros(3, 40, 50), wait=0.25).any() != vetoes
+
+
+def test_a_step_that_is_not_finite_leaves_the_late_directions_for_the_next():
+    results = []
+    for magnitudes in ([0.0], [math.inf, 0.0]):
+        torch.manual_seed(0)
+        ranks = Ranks(2, (40, 50))
+        ranks.step(torch.randn(2, 40, 50), wait=0.25)
+        results += [ranks.step(torch.full((2, 40, 50), magnitude), wait=0.25) for magnitude in magnitudes]
+    assert results[0].any()
+    assert results[1].isnan().all()
+    assert torch.equal(results[2], results[0])
+
+
+@pytest.mark.parametrize("wait", [1.0, 0.125])
 @pytest.mark.parametrize("magnitude", [1e-20, 1.0, 1e25])
-def test_a_gradient_of_low_rank_arrives_at_any_magnitude(magnitude):
+def test_a_gradient_of_low_rank_arrives_at_any_magnitude(magnitude, wait):
     ranks = Ranks(2, (100, 120))
     grad = torch.randn(100, 3) @ torch.randn(3, 120)
-    total = sum(ranks.step(grad.expand(2, -1, -1) * magnitude) / magnitude for _ in range(10))
-    assert distance(total, 10 * grad) < 0.05  # less than half a step is outstanding
+    total = sum(ranks.step(grad.expand(2, -1, -1) * magnitude, wait=wait) / magnitude for _ in range(10))
+    assert distance(total, 10 * grad) < 0.05 + 0.1 * (wait < 1)  # half a step is outstanding, and a late one
 
 
 @pytest.mark.parametrize("growth", [20, 1e6, 1e20])

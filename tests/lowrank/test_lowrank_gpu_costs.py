@@ -94,6 +94,13 @@ def test_a_new_loss_scale_multiplies_the_residuals(ranks):
     assert all(found["rescales"] for found in ranks)
 
 
+def test_late_directions_of_a_llama_stay_within_their_memory():
+    simulated_gpu.require()
+    tallies = llama.count_steps(is_distant=True, codec=llama.LATE_CODEC)
+    for tally in (*tallies.steps, tallies.save, tallies.rescale):
+        assert tally.peak_nbytes <= 5.5 * llama.NUMEL
+
+
 def test_a_step_of_a_llama_stays_within_its_budget():
     simulated_gpu.require()
     counts = {

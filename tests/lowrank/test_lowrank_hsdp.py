@@ -101,6 +101,42 @@ def train_and_resume(rank):
     return torch.cat([weights, other_mesh.train(range(3), rank)])
 
 
+def train_late_and_resume(rank):
+    codec = "lowrank:bits=1,wait=0.25"
+    script = Script(codec=codec)
+    twin = make_model()
+    for step in range(6):
+        script.state.codec = codec if step < 5 else "lowrank:bits=1"  # delivers the last late directions
+        backward(script.model, step, rank)
+        for peer in range(4):
+            backward(twin, step, peer)
+    residuals = dance.feedback.reshard(script.state.full_state_dict()["ranks"], 0, 1)["residuals"]
+    for name, param in script.model.named_parameters():
+        total = 4 * param.grad.full_tensor() + residuals[name].to(param.device)
+        torch.testing.assert_close(total, twin.get_parameter(name).grad)
+
+    script, resumed = Script(codec=codec), Script(codec=codec)
+    assert not torch.equal(script.train(range(3), rank), Script().train(range(3), rank))
+    resumed.state.load_state_dict(script.state.state_dict())
+    resumed.model.load_state_dict(script.model.state_dict())
+    resumed.optimizer.load_state_dict(copy.deepcopy(script.optimizer.state_dict()))
+    weights = Script(codec=codec).train(range(6), rank)
+    assert torch.equal(resumed.train(range(3, 6), rank), weights)
+    automatic = Script(codec="lowrank:wait=auto", report=True)
+    automatic.train(range(8), rank)
+    assert 0 < automatic.state.stats()["speedup"] < 2
+    return weights
+
+
+@pytest.mark.parametrize("device", ["cpu", "gpu"])
+def test_late_directions_lose_nothing_and_resume(device):
+    if device == "gpu":
+        simulated_gpu.require()
+    run = partial(on_gpu, train_late_and_resume) if device == "gpu" else train_late_and_resume
+    first, *others = run_ranks(run, 4)
+    assert all(torch.equal(weights, first) for weights in others)
+
+
 @pytest.mark.parametrize("device", ["cpu", pytest.param("gpu", marks=pytest.mark.slow)])
 def test_replicas_stay_equal_lose_nothing_and_resume(device):
     if device == "gpu":

@@ -34,7 +34,7 @@ def main():
         open_arrays([array])
         return array
 
-    def train(dtype, ordinal):
+    def train(dtype, wait, ordinal):
         _native.LowRankPasses = lambda **fields: make_passes(**fields | {"device": ordinal})
         torch.manual_seed(0)
         planner = Planner({})
@@ -57,21 +57,30 @@ def main():
                 )
                 for part, values in ((slice(1), grads[: ends[0]]), (slice(1, None), grads[ends[0] :]))
             ]
-            plan = planner.get_plan(buckets, density=0.2, step=step, world=3)
+            plan = planner.get_plan(buckets, density=0.2, step=step, world=3, wait=wait)
             message = plan.allocate([bucket.values for bucket in buckets], weight=0.3, seed=step)
             arrays = message.bases, message.local_factors, message.factors
             message = replace(message, products=BatchedProducts(plan.layout, message.passes, *arrays))
             states = [tensor for state in planner.states.values() for tensor in vars(state).values()]
             open_arrays([grads, *residuals, *states, *vars(message).values(), *message.held])
+            late = message.late
+            if late is not None:
+                open_arrays([*vars(late).values(), *late.held])
             project(message)
             message.errors.copy_(0.1 * message.factors)
             expand(message)
+            if late is not None:
+                late.errors.copy_(0.1 * late.factors)
+                late.passes.accept_late()
+                arrays = late.bases.float(), late.local_factors, late.prompt_factors
+                BatchedProducts(late.layout, late.passes, *arrays).deduct_late()
             results += [array.tobytes() for array in as_bytes([grads, message.verdicts, *residuals, *states])]
         return results
 
     torch.Tensor.new_empty = open_new_array
     for dtype in (torch.float32, torch.float16, torch.bfloat16):
-        assert train(dtype, 0) == train(dtype, -1), dtype
+        assert train(dtype, 1.0, 0) == train(dtype, 1.0, -1), dtype
+    assert train(torch.bfloat16, 0.25, 0) == train(torch.bfloat16, 0.25, -1)
     *_, launches = device.take_counts()
     assert launches > 0
 

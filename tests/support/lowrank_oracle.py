@@ -1,6 +1,7 @@
 """The method of dance/lowrank/algorithm.py for one tile at all ranks, in plain float64 PyTorch.
 
 It has no rounding to 8 bits, no units and no special rows. `step` takes the all-reduce as a function.
+With ``prompt_rank`` the directions after so many reach the gradient of the next step.
 """
 
 import torch
@@ -12,7 +13,9 @@ def exact_all_reduce(factors):
 
 
 class PlainLowRank:
-    def __init__(self, world, rows, first_factor):
+    def __init__(self, world, rows, first_factor, prompt_rank=None):
+        self.prompt_rank = prompt_rank
+        self.debt = 0.0
         columns = len(first_factor)
         self.residuals = torch.zeros(world, rows, columns, dtype=torch.float64)
         self.powers = [torch.ones(length, dtype=torch.float64) for length in (rows, columns)]
@@ -37,10 +40,15 @@ class PlainLowRank:
         mean, errors = all_reduce(factors)
         unsent = inputs - turn((factors - errors) @ basis.T) * balance
 
+        prompt = turn(mean[:, : self.prompt_rank] @ basis[:, : self.prompt_rank].T) * balance
+        gradient = prompt + self.debt
+        self.debt = turn(mean @ basis.T) * balance - prompt
+
         size = inputs.abs().amax(2).norm()
         if 0 < 3 * self.usual_size < size:  # an outlier
             self.usual_size *= 3
             self.residuals += self.usual_size / size * unsent
+            self.debt *= self.usual_size / size
         else:
             self.usual_size = max(size, 0.98 * self.usual_size)
             self.residuals += unsent
@@ -48,4 +56,4 @@ class PlainLowRank:
             energies = mean.square().sum(1) * scales[side] ** 2
             self.powers[side].lerp_(energies / energies.mean(), max(0.04, 2 / (self.updates + 6)))
             self.updates += 1
-        return turn(mean @ basis.T) * balance
+        return gradient

@@ -32,7 +32,7 @@ OTHER = "-DSIMULATED_OTHER"
 _SIZES = (4, 2, 2)  # bytes of an element, by number of dtype
 _SCRATCH = 64
 _POLLS = 64
-_TILE_FIELDS = 20  # TileRecord in csrc/lowrank/message.h
+_TILE_FIELDS = 28  # TileRecord in csrc/lowrank/message.h
 _MESSAGE_ARRAYS = (
     "verdicts",
     "reports",
@@ -43,6 +43,7 @@ _MESSAGE_ARRAYS = (
     "mean_factors",
     "errors",
 )
+_LATE_ARRAYS = ("reports", "verdicts", "local_factors", "mean_factors", "late_scales", "late_bases")
 L2_NBYTES = 1 << 16
 MEMORY_NBYTES = 1 << 34
 WAITS_FOR_EVENTS = {"asleep": 0, "spinning": 0}
@@ -408,7 +409,7 @@ def _replace_kernels() -> None:
 
 def _low_rank_passes(kind: Any) -> Any:
     class LowRankPasses:
-        """Each pass counts as a write to all arrays that any pass uses."""
+        """Each pass counts as a write to all arrays that any pass of its kind uses."""
 
         def __init__(self, *, device: int, stream: int, **fields: Any) -> None:
             self._core = kind(device=-1, stream=0, **fields)
@@ -422,14 +423,14 @@ def _low_rank_passes(kind: Any) -> Any:
             if self._place[0] >= 0:
                 table = (ctypes.c_uint64 * (_TILE_FIELDS * fields["num_tiles"])).from_address(fields["tiles"])
                 buckets, residuals, histories = (table[column::_TILE_FIELDS] for column in (5, 9, 10))
-                grads = (ctypes.c_uint64 * (max(buckets) + 1)).from_address(fields["grads"])
-                arrays = [fields[array] for array in _MESSAGE_ARRAYS] + [
-                    *grads,
-                    *residuals,
-                    *histories,
-                    *given[2:],
-                ]
-                reads = [(fields["tiles"], 8), (fields["grads"], 8)]
+                arrays = [fields.get(array) for array in _LATE_ARRAYS] + [*residuals, *histories, *given[2:]]
+                reads = [(fields["tiles"], 8)]
+                if name in ("report", "accept_late"):
+                    arrays += [fields.get("late_factors"), fields.get("late_errors")]
+                if name not in ("accept_late", "deduct"):  # these run after the rest was freed
+                    arrays += [fields[array] for array in _MESSAGE_ARRAYS]
+                    arrays += (ctypes.c_uint64 * (max(buckets) + 1)).from_address(fields["grads"])
+                    reads.append((fields["grads"], 8))
                 _launch("lowrank", *self._place, reads, [(array, 2) for array in arrays if array])
             getattr(self._core, name)(*given)
 

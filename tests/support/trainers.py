@@ -217,5 +217,6 @@ def lit(
     options = {"accelerator": "cpu", "devices": 2, "strategy": "ddp", "num_sanity_val_steps": 0}
     options |= {"plugins": [LightningEnvironment()], "callbacks": [*callbacks]}
     trainer = lightning.Trainer(**quiet | options | more)
-    attach(trainer, **line)
+    if line:
+        attach(trainer, **line)
     return trainer, Module()

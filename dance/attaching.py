@@ -1,0 +1,87 @@
+"""`dance.attach`: passes the recommended settings to `dance.ddp`, `dance.fsdp` or `dance.integrations`."""
+
+from __future__ import annotations
+
+import logging
+from typing import overload
+
+import torch
+
+import dance.ddp
+import dance.fsdp
+import dance.integrations
+from dance.base import slurm
+from dance.base.say import say
+from dance.base.snapshot import rank_and_world
+from dance.codecs import Codec
+from dance.integrations.report import format_first_line
+from dance.integrations.sharded import choose_codec, is_sharded
+from dance.lowrank.look_ahead import Length, Optimizers
+
+_LOG = logging.getLogger("dance")
+
+
+@overload
+def attach(
+    model: torch.nn.Module,
+    optimizer: Optimizers,
+    *,
+    codec: str | Codec = "recommended",
+    look_ahead: Length = "auto",
+) -> dance.ddp.CompressionState | dance.fsdp.Compression: ...
+
+
+@overload
+def attach(
+    model: object, *, codec: str | Codec = "recommended", look_ahead: Length = "auto"
+) -> dance.integrations.Attachment: ...
+
+
+def attach(
+    model: object,
+    optimizer: Optimizers | None = None,
+    *,
+    codec: str | Codec = "recommended",
+    look_ahead: Length = "auto",
+) -> dance.ddp.CompressionState | dance.fsdp.Compression | dance.integrations.Attachment:
+    """Compresses the gradients of a model or a trainer, so that training over a slow link saves time.
+
+    All ranks call it before training starts. It also changes the optimizer's step, which then keeps the
+    weights a few updates ahead. It prints one line about both, and later how much the other machines add.
+
+    Args:
+        model: A DistributedDataParallel module, a model under FSDP2, a `transformers.Trainer`, an
+            `accelerate.Accelerator` or a Lightning `Trainer`.
+        optimizer: The model's optimizer, or a list of them. A trainer's are found by themselves.
+        codec: The recommended one is "lowrank:wait=auto", which follows the link. It needs replicas, so a
+            model that FSDP2 shards over all ranks gets "int8".
+        look_ahead: The number of updates by which the weights are ahead; 0 leaves the optimizer alone.
+
+    Returns:
+        What the `attach` of `dance.ddp`, `dance.fsdp` or `dance.integrations` returns; these have further
+        options. It has ``stats()`` and ``close()``. Save a model's ``state_dict()`` with the checkpoints of
+        each rank; a trainer does that by itself.
+
+    Raises:
+        ValueError: For another kind of model, one without its optimizer, or ranks that differ in settings.
+
+    Example:
+        >>> state = dance.attach(DistributedDataParallel(model), optimizer)
+    """
+    if not isinstance(model, torch.nn.Module):
+        if optimizer is not None:
+            raise ValueError(
+                f"attach: expected a model with the optimizer, got {type(model).__name__}; pass the module "
+                "that DistributedDataParallel or fully_shard returned, or a trainer without its optimizer"
+            )
+        return dance.integrations.attach(model, codec, look_ahead=look_ahead, report=True)
+    if optimizer is None:
+        raise ValueError("attach: a model needs its optimizer; call dance.attach(model, optimizer)")
+    attach_model = dance.fsdp.attach if is_sharded(model) else dance.ddp.attach
+    state = attach_model(
+        model, choose_codec(model, codec), optimizer=optimizer, look_ahead=look_ahead, report=True
+    )
+    rank, world = rank_and_world()
+    if slurm.get_local_rank(rank, world) == 0:
+        say(_LOG, format_first_line(model, state, {"report": True}, world))
+    return state

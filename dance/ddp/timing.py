@@ -1,0 +1,52 @@
+"""Connects the hook to `dance.pace`."""
+
+from __future__ import annotations
+
+import os
+
+import torch
+import torch.distributed as dist
+from torch.futures import Future
+
+from dance.base import slurm
+from dance.ddp.state import CompressionState
+from dance.distributed.hierarchy import SitesOver, get_hierarchy
+from dance.distributed.meters import GroupLink
+from dance.distributed.streams import Stopwatch
+from dance.lowrank.settings import may_be_late
+from dance.pace.report import Team
+
+
+def begin_stall(state: CompressionState, device: torch.device, *, is_first: bool) -> Stopwatch | None:
+    """Starts to time the hook's call for a bucket; None if nothing needs that."""
+    if not state.pace.reports and not may_be_late(state.codec):
+        return None
+    if is_first:
+        if state.pace.team is None or state.step == state.start_step:
+            state.pace.team = _find_team(state, device)
+        state.pace.begin_step()
+    return state.pace.clock.begin_stall(device)
+
+
+def end_stall(stall: Stopwatch | None, future: Future[torch.Tensor], *, is_last: bool) -> None:
+    """Ends it. After the last bucket the backward pass waits for the ``future``, which ends last."""
+    if stall is not None and is_last:
+        future.add_done_callback(lambda _: stall.lap())
+    elif stall is not None:
+        stall.lap()
+
+
+def _find_team(state: CompressionState, device: torch.device) -> Team | None:
+    group = state.group
+    world = dist.get_world_size(group)
+    if world == 1:
+        return None
+    hierarchy = get_hierarchy(SitesOver(state.sites, group), device) if state.hierarchical else None
+    has_machines = hierarchy is not None or os.environ.get("LOCAL_WORLD_SIZE") == "1"
+    return Team(
+        size=world if hierarchy is None else world / hierarchy.size,
+        member="machine" if has_machines else "rank",
+        numel=state.module.budget.numel,
+        link=GroupLink(group),
+        is_speaker=slurm.get_local_rank(dist.get_rank(), dist.get_world_size()) == 0,
+    )

@@ -1,0 +1,119 @@
+"""`Pace`: tells the user whether the other machines pay, and what helps if they do not."""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import dataclass
+
+from dance.bandwidth.reading import Reading
+from dance.base.say import say
+from dance.distributed.meters import GroupLink
+from dance.pace.clock import StepClock, Times
+
+_LOG = logging.getLogger("dance.pace")
+_SETTLED_STEPS = 12  # DDP has regrouped its buckets, and the setting has followed the link
+_REPORTED_STEPS = 32
+_STEPS_PER_READING = 16
+_COMPUTE_PER_WAIT = 3  # at which the advice aims
+_LOCAL_SGD_PARTS = 5  # of the model, which travel in turn at one bit per parameter
+_LOCAL_SGD_ROUND_TRIPS = 2
+
+
+@dataclass(frozen=True, kw_only=True)
+class Team:
+    """Those who train together, with equal batches.
+
+    Attributes:
+        size: Their number.
+        member: What each of them is, such as "machine".
+        numel: The parameters whose gradients one of them sends.
+        link: Between them.
+        is_speaker: Whether this rank prints the lines.
+    """
+
+    size: float
+    member: str
+    numel: int
+    link: GroupLink
+    is_speaker: bool
+
+
+class Pace:
+    """Times the steps of one model. With ``reports`` it prints a line after some steps, and one at the end.
+
+    Attributes:
+        team: None until the first step, and for a single rank.
+    """
+
+    def __init__(self, *, reports: bool) -> None:
+        self.reports = reports
+        self.clock = StepClock()
+        self.team: Team | None = None
+        self._reading: Reading | None = None  # at the end, the process group may be gone
+        self._settled = Times()
+        self._steps_at_end = 0
+
+    def begin_step(self) -> None:
+        self.clock.begin_step()
+        totals = self.clock.totals
+        if not self.reports or self.team is None:
+            return
+        if totals.steps % _STEPS_PER_READING == 0:
+            self._reading = self.team.link.read()
+        if totals.steps == _SETTLED_STEPS:
+            self._settled = totals
+        elif totals.steps == _REPORTED_STEPS:
+            self._say(f"after {totals.steps} steps", totals.since(self._settled))
+
+    def end(self) -> None:
+        """Prints the line about all steps, unless there has been none since the last call."""
+        totals = self.clock.totals
+        if self.reports and totals.steps > self._steps_at_end:
+            self._steps_at_end = totals.steps
+            self._say("over the whole run", totals)
+
+    def stats(self) -> dict[str, float]:
+        """Returns "compute_s", "wait_s" and "speedup" of all steps; nothing without ``reports``."""
+        totals = self.clock.totals
+        if not self.reports:
+            return {}
+        speedup = 1.0 if self.team is None else _compute_speedup(totals, self.team)
+        return {"compute_s": totals.compute_s, "wait_s": totals.wait_s, "speedup": speedup}
+
+    def _say(self, when: str, times: Times) -> None:
+        if self.team is not None and self.team.is_speaker:
+            say(_LOG, f"{when}, {format_pace(times, self.team, self._reading)}")
+
+
+def _compute_speedup(times: Times, team: Team) -> float:
+    return team.size * times.compute_s / (times.compute_s + times.wait_s) if times.compute_s else 1.0
+
+
+def format_pace(times: Times, team: Team, reading: Reading | None) -> str:
+    """Returns the sentences about some steps, with remedies if these mostly wait."""
+    compute_s = times.compute_s / times.steps
+    wait_s = times.wait_s / times.steps
+    line = (
+        f"a step computes for {_format_time(compute_s)} and waits for {_format_time(wait_s)}, so "
+        f"{team.size:.3g} {team.member}s train on {_compute_speedup(times, team):.2f} times as many examples "
+        f"per second as this {team.member} alone"
+    )
+    if not 0.0 < compute_s < wait_s:
+        return line
+    accumulation = math.ceil(_COMPUTE_PER_WAIT * wait_s / compute_s)
+    part_s = wait_s
+    if reading is not None:
+        part_nbytes = team.numel / 8 / _LOCAL_SGD_PARTS * 2 * (team.size - 1) / team.size
+        part_s = _LOCAL_SGD_ROUND_TRIPS * reading.latency_s + reading.predict_transfer_s(part_nbytes)
+    delay = math.ceil(part_s / compute_s) or 1
+    options = f'every={_LOCAL_SGD_PARTS * delay}, delay={delay}, codec="eden:bits=1"'
+    return (
+        f"{line}. Waiting dominates: accumulate {accumulation} times as many batches per step under "
+        f"no_sync(), or replace DDP and attach by dance.local_sgd.LocalSGD(model, {options}); under a "
+        f"trainer that is dance.integrations.attach(trainer, {options})"
+    )
+
+
+def _format_time(seconds: float) -> str:
+    return f"{seconds:.3g} s" if seconds >= 0.9995 else f"{1e3 * seconds:.3g} ms"

@@ -1,0 +1,128 @@
+"""`dance.attach`, and its report of whether the other machines pay."""
+
+import contextlib
+import io
+import re
+
+import pytest
+import torch
+import torch.distributed as dist
+from lowrank_scripts import Net
+from processes import run_once, run_ranks
+from sharded_net import fsdp
+from torch import nn
+from torch.distributed import device_mesh
+
+import dance
+from dance.bandwidth.reading import Reading
+from dance.distributed.meters import GroupLink
+from dance.pace import clock
+from dance.pace.clock import StepClock, Times
+from dance.pace.report import Team, format_pace
+
+TEAM = Team(size=2, member="machine", numel=10**8, link=GroupLink(None), is_speaker=True)
+
+
+def train(model, optimizer, steps):
+    for step in range(steps):
+        torch.manual_seed(100 * step + dist.get_rank())
+        optimizer.zero_grad()
+        model(torch.randint(40, (32,))).backward()
+        optimizer.step()
+
+
+def make_ddp():
+    torch.manual_seed(0)
+    ddp = nn.parallel.DistributedDataParallel(Net())
+    return ddp, torch.optim.AdamW(ddp.parameters(), 0.02)
+
+
+def attach_to_ddp(rank, world):
+    ddp, optimizer = make_ddp()
+    for arguments, remedy in [
+        ((ddp,), r"dance.attach\(model, optimizer\)"),
+        ((ddp.module, optimizer), "wrap the model in one"),
+        ((object(), optimizer), "a trainer without its optimizer"),
+        ((object(),), "transformers.Trainer"),
+    ]:
+        with pytest.raises(ValueError, match=remedy):
+            dance.attach(*arguments)
+    with contextlib.redirect_stderr(io.StringIO()) as stderr:
+        state = dance.attach(torch.compile(ddp, backend="eager"), optimizer)
+        train(ddp, optimizer, 34)
+        state.close()
+        state.close()
+    released = dance.ddp.attach(make_ddp()[0], "lowrank", look_ahead=0)
+    weights = nn.utils.parameters_to_vector(ddp.parameters()).detach()
+    return stderr.getvalue().splitlines(), state.stats(), released.stats(), weights
+
+
+@pytest.mark.processes
+def test_one_rank_says_what_changes_and_what_it_gains():
+    (lines, *_), (other_lines, *_) = run_once(attach_to_ddp, 2)
+    first, early, last = [line for line in lines if line.startswith("dance: ")]
+    assert "lowrank:wait=auto" in first
+    assert "optimizer.step()" in first
+    assert early.startswith("dance: after 32 steps, a step computes for")
+    assert last.startswith("dance: over the whole run, a step computes for")
+    assert not any(line.startswith("dance: ") for line in other_lines)
+
+
+@pytest.mark.processes
+def test_stats_have_the_figures_of_the_last_line_and_released_calls_have_none():
+    (lines, stats, released_stats, weights), (*_, other_weights) = run_once(attach_to_ddp, 2)
+    assert torch.equal(weights, other_weights)
+    assert stats["speedup"] == pytest.approx(2 * stats["compute_s"] / (stats["compute_s"] + stats["wait_s"]))
+    assert f"2 ranks train on {stats['speedup']:.2f} times" in lines[-1]
+    assert stats.keys() - released_stats.keys() == {"compute_s", "wait_s", "speedup", "wait"}
+
+
+def attach_to_fsdp(rank):
+    results = []
+    for shape, names in (((2, 2), ("replica", "shard")), ((4,), ("shard",))):
+        torch.manual_seed(0)
+        model = fsdp.fully_shard(Net(), mesh=device_mesh.init_device_mesh("cpu", shape, mesh_dim_names=names))
+        optimizer = torch.optim.AdamW(model.parameters())
+        state = dance.attach(model, optimizer)
+        train(model, optimizer, 4)
+        results.append((state.codec, "speedup" in state.stats()))
+        state.close()
+    return [(str(codec), has_speedup) for codec, has_speedup in results]
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_a_sharded_model_gets_the_codec_that_suits_its_mesh():
+    assert run_ranks(attach_to_fsdp, 4)[0] == [("lowrank:wait=auto", True), ("int8:block=256", False)]
+
+
+def test_the_clock_divides_steps_and_leaves_out_a_pause(monkeypatch):
+    now_s = [0.0]
+    monkeypatch.setattr(clock.time, "monotonic", lambda: now_s[0])
+    step_clock = StepClock()
+    for pause_s in (0, 0, 0, 1000, 0):
+        step_clock.begin_step()
+        for stall_s in (1, 2):
+            stall = step_clock.begin_stall(torch.device("cpu"))
+            now_s[0] += stall_s
+            stall.lap()
+            now_s[0] += 2.5
+        now_s[0] += pause_s
+    step_clock.begin_step()
+    assert step_clock.totals == Times(steps=5, compute_s=4 * 5 + 2 * 5, wait_s=5 * 3)
+    assert step_clock.compute_s == 5
+
+
+def test_a_run_that_mostly_computes_gets_no_advice():
+    assert format_pace(Times(10, 3.0, 1.0), TEAM, None) == (
+        "a step computes for 300 ms and waits for 100 ms, so 2 machines train on 1.50 times as many examples "
+        "per second as this machine alone"
+    )
+
+
+def test_a_run_that_mostly_waits_gets_remedies_with_numbers():
+    """A fifth of 100 million bits takes 2 s at 10 Mbit/s, and with two round trips 11 steps of 0.2 s."""
+    line = format_pace(Times(10, 2.0, 10.0), TEAM, Reading(rate_mbps=10.0, latency_s=0.05))
+    assert "0.33 times as many" in line
+    assert "accumulate 15 times" in line
+    assert re.findall(r"every=(\d+), delay=(\d+)", line) == [("55", "11")] * 2
