@@ -19,10 +19,12 @@ from pathlib import Path
 from typing import Any
 
 import matplotlib
+import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
+from benchmarks.lowrank.race_table import choose_best_runs
 from benchmarks.testbed.profiles import PROFILES
 
 RESULTS = Path(__file__).parent / "results"
@@ -141,34 +143,40 @@ def wide_area(results: Path) -> Figure:
 
 
 def loss_by_time(results: Path) -> Figure:
-    """Returns the held-out loss over wall time on both slow links; each method shows its best run."""
+    """Returns the held-out loss over wall time on the middle link, as the mean of each method's seeds."""
     stored = _read(results / "lowrank_wall_time.json")
-    figure = _figure("Two ranks fine-tune MiniLM (11 million weights) over a slow link", stored, 4.2)
+    figure = _figure("Two ranks over a link on which a message takes as long as a step", stored, 4.4)
     colours = {
-        "dance lowrank": OURS[0],
+        "dance.attach": OURS[0],
+        "lowrank": OURS[3],
         "dance local SGD": OURS[1],
+        "one rank": OTHERS[0],
         "PowerSGD": OTHERS[1],
-        "DDP": OTHERS[3],
-        "one rank alone": OTHERS[0],
-        "one rank with look-ahead": OTHERS[2],
+        "torchft DiLoCo": OTHERS[3],
+        "DDP": OTHERS[2],
     }
-    by_link = _grouped(stored["records"], "link")
-    lone_runs = [run for run in by_link["unlimited"] if run["method"].startswith("one rank")]
-    panels = figure.subplots(1, 2, sharey=True)
-    for axes, link in zip(panels, ("distant", "trace"), strict=True):
-        for method, colour in colours.items():
-            runs = [run for run in by_link[link] + lone_runs if run["method"].startswith(method)]
-            run = min(runs, key=lambda run: run["losses"][-1])
-            look = {"lw": 2.6 if method == "dance lowrank" else 1.4, "ls": "--" if run in lone_runs else "-"}
-            label = f"{run['losses'][-1]:.2f}  {run['method']}"
-            axes.plot(run["times_s"], run["losses"], color=colour, label=label, **look)
-        title = f"{run['mbps']:g} Mbit/s, {1e3 * run['round_trip_s']:g} ms round trip"
-        axes.set(
-            title=title if link == "distant" else "a recorded trace with that mean rate", xlabel="seconds"
-        )
+    by_task = _grouped(stored["records"], "task")
+    for axes, (task, records) in zip(
+        figure.subplots(1, len(by_task), squeeze=False)[0], by_task.items(), strict=True
+    ):
+        first = next(run for run in records if run["link"] == 1)
+        shown = [run for run in records if run["seconds"] == first["seconds"]]
+        shown = [run for run in shown if run["link"] == 1 or run["method"] == "one rank"]
+        for family, colour in colours.items():
+            runs = [run for run in shown if run["method"].startswith(family)]
+            if not runs:
+                continue
+            runs = choose_best_runs(runs)
+            times_s, losses = (np.mean([run[name] for run in runs], 0) for name in ("times_s", "losses"))
+            look = {
+                "lw": 2.6 if family == "dance.attach" else 1.4,
+                "ls": "--" if family == "one rank" else "-",
+            }
+            axes.plot(times_s, losses, color=colour, label=f"{losses[-1]:.2f}  {family}", **look)
+        title = f"{task}: {first['mbps']:.2g} Mbit/s, {1e3 * first['round_trip_s']:g} ms round trip"
+        axes.set(title=title, xlabel="seconds", ylabel="held-out loss (lower is better)")
         axes.grid()
-        axes.legend(fontsize=8, loc="center right", bbox_to_anchor=(1, 0.55))
-    panels[0].set_ylabel("held-out loss (lower is better)")
+        axes.legend(fontsize=8, loc="upper right")
     return figure
 
 

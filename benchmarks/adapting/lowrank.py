@@ -1,4 +1,4 @@
-"""Time to a held-out loss for the automatic and the fixed rates of "lowrank", over recorded traces.
+"""Time to a held-out loss for `dance.attach` and for other settings of "lowrank", over recorded traces.
 
     sudo python -m benchmarks.adapting.lowrank --traces FILE FILE FILE    nine minutes; needs two idle cores
 
@@ -12,7 +12,6 @@ import sys
 import tempfile
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass
-from itertools import groupby
 from pathlib import Path
 from statistics import fmean
 
@@ -21,7 +20,7 @@ import torch.distributed as dist
 
 from benchmarks.adapting.races import AUTO, Result, cut_trace, name_trace, write_report
 from benchmarks.findings import RESULTS, findings, say
-from benchmarks.lowrank import training
+from benchmarks.lowrank import methods, training
 from benchmarks.lowrank.tasks import FromScratch
 from benchmarks.testbed.namespaces import Testbed
 from benchmarks.testbed.profiles import Profile
@@ -44,8 +43,16 @@ class Config:
 
     traces: tuple[Path, ...] = ()
     """Recorded bandwidth traces. The first has seed 1, the second seed 2, and so on."""
-    bits: tuple[float, ...] = (0.25, 1.0, 4.0, 32.0)
-    """The fixed rates."""
+    rivals: tuple[str, ...] = (
+        "lowrank",
+        "lowrank:bits=1",
+        "lowrank:bits=4",
+        "lowrank:bits=0.25,wait=0.125",
+        "lowrank:bits=1,wait=0.125",
+    )
+    """The codecs that race with `dance.attach`."""
+    scale: float = 1.0
+    """Multiplies the rates of the traces."""
     start_s: float = 10.0
     """Where in each trace the runs begin."""
     seconds: float = 30.0
@@ -54,10 +61,9 @@ class Config:
     """Where results go; the table is written beside it."""
 
 
-def measure(task: FromScratch, trace: Trace, bits: float | None, seconds: float, seed: int) -> training.Curve:
+def measure(task: FromScratch, trace: Trace, method: str, seconds: float, seed: int) -> training.Curve:
     """Returns the curve of rank 0. Each rank evaluates half of the held-out examples."""
     clock = training.SharedClock()
-    method = training.LOW_RANK if bits is None else f"{training.LOW_RANK}:bits={bits}"
 
     def train_at(rank: int, bed: Testbed) -> training.Curve:
         torch.set_num_threads(1)  # renews torch's pool after the fork
@@ -94,18 +100,21 @@ def main() -> int:
     with findings(MODULE, config.out) as found:
         for seed, path in enumerate(config.traces, start=1):
             trace = cut_trace(
-                path, start_s=config.start_s, seconds=config.seconds, scale=1.0, floor_mbps=_OUTAGE_MBPS
+                path,
+                start_s=config.start_s,
+                seconds=config.seconds,
+                scale=config.scale,
+                floor_mbps=_OUTAGE_MBPS,
             )
-            for bits in (None, *config.bits):
-                curve = measure(task, trace, bits, config.seconds, seed)
-                stretches = [f"{len(list(steps))} at {rate:g}" for rate, steps in groupby(curve.bits)]
+            for method in (methods.ATTACH, *config.rivals):
+                curve = measure(task, trace, method, config.seconds, seed)
                 result = Result(
                     trace=name_trace(path, trace),
-                    setting=AUTO if bits is None else f"bits={bits:g}",
+                    setting=AUTO if method == methods.ATTACH else method,
                     times_s=curve.times_s,
                     scores=curve.losses,
                     nbytes=curve.nbytes,
-                    note="steps: " + ", ".join(stretches),
+                    note=f"steps: {curve.describe_settings()}",
                 )
                 found.records.append(asdict(result))
                 say(f"{result.trace}, {result.setting}: loss {result.scores[-1]:.3f}, {result.note}")

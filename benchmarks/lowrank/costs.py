@@ -7,6 +7,7 @@ in turn with those products, as `dance bench` times it, and as the CPU time that
 without communication in the same round; figures are medians over the rounds.
 Memory is the kernel's peak resident size, beyond that of plain DDP.
 The part `small` gives the CPU time of a step of an MLP with 100,000 weights, at its floor of 1 bit.
+The part `late` compares the hook's CPU time with and without late directions.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _MEMORY_BLOCKS = (12, 30)
 _SMALL_STEPS = 16  # timed together; one of so many messages is announced
 _ROUNDS = 9
 _SMALL_ROUNDS = 21
-_PARTS = ("tokens", "small", "memory")
+_PARTS = ("tokens", "small", "late", "memory")
 _Result = TypeVar("_Result")
 
 
@@ -152,6 +153,28 @@ def _print_small_steps() -> None:
     )
 
 
+def _measure_late_ratios(codec: str) -> list[float]:
+    """Returns what the hook adds to a step with late directions, relative to what it adds without them."""
+    ratios = []
+    for make_model, prompt_codec in ((partial(_Blocks, 1), codec), (_SmallNetwork, "lowrank:bits=1")):
+        steps = [
+            _prepare_step(make_model(), name)
+            for name in ("nothing", prompt_codec, f"{prompt_codec},wait=0.125")
+        ]
+        num_calls = _SMALL_STEPS if make_model is _SmallNetwork else 4
+        rounds = [[_measure_cpu_s(step, num_calls) for step in steps] for _ in range(_ROUNDS)]
+        base_s, prompt_s, late_s = zip(*rounds, strict=True)
+        ratios.append(_find_excess(late_s, base_s) / _find_excess(prompt_s, base_s))
+    return ratios
+
+
+def _print_late_ratios(codec: str) -> None:
+    large, small = _run_at_ranks(partial(_measure_late_ratios, codec))
+    print(
+        f"with wait=0.125 the hook takes {large:.2f} times as long, and {small:.2f} times for 100,000 weights"
+    )
+
+
 def _print_memory(codec: str) -> None:
     for num_blocks in _MEMORY_BLOCKS:
         peak, plain_peak = (_run_at_ranks(partial(_measure_peak, num_blocks, name)) for name in (codec, None))
@@ -165,9 +188,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(_PARTS)}; by default all")
     parser.add_argument("--bits", type=float, default=0.25, help="bits per parameter (default: 0.25)")
+    parser.add_argument("--wait", type=float, default=1.0, help="that option, for `memory` (default: 1)")
     options = parser.parse_args()
     codec = f"lowrank:bits={options.bits}"
-    printers = [partial(_print_tokens, codec), _print_small_steps, partial(_print_memory, codec)]
+    printers = [
+        partial(_print_tokens, codec),
+        _print_small_steps,
+        partial(_print_late_ratios, codec),
+        partial(_print_memory, f"{codec},wait={options.wait}"),
+    ]
     for part in options.parts:
         if part not in _PARTS:
             parser.error(f"there is no part {part!r}; choose from {', '.join(_PARTS)}")

@@ -1,63 +1,60 @@
-"""Held-out loss over wall time: two ranks train for a fixed time, without sleeps.
+"""A race: the held-out loss that two ranks reach in a fixed time over a shaped link, beside one rank alone.
 
-    sudo python -m benchmarks.lowrank.wall_time --trace FILE        15 minutes; needs two idle cores
+    sudo python -m benchmarks.lowrank.wall_time        45 minutes; needs two idle cores, and torchft
 
-tasks.py describes the tasks. Choose --mbps so that DDP takes a tenth of a lone rank's steps.
-The trace is scaled to that mean rate. Bytes are the kernel's count at rank 0.
+tasks.py describes the tasks. A link is named by how many of a lone rank's steps one message of "lowrank"
+takes at its floor. The learning rate falls to zero with the time. Bytes are the kernel's count at rank 0.
 A lone rank runs beside another, because a virtual core is faster while its neighbour is idle.
 """
 
 from __future__ import annotations
 
+import math
 import sys
 import tempfile
-from contextlib import nullcontext
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from itertools import product
 from pathlib import Path
 from statistics import fmean
-from typing import Literal
 
 import torch
 import torch.distributed as dist
 
 from benchmarks.findings import RESULTS, Findings, findings, heading, load, save, say
-from benchmarks.lowrank import training
+from benchmarks.lowrank import methods, training
+from benchmarks.lowrank.race_table import UNLIMITED, format_tables
 from benchmarks.lowrank.tasks import TASKS, TimedTask
-from benchmarks.lowrank.training import ALONE, ALONE_AHEAD, DDP, LOCAL_SGD, LOW_RANK, POWERSGD, Curve
-from benchmarks.markdown import table, write_page
-from benchmarks.testbed.namespaces import Testbed
+from benchmarks.lowrank.training import Curve
+from benchmarks.markdown import write_page
 from benchmarks.testbed.profiles import Profile
 from benchmarks.testbed.ranks import end_on_sigterm
-from benchmarks.testbed.replay import Replay
 from benchmarks.wide_area import launch
-from dance.bandwidth import Trace, read_trace
+from dance.cli.parsing import parse
+from dance.lowrank.budget import Budget
 
 MODULE = "benchmarks.lowrank.wall_time"
-_COLUMNS = ("link", "method", "rate", "seed", "steps", "final loss", "MB", "bits per parameter")
+_PAYLOAD_SHARE = 0.94  # of a link's rate
+_DILOCO_COMPUTE_PER_WAIT = 3
+_MAX_MESSAGE_SHARE = 0.5  # of a run; a method with a longer message is left out
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config:
     """What is measured."""
 
-    task: Literal["fine-tuning", "scratch"] = "fine-tuning"
-    """For scratch, pass --mbps 8 --round-trip-s 0.02 --seconds 50 --rates 0.003, and another --out."""
-    methods: tuple[str, ...] = (LOW_RANK, ALONE, ALONE_AHEAD, DDP, LOCAL_SGD, f"{POWERSGD}4", f"{POWERSGD}32")
-    """The rows; PowerSGD takes any rank."""
-    links: tuple[str, ...] = ("unlimited", "distant", "trace")
-    """Lone ranks run only on the first, and the other rivals only on the others."""
-    mbps: float = 60.0
-    """The rate of the distant link."""
-    round_trip_s: float = 0.04
-    """Its round trip, and that of the trace."""
-    trace: Path | None = None
-    """A recorded bandwidth trace; without one, that link is left out."""
+    tasks: tuple[str, ...] = tuple(TASKS)
+    """Of fine-tuning and scratch."""
+    methods: tuple[str, ...] = tuple(family for family in methods.FAMILIES if family != methods.ALONE)
+    """Those that race with the lone rank. Without a number at its end, a rival's follows the link."""
+    links: tuple[float, ...] = (1.0, 0.25, 4.0, UNLIMITED)
+    """The steps that a message takes; 0 is an unlimited link, on which only lowrank runs."""
+    round_trip_s: float = 0.01
+    """Of the limited links."""
     seconds: float = 40.0
     """The length of each run."""
-    rates: tuple[float, ...] = (5e-4,)
-    """Peak learning rates."""
+    rates: tuple[float, ...] = ()
+    """Peak learning rates; by default the task's. The table shows each method's best."""
     seeds: tuple[int, ...] = (1,)
     """Initial weights and batches."""
     resume: bool = False
@@ -66,85 +63,127 @@ class Config:
     """Where results go; the table is written beside it."""
 
 
-def measure(config: Config, task: TimedTask, *, link: str, method: str, rate: float, seed: int) -> Curve:
-    """Returns the curve of rank 0. Each node evaluates half of the held-out examples."""
-    world = 1 if method in (ALONE, ALONE_AHEAD) else 2
-    clocks = [training.SharedClock() for _ in range(2 // world)]
+@dataclass(frozen=True, kw_only=True)
+class Run:
+    task: str
+    link: float
+    method: str
+    rate: float
+    seed: int
+    seconds: float
 
-    def train_at(node: int, bed: Testbed | None = None) -> Curve:
+
+def _train(task: TimedTask, run: Run, clock: training.SharedClock, held_out: torch.Tensor) -> Curve:
+    return training.train(
+        task, run.method, clock, held_out=held_out, seconds=run.seconds, rate=run.rate, seed=run.seed
+    )
+
+
+def measure_pair(task: TimedTask, run: Run, profile: Profile | None) -> Curve:
+    """Returns the curve of rank 0. Each rank evaluates half of the held-out examples."""
+    clock = training.SharedClock()
+
+    def train_at(rank: int, *_: object) -> Curve:
         torch.set_num_threads(1)  # renews torch's pool after the fork
-        group, rank = divmod(node, world)
-        dist.init_process_group("gloo", f"file://{folder}/{group}", world_size=world, rank=rank)
-        replays = bed is not None and link == "trace" and rank == 0
-        with Replay(bed, _scale_trace(config)) if replays else nullcontext():
-            return training.train(
-                task,
-                method,
-                clocks[group],
-                held_out=task.held_out.chunk(2)[node],
-                seconds=config.seconds,
-                rate=rate,
-                seed=seed,
-            )
+        dist.init_process_group("gloo", f"file://{folder}/store", world_size=2, rank=rank)
+        return _train(task, run, clock, task.held_out.chunk(2)[rank])
 
     with tempfile.TemporaryDirectory() as folder:
-        if link == "unlimited":
-            curves = launch.side_by_side([partial(train_at, node) for node in range(2)])
+        if profile is None:
+            first, second = launch.side_by_side([partial(train_at, rank) for rank in range(2)])
         else:
-            profile = Profile(up_mbps=config.mbps, down_mbps=config.mbps, round_trip_s=config.round_trip_s)
-            curves = launch.run_nodes(train_at, world, profile)
-    losses = [fmean(halves) for halves in zip(curves[0].losses, curves[1].losses, strict=True)]
-    return replace(curves[0], losses=losses)
+            first, second = launch.run_nodes(train_at, 2, profile)
+    return replace(first, losses=[fmean(halves) for halves in zip(first.losses, second.losses, strict=True)])
 
 
-def _scale_trace(config: Config) -> Trace:
-    trace = read_trace(config.trace)
-    starts_s = trace.times_s[: len(trace.mbps)]
-    mean_mbps = trace.mbps[starts_s < config.seconds].mean()
-    return Trace(times_s=starts_s, mbps=trace.mbps * config.mbps / mean_mbps)
+def measure_lone_runs(task: TimedTask, runs: Sequence[Run]) -> list[Curve]:
+    """Runs two at a time, in two lanes of about equal length."""
+    lanes: list[list[Run]] = [[], []]
+    for run in sorted(runs, key=lambda run: -run.seconds):
+        min(lanes, key=lambda lane: sum(run.seconds for run in lane)).append(run)
+
+    def train_in_turn(lane: Sequence[Run]) -> dict[Run, Curve]:
+        torch.set_num_threads(1)
+        dist.init_process_group("gloo", store=dist.HashStore(), world_size=1, rank=0)
+        return {run: _train(task, run, training.SharedClock(), task.held_out) for run in lane}
+
+    first, second = launch.side_by_side([partial(train_in_turn, lane) for lane in lanes])
+    return [(first | second)[run] for run in runs]
 
 
-def _is_measured(config: Config, link: str, method: str) -> bool:
-    if link == "trace" and config.trace is None:
-        return False
-    return method == LOW_RANK or (link == "unlimited") == (method in (ALONE, ALONE_AHEAD))
+def _list_lone_runs(config: Config, name: str, task: TimedTask) -> list[Run]:
+    """Three seeds, and a shorter and a longer run, by which the table turns losses into times."""
+    run = Run(task=name, link=UNLIMITED, method=methods.ALONE, rate=task.rate, seed=1, seconds=config.seconds)
+    runs = [replace(run, seed=seed) for seed in (1, 2, 3)]
+    runs += [replace(run, seconds=factor * config.seconds) for factor in (0.5, 2.0)]
+    return runs + [replace(run, rate=rate) for rate in config.rates if rate != task.rate]
 
 
-def _format_rows(results: Findings) -> list[list[str]]:
-    rows = []
-    for record in sorted(results.records, key=lambda record: (record["link"], record["losses"][-1])):
-        bits = record["bits"]
-        row = [str(record[name]) for name in ("link", "method", "rate", "seed", "steps")]
-        row += [f"{record['losses'][-1]:.3f}", f"{record['nbytes'] / 1e6:.1f}"]
-        rows.append([*row, f"{fmean(bits):.2f} ({min(bits):g}..{max(bits):g})" if bits else ""])
-    return rows
+def _choose_option(family: str, link: float, floor_bits: float, lone_steps: int) -> str | None:
+    """Returns the name of a method that suits the link; None if its message takes most of a run."""
+    steps_per_bit = link / floor_bits  # per parameter
+    if family in (methods.DDP, methods.DILOCO) and 32 * steps_per_bit > _MAX_MESSAGE_SHARE * lone_steps:
+        return None
+    if family == methods.DILOCO:
+        transfer_steps = 32 * steps_per_bit
+        num_rounds = math.ceil(lone_steps / (transfer_steps * (1 + _DILOCO_COMPUTE_PER_WAIT)))
+        return f"{family} {round(0.95 * lone_steps / num_rounds - transfer_steps)}"
+    if family == methods.LOCAL_SGD:
+        return f"{family} {math.ceil(steps_per_bit / 4)}"  # a fifth of the model at one bit, and latency
+    if family == methods.POWERSGD:
+        return f"{family} {4 if link < 1 else 2 if link == 1 else 1}"
+    return family
+
+
+def _race(config: Config, name: str, results: Findings) -> None:
+    task = TASKS[name]()  # once, before the ranks are forked
+
+    def record(run: Run, curve: Curve, profile: Profile | None) -> None:
+        conditions = {"mbps": profile and profile.up_mbps, "round_trip_s": profile and profile.round_trip_s}
+        results.records.append(asdict(run) | conditions | asdict(curve))
+        save(results, config.out)
+        say(f"{run}: {curve.steps} steps, loss {curve.losses[-1]:.3f} {curve.describe_settings()}")
+
+    lone_runs = [run for run in _list_lone_runs(config, name, task) if not results.of(**asdict(run))]
+    for run, curve in zip(lone_runs, measure_lone_runs(task, lone_runs), strict=True):
+        record(run, curve, None)
+    lone_records = results.of(task=name, method=methods.ALONE, seconds=config.seconds, rate=task.rate)
+    lone_steps = round(fmean(record["steps"] for record in lone_records))
+    budget = Budget(param.shape for param in task.model().parameters() if param.requires_grad)
+    floor_bits = budget.choose_floor_bits(under_muon=False)
+    for link in config.links:
+        profile = None
+        if link != UNLIMITED:
+            mbps = budget.numel * floor_bits / (link * config.seconds / lone_steps) / 1e6 / _PAYLOAD_SHARE
+            profile = Profile(up_mbps=mbps, down_mbps=mbps, round_trip_s=config.round_trip_s)
+        for family in config.methods if profile else [methods.LOW_RANK]:
+            method = _choose_option(family, link, floor_bits, lone_steps)
+            if method is None:
+                continue
+            for rate in config.rates or [task.rate]:
+                for seed in config.seeds:
+                    run = Run(
+                        task=name, link=link, method=method, rate=rate, seed=seed, seconds=config.seconds
+                    )
+                    if not results.of(**asdict(run)):
+                        record(run, measure_pair(task, run, profile), profile)
 
 
 def main() -> int:
-    import tyro
-
-    config = tyro.cli(Config, prog=f"python -m {MODULE}", description=__doc__)
+    config = parse(Config, f"python -m {MODULE}", __doc__, sys.argv[1:])
     for method in config.methods:
-        if method not in Config.methods and not method.startswith(POWERSGD):
-            raise SystemExit(f"{MODULE}: {method!r} is unknown; choose from: {', '.join(Config.methods)}")
+        methods.find_family(method)
     end_on_sigterm()
     torch.set_num_threads(1)
-    task = TASKS[config.task]()  # once, before the ranks are forked
     earlier = load(config.out) if config.resume else None
     with findings(MODULE, config.out) as results:
         results.records = [] if earlier is None else earlier.records
-        for seed, rate, link, method in product(config.seeds, config.rates, config.links, config.methods):
-            run = {"link": link, "method": method, "rate": rate, "seed": seed}
-            if _is_measured(config, link, method) and not results.of(**run):
-                curve = measure(config, task, **run)
-                conditions = {"mbps": config.mbps, "round_trip_s": config.round_trip_s}
-                results.records.append(run | conditions | asdict(curve))
-                save(results, config.out)
-                say(f"{link}, {method}, rate {rate:g}: {curve.steps} steps, loss {curve.losses[-1]:.3f}")
+        for name in config.tasks:
+            _race(config, name, results)
     if earlier is not None:
         results.seconds += earlier.seconds
         save(results, config.out)
-    parts = heading(results), table(_COLUMNS, _format_rows(results), left=2)
+    parts = heading(results), *format_tables(results, config.seconds)
     print(*parts, sep="\n\n")
     write_page(config.out, "Held-out loss in equal time", *parts)
     return 0 if results.complete else 1

@@ -49,6 +49,7 @@ def run_nodes(function: Callable[[int, Testbed], _T], world: int, profile: Profi
             LOCAL_RANK="0",
             LOCAL_WORLD_SIZE="1",
             MASTER_ADDR=bed.address(0),
+            NODE_ADDR=bed.address(rank),
             MASTER_PORT=str(bed.port),
             GLOO_SOCKET_IFNAME=bed.device,
         )
