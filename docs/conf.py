@@ -76,6 +76,8 @@ MODULES = [
     "dance.race",
     "dance.errors",
 ]
+# Names that need torch, and so are not in the `__all__` of a module that does without it.
+LAZY_NAMES = {"dance": ["attach"]}
 # Scripts that the page of a module shows before its members.
 EXAMPLES = {"dance.distributed.exchange": "exchange_ring.py"}
 # Classes whose other methods serve the package itself.
@@ -83,13 +85,13 @@ STATE = "state_dict, full_state_dict, load_state_dict, all_ranks, forget_step"
 METHODS = {
     "ErrorFeedback": "encode, residual, velocity, begin_step, forget_step, state_dict, load_state_dict",
     "Packet": "dtype, payload, nbytes, indices, check_finite, header, to_bytes, from_bytes, from_parts",
-    "CompressionState": f"codec, stats, rescale, {STATE}",
+    "CompressionState": f"codec, stats, rescale, close, {STATE}",
     "SynchronousRun": (
         "steps, begin_step, end_step, register, step, steps_done, weight, nodes, stats, close, state_dict, "
         "load_state_dict"
     ),
     "LocalSGD": f"step, sync, stats, add_optimizer, done, in_sync, members, nodes, close, rejoin, {STATE}",
-    "dance.fsdp.Compression": f"detach, {STATE}",
+    "dance.fsdp.Compression": f"stats, detach, close, {STATE}",
     "CallStats": "found_nonfinite, check_finite",
     "Expected": "check",
     "ProcessGroupExchange": "deliver, any",
@@ -108,7 +110,7 @@ def module_page(name: str, seen: dict[int, str]) -> str:
     if name in EXAMPLES:
         page += f".. literalinclude:: /examples/{EXAMPLES[name]}\n   :language: python\n\n"
     own = [key for key, value in vars(module).items() if getattr(value, "__module__", None) == name]
-    for key in getattr(module, "__all__", own):
+    for key in [*LAZY_NAMES.get(name, ()), *getattr(module, "__all__", own)]:
         value = getattr(module, key)
         if key.startswith("_") or not callable(value) or not value.__module__.startswith("dance"):
             continue
