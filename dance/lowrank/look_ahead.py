@@ -135,7 +135,8 @@ class _Follower:
             self.updates.pop(name, None)
 
     def follow_weights(self, params: Mapping[str, torch.Tensor]) -> None:
-        """Makes the trail include ``params``, whose step is about to begin."""
+        """Makes the trail include those of ``params`` that are trained; their step is about to begin."""
+        params = {name: param for name, param in params.items() if param.requires_grad}
         known_params = {} if self.trail is None else self.trail.params
         if not params.keys() <= known_params.keys():
             self.trail = Trail({**known_params, **params})

@@ -141,11 +141,12 @@ def convert(tensor: Tensor, gradients: GradientAccess, index: int, name: str, pa
     gradient = make_gradient(tensor, gradients, index, name)
     # Only finite buffers are averaged, so a later stage must find the same ones finite as rank 0 does.
     is_finite_buffer = not isinstance(tensor, nn.Parameter) and bool(tensor.isfinite().all())
+    strides = torch.empty_like(tensor, device="meta").stride()  # keeps channels_last
     tensor.data = _make_placeholder(tensor)
     tensor.grad = None
     remote = _RemoteTensor(gradients, index, f"the generator's {name!r}")
     vars(tensor).update(_remote=remote, _gradient=gradient, _patches=patches)
-    patches.on_undo(lambda: _restore(tensor, is_finite_buffer))
+    patches.on_undo(lambda: _restore(tensor, strides, is_finite_buffer))
     patches.set_class(tensor, _Weight if isinstance(tensor, nn.Parameter) else _StandIn)
 
 
@@ -155,11 +156,11 @@ def release(tensor: Tensor) -> None:
         tensor._patches.undo()
 
 
-def _restore(tensor: Tensor, is_finite_buffer: bool) -> None:
+def _restore(tensor: Tensor, strides: tuple[int, ...], is_finite_buffer: bool) -> None:
     """Gives a former stand-in its memory back. All but finite buffers keep their placeholder's NaN."""
     for name in ("_remote", "_gradient", "_patches"):
         delattr(tensor, name)
-    tensor.data = tensor.data.clone(memory_format=torch.contiguous_format)
+    tensor.data = tensor.data.new_empty_strided(tensor.shape, strides).copy_(tensor.data)
     if is_finite_buffer:
         tensor.data.zero_()
 
