@@ -97,7 +97,7 @@ def test_after_the_end_of_the_budget_only_required_tests_start(root):
 
 
 def test_a_budget_goes_to_the_nearest_importer_of_a_changed_file(root):
-    test = HEADER + "def test_a(): pass\ndef unused(): import benchmarks.{}.a\n"
+    test = HEADER + "def test_a(): pass\ndef unused():\n    import benchmarks.{}.a\n"
     files = {f"tests/test_{name}.py": test.format(name) for name in ("near", "far")}
     files["benchmarks/near/a.py"] = "import benchmarks.changed"
     files["benchmarks/far/a.py"] = "import benchmarks.near.a"

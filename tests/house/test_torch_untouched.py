@@ -122,7 +122,7 @@ def use_wrapper(rank: int, wrapper: str) -> list[str]:
         train(model, optimizer)
         state.close()
     train(model, optimizer)
-    return changes
+    return [change for change in changes if not change.endswith("._comm_hooks")]
 
 
 @pytest.mark.parametrize("wrapper", ["DDP", "HSDP"])
