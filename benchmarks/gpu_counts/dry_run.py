@@ -24,6 +24,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 import dance
 from dance.codecs import _native
+from dance.distributed.call_stats import CallStats
 
 _PACKAGE = str(Path(dance.__file__).parent) + "/"
 _LARGE_NUMEL = 1 << 16
@@ -95,7 +96,14 @@ class DryRun(TorchDispatchMode):
             self.tally.collective_nbytes.append((reads or writes)[0].nbytes)
             return enqueue(group, name, reads, writes, start)
 
+        def find_nothing(stats: CallStats) -> bool:
+            """The flags of a call travel with its packets, whose memory is undefined here."""
+            if stats.enqueued is not None:
+                stats.enqueued.synchronize()
+            return False
+
         with (
+            mock.patch.object(CallStats, "found_nonfinite", find_nothing),
             mock.patch.object(simulated_nccl.EnqueuingGroup, "_enqueue", communicate),
             mock.patch.multiple(
                 _native,

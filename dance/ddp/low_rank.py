@@ -19,9 +19,9 @@ from dance.distributed.device_packets import coding_device
 from dance.distributed.group import get_state
 from dance.distributed.meters import GroupLink
 from dance.lowrank.budget import Budget
+from dance.lowrank.outlook import make_outlook
 from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
-from dance.lowrank.rate import Outlook
 from dance.lowrank.settings import LowRankCodec
 
 # Messages of a step. More of them overlap better with the backward pass, and fewer fill a GPU better.
@@ -42,8 +42,7 @@ def announce_bucket(state: CompressionState, buffer: torch.Tensor, *, is_first: 
     """Tells the reducer that the backward pass has filled a bucket; the first one begins its step."""
     if is_first:
         assert state.look_ahead is not None
-        floor_bits = state.module.budget.choose_floor_bits(under_muon=state.look_ahead.follows_muon)
-        outlook = Outlook(floor_bits=floor_bits, compute_s=state.pace.clock.compute_s)
+        outlook = make_outlook(state.module.budget, state.look_ahead, state.pace.clock.compute_s)
         state.low_rank.begin_step(state.codec, outlook, _make_peers(state), buffer.device)
         num_messages = _count_messages(state, buffer.device)
         state.low_rank.message_ends = list_message_ends(state.module.budget, num_messages)

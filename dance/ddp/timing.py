@@ -10,7 +10,7 @@ from torch.futures import Future
 
 from dance.base import slurm
 from dance.ddp.state import CompressionState
-from dance.distributed.hierarchy import SitesOver, get_hierarchy
+from dance.distributed.hierarchy import hierarchies
 from dance.distributed.meters import GroupLink
 from dance.distributed.streams import Stopwatch
 from dance.lowrank.settings import may_be_late
@@ -22,8 +22,9 @@ def begin_stall(state: CompressionState, device: torch.device, *, is_first: bool
     if not state.pace.reports and not may_be_late(state.codec):
         return None
     if is_first:
-        if state.pace.team is None or state.step == state.start_step:
-            state.pace.team = _find_team(state, device)
+        if state.pace.clock.totals.steps == 0:  # the second time, a collective has found the machines
+            state.pace.team = _find_team(state)
+        state.pace.is_late = state.low_rank.rate.follows_link and state.low_rank.rate.wait < 1.0
         state.pace.begin_step()
     return state.pace.clock.begin_stall(device)
 
@@ -36,15 +37,17 @@ def end_stall(stall: Stopwatch | None, future: Future[torch.Tensor], *, is_last:
         stall.lap()
 
 
-def _find_team(state: CompressionState, device: torch.device) -> Team | None:
+def _find_team(state: CompressionState) -> Team | None:
     group = state.group
     world = dist.get_world_size(group)
-    if world == 1:
+    if group is None or world == 1:
         return None
-    hierarchy = get_hierarchy(SitesOver(state.sites, group), device) if state.hierarchical else None
-    has_machines = hierarchy is not None or os.environ.get("LOCAL_WORLD_SIZE") == "1"
+    site_sizes = [hierarchy.size for hierarchy in hierarchies(group)]
+    if state.sites is not None:
+        site_sizes = [len(site) for site in state.sites if dist.get_rank() in site]
+    has_machines = bool(site_sizes) or os.environ.get("LOCAL_WORLD_SIZE") == "1"
     return Team(
-        size=world if hierarchy is None else world / hierarchy.size,
+        size=world / max(site_sizes, default=1),
         member="machine" if has_machines else "rank",
         numel=state.module.budget.numel,
         link=GroupLink(group),

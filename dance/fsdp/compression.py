@@ -30,7 +30,7 @@ from dance.fsdp.low_rank import describe_shards, make_budget, make_peers, make_t
 from dance.fsdp.message import GradientMessage, find_gradient_messages
 from dance.fsdp.replicas import ReplicaGroup, get_replica_group
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
-from dance.lowrank.rate import Outlook
+from dance.lowrank.outlook import make_outlook
 from dance.lowrank.reducer import Reducer
 from dance.lowrank.rollback import RollbackWatch
 from dance.lowrank.settings import LowRankCodec, is_low_rank, may_be_late
@@ -207,6 +207,7 @@ class Compression(HasRankState):
             if self._first_key is None:
                 self._first_key = message.key
             if message.key == self._first_key:
+                self.pace.is_late = self.low_rank.rate.follows_link and self.low_rank.rate.wait < 1.0
                 self.pace.begin_step()
             stall = self.pace.clock.begin_stall(shard.device)
         if is_low_rank(self.codec):
@@ -225,8 +226,7 @@ class Compression(HasRankState):
         assert self.look_ahead is not None
         peers = make_peers(group, self.seed, partial(self._count_bytes, "gradients"))
         if len(self._reduced_keys) == 1:
-            floor_bits = self._budget.choose_floor_bits(under_muon=self.look_ahead.follows_muon)
-            outlook = Outlook(floor_bits=floor_bits, compute_s=self.pace.clock.compute_s)
+            outlook = make_outlook(self._budget, self.look_ahead, self.pace.clock.compute_s)
             self.low_rank.begin_step(self.codec, outlook, peers, shard.device)
         self._is_in_step = len(self._reduced_keys) < len(self.messages)
         if self.low_rank.encoding.is_plain or shard.nbytes < self.min_bytes:

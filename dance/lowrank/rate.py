@@ -6,7 +6,6 @@ import logging
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from itertools import accumulate
 
 import torch
@@ -18,6 +17,7 @@ from dance.distributed.meters import GroupLink
 from dance.distributed.request import NONE, Bundle, Request, make_bundle
 from dance.distributed.streams import Download, Stopwatch, record_event, upload, wait_for_event
 from dance.distributed.work import Work
+from dance.lowrank.outlook import Outlook
 from dance.lowrank.peers import Peers
 from dance.lowrank.rate_choice import RATES, RateChoice, StepCost
 from dance.lowrank.settings import LowRankCodec, Setting, choose_encoding
@@ -26,21 +26,6 @@ from dance.lowrank.wait_choice import LATE_SETTINGS, WaitChoice
 _LOG = logging.getLogger("dance.lowrank")
 _STEPS_PER_VOTE_AT_FLOOR = 3  # there its bytes count, and the rate cannot fall; above it every step has one
 _PROMPT_SETTINGS = [Setting(bits) for bits in RATES]
-
-
-@dataclass(frozen=True, kw_only=True)
-class Outlook:
-    """What the automatic setting needs to know of the training.
-
-    Attributes:
-        floor_bits: The lowest rate of a step that waits for everything.
-        compute_s: The time of a recent step without communication; 0 if it is not known.
-        allows_late: Whether the optimizers tolerate late directions.
-    """
-
-    floor_bits: float
-    compute_s: float = 0.0
-    allows_late: bool = True
 
 
 class Rate:

@@ -26,10 +26,11 @@ from dance.errors import PeerError
 from dance.lowrank.algorithm import expand, project
 from dance.lowrank.late import LateParts
 from dance.lowrank.masks import MaskWatch
+from dance.lowrank.outlook import Outlook
 from dance.lowrank.peers import Peers
 from dance.lowrank.plan import Message, Plan
 from dance.lowrank.planner import Gradients, Planner
-from dance.lowrank.rate import Outlook, Rate
+from dance.lowrank.rate import Rate
 from dance.lowrank.settings import MIN_AUTOMATIC_BITS, Encoding, LowRankCodec, choose_encoding
 from dance.lowrank.tiles import TileState
 

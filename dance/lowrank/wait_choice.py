@@ -14,8 +14,8 @@ from dance.lowrank.settings import Setting
 LATE_SETTINGS = tuple(Setting(bits, wait=1 / 8) for bits in (1 / 16, 1 / 8, 1 / 4, 1 / 2, 1.0))
 
 # What a late step is worth, in steps at the floor that wait for everything, by its rate relative to the floor
-# (`benchmarks.lowrank.late_steps`).
-WORTH = {1 / 16: 0.3, 1 / 8: 0.4, 1 / 4: 0.55, 1 / 2: 0.7, 1: 0.85, 2: 0.92, 4: 0.96}
+# (`benchmarks.lowrank.late_steps`). Above the floor it is extrapolated.
+WORTH = {1 / 16: 0.45, 1 / 8: 0.53, 1 / 4: 0.62, 1 / 2: 0.72, 1: 0.8, 2: 0.88, 4: 0.93}
 _OTHER_PROMPT_SHARE = 0.03  # of the bytes at the floor: vectors, reports and headers
 _LATE_ARITHMETIC = 1.15  # relative to that of a step that waits
 _ARITHMETIC_EXPONENT = 0.5  # of the rate

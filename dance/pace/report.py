@@ -44,12 +44,14 @@ class Pace:
 
     Attributes:
         team: None until the first step, and for a single rank.
+        is_late: Whether the link is so slow that a part of each gradient arrives late.
     """
 
     def __init__(self, *, reports: bool) -> None:
         self.reports = reports
         self.clock = StepClock()
         self.team: Team | None = None
+        self.is_late = False
         self._reading: Reading | None = None  # at the end, the process group may be gone
         self._settled = Times()
         self._steps_at_end = 0
@@ -83,15 +85,16 @@ class Pace:
 
     def _say(self, when: str, times: Times) -> None:
         if self.team is not None and self.team.is_speaker:
-            say(_LOG, f"{when}, {format_pace(times, self.team, self._reading)}")
+            line = format_pace(times, self.team, self._reading, is_late=self.is_late)
+            say(_LOG, f"{when}, {line}")
 
 
 def _compute_speedup(times: Times, team: Team) -> float:
     return team.size * times.compute_s / (times.compute_s + times.wait_s) if times.compute_s else 1.0
 
 
-def format_pace(times: Times, team: Team, reading: Reading | None) -> str:
-    """Returns the sentences about some steps, with remedies if these mostly wait."""
+def format_pace(times: Times, team: Team, reading: Reading | None, *, is_late: bool = False) -> str:
+    """Returns the sentences about some steps, with remedies if the link holds them back."""
     compute_s = times.compute_s / times.steps
     wait_s = times.wait_s / times.steps
     line = (
@@ -99,9 +102,18 @@ def format_pace(times: Times, team: Team, reading: Reading | None) -> str:
         f"{team.size:.3g} {team.member}s train on {_compute_speedup(times, team):.2f} times as many examples "
         f"per second as this {team.member} alone"
     )
-    if not 0.0 < compute_s < wait_s:
+    if compute_s == 0.0 or not (is_late or compute_s < wait_s):
         return line
+    local_sgd = _format_local_sgd(team, reading, compute_s, wait_s)
+    if wait_s <= compute_s:
+        return f"{line}. On such a slow link local SGD may reach a loss sooner: {local_sgd}"
     accumulation = math.ceil(_COMPUTE_PER_WAIT * wait_s / compute_s)
+    remedy = f"accumulate {accumulation} times as many batches per step under no_sync()"
+    return f"{line}. Waiting dominates: {remedy}, or {local_sgd}"
+
+
+def _format_local_sgd(team: Team, reading: Reading | None, compute_s: float, wait_s: float) -> str:
+    """Returns the calls of local SGD with the shortest delay that hides its messages."""
     part_s = wait_s
     if reading is not None:
         part_nbytes = team.numel / 8 / _LOCAL_SGD_PARTS * 2 * (team.size - 1) / team.size
@@ -109,9 +121,9 @@ def format_pace(times: Times, team: Team, reading: Reading | None) -> str:
     delay = math.ceil(part_s / compute_s) or 1
     options = f'every={_LOCAL_SGD_PARTS * delay}, delay={delay}, codec="eden:bits=1"'
     return (
-        f"{line}. Waiting dominates: accumulate {accumulation} times as many batches per step under "
-        f"no_sync(), or replace DDP and attach by dance.local_sgd.LocalSGD(model, {options}); under a "
-        f"trainer that is dance.integrations.attach(trainer, {options})"
+        f"replace DDP and attach by local = dance.local_sgd.LocalSGD(model, {options}), and call "
+        "local.step() after each optimizer.step(); for a trainer, "
+        f"dance.integrations.attach(trainer, {options})"
     )
 
 

@@ -17,9 +17,10 @@ from dance.distributed.device_packets import coding_device
 from dance.distributed.request import Request, is_policy, make_bundle
 from dance.distributed.work import Work
 from dance.lowrank.budget import Budget
+from dance.lowrank.outlook import Outlook
 from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
-from dance.lowrank.rate import Outlook, Rate
+from dance.lowrank.rate import Rate
 from dance.lowrank.reducer import Reducer, ReducerSnapshot
 from dance.lowrank.settings import LowRankCodec, is_low_rank, may_be_late
 from dance.synchronous.rounds import Round

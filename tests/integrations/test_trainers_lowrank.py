@@ -6,6 +6,7 @@ from trainers import at_ranks, lit, prepared, rows, take_step, trainer_of, weigh
 
 import dance
 from dance.integrations.options import check_options
+from dance.lowrank.settings import LowRankCodec
 
 LINE = {"codec": "lowrank:bits=0.25", "min_bytes": 0}
 
@@ -14,7 +15,7 @@ def under_transformers(line, resumes):
     options = {"max_steps": 6, "gradient_accumulation_steps": 2, "logging_steps": 1}
     trainer = trainer_of(rows(64), line, save_strategy="steps", save_steps=3, **options)
     trainer.train("out/checkpoint-3" if resumes else None)
-    assert trainer.state.log_history[-1]["dance/bits"] == 0.25
+    assert trainer.state.log_history[-1]["dance/bits"] == LowRankCodec.parse(line["codec"]).bits
     return weights(trainer.model)
 
 
@@ -55,8 +56,8 @@ def test_ranks_look_ahead_stay_equal_and_resume_exactly(train):
 
 
 def train_late(rank, train):
-    late_line = LINE | {"codec": "lowrank:bits=0.25,wait=0.125"}
-    return train(late_line, False), train(late_line, True), train(LINE, False)
+    late_line = LINE | {"codec": "lowrank:bits=1.5,wait=0.125"}
+    return train(late_line, False), train(late_line, True), train(LINE | {"codec": "lowrank:bits=1.5"}, False)
 
 
 @pytest.mark.processes

@@ -88,10 +88,20 @@ def call_collectives_while_a_message_is_held_up():
     return bool((sums == 3).all()) and torch.equal(weights, Script(codec=LATE).train(range(6)))
 
 
+def train_on_uneven_inputs():
+    """Ranks that have joined take part with zeros, as in pytorch/pytorch#60611."""
+    script = Script(codec=LATE)
+    with script.ddp.join():
+        script.train(range(3 + dist.get_rank()))
+    script.backward(8)
+    return read_grads(script)
+
+
 def run_scripts(rank, world):
     results = {habit: train_and_resume(habit, LATE) for habit in MAIN_HABITS}
     results["lost"] = [measure_lost_gradient(habit, LATE) for habit in ("plain", "sites", "changing wait")]
     results["lost"].append(measure_lost_gradient("plain", "lowrank:wait=auto"))
+    results["uneven"] = train_on_uneven_inputs()
     results["save"] = save_at_one_rank()
     for action in ("nothing", "rollback at one rank", "forget_step", "rescale", "another codec"):
         results[action] = deliver_after(action)
@@ -149,6 +159,13 @@ def test_all_ranks_drop_late_directions_that_are_outdated(action, has_residuals)
 @pytest.mark.processes
 def test_the_scripts_collectives_do_not_wait_for_the_late_message():
     assert all(collect("collectives"))
+
+
+@pytest.mark.processes
+def test_ranks_with_uneven_inputs_go_on_with_equal_gradients():
+    first, *others = collect("uneven")
+    assert first.isfinite().all()
+    assert all(torch.equal(grads, first) for grads in others)
 
 
 def lose_a_peer(rank):

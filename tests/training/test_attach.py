@@ -126,3 +126,9 @@ def test_a_run_that_mostly_waits_gets_remedies_with_numbers():
     assert "0.33 times as many" in line
     assert "accumulate 15 times" in line
     assert re.findall(r"every=(\d+), delay=(\d+)", line) == [("55", "11")] * 2
+
+
+def test_a_run_with_late_directions_hears_of_local_sgd():
+    line = format_pace(Times(10, 3.0, 1.0), TEAM, Reading(rate_mbps=100.0, latency_s=0.01), is_late=True)
+    assert "accumulate" not in line
+    assert 'LocalSGD(model, every=5, delay=1, codec="eden:bits=1")' in line

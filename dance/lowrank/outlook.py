@@ -1,0 +1,32 @@
+"""`Outlook`: what the model and its optimizers allow the automatic setting to choose."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from dance.lowrank.budget import Budget
+from dance.lowrank.look_ahead import LookAhead
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outlook:
+    """What the automatic setting needs to know of the training.
+
+    Attributes:
+        floor_bits: The lowest rate of a step that waits for everything.
+        compute_s: The time of a recent step without communication; 0 if it is not known.
+        allows_late: Whether the optimizers tolerate late directions.
+    """
+
+    floor_bits: float
+    compute_s: float = 0.0
+    allows_late: bool = True
+
+
+def make_outlook(budget: Budget, look_ahead: LookAhead, compute_s: float) -> Outlook:
+    """Muon amplifies the weak directions, which are the late ones, so its steps wait for everything."""
+    return Outlook(
+        floor_bits=budget.choose_floor_bits(under_muon=look_ahead.follows_muon),
+        compute_s=compute_s,
+        allows_late=not look_ahead.follows_muon,
+    )
