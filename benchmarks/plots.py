@@ -145,7 +145,7 @@ def wide_area(results: Path) -> Figure:
 def loss_by_time(results: Path) -> Figure:
     """Returns the held-out loss over wall time on the middle link, as the mean of each method's seeds."""
     stored = _read(results / "lowrank_wall_time.json")
-    figure = _figure("Two ranks over a link on which a message takes as long as a step", stored, 4.4)
+    figure = _figure("Two ranks over a link on which a message takes as long as a step", stored, 5.0)
     colours = {
         "dance.attach": OURS[0],
         "lowrank": OURS[3],
@@ -176,7 +176,7 @@ def loss_by_time(results: Path) -> Figure:
         title = f"{task}: {first['mbps']:.2g} Mbit/s, {1e3 * first['round_trip_s']:g} ms round trip"
         axes.set(title=title, xlabel="seconds", ylabel="held-out loss (lower is better)")
         axes.grid()
-        axes.legend(fontsize=8, loc="upper right")
+        axes.legend(fontsize=8, loc="upper center", bbox_to_anchor=(0.5, -0.2), ncols=2)
     return figure
 
 

@@ -1,6 +1,6 @@
 """What a late step of "lowrank" is worth: the steps that wait for everything, for the same held-out loss.
 
-    python -m benchmarks.lowrank.late_steps        15 CPU minutes; nothing is timed
+    python -m benchmarks.lowrank.late_steps        ten CPU minutes; nothing is timed
 
 The rule of dance/lowrank/wait_choice.py rests on it. The learning rate falls to zero with the steps.
 """

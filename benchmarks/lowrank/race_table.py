@@ -20,7 +20,8 @@ _LEGEND = """\
 Each run lasts {seconds:g} s, and each method is shown at the best of the learning rates that were run.
 *Speed* is how many times as long one rank needs for the same final loss. It is interpolated between lone runs
 of three lengths, from the mean difference to the lone run of the same seed. A link is named by the steps that
-a message takes at the floor. DDP and DiLoCo are left out where one message takes half of a run."""
+a message takes at the floor. DDP and DiLoCo are left out where one message takes half of a run.
+With `--resume` the heading shows only the last command; rows that are missing were not run."""
 Record = Mapping[str, Any]
 
 

@@ -1,9 +1,10 @@
 """A race: the held-out loss that two ranks reach in a fixed time over a shaped link, beside one rank alone.
 
-    sudo python -m benchmarks.lowrank.wall_time        45 minutes; needs two idle cores, and torchft
+    sudo python -m benchmarks.lowrank.wall_time        25 minutes; needs two idle cores, and torchft
 
 tasks.py describes the tasks. A link is named by how many of a lone rank's steps one message of "lowrank"
 takes at its floor. The learning rate falls to zero with the time. Bytes are the kernel's count at rank 0.
+torchft 0.2.0 imports only beside version 1.39 of OpenTelemetry's packages.
 A lone rank runs beside another, because a virtual core is faster while its neighbour is idle.
 """
 
@@ -51,7 +52,7 @@ class Config:
     """The steps that a message takes; 0 is an unlimited link, on which only lowrank runs."""
     round_trip_s: float = 0.01
     """Of the limited links."""
-    seconds: float = 40.0
+    seconds: float = 30.0
     """The length of each run."""
     rates: tuple[float, ...] = ()
     """Peak learning rates; by default the task's. The table shows each method's best."""
