@@ -7,7 +7,7 @@ Nothing here is public. Start with ``algorithm.py``, which has the whole method.
 - A *message* is the tiles of some buckets, which share one all-reduce (``plan.py``, ``reducer.py``).
 - A tile's *factor* is its product with a *basis* of a few orthonormal *directions*.
 - A tile's *report* is the few numbers that travel uncompressed beside its factor.
-- A step waits for the *prompt* directions. The *late directions* travel during the next step (``late.py``).
+- A step waits for the *prompt* directions. The late directions travel during the next step (``late.py``).
   They are a tile's *debt* from their arrival until that step's gradient gets them.
 - The *rate* is the number of bits per parameter and step (``settings.py``, ``rate.py``). A
   *setting* is a rate and the share of prompt directions (``wait_choice.py``).

@@ -123,5 +123,5 @@ def test_dance_attach_takes_each_trainer_and_reports(train):
     assert trained_weights == second.found[1]
     assert stats["codec"] == "lowrank:wait=auto"
     assert 0 < stats["speedup"] < 2
-    assert sum("optimizer.step()" in line for line in first.lines) == 1
+    assert sum("optimizer.step() now keeps" in line for line in first.lines) == 1
     assert sum("over the whole run" in line for line in first.lines) == 1
