@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from trainers import at_ranks, lit, prepared, rows, take_step, trainer_of, weights
+from trainers import Net, at_ranks, lit, prepared, rows, take_step, trainer_of, weights
 
 import dance
 from dance.integrations.options import check_options
@@ -56,6 +56,7 @@ def test_ranks_look_ahead_stay_equal_and_resume_exactly(train):
 
 
 def train_late(rank, train):
+    Net.width = 512  # in this rank alone; smaller matrices are sent whole, and have no late directions
     late_line = LINE | {"codec": "lowrank:bits=1.5,wait=0.125"}
     return train(late_line, False), train(late_line, True), train(LINE | {"codec": "lowrank:bits=1.5"}, False)
 

@@ -124,10 +124,14 @@ def _main(function: Callable[..., Any], args: Any, rank: int, world: int, site: 
 class Net(torch.nn.Module):
     """A small model that notes the ids of the examples that it has seen."""
 
+    width = 16
+
     def __init__(self) -> None:
         super().__init__()
         torch.manual_seed(0)
-        self.layers = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 8))
+        self.layers = torch.nn.Sequential(
+            torch.nn.Linear(8, self.width), torch.nn.Tanh(), torch.nn.Linear(self.width, 8)
+        )
         self.seen: dict[bool, list[int]] = {True: [], False: []}  # by mode
 
     def forward(self, x: torch.Tensor, labels: torch.Tensor) -> dict[str, torch.Tensor]:
