@@ -314,7 +314,7 @@ def test_only_packets_leave_a_gpu_and_no_work_is_per_matrix():
     (gloo_few, gloo_many, nccl_few, nccl_many), faults = run_ranks(count_gpu_work, 2)[0]
     assert faults == []
     assert gloo_many[0] < 1.05
-    assert nccl_many[0] < 0.01
+    assert nccl_many[0] < 0.012  # the verdicts, of 20 bytes for each tile, and the flags of the call
     assert gloo_few[2] == gloo_many[2]
     assert nccl_few[1:] == nccl_many[1:]
 
