@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from dance import plan as plan
     from dance import policy as policy
     from dance import race as race
+    from dance import synchronous as synchronous
     from dance import topology as topology
     from dance.attaching import attach as attach
     from dance.cli import bench as bench
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
     from dance.data import partitions as partition
     from dance.ddp import powersgd as powersgd
     from dance.distributed import exchange as exchange
+    from dance.distributed.members import Members as Members
     from dance.gan import compare as compare
     from dance.gan import metrics as metrics
     from dance.gan.output import checkpoint as checkpoint
@@ -86,10 +88,12 @@ __all__ = [
 if not TYPE_CHECKING:  # or type checkers would accept any name
 
     def __getattr__(name: str) -> object:
-        """Imports a submodule, `attach` or `ChocoGossip`, when it is first used."""
+        """Imports a submodule, `attach`, `Members` or `ChocoGossip`, when it is first used."""
         if name == "attach":
             with _needed_by("dance.attach"):
                 return importlib.import_module("dance.attaching").attach
+        if name == "Members":
+            return importlib.import_module("dance.distributed.members").Members
         if name == "ChocoGossip":
             return __getattr__("gossip").ChocoGossip
         if not name.startswith("_"):
@@ -108,4 +112,6 @@ def __dir__() -> list[str]:
     modules = {module.name for module in iter_modules(__path__)} | {
         old.split(".")[1] for old in _moved.MOVED_MODULES
     }
-    return sorted({*__all__, "attach", "ChocoGossip", *(name for name in modules if name[0] != "_")})
+    return sorted(
+        {*__all__, "attach", "ChocoGossip", "Members", *(name for name in modules if name[0] != "_")}
+    )

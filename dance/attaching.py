@@ -1,8 +1,9 @@
-"""`dance.attach`: passes the recommended settings to `dance.ddp`, `dance.fsdp` or `dance.integrations`."""
+"""`dance.attach`: passes the recommended settings to the package that suits a model or a trainer."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from typing import overload
 
 import torch
@@ -14,11 +15,28 @@ from dance.base import slurm
 from dance.base.say import say
 from dance.base.snapshot import rank_and_world
 from dance.codecs import Codec
+from dance.distributed.members import Members
+from dance.integrations.adapters import attach_node
+from dance.integrations.options import RECOMMENDED, RECOMMENDED_FOR_REPLICAS
 from dance.integrations.report import format_first_line
 from dance.integrations.sharded import choose_codec, is_sharded
+from dance.integrations.synchronous.elastic_node import ElasticNode
+from dance.integrations.synchronous.node import Options
 from dance.lowrank.look_ahead import Length, Optimizers
+from dance.synchronous.ddp.run import ElasticRun, make_worker
 
 _LOG = logging.getLogger("dance")
+
+
+@overload
+def attach(
+    model: torch.nn.Module | Sequence[torch.nn.Module],
+    optimizer: Optimizers,
+    *,
+    members: Members,
+    codec: str | Codec = "recommended",
+    look_ahead: Length = "auto",
+) -> ElasticRun: ...
 
 
 @overload
@@ -33,6 +51,12 @@ def attach(
 
 @overload
 def attach(
+    model: object, *, members: Members, codec: str | Codec = "recommended", look_ahead: Length = "auto"
+) -> dance.integrations.SynchronousAttachment: ...
+
+
+@overload
+def attach(
     model: object, *, codec: str | Codec = "recommended", look_ahead: Length = "auto"
 ) -> dance.integrations.Attachment: ...
 
@@ -41,9 +65,10 @@ def attach(
     model: object,
     optimizer: Optimizers | None = None,
     *,
+    members: Members | None = None,
     codec: str | Codec = "recommended",
     look_ahead: Length = "auto",
-) -> dance.ddp.CompressionState | dance.fsdp.Compression | dance.integrations.Attachment:
+) -> dance.ddp.CompressionState | dance.fsdp.Compression | dance.integrations.Attachment | ElasticRun:
     """Compresses the gradients of a model or a trainer, so that training over a slow link saves time.
 
     All ranks call it before training starts. It also changes the optimizer's step, which then keeps the
@@ -53,6 +78,9 @@ def attach(
         model: A DistributedDataParallel module, a model under FSDP2, a `transformers.Trainer`, an
             `accelerate.Accelerator` or a Lightning `Trainer`.
         optimizer: The model's optimizer, or a list of them. A trainer's are found by themselves.
+        members: The result of `dance.Members.per_machine`. The run then survives lost machines, and returns
+            a `dance.synchronous.ElasticRun` that drives the loop. It takes a model with or without DDP, a
+            list of models, a transformers Trainer or an Accelerator.
         codec: The recommended one is "lowrank:wait=auto", which follows the link. It needs replicas, so a
             model that FSDP2 shards over all ranks gets "int8".
         look_ahead: The number of updates by which the weights are ahead; 0 leaves the optimizer alone.
@@ -68,6 +96,8 @@ def attach(
     Example:
         >>> state = dance.attach(DistributedDataParallel(model), optimizer)
     """
+    if members is not None:
+        return _attach_members(model, optimizer, members, codec, look_ahead)
     if not isinstance(model, torch.nn.Module):
         if optimizer is not None:
             raise ValueError(
@@ -85,3 +115,23 @@ def attach(
     if slurm.get_local_rank(rank, world) == 0:
         say(_LOG, format_first_line(model, state, {"report": True}, world))
     return state
+
+
+def _attach_members(
+    model: object, optimizer: Optimizers | None, members: Members, codec: str | Codec, look_ahead: Length
+) -> dance.integrations.SynchronousAttachment | ElasticRun:
+    if not isinstance(members, Members):
+        raise ValueError(f"attach: expected members from dance.Members.per_machine(), got {members!r}")
+    if codec == RECOMMENDED:
+        codec = RECOMMENDED_FOR_REPLICAS
+    if isinstance(model, Sequence):
+        model = torch.nn.ModuleList(model)
+    if optimizer is None and not isinstance(model, torch.nn.Module):
+        return attach_node(model, Options(members=members, codec=codec, look_ahead=look_ahead), ElasticNode)
+    if optimizer is None or not isinstance(model, torch.nn.Module):
+        raise ValueError(
+            "attach: expected a model with its optimizer, or a trainer without one, got "
+            f"{type(model).__name__}"
+        )
+    optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
+    return ElasticRun(make_worker(model, optimizers, members, codec, look_ahead))

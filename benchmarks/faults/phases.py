@@ -31,6 +31,11 @@ STEP = {
     "after the round": _Call(LiveRound, "_all_reduce", "after"),
     "before the update": _Call(Lockstep, "_prepare_step", "after"),
 }
+LATE = {
+    "before the late round": _Call(LiveRound, "start", "before"),
+    "with a late round in flight": _Call(LiveRound, "start", "after"),
+    "after the late round": _Call(LiveRound, "finish", "after"),
+}
 REPAIR = {
     "regrouping": _Call(Recovery, "_gather_roster", "before"),
     "repairing": _Call(team.Team, "rebuild", "before"),
@@ -44,14 +49,14 @@ NEWCOMER = {
     "joined": _Call(team.Team, "_repair", "after"),
 }
 FEEDER = {
-    "taking the snapshot": _Call(catch_up._Feed, "mark", "before"),
+    "taking the snapshot": _Call(catch_up.Feeder, "_take_snapshot", "before"),
     "sending the snapshot": _Call(Pipe, "_resize_burst", "after"),
     "sending the journal": _Call(catch_up._Feed, "take_part", "after"),
     "admitting": _Call(catch_up.Feeder, "take_rests", "before"),
     "giving the rest": _Call(state_transfer, "receive_states", "before"),
     "admitted": _Call(team, "give_state", "after"),
 }
-PHASES = STEP | REPAIR | NEWCOMER | FEEDER | {"forgetting": _Call(Pipe, "abort", "after")}
+PHASES = STEP | LATE | REPAIR | NEWCOMER | FEEDER | {"forgetting": _Call(Pipe, "abort", "after")}
 
 
 def set_trap(phase: str, is_due: Callable[[], bool], strike: Callable[[], None]) -> None:

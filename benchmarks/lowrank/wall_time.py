@@ -1,6 +1,6 @@
 """A race: the held-out loss that two ranks reach in a fixed time over a shaped link, beside one rank alone.
 
-    sudo python -m benchmarks.lowrank.wall_time        25 minutes; needs two idle cores, and torchft
+    sudo python -m benchmarks.lowrank.wall_time        an hour; needs two idle cores, and torchft
 
 tasks.py describes the tasks. A link is named by how many of a lone rank's steps one message of "lowrank"
 takes at its floor. The learning rate falls to zero with the time. Bytes are the kernel's count at rank 0.
@@ -24,7 +24,7 @@ import torch.distributed as dist
 
 from benchmarks.findings import RESULTS, Findings, findings, heading, load, save, say
 from benchmarks.lowrank import methods, training
-from benchmarks.lowrank.race_table import UNLIMITED, format_tables
+from benchmarks.lowrank.race_table import UNLIMITED, Record, choose_best_runs, format_tables
 from benchmarks.lowrank.tasks import TASKS, TimedTask
 from benchmarks.lowrank.training import Curve
 from benchmarks.markdown import write_page
@@ -36,6 +36,10 @@ from dance.lowrank.budget import Budget
 
 MODULE = "benchmarks.lowrank.wall_time"
 _PAYLOAD_SHARE = 0.94  # of a link's rate
+_OUR_METHODS = (methods.ATTACH, methods.LOW_RANK, methods.LOCAL_SGD)
+_SEEDS = (1, 2, 3)
+_LONE_RATE_FACTORS = (0.25, 0.5, 1.0, 2.0)  # of the task's learning rate
+_RATE_FACTORS = (1.0, 0.5)  # of the lone rank's best
 _DILOCO_COMPUTE_PER_WAIT = 3
 _MAX_MESSAGE_SHARE = 0.5  # of a run; a method with a longer message is left out
 
@@ -47,17 +51,15 @@ class Config:
     tasks: tuple[str, ...] = tuple(TASKS)
     """Of fine-tuning and scratch."""
     methods: tuple[str, ...] = tuple(family for family in methods.FAMILIES if family != methods.ALONE)
-    """Those that race with the lone rank. Without a number at its end, a rival's follows the link."""
+    """Those that race with the lone rank on the first link."""
+    methods_elsewhere: tuple[str, ...] = _OUR_METHODS
+    """Those that race on the other links."""
     links: tuple[float, ...] = (1.0, 0.25, 4.0, UNLIMITED)
     """The steps that a message takes; 0 is an unlimited link, on which only lowrank runs."""
     round_trip_s: float = 0.01
     """Of the limited links."""
-    seconds: float = 30.0
+    seconds: float = 60.0
     """The length of each run."""
-    rates: tuple[float, ...] = ()
-    """Peak learning rates; by default the task's. The table shows each method's best."""
-    seeds: tuple[int, ...] = (1,)
-    """Initial weights and batches."""
     resume: bool = False
     """Keep the runs that the results file has, and add the others."""
     out: Path = RESULTS / "lowrank_wall_time.json"
@@ -112,14 +114,6 @@ def measure_lone_runs(task: TimedTask, runs: Sequence[Run]) -> list[Curve]:
     return [(first | second)[run] for run in runs]
 
 
-def _list_lone_runs(config: Config, name: str, task: TimedTask) -> list[Run]:
-    """Three seeds, and a shorter and a longer run, by which the table turns losses into times."""
-    run = Run(task=name, link=UNLIMITED, method=methods.ALONE, rate=task.rate, seed=1, seconds=config.seconds)
-    runs = [replace(run, seed=seed) for seed in (1, 2, 3)]
-    runs += [replace(run, seconds=factor * config.seconds) for factor in (0.5, 2.0)]
-    return runs + [replace(run, rate=rate) for rate in config.rates if rate != task.rate]
-
-
 def _choose_option(family: str, link: float, floor_bits: float, lone_steps: int) -> str | None:
     """Returns the name of a method that suits the link; None if its message takes most of a run."""
     steps_per_bit = link / floor_bits  # per parameter
@@ -136,43 +130,94 @@ def _choose_option(family: str, link: float, floor_bits: float, lone_steps: int)
     return family
 
 
-def _race(config: Config, name: str, results: Findings) -> None:
-    task = TASKS[name]()  # once, before the ranks are forked
+class _Race:
+    """The runs of one task. Those that ``results`` already has are not repeated."""
 
-    def record(run: Run, curve: Curve, profile: Profile | None) -> None:
+    def __init__(self, config: Config, name: str, results: Findings) -> None:
+        self._config = config
+        self._name = name
+        self._results = results
+        self._task = TASKS[name]()  # once, before the ranks are forked
+        self._budget = Budget(param.shape for param in self._task.model().parameters() if param.requires_grad)
+
+    def run(self) -> None:
+        """Tunes the learning rates on the first link. The other links take them over."""
+        lone_rate = self._run_alone()
+        first_link, *other_links = self._config.links
+        entries = self._list_entries(first_link)
+        for family, method in entries.items():
+            for factor in _RATE_FACTORS[: 1 if family == methods.DDP else None]:
+                self._run_pair(first_link, method, factor * lone_rate, seed=1)
+        best = {family: self._find_best(first_link, method) for family, method in entries.items()}
+        rivals = [family for family in best if family not in (methods.ATTACH, methods.LOW_RANK)]
+        best_rivals = sorted(rivals, key=lambda family: best[family]["losses"][-1])[:1]
+        for link in other_links:
+            for family, method in self._list_entries(link).items():
+                self._run_pair(link, method, best[family]["rate"] if family in best else lone_rate, seed=1)
+        for seed in _SEEDS[1:]:
+            for family in [family for family in best if family not in rivals or family in best_rivals]:
+                self._run_pair(first_link, entries[family], best[family]["rate"], seed=seed)
+
+    def _run_alone(self) -> float:
+        """Returns the best learning rate. A shorter and a longer run at it turn losses into times."""
+        run = self._describe(UNLIMITED, methods.ALONE, self._task.rate, seed=1)
+        self._run_lanes([replace(run, rate=factor * run.rate) for factor in _LONE_RATE_FACTORS])
+        run = replace(run, rate=self._find_best(UNLIMITED, methods.ALONE)["rate"])
+        runs = [replace(run, seconds=factor * run.seconds) for factor in (0.5, 2.0)]
+        self._run_lanes(runs + [replace(run, seed=seed) for seed in _SEEDS])
+        return run.rate
+
+    def _run_lanes(self, runs: Sequence[Run]) -> None:
+        runs = [run for run in runs if not self._results.of(**asdict(run))]
+        for run, curve in zip(runs, measure_lone_runs(self._task, runs), strict=True):
+            self._record(run, curve, None)
+
+    def _run_pair(self, link: float, method: str, rate: float, *, seed: int) -> None:
+        run = self._describe(link, method, rate, seed=seed)
+        if not self._results.of(**asdict(run)):
+            profile = self._make_profile(link)
+            self._record(run, measure_pair(self._task, run, profile), profile)
+
+    def _describe(self, link: float, method: str, rate: float, *, seed: int) -> Run:
+        return Run(
+            task=self._name, link=link, method=method, rate=rate, seed=seed, seconds=self._config.seconds
+        )
+
+    def _find_best(self, link: float, method: str) -> Record:
+        runs = self._results.of(task=self._name, link=link, method=method, seconds=self._config.seconds)
+        return choose_best_runs(runs)[0]
+
+    def _list_entries(self, link: float) -> dict[str, str]:
+        """Returns the method of each family that runs on ``link``."""
+        if link == UNLIMITED:
+            return {methods.LOW_RANK: methods.LOW_RANK}
+        floor_bits = self._budget.choose_floor_bits(under_muon=False)
+        families = self._config.methods if link == self._config.links[0] else self._config.methods_elsewhere
+        entries = {family: _choose_option(family, link, floor_bits, self._lone_steps) for family in families}
+        return {family: method for family, method in entries.items() if method is not None}
+
+    @property
+    def _lone_steps(self) -> int:
+        runs = self._results.of(task=self._name, method=methods.ALONE, seconds=self._config.seconds)
+        return round(fmean(run["steps"] for run in runs))
+
+    def _make_profile(self, link: float) -> Profile | None:
+        if link == UNLIMITED:
+            return None
+        message_bits = self._budget.numel * self._budget.choose_floor_bits(under_muon=False)
+        mbps = message_bits / (link * self._config.seconds / self._lone_steps) / 1e6 / _PAYLOAD_SHARE
+        return Profile(up_mbps=mbps, down_mbps=mbps, round_trip_s=self._config.round_trip_s)
+
+    def _record(self, run: Run, curve: Curve, profile: Profile | None) -> None:
         conditions = {"mbps": profile and profile.up_mbps, "round_trip_s": profile and profile.round_trip_s}
-        results.records.append(asdict(run) | conditions | asdict(curve))
-        save(results, config.out)
+        self._results.records.append(asdict(run) | conditions | asdict(curve))
+        save(self._results, self._config.out)
         say(f"{run}: {curve.steps} steps, loss {curve.losses[-1]:.3f} {curve.describe_settings()}")
-
-    lone_runs = [run for run in _list_lone_runs(config, name, task) if not results.of(**asdict(run))]
-    for run, curve in zip(lone_runs, measure_lone_runs(task, lone_runs), strict=True):
-        record(run, curve, None)
-    lone_records = results.of(task=name, method=methods.ALONE, seconds=config.seconds, rate=task.rate)
-    lone_steps = round(fmean(record["steps"] for record in lone_records))
-    budget = Budget(param.shape for param in task.model().parameters() if param.requires_grad)
-    floor_bits = budget.choose_floor_bits(under_muon=False)
-    for link in config.links:
-        profile = None
-        if link != UNLIMITED:
-            mbps = budget.numel * floor_bits / (link * config.seconds / lone_steps) / 1e6 / _PAYLOAD_SHARE
-            profile = Profile(up_mbps=mbps, down_mbps=mbps, round_trip_s=config.round_trip_s)
-        for family in config.methods if profile else [methods.LOW_RANK]:
-            method = _choose_option(family, link, floor_bits, lone_steps)
-            if method is None:
-                continue
-            for rate in config.rates or [task.rate]:
-                for seed in config.seeds:
-                    run = Run(
-                        task=name, link=link, method=method, rate=rate, seed=seed, seconds=config.seconds
-                    )
-                    if not results.of(**asdict(run)):
-                        record(run, measure_pair(task, run, profile), profile)
 
 
 def main() -> int:
     config = parse(Config, f"python -m {MODULE}", __doc__, sys.argv[1:])
-    for method in config.methods:
+    for method in config.methods + config.methods_elsewhere:
         methods.find_family(method)
     end_on_sigterm()
     torch.set_num_threads(1)
@@ -180,7 +225,7 @@ def main() -> int:
     with findings(MODULE, config.out) as results:
         results.records = [] if earlier is None else earlier.records
         for name in config.tasks:
-            _race(config, name, results)
+            _Race(config, name, results).run()
     if earlier is not None:
         results.seconds += earlier.seconds
         save(results, config.out)

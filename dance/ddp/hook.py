@@ -69,7 +69,7 @@ def attach(
         >>> state = dance.ddp.attach(ddp, codec="lowrank", optimizer=optimizer)
     """
     if "members" in options:
-        raise ValueError("attach: DDP cannot survive a lost node; pass members to dance.synchronous.attach")
+        raise ValueError("attach: this hook cannot survive a lost node; pass members to dance.attach")
     ddp = find_ddp_module(ddp)
     copied_state = _find_copied_state(ddp, codec)
     if getattr(ddp, "skip_all_reduce_unused_params", False):

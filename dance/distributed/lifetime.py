@@ -41,6 +41,15 @@ def make_group(
     return register_group(backend, store, name, nodes, node, timeout=timeout)
 
 
+def make_nccl_group(store: Store, name: str, nodes: Sequence[int], node: int) -> dist.ProcessGroup:
+    """Like `make_group`, over NCCL. There must be a default group, which need not have the other nodes."""
+    ranks = _global_ranks(nodes, node, dist.get_rank())
+    group_store = PrefixStore(name, store)
+    return torch_internals.new_group(
+        name, ranks, backend="nccl", store=group_store, timeout=dist.default_pg_timeout
+    )
+
+
 def register_group(
     backend: GlooBackend, store: Store, name: str, nodes: Sequence[int], node: int, *, timeout: timedelta
 ) -> dist.ProcessGroup:

@@ -22,22 +22,16 @@ from dance.errors import needed_by
 
 with needed_by(__name__):
     from dance.distributed.members import Members
+    from dance.integrations.adapters import attach_node, find_adapter
     from dance.integrations.any_program.compression import Compression, compress_all
     from dance.integrations.any_program.traffic import Traffic
     from dance.integrations.attachment import Attachment
     from dance.integrations.run import Run
     from dance.integrations.synchronous.attachment import SynchronousAttachment
     from dance.integrations.synchronous.node import Options
+    from dance.integrations.synchronous.scheduled_node import ScheduledNode
 
 __all__ = ["Attachment", "Compression", "SynchronousAttachment", "Traffic", "attach", "compress_all"]
-
-# The adapter module of each trainer class, keyed by library and class name so that no library is imported.
-_ADAPTERS = {
-    ("transformers", "Trainer"): "transformers",
-    ("accelerate", "Accelerator"): "accelerate",
-    ("lightning", "Trainer"): "lightning",
-    ("pytorch_lightning", "Trainer"): "lightning",
-}
 
 
 @overload
@@ -85,36 +79,12 @@ def attach(
         ValueError: For another kind of trainer, one under DeepSpeed, FSDP1 or tensor parallelism, one that is
             already attached or lacks a method that the adapter needs, and for invalid options.
     """
-    adapter = _find_adapter(trainer)
-    if getattr(trainer, "_dance_attachment", None) is not None:
-        raise ValueError("attach: this trainer is attached already; call attach once for each")
     if options.get("members") is None:
         options.pop("members", None)
-    has_members = "members" in options
-    if has_members and adapter == "lightning":
-        raise ValueError(
-            "attach: members work with transformers and Accelerate; under Lightning restart with torchrun "
-            "--max-restarts, and resume from the last checkpoint"
-        )
-    attachment: Attachment
-    if has_members and every is None:
-        module = import_module(f"{__name__}.synchronous.{adapter}")
-        attachment = module.install(trainer, Options.parse(codec, options))
-    else:
-        attachment = Run(codec, every, options)
-        import_module(f"{__name__}.{adapter}").install(trainer, attachment)
+    if "members" in options and every is None:
+        return attach_node(trainer, Options.parse(codec, options), ScheduledNode)
+    adapter = find_adapter(trainer, has_members="members" in options)
+    attachment = Run(codec, every, options)
+    import_module(f"{__name__}.{adapter}").install(trainer, attachment)
     attachment.patches.set(trainer, "_dance_attachment", attachment)
     return attachment
-
-
-def _find_adapter(trainer: object) -> str:
-    """Returns the name of the adapter's module. Raises ValueError for an unknown kind of trainer."""
-    for cls in type(trainer).__mro__:
-        library, _, _ = cls.__module__.partition(".")
-        adapter = _ADAPTERS.get((library, cls.__name__))
-        if adapter is not None:
-            return adapter
-    raise ValueError(
-        "attach: expected a transformers.Trainer, an accelerate.Accelerator or a Lightning Trainer, got "
-        f"{type(trainer).__name__}; in a loop of your own use dance.ddp.attach or dance.local_sgd.LocalSGD"
-    )

@@ -15,8 +15,11 @@ from dance.integrations.patching import warn
 _STORES: list[Store] = []
 
 
-def leave_default_group(accelerator: Accelerator) -> None:
-    """Makes ``accelerator`` that of a single process, so that none of its collectives needs a lost node."""
+def leave_default_group(accelerator: Accelerator, index: int = 0) -> None:
+    """Makes ``accelerator`` that of a single process, so that none of its collectives needs a lost node.
+
+    ``index`` is that of the process within its node; only the first is a main process.
+    """
     if accelerator.distributed_type.value in ("FSDP", "DEEPSPEED", "MEGATRON_LM"):
         raise ValueError(
             f"attach: with members every node holds the whole model, got {accelerator.distributed_type.value}"
@@ -36,5 +39,7 @@ def leave_default_group(accelerator: Accelerator) -> None:
     if not dist.is_initialized():
         trainer_group.init_own_group()
     for state in (PartialState(), AcceleratorState()):
-        vars(state).update(num_processes=1, process_index=0, local_process_index=0)
+        vars(state).update(num_processes=1, process_index=index, local_process_index=index)
         vars(state).update(distributed_type=DistributedType.NO)
+    if index > 0:  # only a main process reads the batches that are dispatched
+        accelerator.dataloader_config.dispatch_batches = False

@@ -222,6 +222,7 @@ class Reducer:
             with suppress(RuntimeError, PeerError):  # the error that ended the step
                 self._transfers.popleft().work.wait()
         self._late.abandon(self.rate)
+        self._planner.drop_all_plans()  # one that serves only once must serve the repetition, too
         self._verdicts = []
         self.rate = Rate(self.rate.bits, self.rate.wait)
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import math
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from dance.bandwidth.reading import Reading
 from dance.base.say import say
@@ -16,13 +17,14 @@ _SETTLED_STEPS = 12  # DDP has regrouped its buckets, and the setting has follow
 _REPORTED_STEPS = 32
 _STEPS_PER_READING = 16
 _COMPUTE_PER_WAIT = 3  # at which the advice aims
+_MIN_IMBALANCE = 1.3  # of two members' times; shared processors vary by less
 _LOCAL_SGD_PARTS = 5  # of the model, which travel in turn at one bit per parameter
 _LOCAL_SGD_ROUND_TRIPS = 2
 
 
 @dataclass(frozen=True, kw_only=True)
 class Team:
-    """Those who train together, with equal batches.
+    """Those who train together.
 
     Attributes:
         size: Their number.
@@ -30,6 +32,7 @@ class Team:
         numel: The parameters whose gradients one of them sends.
         link: Between them.
         is_speaker: Whether this rank prints the lines.
+        shares: By node, if they may differ; then ``node`` is this one.
     """
 
     size: float
@@ -37,6 +40,16 @@ class Team:
     numel: int
     link: GroupLink
     is_speaker: bool
+    shares: Mapping[int, Share] = field(default_factory=dict)
+    node: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Share:
+    """What one member does in a step: it trains on ``examples``, or tokens, for ``compute_s``."""
+
+    examples: float
+    compute_s: float
 
 
 class Pace:
@@ -90,7 +103,10 @@ class Pace:
 
 
 def _compute_speedup(times: Times, team: Team) -> float:
-    return team.size * times.compute_s / (times.compute_s + times.wait_s) if times.compute_s else 1.0
+    size = team.size
+    if team.node in team.shares and team.shares[team.node].examples:
+        size = sum(share.examples for share in team.shares.values()) / team.shares[team.node].examples
+    return size * times.compute_s / (times.compute_s + times.wait_s) if times.compute_s else 1.0
 
 
 def format_pace(times: Times, team: Team, reading: Reading | None, *, is_late: bool = False) -> str:
@@ -102,6 +118,8 @@ def format_pace(times: Times, team: Team, reading: Reading | None, *, is_late: b
         f"{team.size:.3g} {team.member}s train on {_compute_speedup(times, team):.2f} times as many examples "
         f"per second as this {team.member} alone"
     )
+    if balance := _format_balance(team):
+        return f"{line}. {balance}"
     if compute_s == 0.0 or not (is_late or compute_s < wait_s):
         return line
     local_sgd = _format_local_sgd(team, reading, compute_s, wait_s)
@@ -110,6 +128,25 @@ def format_pace(times: Times, team: Team, reading: Reading | None, *, is_late: b
     accumulation = math.ceil(_COMPUTE_PER_WAIT * wait_s / compute_s)
     remedy = f"accumulate {accumulation} times as many batches per step under no_sync()"
     return f"{line}. Waiting dominates: {remedy}, or {local_sgd}"
+
+
+def _format_balance(team: Team) -> str:
+    """Returns which member holds up the others, and how they can fill their wait; "" if none does."""
+    times_s = {node: share.compute_s for node, share in team.shares.items() if share.compute_s}
+    if not times_s:
+        return ""
+    slowest = max(times_s, key=times_s.__getitem__)
+    remedies = [
+        f"{times_s[slowest] / compute_s:.1f} times as many examples per step at node {node}"
+        for node, compute_s in times_s.items()
+        if times_s[slowest] > _MIN_IMBALANCE * compute_s
+    ]
+    if not remedies:
+        return ""
+    return (
+        f"Node {slowest} holds up the others, since it computes for {_format_time(times_s[slowest])}: "
+        f"accumulate {', and '.join(remedies)}"
+    )
 
 
 def _format_local_sgd(team: Team, reading: Reading | None, compute_s: float, wait_s: float) -> str:

@@ -11,14 +11,18 @@ Terms:
 
 The modules, in order:
 
-    run               `SynchronousRun`, the loop of a script
-    lockstep          the hooks that average gradients, for one or several groups of parameters
-    gradient_watch    finds the moment at which the script reads its gradients
+    ddp/              `dance.attach` with members: averages when the backward pass ends, as DDP does
+    run               `SynchronousRun`, the result of this package's `attach`
+    watched           its lockstep, which averages when a `gradient_watch` sees the script read a gradient
+    loop              takes a node through its steps, for both
+    lockstep          the rounds of a step, for one or several groups of parameters
     averager          one group's mean; `compression` sends it by "lowrank" or a plain codec
     rounds            a round over the network, or from an outcome
+    loading           reads chosen examples with the script's DataLoader
     riders            buffers and other tensors that change without a gradient; the check of equal weights
     training_state    all that the ranks keep equal
     team              repeats interrupted rounds, and admits nodes; `repair` decides, `state_transfer` sends
+    streaming         divides a state into messages of bounded size
     catch_up          copies the state while the others train, through a `pipe`, and replays their `journal`
 """
 
@@ -28,6 +32,7 @@ from dance.errors import needed_by
 
 with needed_by(__name__):
     from dance.synchronous.attachment import attach
+    from dance.synchronous.ddp.run import ElasticRun
     from dance.synchronous.run import SynchronousRun
 
-__all__ = ["SynchronousRun", "attach"]
+__all__ = ["ElasticRun", "SynchronousRun", "attach"]

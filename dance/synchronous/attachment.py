@@ -12,8 +12,12 @@ from dance.distributed.members import Members
 from dance.lowrank.look_ahead import Length, LookAhead
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.compression import parse_gradient_codec
-from dance.synchronous.run import Quorum, SynchronousRun
+from dance.synchronous.loop import Loop, Quorum
+from dance.synchronous.run import SynchronousRun
 from dance.synchronous.training_state import TrainingState, list_params
+from dance.synchronous.watched import WatchedLockstep
+
+_ADVICE = ". With dance.attach(model, optimizer, members=members), gradients behave as under DDP"
 
 
 def attach(
@@ -55,10 +59,27 @@ def attach(
         for step in run.steps(1000):
             ...
     """
+    quorum = Quorum(min_ranks=min_ranks, wait_s=wait_s, save=save)
+    return SynchronousRun(make_loop(model, optimizer, members, codec, look_ahead, quorum))
+
+
+def make_loop(
+    model: nn.Module,
+    optimizer: Optimizer | Sequence[Optimizer],
+    members: Members,
+    codec: Like,
+    look_ahead: Length | None,
+    quorum: Quorum,
+) -> Loop:
+    """Returns the loop for the arguments of `attach`."""
     optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
-    _check_model(model, optimizers)
-    if not isinstance(members, Members):
-        raise ValueError(f"attach: expected members such as Members.from_env(), got {members!r}")
+    check_arguments(model, optimizers, members)
+    if any(isinstance(layer, nn.parallel.DistributedDataParallel) for layer in model.modules()):
+        raise ValueError(
+            "attach: DistributedDataParallel is tied to one process group, and cannot survive a lost node; "
+            "pass the plain model, or call dance.attach"
+        )
+    min_ranks = quorum.min_ranks
     if isinstance(min_ranks, bool) or not isinstance(min_ranks, int) or min_ranks < 1:
         raise ValueError(f"attach: expected min_ranks to be a number of nodes, at least 1, got {min_ranks!r}")
     settings = parse_gradient_codec(codec)
@@ -67,20 +88,23 @@ def attach(
     params = dict.fromkeys(param for each in optimizers for param in list_params(each))
     groups = {"the model": params}
     state = TrainingState(model, optimizers, groups, codec=settings, look_ahead=LookAhead(look_ahead))
-    return SynchronousRun(state, members, Quorum(min_ranks=min_ranks, wait_s=wait_s, save=save))
+    state.advice = _ADVICE
+    return Loop(WatchedLockstep(state), members, quorum)
 
 
-def _check_model(model: nn.Module, optimizers: Sequence[object]) -> None:
+def check_arguments(model: nn.Module, optimizers: Sequence[object], members: object) -> None:
+    """Raises ValueError for what no run with members can train."""
+    if not isinstance(members, Members):
+        raise ValueError(f"attach: expected members such as Members.from_env(), got {members!r}")
     has_optimizers = optimizers and all(isinstance(optimizer, Optimizer) for optimizer in optimizers)
     if not isinstance(model, nn.Module) or not has_optimizers:
         types = ", ".join(type(value).__name__ for value in (model, *optimizers))
         raise ValueError(f"attach: expected a torch Module and its Optimizer, got {types}")
-    for layer in model.modules():
-        if isinstance(layer, (nn.parallel.DistributedDataParallel, nn.SyncBatchNorm)):
-            raise ValueError(
-                f"attach: {type(layer).__name__} is tied to one process group, and cannot survive a lost "
-                "node; pass the plain model"
-            )
+    if any(isinstance(layer, nn.SyncBatchNorm) for layer in model.modules()):
+        raise ValueError(
+            "attach: SyncBatchNorm is tied to one process group, and cannot survive a lost node; pass the "
+            "plain model, with its BatchNorm layers"
+        )
     for name, param in model.named_parameters():
         if nn.parameter.is_lazy(param):
             raise ValueError(f"attach: {name} has no size yet; call the model once before attach")

@@ -14,7 +14,7 @@ from typing import TypedDict
 import torch
 from torch import Tensor
 
-from dance.distributed.pieces import copy_each
+from dance.distributed.request import FLOATS
 from dance.lowrank.reducer import ReducerSnapshot
 from dance.synchronous.compression import Compression, GradientCodec, Vector
 from dance.synchronous.rounds import Round
@@ -36,6 +36,7 @@ class GradientAverager:
 
     Attributes:
         is_complete: Whether the last round has delivered all gradients.
+        used_names: Those of the parameters that had a gradient in it, at any rank.
         loss_scale: That of the residuals, if it is known.
     """
 
@@ -47,23 +48,21 @@ class GradientAverager:
         self._idle_rounds: dict[str, int] = {}
         self._total_weight = 1.0  # of the last round
         self._vector: Vector | None = None
-        self._used_names: set[str] = set()  # in the last round, at any rank
+        self.used_names: set[str] = set()
 
     @property
     def active_params(self) -> dict[str, Tensor]:
         return {name: self.params[name] for name in self._idle_rounds}
 
     @property
-    def mean(self) -> dict[str, Tensor]:
-        """The result of the last round, by name."""
-        if self._vector is None:
-            return {}
-        grads = zip(self._vector.gradients.names, self._vector.grads, strict=True)
-        return {name: grad for name, grad in grads if name in self._used_names}
+    def averaged_params(self) -> dict[str, Tensor]:
+        """The parameters to which the last round has given a gradient."""
+        names = () if self._vector is None else self._vector.shapes
+        return {name: self.params[name] for name in names if name in self.used_names}
 
     @property
     def residuals(self) -> dict[str, Tensor]:
-        return {} if self._vector is None else self._vector.list_residuals()
+        return {} if self._vector is None else self._vector.residuals
 
     def follow_loss_scale(self, loss_scale: float | None) -> None:
         """Converts the residuals, and the magnitudes that the codec expects, to the next gradients' scale."""
@@ -78,59 +77,61 @@ class GradientAverager:
 
     @torch.no_grad()
     def average(self, grads: Sequence[Tensor | None], weight: float, round_: Round) -> None:
-        """Sends this rank's ``grads``, one for each parameter, and keeps the result as `mean`."""
+        """Sends this rank's ``grads``, one for each parameter, and gives the parameters their mean.
+
+        It works in place where it can. A parameter that no rank has used is left alone.
+        """
         self._follow_active_params()
         tally = torch.tensor(
             [weight, *(grad is not None for grad in grads)], dtype=torch.float32, device="cpu"
         )
         round_.carry("tally", tally)
         vector = self._vector
+        means = {}
         if vector is None:
             round_.send()
         else:
-            _gather(dict(zip(self.params, grads, strict=True)), vector)
-            self.compression.send(vector, weight / self._total_weight, round_)
+            grads_by_name = dict(zip(self.params, grads, strict=True))
+            for name in vector.shapes:
+                means[name] = _flatten(name, grads_by_name[name], self.params[name], vector.device)
+            self.compression.send(list(means.values()), vector, weight / self._total_weight, round_)
 
         total_weight, *counts = tally.tolist()
-        if vector is not None and total_weight != self._total_weight:  # a node was lost, or has come
-            vector.gradients.values.mul_(self._total_weight / total_weight)
-        self._total_weight = total_weight
-        self._used_names = {name for name, count in zip(self.params, counts, strict=True) if count}
-        self.is_complete = self._used_names <= self._idle_rounds.keys()
+        if total_weight not in (0.0, self._total_weight):  # a node was lost or has come, or weights vary
+            if means:
+                torch._foreach_mul_(list(means.values()), self._total_weight / total_weight)
+            self._total_weight = total_weight
+        self.used_names = {name for name, count in zip(self.params, counts, strict=True) if count}
+        self.is_complete = self.used_names <= self._idle_rounds.keys()
         self._count_idle_rounds()
+        for name, param in self.averaged_params.items():
+            _write_gradient(param, means.pop(name))
 
     def _count_idle_rounds(self) -> None:
         idle_rounds = {}
         for name in self.params:
-            count = 0 if name in self._used_names else self._idle_rounds.get(name, _MAX_IDLE_ROUNDS) + 1
+            count = 0 if name in self.used_names else self._idle_rounds.get(name, _MAX_IDLE_ROUNDS) + 1
             if count <= _MAX_IDLE_ROUNDS:
                 idle_rounds[name] = count
         self._idle_rounds = idle_rounds
 
     def _follow_active_params(self) -> None:
         """Makes a new vector if other parameters are active, and keeps their residuals."""
-        old_names = () if self._vector is None else self._vector.gradients.names
+        old_names = () if self._vector is None else tuple(self._vector.shapes)
         if old_names == tuple(self._idle_rounds):
             return
+        self.compression.settle()
         old_residuals = self.residuals
         self._vector = None
         if self._idle_rounds:
             self._vector = Vector.allocate(self.active_params, has_residual=self.compression.has_residual)
         self.load_residuals(old_residuals)
 
-    @torch.no_grad()
-    def write_gradients(self) -> None:
-        """Gives the parameters the result of the last round. Those that no rank has used get None."""
-        mean = self.mean
-        grads = []
-        for name, param in self.params.items():
-            if name not in self._used_names:
-                param.grad = None
-            elif name in mean:
-                if param.grad is None:
-                    param.grad = torch.empty_like(param)
-                grads.append(param.grad)
-        copy_each(grads, list(mean.values()))
+    def clear_residuals(self, names: set[str]) -> None:
+        names = names & self.params.keys()
+        self.compression.drop_late(names)
+        for name in names & self.residuals.keys():
+            self.residuals[name].zero_()
 
     def load_residuals(self, residuals: Mapping[str, Tensor]) -> None:
         """Sets the residuals of the active parameters; zeros for those that ``residuals`` lacks."""
@@ -157,24 +158,26 @@ class GradientAverager:
         self.loss_scale = state.get("loss_scale")
         self.compression.load_state_dict(state["compression"])
         self._vector = None
-        self._used_names = set()
+        self.used_names = set()
         self._follow_active_params()
 
 
-def _gather(grads: Mapping[str, Tensor | None], vector: Vector) -> None:
-    """Copies the gradients of the vector's parameters into it, with zeros for missing ones."""
-    targets = []
-    sources = []
-    for name, target in zip(vector.gradients.names, vector.grads, strict=True):
-        grad = grads[name]
-        if grad is None:
-            target.zero_()
-        elif grad.is_sparse or grad.is_complex():
-            raise ValueError(
-                f"attach: the gradient of {name} is sparse or complex, but must be dense and real; "
-                "build embeddings with sparse=False, and store complex weights as torch.view_as_real does"
-            )
-        else:
-            targets.append(target)
-            sources.append(grad)
-    copy_each(targets, sources)
+def _flatten(name: str, grad: Tensor | None, param: Tensor, device: torch.device) -> Tensor:
+    """Returns a flat view of ``grad`` that the core can read, or else a copy; zeros for a missing one."""
+    dtype = param.dtype if param.dtype in FLOATS else torch.float32
+    if grad is None:
+        return torch.zeros(param.numel(), dtype=dtype, device=device)
+    if grad.is_sparse or grad.is_complex():
+        raise ValueError(
+            f"attach: the gradient of {name} is sparse or complex, but must be dense and real; "
+            "build embeddings with sparse=False, and store complex weights as torch.view_as_real does"
+        )
+    return grad.to(device, dtype).contiguous().view(-1)
+
+
+def _write_gradient(param: Tensor, mean: Tensor) -> None:
+    if param.grad is not None and param.grad.data_ptr() == mean.data_ptr():
+        return
+    if param.grad is None:
+        param.grad = torch.empty_like(param)
+    param.grad.copy_(mean.view(param.shape))

@@ -23,7 +23,7 @@ from dance.distributed.recovery import compress_state, decompress_state
 from dance.errors import PeerError
 from dance.synchronous.journal import Entry, Mark, Part, make_mark, replay
 from dance.synchronous.pipe import Pipe
-from dance.synchronous.state_transfer import count_nbytes, map_tensors
+from dance.synchronous.state_transfer import collect_state, copy_to_cpu, count_nbytes, iterate_state
 from dance.synchronous.training_state import Snapshot, TrainingState
 
 _LOG = logging.getLogger("dance.synchronous")
@@ -69,22 +69,35 @@ class _Feed:
         self._backlog_nbytes = 0
         self._max_backlog_nbytes = _MIN_BACKLOG_NBYTES
 
-    def mark(self, state: TrainingState, mark: Mark) -> None:
-        """Ends a step of the journal. The first call takes the snapshot."""
+    @property
+    def awaits_snapshot(self) -> bool:
+        return not self._has_begun.is_set()
+
+    def begin(self, snapshot: Snapshot, part: Part) -> None:
+        """Starts to send ``snapshot``, which ``part`` continues. Other feeds may send the same."""
+        with self._lock:
+            if self.awaits_snapshot:
+                self._snapshot = snapshot
+                self._max_backlog_nbytes = max(_MIN_BACKLOG_NBYTES, count_nbytes(snapshot))
+                self._part = part
+                self._backlog_nbytes = count_nbytes(part["entries"])
+                self.is_recording = True
+                self._has_begun.set()
+
+    def share_snapshot(self) -> tuple[Snapshot, Part] | None:
+        """Returns the arguments of `begin` for another feed, while this one is sending its snapshot."""
+        with self._lock:
+            if self._snapshot is None or self._part is None:
+                return None
+            return self._snapshot, {**self._part, "entries": list(self._part["entries"])}
+
+    def mark(self, mark: Mark) -> None:
+        """Ends a step of the journal."""
         with self._lock:
             if self._part is not None:
                 self._part["entries"] += self._step_entries
                 self._part["mark"] = mark
                 self._step_entries = []
-            elif not self._has_begun.is_set():
-                snapshot = map_tensors(
-                    state.snapshot(only_trained=True), lambda _, tensor: tensor.to("cpu", copy=True)
-                )
-                self._snapshot = cast(Snapshot, snapshot)
-                self._max_backlog_nbytes = max(_MIN_BACKLOG_NBYTES, count_nbytes(snapshot))
-                self._part = Part(first_rounds=state.rounds, entries=[], mark=mark)
-                self.is_recording = True
-                self._has_begun.set()
 
     def record(self, entry: Entry) -> None:
         with self._lock:
@@ -123,10 +136,7 @@ class _Feed:
     def run(self) -> None:
         try:
             self._has_begun.wait()
-            data = compress_state(self._snapshot)
-            self._snapshot = None
-            self._pipe.send(data)
-            del data
+            self._send_snapshot()
             self._send_journal()
             self._has_tail.wait()
             self._pipe.send(compress_state(self._tail))
@@ -134,6 +144,14 @@ class _Feed:
             _LOG.info("dance: node %d no longer copies the state: %s", self._node, error)
             self.stop()
             self._pipe.abort()
+
+    def _send_snapshot(self) -> None:
+        try:
+            for message in iterate_state(self._snapshot):
+                self._pipe.send(compress_state(message))
+        finally:
+            with self._lock:
+                self._snapshot = None
 
     def _send_journal(self) -> None:
         """Sends parts as long as they get shorter. The rest follows when the node joins."""
@@ -168,17 +186,34 @@ class Feeder:
         """The nodes that lack only their tail and the result of `take_rests`."""
         return [node for node, feed in self._feeds.items() if feed.has_sent_all and feed.is_recording]
 
+    @property
+    def has_requests(self) -> bool:
+        return any(feed.awaits_snapshot for feed in self._feeds.values())
+
     def mark_step(self) -> None:
-        """Serves the nodes that have asked. Call it between two steps."""
+        """Ends a step of the journals. Call it between two steps."""
         if not self._feeds:
             return
         alive = self._members.alive()
         mark = make_mark(self._state)
         for node, feed in self._feeds.items():
             if node in alive:
-                feed.mark(self._state, mark)
+                feed.mark(mark)
             else:
                 self.forget(node)
+
+    def begin_feeds(self) -> None:
+        """Serves the nodes that have asked, all from one snapshot. Call it after `mark_step`."""
+        feeds = self._feeds.values()
+        for feed in feeds:
+            if feed.awaits_snapshot:
+                shared = next(filter(None, (other.share_snapshot() for other in feeds)), None)
+                feed.begin(*shared or self._take_snapshot())
+
+    def _take_snapshot(self) -> tuple[Snapshot, Part]:
+        state = self._state
+        snapshot = copy_to_cpu(state.snapshot(only_trained=True))
+        return snapshot, Part(first_rounds=state.rounds, entries=[], mark=make_mark(state))
 
     def record(self, entry: Entry) -> None:
         for feed in self._feeds.values():
@@ -319,15 +354,22 @@ def _follow_feed(members: Members, pipe: Pipe, feeder: int, state: TrainingState
     most_nbytes = state.bound_nbytes() + 2 * _MIN_BACKLOG_NBYTES
     start_s = time.monotonic()
     reported_s = start_s
+    received_nbytes = 0
 
-    def report(nbytes: int, total_nbytes: int) -> None:
+    def report(nbytes: int, _message_nbytes: int) -> None:
         nonlocal reported_s
         if time.monotonic() >= reported_s + _REPORT_S:
             reported_s = time.monotonic()
-            _LOG.warning("dance: node %d has %.1f of %.1f MB", node, nbytes / 1e6, total_nbytes / 1e6)
+            _LOG.warning("dance: node %d has received %.1f MB", node, (received_nbytes + nbytes) / 1e6)
+
+    def receive() -> object:
+        nonlocal received_nbytes
+        data = pipe.receive(most_nbytes, report)
+        received_nbytes += len(data)
+        return decompress_state(data, most_nbytes)
 
     _LOG.warning("dance: node %d copies the state of node %d, while the others train", node, feeder)
-    snapshot = cast("Snapshot | None", decompress_state(pipe.receive(most_nbytes, report), most_nbytes))
+    snapshot = cast("Snapshot | None", collect_state(receive, most_nbytes))
     if snapshot is None:
         raise PeerError("it has stopped before it took a snapshot")
     if snapshot["method"]["step"] < state.step:
@@ -340,8 +382,7 @@ def _follow_feed(members: Members, pipe: Pipe, feeder: int, state: TrainingState
     first_step = state.step
     is_last = False
     while not is_last:
-        message = decompress_state(pipe.receive(most_nbytes, report), most_nbytes)
-        part, is_last = cast("tuple[Part | None, bool]", message)
+        part, is_last = cast("tuple[Part | None, bool]", receive())
         if part is not None:
             replay(state, part)
         _LOG.warning(

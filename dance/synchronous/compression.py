@@ -1,8 +1,8 @@
-"""`Compression`: sends a flat vector of gradients in a round, by "lowrank" or by a plain codec."""
+"""`Compression`: sends the gradients of a group in a round, by "lowrank" or by a plain codec."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
@@ -14,6 +14,7 @@ from torch import Tensor
 from dance.codecs import Codec, Like, Uncompressed, codec
 from dance.distributed.call_stats import CallStats
 from dance.distributed.device_packets import coding_device
+from dance.distributed.pieces import copy_each
 from dance.distributed.request import Request, is_policy, make_bundle
 from dance.distributed.work import Work
 from dance.lowrank.budget import Budget
@@ -22,23 +23,18 @@ from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
 from dance.lowrank.rate import Rate
 from dance.lowrank.reducer import Reducer, ReducerSnapshot
-from dance.lowrank.settings import LowRankCodec, is_low_rank, may_be_late
+from dance.lowrank.settings import LowRankCodec, Setting, is_low_rank, may_be_late
 from dance.synchronous.rounds import Round
 
 GradientCodec: TypeAlias = LowRankCodec | Codec
 
 
-def parse_gradient_codec(setting: Like | LowRankCodec) -> GradientCodec:
+def parse_codec(setting: Like | LowRankCodec) -> GradientCodec:
     """Returns the codec that the argument ``codec`` names; "auto" is "lowrank" at the link's rate."""
     if setting == "auto":
         return LowRankCodec()
     if is_low_rank(setting):
-        settings = LowRankCodec.parse(setting) if isinstance(setting, str) else setting
-        if may_be_late(settings):
-            raise ValueError(
-                f"attach: only DDP and HSDP let directions be late, got {str(setting)!r}; leave wait out"
-            )
-        return settings
+        return LowRankCodec.parse(setting) if isinstance(setting, str) else setting
     if not isinstance(setting, (str, Codec)) or is_policy(setting):
         raise ValueError(
             f'attach: expected as codec "lowrank", "lowrank:bits=1", "none" or one such as "int8", '
@@ -47,50 +43,76 @@ def parse_gradient_codec(setting: Like | LowRankCodec) -> GradientCodec:
     return codec(setting)
 
 
+def parse_gradient_codec(setting: Like | LowRankCodec) -> GradientCodec:
+    """Like `parse_codec`, for the methods whose steps wait for all directions."""
+    settings = parse_codec(setting)
+    if may_be_late(settings):
+        raise ValueError(
+            f"attach: this method's steps wait for all directions, got {str(setting)!r}; leave wait out, or "
+            "use dance.attach"
+        )
+    return settings
+
+
 @dataclass(frozen=True, kw_only=True)
 class Vector:
-    """The float32 gradients of some parameters, one after another, and their residuals if there are any."""
+    """The parameters whose gradients travel, and their float32 residuals if the codec has any.
 
-    gradients: Gradients
-    grads: list[Tensor]  # views of `gradients.values`
+    Attributes:
+        device: Where the gradients are encoded.
+        residuals: Views of ``residual``, by name.
+    """
+
+    shapes: Mapping[str, torch.Size]
+    device: torch.device
+    budget: Budget
     residual: Tensor | None
+    residuals: dict[str, Tensor]
 
     @classmethod
     def allocate(cls, params: Mapping[str, Tensor], *, has_residual: bool) -> Vector:
-        shapes = [param.shape for param in params.values()]
-        sizes = [shape.numel() for shape in shapes]
+        shapes = {name: param.shape for name, param in params.items()}
         device = coding_device(next(iter(params.values())).device)
+        residual = None
+        residuals = {}
+        if has_residual:
+            sizes = [shape.numel() for shape in shapes.values()]
+            residual = torch.zeros(sum(sizes), dtype=torch.float32, device=device)
+            for name, part in zip(shapes, residual.split_with_sizes(sizes), strict=True):
+                residuals[name] = part.view(shapes[name])
+        budget = Budget(shapes.values())
+        return cls(shapes=shapes, device=device, budget=budget, residual=residual, residuals=residuals)
 
-        def view_as_params(flat: Tensor) -> list[Tensor]:
-            parts = flat.split_with_sizes(sizes)
-            return [part.view(shape) for part, shape in zip(parts, shapes, strict=True)]
 
-        values = torch.zeros(sum(sizes), dtype=torch.float32, device=device)
-        residual = torch.zeros_like(values) if has_residual else None
-        residuals = [] if residual is None else view_as_params(residual)
-        gradients = Gradients(
-            names=tuple(params), shapes=shapes, values=values, residuals=residuals, budget=Budget(shapes)
-        )
-        return cls(gradients=gradients, grads=view_as_params(values), residual=residual)
+class LateMessage:
+    """The directions that a step has not waited for. If no round delivers them, residuals keep them."""
 
-    def list_residuals(self) -> dict[str, Tensor]:
-        return dict(zip(self.gradients.names, self.gradients.residuals, strict=False))
+    def __init__(self, request: Request) -> None:
+        self.request = request
+        self.stats = CallStats(collective="all_reduce", world=1, numel=0, nonfinite=True)
+
+    def accept(self, round_: Round) -> None:
+        """Notes that ``round_`` has replaced the inputs of the request by their sums."""
+        vars(self.stats).update(vars(round_.stats))
 
 
 class Compression:
     """The state of the codec for one group of parameters.
 
     Attributes:
-        is_interrupted: Whether the latest round has failed. It has fitted the bases to its rate, so all nodes
-            must repeat it at that rate.
+        compute_s: The time of a recent step without communication; 0 if it is not known.
+        is_interrupted: Whether the latest round has failed. It has fitted the bases to its setting, so all
+            nodes must repeat it at that setting.
     """
 
     def __init__(self, settings: GradientCodec) -> None:
         self.settings = settings
         self.follows_muon = False
+        self.compute_s = 0.0
         self.is_interrupted = False
         self._reducer = Reducer()
-        self._restart_bits: float | None = None
+        self._restart_setting: Setting | None = None
+        self._late: LateMessage | None = None
 
     @property
     def has_residual(self) -> bool:
@@ -100,73 +122,132 @@ class Compression:
         )
 
     @property
-    def bits(self) -> float:
-        """The present rate of "lowrank"."""
-        return self._restart_bits or self._reducer.rate.bits
+    def setting(self) -> Setting:
+        """The present setting of "lowrank"."""
+        return self._restart_setting or Setting(self._reducer.rate.bits, self._reducer.rate.wait)
 
     def describe(self) -> str:
-        """Returns the codec, with the present rate if it is "lowrank"."""
-        if isinstance(self.settings, LowRankCodec):
-            return str(LowRankCodec(bits=self.settings.bits or self.bits))
+        """Returns the codec, with the present setting if it is "lowrank"."""
+        if isinstance(self.settings, LowRankCodec) and self.settings.bits is None:
+            return str(LowRankCodec(bits=self.setting.bits, wait=self.setting.wait))
         return str(self.settings)
 
-    def restart_rate(self, bits: float) -> None:
-        """Measures the link anew from the next live round, at ``bits``. All nodes of a new group call it."""
-        self._restart_bits = bits
+    def restart_rate(self, setting: Setting) -> None:
+        """Measures the link anew from the next live round, at ``setting``. All nodes call it."""
+        self._restart_setting = setting
 
     def rescale(self, factor: float) -> None:
         """Expects gradients that are ``factor`` times as large; the caller scales the residuals."""
         self._reducer.rescale(factor)
 
-    def send(self, vector: Vector, share: float, round_: Round) -> None:
-        """Replaces the gradients by the sum of ``share`` times them. If that raises, no residual changes."""
+    def take_late(self) -> LateMessage | None:
+        """Returns what the last round has left to send. Its fate must be known before any other call."""
+        late = self._late
+        self._late = None
+        return late
+
+    def settle(self) -> None:
+        """Deducts from the residuals what a late message has delivered."""
+        self._reducer.settle()
+
+    def drop_late(self, names: set[str]) -> None:
+        """Makes all nodes drop the late directions of ``names``; call it before you clear their residuals."""
+        self._reducer.drop_late(names)
+
+    def send(self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round) -> None:
+        """Replaces the flat ``grads`` by the sum of ``share`` times them. If that raises, nothing changes."""
         if not isinstance(self.settings, LowRankCodec):
-            _send_plain(vector, share, self.settings, round_)
+            _send_plain(grads, vector, share, self.settings, round_)
             return
         try:
-            self._send_low_rank(vector, share, self.settings, round_)
+            self._send_low_rank(grads, vector, share, self.settings, round_)
         except BaseException:
             self._reducer.abandon_step()
             self.is_interrupted = True
             raise
         self.is_interrupted = False
 
-    def _send_low_rank(self, vector: Vector, share: float, settings: LowRankCodec, round_: Round) -> None:
+    def _send_low_rank(
+        self, grads: Sequence[Tensor], vector: Vector, share: float, settings: LowRankCodec, round_: Round
+    ) -> None:
         reducer = self._reducer
-        gradients = vector.gradients
-        if round_.bits is not None:  # a recorded round
-            settings = LowRankCodec(bits=round_.bits)
-        elif self._restart_bits is not None:
-            reducer.rate = Rate(self._restart_bits)
-            self._restart_bits = None
+        if round_.setting is not None:  # a recorded round
+            settings = LowRankCodec(bits=round_.setting.bits, wait=round_.setting.wait)
+        elif self._restart_setting is not None:
+            reducer.rate = Rate(*self._restart_setting)
+            self._restart_setting = None
         make_peers = partial(
             Peers, world=len(round_.nodes), link=round_.link, hierarchical=False, seed=0, count=_count_nothing
         )
-        floor_bits = gradients.budget.choose_floor_bits(under_muon=self.follows_muon)
-        voters = make_peers(submit=partial(_carry_vote, round_))
-        reducer.begin_step(settings, Outlook(floor_bits=floor_bits), voters, gradients.values.device)
-        round_.bits = reducer.rate.bits
-        plain_codec = reducer.encoding.choose_plain_codec(gradients.values.element_size())
-        if plain_codec is None:
-            reducer.start(gradients, make_peers(submit=partial(_send_factors, round_)), weight=share)
-        else:
-            _send_plain(vector, share, plain_codec, round_)
+        outlook = Outlook(
+            floor_bits=vector.budget.choose_floor_bits(under_muon=self.follows_muon),
+            compute_s=self.compute_s,
+            allows_late=not self.follows_muon,
+        )
+        reducer.begin_step(settings, outlook, make_peers(submit=partial(_carry_vote, round_)), vector.device)
+        round_.setting = Setting(reducer.rate.bits, reducer.rate.wait)
+        plain_codec = reducer.encoding.choose_plain_codec(torch.float32.itemsize)
+        if plain_codec is not None:
+            _send_plain(grads, vector, share, plain_codec, round_)
             reducer.rate.add_call(round_.stats)
+            reducer.finish_step()
+            return
+        message = _FactorMessage(round_)
+        peers = make_peers(submit=message.submit)
+        for (name, shape), values in zip(vector.shapes.items(), grads, strict=True):
+            residuals = [vector.residuals[name]]
+            gradients = Gradients(
+                names=(name,), shapes=[shape], values=values, residuals=residuals, budget=vector.budget
+            )
+            reducer.start(gradients, peers, weight=share)
         reducer.finish_step()
+        self._late = message.late
 
     def state_dict(self) -> ReducerSnapshot:
         """Returns the state that is equal at all ranks."""
-        return {**self._reducer.state_dict(), "bits": self.bits}
+        snapshot = self._reducer.state_dict()
+        write_setting(snapshot, self.setting)
+        return snapshot
 
     def load_state_dict(self, snapshot: ReducerSnapshot) -> None:
         self._reducer = Reducer(snapshot)
-        self._restart_bits = None
+        self._restart_setting = None
+        self._late = None
         self.is_interrupted = False
 
 
-def _send_plain(vector: Vector, share: float, plain_codec: Codec, round_: Round) -> None:
+def write_setting(snapshot: ReducerSnapshot, setting: Setting) -> None:
+    snapshot["bits"] = setting.bits
+    snapshot.pop("wait", None)
+    if setting.is_late:
+        snapshot["wait"] = setting.wait
+
+
+class _FactorMessage:
+    """Sends the reducer's first request in a round, and holds back the second, which has the late part."""
+
+    def __init__(self, round_: Round) -> None:
+        self.late: LateMessage | None = None
+        self._round: Round | None = round_
+
+    def submit(self, request: Request) -> Work:
+        round_ = self._round
+        self._round = None
+        if round_ is None:
+            self.late = LateMessage(request)
+            return _make_ended_work(self.late.stats, request)
+        round_.send(request, has_factors=True)
+        return _make_ended_work(round_.stats, request)
+
+
+def _send_plain(
+    grads: Sequence[Tensor], vector: Vector, share: float, plain_codec: Codec, round_: Round
+) -> None:
     """Sends whole gradients. If one is not finite, all become NaN at all ranks, and the residual stays."""
-    values = vector.gradients.values
+    sizes = [len(grad) for grad in grads]
+    values = torch.empty(sum(sizes), dtype=torch.float32, device=vector.device)
+    parts = values.split_with_sizes(sizes)
+    copy_each(parts, grads)
     values.mul_(share)
     residual = vector.residual
     if residual is not None:
@@ -188,11 +269,7 @@ def _send_plain(vector: Vector, share: float, plain_codec: Codec, round_: Round)
         residual.copy_(errors)
     elif residual is not None:
         residual.zero_()
-
-
-def _send_factors(round_: Round, request: Request) -> Work:
-    round_.send(request, has_factors=True)
-    return _make_ended_work(round_.stats, request)
+    copy_each(grads, parts)
 
 
 def _carry_vote(round_: Round, request: Request) -> Work:

@@ -92,6 +92,7 @@ class GradientWatch:
         self._is_armed = False
         self._is_marked = False
         self._backward_pass = -1
+        self._num_versions = 0  # of all gradients, when they were marked
         self._placeholders: dict[Tensor, Tensor] = {}
         self._read_hook = WeakHook(self._report_read)
         accumulation_hook = WeakHook(self._after_accumulation)
@@ -117,14 +118,27 @@ class GradientWatch:
         """Returns this rank's gradients as plain tensors, with None for those that no pass has reached."""
         self._unmark_all()
         self.has_new_gradients = False
-        grads = [param.grad for param in self._params]
-        if self._placeholders:
-            for index, param in enumerate(self._params):
-                zeros = self._placeholders.get(param)
-                if zeros is not None and zeros is grads[index] and zeros._version == 0:
-                    grads[index] = None
-            self._placeholders = {}
-        return grads
+        return [None if self._placeholders.get(param) is param.grad else param.grad for param in self._params]
+
+    def keep_placeholders(self, used_params: Iterable[Tensor]) -> None:
+        """Notes which parameters have a gradient at some rank. The others keep their zeros for now."""
+        for param in used_params:
+            self._placeholders.pop(param, None)
+
+    def drop_placeholders(self, params: Collection[Tensor]) -> None:
+        """Lets an optimizer skip those of ``params`` that no rank has used, and that still have zeros."""
+        for param in self._placeholders.keys() & params:
+            del self._placeholders[param]
+            if param.grad is not None and not param.grad.any():
+                param.grad = None
+
+    def has_missed_change(self) -> bool:
+        """Returns whether unread gradients were changed by code that subclasses of Tensor cannot see."""
+        return self._is_marked and self._count_versions() > self._num_versions
+
+    def _count_versions(self) -> int:
+        with torch._C.DisableTorchFunctionSubclass():
+            return sum(param.grad._version for param in self._params if param.grad is not None)
 
     def close(self) -> None:
         self.disarm()
@@ -132,7 +146,8 @@ class GradientWatch:
             handle.remove()
         _FOREACH_TYPE.release(self)
 
-    def _after_accumulation(self, _param: Tensor) -> None:
+    def _after_accumulation(self, param: Tensor) -> None:
+        self._placeholders.pop(param, None)
         backward_pass = torch._C._current_graph_task_id()
         if backward_pass != self._backward_pass:
             self._backward_pass = backward_pass
@@ -152,6 +167,7 @@ class GradientWatch:
             grad = param.grad
             if type(grad) is Tensor:
                 _mark(grad, self._read_hook)
+        self._num_versions = self._count_versions()
 
     def _report_read(self) -> None:
         if self._is_marked:

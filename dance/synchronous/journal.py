@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import copy
 import logging
-from typing import Any, TypedDict
+from collections.abc import Mapping
+from typing import Any, TypedDict, cast
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from dance.distributed.optimizer_states import save_state
-from dance.synchronous.averager import GradientAverager
 from dance.synchronous.rounds import Outcome, RecordedRound
 from dance.synchronous.state_transfer import count_nbytes
 from dance.synchronous.training_state import Counters, TrainingState, list_params
@@ -34,6 +34,13 @@ class RoundEntry(TypedDict):
     outcome: Outcome
 
 
+class LateEntry(TypedDict):
+    """Follows a round that has left a late message; ``outcome`` is None if that was dropped."""
+
+    late_group: str
+    outcome: Outcome | None
+
+
 class StepEntry(TypedDict):
     optimizer: int
     settings: list[dict[str, Any]]  # of its parameter groups
@@ -48,7 +55,7 @@ class Mark(TypedDict):
     objects: dict[str, object]
 
 
-Entry = RoundEntry | StepEntry
+Entry = RoundEntry | LateEntry | StepEntry
 
 
 class Part(TypedDict):
@@ -66,8 +73,21 @@ def make_mark(state: TrainingState) -> Mark:
     return Mark(counters=state.read_counters(), settings=settings, objects=copy.deepcopy(objects))
 
 
-def describe_step(state: TrainingState, index: int) -> StepEntry | None:
-    """Returns the entry of the optimizer that is about to step; None if a `GradScaler` makes it skip."""
+def sample_gradients(params: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Returns copies of some elements of each gradient, on its device."""
+    samples = {}
+    for name, param in params.items():
+        if param.grad is not None:
+            stride = (param.numel() // _SAMPLED_NUMEL) | 1
+            samples[name] = param.grad.detach().flatten()[::stride].clone()
+    return samples
+
+
+def describe_step(state: TrainingState, index: int, means: Mapping[str, Tensor]) -> StepEntry | None:
+    """Returns the entry of the optimizer that is about to step; None if a `GradScaler` makes it skip.
+
+    ``means`` are the samples of the gradients as the rounds have left them.
+    """
     optimizer = state.optimizers[index]
     if getattr(optimizer, "found_inf", False):
         return None
@@ -75,9 +95,9 @@ def describe_step(state: TrainingState, index: int) -> StepEntry | None:
     own_ids = set(map(id, list_params(optimizer)))
     factors = {}
     for group, averager in state.averagers.items():
-        names = [name for name in averager.mean if id(averager.params[name]) in own_ids]
-        if names:
-            factor = _find_factor(averager, names)
+        params = {name: param for name, param in averager.averaged_params.items() if id(param) in own_ids}
+        if params:
+            factor = _find_factor(params, means)
             factors[group] = factor if grad_scale is None else factor / float(grad_scale)
     return StepEntry(optimizer=index, settings=_read_settings(optimizer), factors=factors)
 
@@ -94,21 +114,14 @@ def _write_settings(optimizer: Optimizer, settings: list[dict[str, Any]]) -> Non
         group.update(values)
 
 
-def _find_factor(averager: GradientAverager, names: list[str]) -> float:
+def _find_factor(params: Mapping[str, Tensor], means: Mapping[str, Tensor]) -> float:
     """Returns the number by which the script has multiplied the mean gradient."""
-    mean = averager.mean
-    means = []
-    grads = []
-    for name in sorted(names, key=lambda name: mean[name].numel())[-4:]:
-        grad = averager.params[name].grad
-        if grad is not None:
-            stride = (grad.numel() // _SAMPLED_NUMEL) | 1
-            means.append(mean[name].flatten()[::stride].to("cpu", grad.dtype))
-            grads.append(grad.detach().flatten()[::stride].cpu())
-    if not means:
+    names = sorted((name for name in params if name in means), key=lambda name: params[name].numel())
+    grads = sample_gradients({name: params[name] for name in names[-4:]})
+    if not grads:
         return 1.0
-    before = torch.cat(means)
-    after = torch.cat(grads)
+    before = torch.cat([means[name].cpu() for name in grads])
+    after = torch.cat([grad.cpu() for grad in grads.values()])
     estimate = (after.double() @ before.double() / before.double().square().sum()).nan_to_num(1.0)
     for factor in _list_neighbours(estimate.to(before.dtype)) + _list_neighbours(estimate.float()):
         if torch.equal(before * factor, after):
@@ -151,24 +164,45 @@ def _replay_part(state: TrainingState, part: Part) -> None:
 
 
 def _replay_entry(state: TrainingState, entry: Entry) -> None:
-    if "outcome" in entry:
-        averager = state.averagers[entry["group"]]  # type: ignore[typeddict-item]
-        round_ = RecordedRound(entry["number"], entry["outcome"])  # type: ignore[typeddict-item]
-        averager.follow_loss_scale(entry["loss_scale"])  # type: ignore[typeddict-item]
-        averager.average([None] * len(averager.params), 0.0, round_)
-        state.look_ahead.note_pass(round_.bits)
-        return
+    if "group" in entry:
+        _replay_round(state, cast(RoundEntry, entry))
+    elif "late_group" in entry:
+        _replay_late(state, cast(LateEntry, entry))
+    else:
+        _replay_step(state, entry)
+
+
+def _replay_round(state: TrainingState, entry: RoundEntry) -> None:
+    averager = state.averagers[entry["group"]]
+    round_ = RecordedRound(entry["number"], entry["outcome"])
+    for param in averager.params.values():
+        param.grad = None
+    averager.follow_loss_scale(entry["loss_scale"])
+    averager.average([None] * len(averager.params), 0.0, round_)
+    state.look_ahead.note_pass(round_.bits)
+
+
+def _replay_late(state: TrainingState, entry: LateEntry) -> None:
+    late = state.averagers[entry["late_group"]].compression.take_late()
+    if late is not None and entry["outcome"] is not None:
+        round_ = RecordedRound(state.rounds, entry["outcome"])
+        round_.send(late.request)
+        late.accept(round_)
+
+
+def _replay_step(state: TrainingState, entry: StepEntry) -> None:
     optimizer = state.optimizers[entry["optimizer"]]
     _write_settings(optimizer, entry["settings"])
+    own_params = set(list_params(optimizer))
     for name, factor in entry["factors"].items():
-        averager = state.averagers[name]
-        averager.write_gradients()
-        grads = [param.grad for param in averager.params.values() if param.grad is not None]
-        if factor != 1.0:
+        params = own_params.intersection(state.averagers[name].params.values())
+        grads = [param.grad for param in params if param.grad is not None]
+        if grads and factor != 1.0:
             torch._foreach_mul_(grads, factor)
     state.is_replaying = True
     try:
         optimizer.step()
     finally:
         state.is_replaying = False
-    state.clear_gradients()
+    for param in own_params:
+        param.grad = None

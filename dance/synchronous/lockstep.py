@@ -1,15 +1,13 @@
-"""`Lockstep`: makes every optimizer of a script step on the mean gradient of all ranks.
+"""`Lockstep`: the rounds of a node, by which every optimizer of its script steps on the mean gradient.
 
 Its owner marks the steps of the script: `meet`, then `begin_step`, the script's code, and `end_step`. Within
-a step, each group of gradients is averaged when the script first reads it, or else when its optimizer steps.
+a step it calls `average` for each group of gradients.
 """
 
 from __future__ import annotations
 
 import logging
-import warnings
-from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TypedDict
 
@@ -22,20 +20,20 @@ from dance.distributed.recovery import Recovery
 from dance.lowrank.rollback import RollbackWatch
 from dance.plan import direct_nbytes
 from dance.step_hooks import register_inner_pre_hook
+from dance.synchronous.averager import GradientAverager
 from dance.synchronous.catch_up import Tail
-from dance.synchronous.gradient_watch import GradientWatch
-from dance.synchronous.journal import RoundEntry, describe_step
+from dance.synchronous.compression import LateMessage
+from dance.synchronous.journal import LateEntry, RoundEntry, describe_step, sample_gradients
 from dance.synchronous.riders import find_deviants, make_fingerprint_table
-from dance.synchronous.rounds import Round
+from dance.synchronous.rounds import Round, make_table, read_table
 from dance.synchronous.team import Team
 from dance.synchronous.training_state import MethodSnapshot, TrainingState, describe_rates, list_params
 
 _LOG = logging.getLogger("dance.synchronous")
 SHARE_EVERY = 10  # steps between two rounds with riders; the first steps all have one
+_LEAST_WEIGHT = 2.0**-20  # of the buffers of a node that skips its batch, since all nodes may
 _MAX_SHARING_ROUNDS = 3
 _MAX_DEVIATIONS = 3  # checks in a row that find different weights
-_WATCHED_ROUNDS = 64
-_MIN_STEPS_PER_ROUND = 0.6
 _Arguments = tuple[tuple[object, ...], dict[str, object]]
 
 
@@ -47,10 +45,13 @@ class LockstepState(TypedDict):
 
 
 class Lockstep:
-    """The hooks of a script's parameters and optimizers.
+    """Averages gradients and buffers, and keeps the journal for nodes that catch up.
 
     Attributes:
         weight: This rank's share in the mean, relative to those of the others.
+        keeps_buffers_equal: Whether buffers that change are averaged in every step, and not every tenth.
+        make_row: If set, returns some numbers that each round of gradients tells the other nodes.
+        rows: Those of the last such round, by node; none at a dropped node.
         in_step: Whether gradients are averaged now.
         has_averaged: Whether the script has had its gradients in this step; a dropped node gets its own.
         step_nodes: The nodes whose gradients this step has used so far; none at a dropped node.
@@ -59,35 +60,23 @@ class Lockstep:
     def __init__(self, state: TrainingState) -> None:
         self.state = state
         self.weight = 1.0
+        self.keeps_buffers_equal = False
+        self.make_row: Callable[[], Sequence[float]] | None = None
+        self.rows: dict[int, list[float]] = {}
         self.in_step = False
         self.has_averaged = False
         self.step_nodes: tuple[int, ...] = ()
         self._team: Team | None = None
-        self._watches = {
-            name: GradientWatch(averager.params.values(), partial(self._average, name))
-            for name, averager in state.averagers.items()
-        }
         self._rollback = RollbackWatch(state.model, state.params)
-        self._num_rounds: Counter[str] = Counter()  # by group
-        self._num_steps: Counter[str] = Counter()  # that have used a new round
-        self._rounds_at_step: dict[tuple[int, str], int] = {}  # by optimizer and group
+        self._averaged_groups: set[str] = set()  # in this step
+        self._samples: dict[str, Tensor] = {}  # of their mean gradients, while a journal is kept
         self._num_deviations = 0
-        self._groups: list[list[str]] = []  # by optimizer
         self._sizes = [len(list_params(optimizer)) for optimizer in state.optimizers]
         self._handles = []
         for index, optimizer in enumerate(state.optimizers):
-            own_params = set(list_params(optimizer))
-            groups = [
-                name for name, averager in state.averagers.items() if own_params & {*averager.params.values()}
-            ]
-            self._groups.append(groups)
             hook = torch.compiler.disable(partial(self._before_step, index))  # type: ignore[no-untyped-call]
             self._handles.append(register_inner_pre_hook(optimizer, hook))
-        # Its hooks come second, and so see the mean.
-        state.look_ahead.add_optimizers(list(state.optimizers))
-        state.look_ahead.bind(state.params)
-        for averager in state.averagers.values():
-            averager.compression.follows_muon = state.look_ahead.follows_muon
+        state.start_look_ahead()  # its hooks come second, and so see the mean
 
     @property
     def team(self) -> Team:
@@ -112,17 +101,15 @@ class Lockstep:
     def begin_step(self) -> None:
         self.team.begin_step()
         self.in_step = True
-        for name, watch in self._watches.items():
-            watch.expected_params = self.state.averagers[name].active_params.values()
-            watch.arm()
 
     def end_step(self) -> None:
         self.in_step = False
         self.state.steps_by_node.update(self.step_nodes)
         self.has_averaged = False
         self.step_nodes = ()
-        for watch in self._watches.values():
-            watch.disarm()
+        self.rows = {}
+        self._averaged_groups.clear()
+        self._samples = {}
 
     # ------------------------------------------------------------------------------------------------ rounds
 
@@ -150,18 +137,22 @@ class Lockstep:
             ):
                 return
 
-    def _run(self, name: str, work: Callable[[Round], None], *, shares: bool) -> Round | None:
+    def _run(
+        self, name: str, work: Callable[[Round], None], *, shares: bool, is_routine: bool = False
+    ) -> Round | None:
         state = self.state
         label = f"{name} in step {state.step}"
         if state.rates_text:
             label += f", after learning rates of {state.rates_text}"
-        return self.team.run(label, partial(self._run_with_riders, work) if shares else work)
+        if shares:
+            work = partial(self._run_with_riders, work)
+        return self.team.run(label, work, is_routine=is_routine)
 
     def _run_with_riders(self, work: Callable[[Round], None], round_: Round) -> None:
         state = self.state
         weight = torch.ones(1, dtype=torch.float32, device="cpu")
         summaries = [rider.summarize().cpu().nan_to_num(0.0, 0.0, 0.0) for rider in state.riders]
-        sums = torch.cat([weight, *summaries]).mul_(self.weight)
+        sums = torch.cat([weight, *summaries]).mul_(self.weight or _LEAST_WEIGHT)
         rank = round_.nodes.index(self.team.node)
         fingerprints = make_fingerprint_table(state.list_active().values(), rank, len(round_.nodes))
         untrained_before = state.changing.names
@@ -191,65 +182,88 @@ class Lockstep:
             f"the weights of ranks {deviants} differ from the others' in step {self.state.step}. Let all "
             "ranks load, clip and decay their weights alike. Pass all optimizers to attach, and register "
             "schedulers and the GradScaler. The forward pass must not change a trained parameter, as "
-            "nn.Embedding does with max_norm"
+            f"nn.Embedding does with max_norm{self.state.advice}"
         )
         if self._num_deviations >= _MAX_DEVIATIONS and is_deviant:
             raise ValueError(f"attach: {cause}")
         _LOG.warning("dance: %s. They now take the state of another rank", cause)
         self.team.request_repair(is_deviant=is_deviant)
 
-    def _average(self, name: str) -> None:
-        """Replaces the gradients of a group by their mean."""
+    def average(self, name: str, grads: Sequence[Tensor | None]) -> Round | None:
+        """Gives the parameters of a group the mean of ``grads``. Returns None at a dropped node."""
         state = self.state
         averager = state.averagers[name]
-        grads = self._watches[name].settle()
+        self.team.finish_late()
         self._drop_residuals(self._rollback.begin_pass())
         averager.follow_loss_scale(state.read_loss_scale())
-        # A step that only accumulates has no round, so the riders take the next one.
-        is_due = state.step < SHARE_EVERY or state.step // SHARE_EVERY != state.shared_step // SHARE_EVERY
+        is_routine = name not in self._averaged_groups
+        self._averaged_groups.add(name)
         while True:
-            send = partial(averager.average, grads, self.weight)
+            send = partial(self._send_gradients, averager, grads)
             round_ = self._run(
-                f"the gradients of {name}", send, shares=is_due and state.shared_step != state.step
+                f"the gradients of {name}", send, shares=self._are_riders_due(), is_routine=is_routine
             )
             self.has_averaged = True
             if round_ is None:
-                return
+                self.rows = {}
+                return None
             self._record(name, round_)
-            averager.write_gradients()
+            if late := averager.compression.take_late():
+                label = f"the late gradients of {name} in step {state.step}"
+                self.team.start_late(label, late.request, partial(self._end_late, name, late))
             if averager.is_complete:
                 break
-            grads = [param.grad for param in averager.params.values()]
+            grads = [
+                param.grad if param_name in averager.used_names else None
+                for param_name, param in averager.params.items()
+            ]
         self.step_nodes = round_.nodes
         state.look_ahead.note_pass(round_.bits)
-        self._num_rounds[name] += 1
-        self._warn_about_unused_rounds(name)
+        return round_
+
+    def _are_riders_due(self) -> bool:
+        """A step that only accumulates has no round, so the riders take the next one."""
+        state = self.state
+        if self.keeps_buffers_equal and not state.params.keys() >= set(state.changing.names):
+            return True
+        is_due = state.step < SHARE_EVERY or state.step // SHARE_EVERY != state.shared_step // SHARE_EVERY
+        return is_due and state.shared_step != state.step
+
+    def _send_gradients(
+        self, averager: GradientAverager, grads: Sequence[Tensor | None], round_: Round
+    ) -> None:
+        if self.make_row is None:
+            averager.average(grads, self.weight, round_)
+            return
+        row = torch.tensor(self.make_row(), dtype=torch.float64, device="cpu")
+        table = make_table(row, round_.nodes.index(self.team.node), len(round_.nodes))
+        round_.carry("rows", table)
+        averager.average(grads, self.weight, round_)
+        self.rows = dict(zip(round_.nodes, read_table(table, len(round_.nodes)).tolist(), strict=True))
 
     def _drop_residuals(self, names: set[str]) -> None:
         for averager in self.state.averagers.values():
-            for name in names & averager.residuals.keys():
-                averager.residuals[name].zero_()
+            averager.clear_residuals(names)
 
     def _record(self, name: str, round_: Round) -> None:
         averager = self.state.averagers[name]
-        nbytes = sum(averager.params[name].nbytes for name in averager.mean)
+        params = averager.averaged_params
+        nbytes = sum(param.nbytes for param in params.values())
         self.team.traffic.raw_bytes += direct_nbytes("all_reduce", nbytes, len(round_.nodes))
         feeder = self.team.feeder
-        if feeder is not None and round_.outcome is not None:
+        if feeder is not None and feeder.is_recording:
             entry = RoundEntry(
                 group=name, number=round_.number, loss_scale=averager.loss_scale, outcome=round_.outcome
             )
             feeder.record(entry)
+            self._samples |= sample_gradients(params)
 
-    def _warn_about_unused_rounds(self, name: str) -> None:
-        is_wasteful = self._num_steps[name] < _MIN_STEPS_PER_ROUND * _WATCHED_ROUNDS
-        if self._num_rounds[name] == _WATCHED_ROUNDS and is_wasteful:
-            warnings.warn(
-                f"attach: the gradients of {name} were read, and so averaged, {_WATCHED_ROUNDS} times for "
-                f"{self._num_steps[name]} steps. That costs round trips, and with compression a part of "
-                "discarded gradients arrives later. Clip and log only those of the optimizer that steps next",
-                stacklevel=2,
-            )
+    def _end_late(self, name: str, late: LateMessage, round_: Round | None) -> None:
+        if round_ is not None:
+            late.accept(round_)
+        feeder = self.team.feeder
+        if feeder is not None and feeder.is_recording:
+            feeder.record(LateEntry(late_group=name, outcome=None if round_ is None else round_.outcome))
 
     # -------------------------------------------------------------------------------------------- optimizers
 
@@ -279,26 +293,24 @@ class Lockstep:
         return args, kwargs
 
     def _prepare_step(self, index: int) -> None:
-        """Averages the optimizer's gradients, unless reading them has. A rank without any takes part too."""
         state = self.state
-        for name in self._groups[index]:
-            has_no_round = self._rounds_at_step.get((index, name), 0) == self._num_rounds[name]
-            if has_no_round or self._watches[name].has_new_gradients:
-                self._average(name)
-            self._rounds_at_step[index, name] = self._num_rounds[name]
-            self._num_steps[name] += 1
         state.rates_text = describe_rates([state.optimizers[index]])
         feeder = self.team.feeder
-        if feeder is not None and feeder.is_recording and (entry := describe_step(state, index)) is not None:
-            feeder.record(entry)
+        if feeder is not None and feeder.is_recording:
+            entry = describe_step(state, index, self._samples)
+            if entry is not None:
+                feeder.record(entry)
 
     # ------------------------------------------------------------------------------------------------- state
 
     def state_dict(self) -> LockstepState:
+        if self._team is not None:
+            self._team.finish_late()
+        method = self.state.snapshot_method()  # first, since it deducts late messages from the residuals
         residuals: dict[str, Tensor] = {}
         for averager in self.state.averagers.values():
             residuals |= {name: values.to("cpu", copy=True) for name, values in averager.residuals.items()}
-        return LockstepState(method=self.state.snapshot_method(), residuals=residuals)
+        return LockstepState(method=method, residuals=residuals)
 
     def load_state_dict(self, snapshot: LockstepState) -> None:
         self.state.load_method(snapshot["method"])
@@ -313,8 +325,6 @@ class Lockstep:
     def close(self) -> None:
         """Removes the hooks."""
         self.end_step()
-        for watch in self._watches.values():
-            watch.close()
         self._rollback.close()
         self.state.look_ahead.close()
         for handle in self._handles:

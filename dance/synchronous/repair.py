@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
+from dance.lowrank.settings import Setting
+
 
 @dataclass(frozen=True, kw_only=True)
 class Status:
@@ -22,9 +24,12 @@ class Status:
         is_between_steps: Whether it can give its state to another node.
         has_outcome: Whether it has that of its last round.
         pending: The name of the round that it is in; "" if there is none.
+        is_routine: Whether that round is the step's first with the gradients of its group.
         first_step: The step at which it has last joined.
         digest: Of its state, until it has trained with the others.
-        rates: By group of parameters, whether it is in a round of that group, and the rate of "lowrank".
+        epoch: That of the script's own checkpoint, which may lack the step.
+        is_ready: Whether its script has had the chance to load a checkpoint.
+        rates: By group of parameters, whether it is in a round of that group, and the `Setting` of "lowrank".
         is_feeder: Whether it has served and admitted new nodes so far.
         fed_nodes: Those that have copied its state in the background, and lack only its latest steps.
     """
@@ -35,9 +40,12 @@ class Status:
     is_between_steps: bool = False
     has_outcome: bool = False
     pending: str = ""
+    is_routine: bool = True
     first_step: int = 0
     digest: str = ""
-    rates: Mapping[str, tuple[bool, float]] = field(default_factory=dict)
+    epoch: int = 0
+    is_ready: bool = True
+    rates: Mapping[str, tuple[bool, float, float]] = field(default_factory=dict)
     is_feeder: bool = False
     fed_nodes: Collection[int] = ()
 
@@ -62,7 +70,7 @@ class Repair:
     state_donors: Mapping[int, int] = field(default_factory=dict)
     deferred: Collection[int] = ()
     dissenters: Collection[int] = ()
-    rates: Mapping[str, float] = field(default_factory=dict)
+    rates: Mapping[str, Setting] = field(default_factory=dict)
 
 
 NEWCOMER = Status(step=0, rounds=0, is_running=False)
@@ -74,7 +82,8 @@ def plan_start(statuses: Mapping[int, Status]) -> Repair:
 
     A dropped node may have saved the step that it ended alone. It then has fewer rounds than the others.
     """
-    source = max(statuses, key=lambda node: (statuses[node].step, statuses[node].rounds, -node))
+    progress = {node: (status.epoch, status.step, status.rounds) for node, status in statuses.items()}
+    source = max(sorted(progress), key=progress.__getitem__)
     receivers = [node for node, status in statuses.items() if status.digest != statuses[source].digest]
     return Repair(feeder=source, state_donors=dict.fromkeys(receivers, source))
 
@@ -104,7 +113,8 @@ def plan_repair(statuses: Mapping[int, Status], current_nodes: Collection[int]) 
 
     rates = {}
     for name in next(iter(leaders.values())).rates:
-        _, rates[name] = max(tuple(status.rates[name]) for status in leaders.values())
+        _, bits, wait = max(tuple(status.rates[name]) for status in leaders.values())
+        rates[name] = Setting(bits, wait)
     return Repair(
         feeder=next((node for node in running if statuses[node].is_feeder), min(leaders)),
         open_rounds=-1 if all(status.is_between_steps for status in leaders.values()) else rounds,
@@ -123,15 +133,20 @@ def _find_running_nodes(statuses: Mapping[int, Status], current_nodes: Collectio
 
 
 def _find_dissenters(leaders: Mapping[int, Status]) -> list[int]:
-    """Returns the nodes outside the largest camp, or else the oldest; all nodes if that decides nothing."""
+    """Returns the nodes outside the strongest camp; all nodes if there is none.
+
+    Of two camps of one size, the one with an extra round gives way, or else the one that has skipped a step,
+    or else the younger one.
+    """
     camps: dict[str, list[int]] = {}
     for node, status in leaders.items():
         camps.setdefault(status.pending, []).append(node)
     if len(camps) == 1 or "" in camps:
         return []
 
-    def measure_strength(camp: list[int]) -> tuple[int, int]:
-        return len(camp), -min(leaders[node].first_step for node in camp)
+    def measure_strength(camp: list[int]) -> tuple[int, ...]:
+        status = leaders[camp[0]]
+        return len(camp), status.is_routine, -status.step, -min(leaders[node].first_step for node in camp)
 
     *_, second, first = sorted(camps.values(), key=measure_strength)
     if measure_strength(first) == measure_strength(second):

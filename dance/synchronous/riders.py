@@ -36,8 +36,16 @@ class Rider(Protocol):
 
 
 def _compute_checksums(tensors: Iterable[Tensor]) -> list[float]:
-    sums = [tensor.detach().sum(dtype=torch.float64).cpu() for tensor in tensors]
-    return torch.stack(sums).nan_to_num().tolist() if sums else []
+    sums = [tensor.detach().sum(dtype=torch.float64) for tensor in tensors]
+    return _download(sums, torch.float64).nan_to_num().tolist()
+
+
+def _download(tensors: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
+    """Returns the elements of all ``tensors`` as one vector on the CPU, with one copy from their device."""
+    if not tensors:
+        return torch.empty(0, dtype=dtype, device="cpu")
+    device = tensors[-1].device
+    return torch.cat([tensor.detach().flatten().to(device, dtype) for tensor in tensors]).cpu()
 
 
 class TensorSource(Protocol):
@@ -94,7 +102,7 @@ class ChangingTensors:
         parts = [torch.tensor(flags, dtype=torch.float32, device="cpu")]
         for name in self._names:
             parts.append(tensors[name] if name in tensors else parts[0].new_zeros(self._shapes[name]))
-        return torch.cat([part.detach().flatten().to("cpu", torch.float32) for part in parts])
+        return _download(parts, torch.float32)
 
     def update(self, mean: Tensor) -> None:
         tensors = self._list_shareable()
@@ -135,11 +143,11 @@ class ChangingTensors:
 
 def make_fingerprint_table(params: Iterable[Tensor], rank: int, world: int) -> Tensor:
     """Returns a flat table with a row for each rank, of which this rank's has a fingerprint of ``params``."""
-    samples = [torch.zeros(2, dtype=torch.float64, device="cpu")]
+    samples = []
     for param in params:
         stride = (param.numel() // _SAMPLED_NUMEL) | 1  # odd, so that it seldom stays in one column
-        samples.append(param.detach().flatten()[::stride].to("cpu", torch.float64))
-    sample = torch.cat(samples).nan_to_num(0.0, 0.0, 0.0)
+        samples.append(param.detach().flatten()[::stride])
+    sample = _download(samples, torch.float64).nan_to_num(0.0, 0.0, 0.0)
     table = torch.zeros(world, _FINGERPRINT_NUMEL, dtype=torch.float32, device="cpu")
     table[rank] = torch.stack([sample.norm(), sample[::2].sum(), sample[1::2].sum()])
     return table.flatten()

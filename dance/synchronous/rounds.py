@@ -6,7 +6,8 @@ the others take its `Outcome` from one of them, and run the same code on a `Reco
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TypedDict
 
@@ -17,24 +18,28 @@ from torch import Tensor
 from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet
 from dance.distributed.call_stats import CallStats
+from dance.distributed.device_packets import coding_device, upload_packet
 from dance.distributed.execution import submit
 from dance.distributed.members import Group
 from dance.distributed.meters import GroupLink
 from dance.distributed.request import NONE, Bundle, Request, make_bundle
 from dance.distributed.timeouts import LostPeerError
+from dance.distributed.work import Work
 from dance.errors import FrameError, PeerError
+from dance.lowrank.settings import Setting
 
 # Sums of quantized factors are rounded to this, so that an outcome is not much larger than its message.
 _FACTOR_SUM_CODEC = "int8"
 
 
 class Outcome(TypedDict):
-    """All that a node needs to apply a round without having received it."""
+    """All that a node needs to apply a round without having received it. Its tensors are on the CPU."""
 
     nodes: list[int]
-    bits: float | None
+    setting: Sequence[float] | None
     is_finite: bool
-    packets: dict[str, Tensor]  # the bytes of each sum, by its key
+    sums: dict[str, Tensor]  # by key
+    packets: dict[str, Tensor]  # the bytes of the sums that were rounded
 
 
 class Round:
@@ -43,7 +48,7 @@ class Round:
     Attributes:
         number: Counts the rounds of the run.
         nodes: Those that take part.
-        bits: The rate of "lowrank" in this round. Its sender sets it, unless the round is recorded.
+        setting: That of "lowrank" in this round. Its sender sets it, unless the round is recorded.
         link: Over which its sums arrive; None if the round is recorded.
         stats: Those of the call, once it has ended.
     """
@@ -51,11 +56,14 @@ class Round:
     def __init__(self, number: int, nodes: Sequence[int]) -> None:
         self.number = number
         self.nodes = tuple(nodes)
-        self.bits: float | None = None
+        self.setting: Setting | None = None
         self.link: GroupLink | None = None
         self.stats = CallStats(collective="all_reduce", world=len(nodes), numel=0, nonfinite=False)
-        self.outcome: Outcome | None = None
         self._cargo: dict[str, Tensor] = {}
+
+    @property
+    def bits(self) -> float | None:
+        return None if self.setting is None else self.setting.bits
 
     def carry(self, key: str, values: Tensor) -> None:
         """Adds a flat float32 tensor, which `send` replaces by its sum, without compression."""
@@ -65,9 +73,16 @@ class Round:
         """Adds up the inputs of ``request`` and the cargo, in place. Raises PeerError if that fails."""
         raise NotImplementedError
 
-    def _list_tensors(self, request: Request | None) -> dict[str, Tensor]:
+    @property
+    def outcome(self) -> Outcome:
+        """That of a round that has ended. A GPU sends it to the host only now."""
+        raise NotImplementedError
+
+    def _take_tensors(self, request: Request | None) -> dict[str, Tensor]:
         bundles = () if request is None else request.inputs
-        return {str(bundle.keys[0]): bundle.tensors[0] for bundle in bundles} | self._cargo
+        cargo = self._cargo
+        self._cargo = {}
+        return {str(bundle.keys[0]): bundle.tensors[0] for bundle in bundles} | cargo
 
 
 class LiveRound(Round):
@@ -79,19 +94,42 @@ class LiveRound(Round):
         self._group: Group | None = group
         self._name = name
         self._is_recorded = is_recorded
+        self._work: Work | None = None
+        self._sums: dict[str, Tensor] = {}
+        self._packets: dict[str, Packet] = {}
 
     def send(self, request: Request | None = None, *, has_factors: bool = False) -> None:
+        if len(self.nodes) > 1:
+            self._all_reduce(request)
+        self._conclude(request, has_factors=has_factors)
+
+    def start(self, request: Request) -> None:
+        """Begins to add up the factors in ``request``, while the caller goes on."""
+        self.carry("late", torch.zeros(1, dtype=torch.float32, device="cpu"))
+        if len(self.nodes) > 1:
+            self._submit(request, is_awaited=False)
+        self._group = None
+
+    def finish(self, request: Request) -> None:
+        """Ends what `start` has begun. Raises PeerError if that has failed."""
+        if len(self.nodes) > 1:
+            self._receive()
+        self._conclude(request, has_factors=True)
+
+    def abandon(self) -> None:
+        """Waits until the all-reduce, whose group has ended, no longer writes to its tensors."""
+        if self._work is not None:
+            with suppress(PeerError):
+                self._receive()
+
+    def _all_reduce(self, request: Request | None) -> None:
+        self._submit(request, is_awaited=True)
+        self._receive()
+
+    def _submit(self, request: Request | None, *, is_awaited: bool) -> None:
         group = self._group
         assert group is not None
         self._group = None  # a group must not outlive its generation
-        if len(self.nodes) > 1:
-            self._all_reduce(request, group)
-        elif request is not None:
-            self.stats.nonfinite = not all(tensor.isfinite().all() for tensor in request.input_tensors())
-        if self._is_recorded:
-            self._record(request, has_factors=has_factors)
-
-    def _all_reduce(self, request: Request | None, group: Group) -> None:
         device = torch.device("cpu") if request is None else request.first_tensor.device
         cargo = torch.cat([values.cpu() for values in self._cargo.values()]).to(device)
         # The ranks compare keys first; gloo would abort the receiver of a longer cargo.
@@ -102,35 +140,60 @@ class LiveRound(Round):
             bundles = [*request.inputs, *bundles]
         # Only packets have headers, by which ranks notice that they are in different rounds.
         request = replace(
-            request, inputs=bundles, async_op=True, is_awaited=True, allows_direct=False, hierarchical=False
+            request,
+            inputs=bundles,
+            async_op=True,
+            is_awaited=is_awaited,
+            allows_direct=False,
+            hierarchical=False,
         )
-        try:
-            work = submit(request, group.message_group)
-            assert work is not None
+        with _as_peer_errors():
+            self._work = submit(request, group.message_group)
+
+    def _receive(self) -> None:
+        work = self._work
+        self._work = None
+        if work is None:
+            raise LostPeerError(f"{self._name} could not be sent")
+        with _as_peer_errors():
             work.wait()
-        except FrameError as error:
-            raise PeerError(str(error)) from error
-        except RuntimeError as error:
-            raise LostPeerError(str(error)) from None
         self.stats = work.stats()
+        *_, cargo = work.result()
         sums = cargo.cpu().split_with_sizes([len(values) for values in self._cargo.values()])
         for values, total in zip(self._cargo.values(), sums, strict=True):
             values.copy_(total)
 
-    def _record(self, request: Request | None, *, has_factors: bool) -> None:
+    def _conclude(self, request: Request | None, *, has_factors: bool) -> None:
+        self._group = None
+        if len(self.nodes) == 1 and request is not None:
+            self.stats.nonfinite = not all(tensor.isfinite().all() for tensor in request.input_tensors())
+        tensors = self._take_tensors(request)
+        if not self._is_recorded:
+            return
         rounded_keys = set()
         if request is not None and has_factors:
             rounded_keys = {bundle.keys[0] for bundle in request.inputs if not bundle.uncompressed}
-        packets = {}
-        for key, values in self._list_tensors(request).items():
-            packet = encode(
-                values.cpu(), _FACTOR_SUM_CODEC if key in rounded_keys else NONE, nonfinite="zero"
-            )
+        for key, values in tensors.items():
             if key in rounded_keys:
-                values.copy_(decode(packet, out=torch.empty_like(values, device="cpu")))
-            packets[key] = torch.frombuffer(bytearray(packet.to_bytes()), dtype=torch.uint8)
-        self.outcome = Outcome(
-            nodes=list(self.nodes), bits=self.bits, is_finite=not self.stats.nonfinite, packets=packets
+                self._packets[key] = encode(
+                    values.to(coding_device(values.device)), _FACTOR_SUM_CODEC, nonfinite="zero"
+                )
+                _decode_into(values, self._packets[key])
+            else:
+                self._sums[key] = values.clone()
+
+    @property
+    def outcome(self) -> Outcome:
+        packets = {
+            key: torch.frombuffer(bytearray(packet.to_bytes()), dtype=torch.uint8)
+            for key, packet in self._packets.items()
+        }
+        return Outcome(
+            nodes=list(self.nodes),
+            setting=self.setting,
+            is_finite=not self.stats.nonfinite,
+            sums={key: values.cpu() for key, values in self._sums.items()},
+            packets=packets,
         )
 
 
@@ -139,12 +202,48 @@ class RecordedRound(Round):
 
     def __init__(self, number: int, outcome: Outcome) -> None:
         super().__init__(number, outcome["nodes"])
-        self.bits = outcome["bits"]
+        self.setting = None if outcome["setting"] is None else Setting(*outcome["setting"])
         self.stats.nonfinite = not outcome["is_finite"]
-        self.outcome = outcome
-        self._packets: Mapping[str, Tensor] = outcome["packets"]
+        self._outcome = outcome
+
+    @property
+    def outcome(self) -> Outcome:
+        return self._outcome
 
     def send(self, request: Request | None = None, *, has_factors: bool = False) -> None:
-        for key, values in self._list_tensors(request).items():
-            packet = Packet.from_bytes(self._packets[key].numpy())
-            values.copy_(decode(packet, out=torch.empty_like(values, device="cpu")))
+        packets = self._outcome["packets"]
+        for key, values in self._take_tensors(request).items():
+            if key in packets:
+                expected = (_FACTOR_SUM_CODEC, tuple(values.shape), "float32")
+                _decode_into(values, Packet.from_bytes(packets[key].numpy(), expected))
+            else:
+                values.copy_(self._outcome["sums"][key])
+
+
+def make_table(row: Tensor, rank: int, world: int) -> Tensor:
+    """Returns cargo whose sum over the ranks has the flat float64 ``row`` of each, without rounding."""
+    words = row.view(torch.int16)
+    table = torch.zeros(world, len(words), dtype=torch.float32, device="cpu")
+    table[rank] = words
+    return table.flatten()
+
+
+def read_table(table: Tensor, world: int) -> Tensor:
+    """Returns the rows that a sum of results of `make_table` has."""
+    return table.to(torch.int16).view(torch.float64).view(world, -1)
+
+
+def _decode_into(values: Tensor, packet: Packet) -> None:
+    device = coding_device(values.device)
+    out = values if device == values.device else torch.empty_like(values, device=device)
+    values.copy_(decode(upload_packet(packet, device), out=out))
+
+
+@contextmanager
+def _as_peer_errors() -> Iterator[None]:
+    try:
+        yield
+    except FrameError as error:
+        raise PeerError(str(error)) from error
+    except RuntimeError as error:
+        raise LostPeerError(str(error)) from None

@@ -2,45 +2,21 @@
 
 from __future__ import annotations
 
-import atexit
-import hashlib
-import json
 import logging
 import math
 import sys
-import time
-import traceback
 import warnings
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
 from torch.optim import Optimizer
 
-from dance.distributed.connections import link_stats
-from dance.distributed.members import Members
-from dance.distributed.recovery import AbortError, Recovery
-from dance.lowrank.settings import LowRankCodec
-from dance.synchronous.catch_up import catch_up
-from dance.synchronous.lockstep import Lockstep, LockstepState
-from dance.synchronous.state_transfer import describe_unsendable
-from dance.synchronous.team import Traffic
-from dance.synchronous.training_state import Stateful, TrainingState
+from dance.synchronous.lockstep import LockstepState
+from dance.synchronous.loop import Loop
+from dance.synchronous.training_state import Stateful
 
 _LOG = logging.getLogger("dance.synchronous")
 _VERSION = 1
-_REGROUP_S = 600.0  # for nodes to start, and for a store to be restarted
-_POLL_S = 0.25
-
-
-@dataclass(frozen=True, kw_only=True)
-class Quorum:
-    """The arguments of `attach` that say when too few ranks are left."""
-
-    min_ranks: int
-    wait_s: float
-    save: Callable[[int], object] | None
 
 
 class SynchronousRun:
@@ -48,23 +24,20 @@ class SynchronousRun:
 
     Attributes:
         members: The nodes of the run. ``members.node`` is this one.
-        last_nodes: Those whose gradients the last step has used; none if the others took it without this one.
     """
 
-    def __init__(self, state: TrainingState, members: Members, quorum: Quorum) -> None:
-        self.members = members
-        self.last_nodes: tuple[int, ...] = ()
-        self._state = state
-        self._quorum = quorum
-        self._lockstep = Lockstep(state)
-        self._is_connected = False
-        self._is_closed = False
+    def __init__(self, loop: Loop) -> None:
+        self.members = loop.members
+        self._loop = loop
+        self._lockstep = loop.lockstep
+        self._state = loop.lockstep.state
         self._warns_outside_step = True
-        self._has_checked_scaler = False
-        self._handles = [
-            optimizer.register_step_pre_hook(self._before_step) for optimizer in state.optimizers
-        ]
-        atexit.register(self._close_at_exit)
+        self._handles = [each.register_step_pre_hook(self._before_step) for each in self._state.optimizers]
+
+    @property
+    def last_nodes(self) -> tuple[int, ...]:
+        """The nodes whose gradients the last step has used; none if the others took it without this one."""
+        return self._loop.last_nodes
 
     @property
     def step(self) -> int:
@@ -76,14 +49,14 @@ class SynchronousRun:
 
     @step.setter
     def step(self, step: int) -> None:
-        if self._is_connected:
+        if self._loop.has_started:
             raise ValueError("attach: set the step before the first one")
         self._state.step = step
 
     @property
     def steps_done(self) -> int:
         """The steps that a checkpoint would have now. One counts once its gradients are averaged."""
-        return self.step + self._lockstep.has_averaged
+        return self._loop.steps_done
 
     @property
     def weight(self) -> float:
@@ -99,7 +72,7 @@ class SynchronousRun:
     @property
     def nodes(self) -> tuple[int, ...]:
         """The nodes that train now. Only this one before its first step, and in a step that drops it."""
-        return self._lockstep.team.nodes if self._is_connected else (self.members.node,)
+        return self._loop.nodes
 
     def register(self, **objects: Stateful) -> None:
         """Names further state that a new node must copy: schedulers, a GradScaler, a moving average.
@@ -107,7 +80,7 @@ class SynchronousRun:
         Raises:
             ValueError: An object lacks ``state_dict`` or ``load_state_dict``, or training has begun.
         """
-        if self._is_connected:
+        if self._loop.has_started:
             raise ValueError("attach: call register before the first step")
         for name, target in objects.items():
             if not isinstance(target, Stateful):
@@ -137,116 +110,30 @@ class SynchronousRun:
         Returns:
             Whether a step has begun. If not, all nodes have equal weights and buffers.
         """
-        if self._is_closed:
-            raise ValueError("attach: this run is closed; call close() only after the last step")
-        if not self._is_connected:
-            self._connect()
-        lockstep = self._lockstep
-        while True:
-            lockstep.meet()
-            if self.step < total:
-                break
-            lockstep.share_all()
-            if not lockstep.team.is_away:
-                return False
-        if self._must_wait():
-            self._await_quorum()
-            return self.begin_step(total)
-        lockstep.begin_step()
-        return True
+        if not self._loop.has_started:
+            self._loop.meet()
+            self._report_new_weights()
+        return self._loop.begin_step(total)
+
+    def _report_new_weights(self) -> None:
+        if self.step == 0 and self._lockstep.team.arrived is not None:
+            _LOG.warning(
+                "dance: node %d takes the initial weights of another only now, so copies that the script has "
+                "made keep its own. dance.attach gives all nodes equal weights before it returns",
+                self.members.node,
+            )
 
     def end_step(self) -> None:
         """Ends the step of `begin_step`. It sends nothing."""
-        if self._lockstep.in_step:
-            self.last_nodes = self._lockstep.step_nodes
-            self._lockstep.end_step()
-            self._state.step += 1
+        self._loop.end_step()
 
-    def _connect(self) -> None:
-        """Enters the run, with whatever the script has loaded by now."""
-        recovery = Recovery(
-            self.members, "attach", self._describe_settings(), wait_s=_REGROUP_S, report=_LOG.warning
-        )
-        if refusal := describe_unsendable(self._state.snapshot()):
-            warnings.warn(f"attach: no node can join or return: {refusal}", stacklevel=4)
-        saved_step = self.step
-        if saved_step:
-            self.members.record_checkpoint(saved_step)
-        tail = catch_up(self.members, self._state)
-        recovery.enter()
-        self._lockstep.connect(recovery, tail=tail)
-        self._is_connected = True
-        self._lockstep.meet()
-        look_ahead = "" if self._state.look_ahead.length == 0 else ", and a look-ahead in the optimizer"
-        _LOG.warning(
-            "dance: node %d trains from step %d with nodes %s; gradients travel as %s%s",
-            self.members.node,
-            self.step,
-            list(self.nodes),
-            self._describe_settings()["codec"],
-            look_ahead,
-        )
-
-    def _describe_settings(self) -> dict[str, object]:
-        state = self._state
-        [averager] = state.averagers.values()
-        layout = [(name, list(param.shape), str(param.dtype)) for name, param in state.params.items()]
-        return {
-            "codec": str(averager.compression.settings),
-            "look_ahead": state.look_ahead.length,
-            "min_ranks": self._quorum.min_ranks,
-            "model": hashlib.sha256(json.dumps(layout).encode()).hexdigest()[:16],
-            "optimizers": [type(optimizer).__name__ for optimizer in state.optimizers],
-        }
-
-    def _must_wait(self) -> bool:
-        """Returns whether too few nodes are left. They first complete a step that one of them has begun."""
-        return len(self.nodes) < self._quorum.min_ranks and self._lockstep.team.may_pause
-
-    def _await_quorum(self) -> None:
-        """Saves, and waits for enough nodes. One that is copying the state is awaited to its end."""
-        quorum = self._quorum
-        _LOG.warning(
-            "dance: only nodes %s are left at step %d; they wait up to %g s until there are %d",
-            list(self.nodes),
-            self.step,
-            quorum.wait_s,
-            quorum.min_ranks,
-        )
-        if quorum.save is not None:
-            quorum.save(self.step)
-        deadline_s = time.monotonic() + quorum.wait_s
-        while self._must_wait():
-            if time.monotonic() > deadline_s and len(self.members.alive()) <= len(self.nodes):
-                self._close(finished=False)
-                saved = (
-                    "nothing was saved, since attach has no `save`" if quorum.save is None else "it is saved"
-                )
-                raise AbortError(
-                    f"attach: only nodes {list(self.nodes)} are left at step {self.step}, but min_ranks is "
-                    f"{quorum.min_ranks}; {saved}. Start all nodes again, or lower min_ranks"
-                )
-            time.sleep(_POLL_S)
-            self._lockstep.meet()
-
-    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
-        if self._lockstep.in_step and not self._has_checked_scaler:
-            self._check_scaler(optimizer)
+    def _before_step(self, _optimizer: Optimizer, *_: object) -> None:
         if self._warns_outside_step and not self._lockstep.in_step and not self._state.is_replaying:
             self._warns_outside_step = False
             warnings.warn(
                 "attach: an optimizer steps outside of the loop over run.steps(), so this node trains alone; "
                 "write `for step in run.steps(total):`",
                 stacklevel=3,
-            )
-
-    def _check_scaler(self, optimizer: Optimizer) -> None:
-        self._has_checked_scaler = True
-        if not self._state.list_scalers() and _is_stepped_by_scaler(optimizer):
-            warnings.warn(
-                "attach: a GradScaler scales the loss, but is not registered. The residuals cannot follow "
-                "its scale, and a returning node would have another one; call run.register(scaler=scaler)",
-                stacklevel=4,
             )
 
     def stats(self) -> dict[str, Any]:
@@ -258,29 +145,14 @@ class SynchronousRun:
             ``wait_s`` (seconds in rounds), ``codec``, with "lowrank" ``bits``, and the keys that describe the
             links in `dance.distributed.stats`.
         """
-        traffic = self._lockstep.team.traffic if self._is_connected else Traffic()
-        [averager] = self._state.averagers.values()
-        compression = averager.compression
-        stats: dict[str, object] = {
-            "steps": self.step,
-            "nodes": self.nodes,
-            "steps_by_node": dict(sorted(self._state.steps_by_node.items())),
-            **vars(traffic),
-            "codec": compression.describe(),
-        }
-        if isinstance(compression.settings, LowRankCodec):
-            stats["bits"] = compression.settings.bits or compression.bits
-        return stats | link_stats(None)
+        return self._loop.stats()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the step, the bases and this node's residuals. Save it with the model and the optimizer.
 
         After the gradients of a step have been averaged, that step counts as done.
         """
-        snapshot = self._lockstep.state_dict()
-        snapshot["method"]["step"] = self.steps_done
-        steps_by_node = self._state.steps_by_node + Counter(self._lockstep.step_nodes)
-        snapshot["method"]["steps_by_node"] = dict(steps_by_node)
+        snapshot = self._loop.snapshot()
         return {"version": _VERSION, "state": (snapshot,)}  # checkpoint libraries do not flatten a tuple
 
     def load_state_dict(self, state: Mapping[str, Any], *, with_residuals: bool = True) -> None:
@@ -291,7 +163,7 @@ class SynchronousRun:
         Raises:
             ValueError: Training has begun, or the state is of something else.
         """
-        if self._is_connected:
+        if self._loop.has_started:
             raise ValueError("attach: load the state before the first step")
         if state.get("version") != _VERSION or "state" not in state:
             raise ValueError(
@@ -309,24 +181,6 @@ class SynchronousRun:
 
     def close(self) -> None:
         """Removes the hooks, and leaves the run. The end of the script does so, too."""
-        self._close(finished=sys.exc_info()[1] is None)
-
-    def _close_at_exit(self) -> None:
-        self._close(finished=not hasattr(sys, "last_value"))  # an uncaught exception sets it
-
-    def _close(self, *, finished: bool) -> None:
-        if self._is_closed:
-            return
-        self._is_closed = True
-        atexit.unregister(self._close_at_exit)
         for handle in self._handles:
             handle.remove()
-        self._lockstep.close()
-        self.members.close(finished=finished, resumable=True)
-
-
-def _is_stepped_by_scaler(optimizer: Optimizer) -> bool:
-    """Returns whether an enabled GradScaler has called the step that ``optimizer`` is about to take."""
-    if hasattr(optimizer, "found_inf"):  # the scaler gives that to a fused optimizer
-        return True
-    return any(frame.f_code.co_name == "_maybe_opt_step" for frame, _ in traceback.walk_stack(None))
+        self._loop.close(finished=sys.exc_info()[1] is None)

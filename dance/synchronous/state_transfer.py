@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeVar, cast
 
 from torch import Tensor
 
@@ -14,10 +15,12 @@ from dance.distributed.members import Group
 from dance.distributed.model_tensors import digest
 from dance.distributed.recovery import receive_state, receive_states, send_state
 from dance.errors import PeerError
+from dance.synchronous.streaming import collect_tensors, iterate_messages
 
 _LOG = logging.getLogger("dance.synchronous")
 _OMITTED = "omitted tensor"  # the key of a dictionary that stands for a tensor, and has its checksum
 _MAX_INLINE_NBYTES = 64
+_Tree = TypeVar("_Tree")
 
 
 class UnsendableError(ValueError):
@@ -36,6 +39,10 @@ def map_tensors(tree: object, function: Callable[[str, Tensor], object], path: s
         assert isinstance(tree, (list, tuple))
         return type(tree)(map_tensors(value, function, f"{path}/{index}") for index, value in enumerate(tree))
     return tree
+
+
+def copy_to_cpu(tree: _Tree) -> _Tree:
+    return cast(_Tree, map_tensors(tree, lambda _, tensor: tensor.to("cpu", copy=True)))
 
 
 def list_tensors(tree: object) -> dict[str, Tensor]:
@@ -70,7 +77,8 @@ def give_state(group: Group, receivers: Sequence[int], state: object, hint: obje
     if paths:
         tensors = {path: tensor for path, tensor in list_tensors(state).items() if path in paths}
         asking_ranks = [rank for rank, request in zip(ranks, requests, strict=True) if request]
-        send_state(group.message_group, asking_ranks, tensors)
+        for message in iterate_messages(tensors):
+            send_state(group.message_group, asking_ranks, message)
 
 
 def take_state(group: Group, donor: int, prepare: Callable[[Any], object], most_nbytes: int) -> object:
@@ -88,13 +96,40 @@ def take_state(group: Group, donor: int, prepare: Callable[[Any], object], most_
 
     _map_omitted(offer["outline"], compare)
     send_state(group.message_group, [rank], missing_paths)
-    arrived = receive_state(group.message_group, rank, most_nbytes) if missing_paths else {}
+    receive = partial(receive_state, group.message_group, rank, most_nbytes)
+    arrived = collect_tensors(receive, most_nbytes) if missing_paths else {}
     if not arrived.keys() >= set(missing_paths):
         raise PeerError(f"node {donor} has not sent all of its state")
     _LOG.info("dance: node %d sends %d bytes of tensors while the others wait", donor, count_nbytes(arrived))
     _LOG.debug("dance: the tensors that differed are %s", missing_paths)
     tensors |= arrived
     return _map_omitted(offer["outline"], lambda path, _: tensors[path])
+
+
+def iterate_state(state: object) -> Iterator[object]:
+    """Yields the messages of a whole ``state``: its outline, and then its large tensors."""
+    tensors = {}
+
+    def take_out(path: str, tensor: Tensor) -> object:
+        if tensor.nbytes <= _MAX_INLINE_NBYTES:
+            return tensor
+        tensors[path] = tensor
+        return {_OMITTED: 0}
+
+    yield map_tensors(state, take_out)
+    if tensors:
+        yield from iterate_messages(tensors)
+
+
+def collect_state(receive: Callable[[], object], most_nbytes: int) -> object:
+    """Returns the state whose messages from `iterate_state` the calls of ``receive`` return."""
+    outline = receive()
+    paths = set()
+    _map_omitted(outline, lambda path, _: paths.add(path))
+    tensors = collect_tensors(receive, most_nbytes) if paths else {}
+    if not tensors.keys() >= paths:
+        raise PeerError("a peer has not sent all of its state")
+    return _map_omitted(outline, lambda path, _: tensors[path])
 
 
 def _omit(_path: str, tensor: Tensor) -> object:

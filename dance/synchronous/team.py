@@ -2,6 +2,9 @@
 
 A node that the others have left behind is *away*. Its rounds then do nothing, and its script trains on alone
 until the step ends, where `meet` replaces its state. So no state is ever loaded in the middle of a step.
+
+A *late round* ends before the next round begins. It is never repeated: if it has ended at no node when the
+group changes, all drop it.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import cast
 
@@ -18,14 +22,16 @@ from dance.distributed.connections import estimate_path
 from dance.distributed.group import get_state
 from dance.distributed.members import DroppedError, Group, OutlierError
 from dance.distributed.recovery import AbortError, Recovery, Roster, transfer
+from dance.distributed.request import Request
 from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.distributed.timeouts import LostPeerError
 from dance.errors import PeerError, RunEndedError
 from dance.synchronous.catch_up import Feeder, Rest, Tail, catch_up
+from dance.synchronous.compression import write_setting
 from dance.synchronous.journal import replay
 from dance.synchronous.repair import NEWCOMER, Repair, Status, plan_repair, plan_start
 from dance.synchronous.rounds import LiveRound, Outcome, RecordedRound, Round
-from dance.synchronous.state_transfer import UnsendableError, give_state, map_tensors, take_state
+from dance.synchronous.state_transfer import UnsendableError, copy_to_cpu, give_state, take_state
 from dance.synchronous.training_state import Snapshot, TrainingState
 
 _LOG = logging.getLogger("dance.synchronous")
@@ -43,6 +49,15 @@ class Traffic:
     wait_s: float = 0.0
 
 
+@dataclass(frozen=True, kw_only=True)
+class _LateRound:
+    """A round that travels while the script goes on. ``on_end`` gets None if it is dropped."""
+
+    round: LiveRound
+    request: Request
+    on_end: Callable[[Round | None], None]
+
+
 class Team:
     """The nodes of a run: those of a ``recovery`` that this node has entered, or those of a fixed ``group``.
 
@@ -52,6 +67,8 @@ class Team:
         is_between_steps: Whether this node could give its state to another.
         arrived: The state that this node has received, until its next step or round.
         has_joined: Whether it has ever taken the state of a run in progress.
+        has_just_joined: Whether it has joined or returned, and has had no step or round since.
+        needs_repair: Whether the next `meet` gives deviant nodes the state of the others.
     """
 
     def __init__(
@@ -66,6 +83,7 @@ class Team:
         self.is_between_steps = True
         self.arrived: Snapshot | None = None
         self.has_joined = False
+        self.has_just_joined = False
         self.feeder: Feeder | None = None
         self._state = state
         self._recovery = recovery
@@ -76,12 +94,16 @@ class Team:
         self._is_dropped = False  # and has not asked to return yet
         self._is_deviant = False
         self._is_distant = False
-        self._needs_repair = False
+        self.needs_repair = False
         self._has_unloaded_state = False
         self._first_step = 0
         self._open_rounds = -1
         self._pending = ""
-        self._last_outcome: Outcome | None = None
+        self._is_routine = True
+        self._is_ready = True
+        self._last_round: Round | None = None
+        self._was_live = False  # that round
+        self._late: _LateRound | None = None
         self._missed_outcome: Outcome | None = None
 
     @property
@@ -100,14 +122,17 @@ class Team:
         """Whether no other node has begun the next step before the group last changed; equal at all nodes."""
         return self._state.rounds > self._open_rounds
 
-    def run(self, name: str, work: Callable[[Round], None]) -> Round | None:
+    def run(self, name: str, work: Callable[[Round], None], *, is_routine: bool = True) -> Round | None:
         """Calls ``work``, which sends a round, until that has ended. Returns None if this node is away."""
+        self.finish_late()
         start_s = time.monotonic()
         self._pending = name
+        self._is_routine = is_routine
         num_failures = 0
         try:
             while not self.is_away:
                 self.arrived = None
+                self.has_just_joined = False
                 round_ = self._make_round(name)
                 try:
                     work(round_)
@@ -135,26 +160,72 @@ class Team:
 
     def _count(self, round_: Round) -> None:
         self._state.rounds += 1
+        self._was_live = self._missed_outcome is None
         self._missed_outcome = None
-        self._last_outcome = round_.outcome
+        self._last_round = None if self._recovery is None else round_
         self.traffic.rounds += 1
         self.traffic.bytes_sent += round_.stats.bytes_sent
         if self._recovery is not None:
             self._recovery.record_round()
             self._recovery.members.allow(_SILENCE_ROUNDS * (round_.stats.wire_s or 0.0))
 
+    def start_late(self, name: str, request: Request, on_end: Callable[[Round | None], None]) -> None:
+        """Begins the late round that follows the one that `run` has just returned."""
+        if not self._was_live:  # the others have begun it in an earlier group
+            on_end(None)
+            return
+        round_ = LiveRound(self._state.rounds, self._group, name, is_recorded=self._recovery is not None)
+        self._late = _LateRound(round=round_, request=request, on_end=on_end)
+        with suppress(PeerError):  # its end fails, too
+            round_.start(request)
+
+    def finish_late(self) -> None:
+        """Waits for the late round, if there is one. A node may call it alone."""
+        late = self._late
+        if late is None:
+            return
+        start_s = time.monotonic()
+        with suppress(PeerError):
+            late.round.finish(late.request)
+            self._late = None
+        if self._late is None:
+            self._count(late.round)
+            late.on_end(late.round)
+        else:
+            self._recover(None)
+            self._end_late(None)  # if this node is away
+        self.traffic.wait_s += time.monotonic() - start_s
+
+    def _end_late(self, outcome: Outcome | None) -> None:
+        """Ends an interrupted late round by the ``outcome`` that another node has, or drops it."""
+        late = self._late
+        self._late = None
+        if late is None:
+            return
+        late.round.abandon()
+        if outcome is None:
+            late.on_end(None)
+            return
+        round_ = RecordedRound(self._state.rounds, outcome)
+        round_.send(late.request)
+        self._count(round_)
+        late.on_end(round_)
+
     def request_repair(self, *, is_deviant: bool) -> None:
         """Makes the next `meet` give the state of the others to the deviant nodes. All nodes call it."""
-        self._needs_repair = True
+        self.needs_repair = True
         self._is_deviant = is_deviant
 
     def meet(self) -> None:
         """Follows changes of the group, and loads a state that has arrived. Call it between two steps."""
         self.is_between_steps = True
+        if self.needs_repair or self._has_changed() or (self.feeder and self.feeder.has_requests):
+            self.finish_late()
         self.load_arrived()
         while not self._has_begun:
             self._begin()
-        if self._needs_repair or self._has_changed():
+            self.load_arrived()
+        if not self._is_dropped and (self.needs_repair or self._has_changed()):
             if self.feeder is not None:
                 self.feeder.send_tails()
             self._recover(None)
@@ -163,10 +234,32 @@ class Team:
         self.load_arrived()
         if self.feeder is not None:
             self.feeder.mark_step()
+            if self._late is None:
+                self.feeder.begin_feeds()
+
+    def equalize(self) -> Snapshot | None:
+        """Gives this node the state of the others, although its script may still load a checkpoint.
+
+        Returns a copy of the state that this replaces at the start of a run.
+        """
+        self._is_ready = False
+        is_equal = False
+        while not (is_equal or self._has_begun):
+            is_equal = self._begin()
+        self._is_ready = True
+        if self.has_joined:  # `meet` loads it again, over whatever the script does until then
+            self.load_arrived()
+            self.arrived = copy_to_cpu(self.arrived)
+            return None
+        replaced = None if self.arrived is None else copy_to_cpu(self._state.snapshot())
+        self.load_arrived()
+        self.arrived = None
+        return replaced
 
     def begin_step(self) -> None:
         self.is_between_steps = False
         self.arrived = None
+        self.has_just_joined = False
 
     def load_arrived(self) -> None:
         """Loads the state that has arrived, also if it has done so before."""
@@ -175,8 +268,11 @@ class Team:
             self._first_step = self._state.step
         self._has_unloaded_state = False
 
-    def _begin(self) -> None:
-        """Starts all nodes from the most advanced state that a script has loaded."""
+    def _begin(self) -> bool:
+        """Gives all nodes the most advanced state that a script has loaded; returns whether that has worked.
+
+        The run begins with it, unless a script may still load a checkpoint.
+        """
         try:
             statuses = self._gather_statuses()
             repair = plan_start(statuses)
@@ -185,10 +281,11 @@ class Team:
             if self._recovery is None:
                 raise
             self._recovery.recover(error)
-        else:
-            self._state.changing.reset()
+            return False
+        self._state.changing.reset()
+        if all(status.is_ready for status in statuses.values()):
             self._start_running(repair)
-        self.load_arrived()
+        return True
 
     def _start_running(self, repair: Repair) -> None:
         self._has_begun = True
@@ -238,6 +335,7 @@ class Team:
         _LOG.warning("dance: the others have gone on without node %d; it returns", self.node)
         if self.feeder is not None:
             self.feeder.resign()
+        self._end_late(None)
         self.arrived = None
         self._has_unloaded_state = False
         self._is_deviant = True
@@ -256,6 +354,10 @@ class Team:
             self._tail = None
 
     def close(self) -> None:
+        if self._late is not None:  # the others still wait for this node's part of it
+            with suppress(PeerError):
+                self._late.round.finish(self._late.request)
+            self._late = None
         self._close_tail()
         if self.feeder is not None:
             self.feeder.close()
@@ -278,11 +380,14 @@ class Team:
             rounds=state.rounds,
             is_running=self._has_begun and not (self._is_deviant or self.is_away),
             is_between_steps=self.is_between_steps,
-            has_outcome=self._last_outcome is not None,
+            has_outcome=self._last_round is not None,
             pending=self._pending,
+            is_routine=self._is_routine,
             first_step=self._first_step,
             digest="" if self._has_begun else state.compute_digest(),
-            rates={name: (codec.is_interrupted, codec.bits) for name, codec in compressions.items()},
+            epoch=state.epoch,
+            is_ready=self._is_ready,
+            rates={name: (codec.is_interrupted, *codec.setting) for name, codec in compressions.items()},
             is_feeder=self._is_feeder,
             fed_nodes=[] if self.feeder is None else self.feeder.fed_nodes,
         )
@@ -322,22 +427,30 @@ class Team:
         group = self._group
         most_nbytes = self._state.bound_nbytes()
         outcome = transfer(
-            group.message_group, group.nodes, repair.outcome_donors, lambda: self._last_outcome, most_nbytes
+            group.message_group, group.nodes, repair.outcome_donors, self._get_last_outcome, most_nbytes
         )
-        self._transfer_state(repair, statuses)
-        self._missed_outcome = outcome
         if outcome is not None:
             _LOG.info("dance: node %d takes the outcome of a round that others have completed", self.node)
-        self._needs_repair = False
+        if self._late is not None:
+            self._end_late(outcome)
+            outcome = None
+        self._transfer_state(repair, statuses)
+        self._missed_outcome = outcome
+        self.needs_repair = False
         self._is_deviant = False
         if self.node in repair.state_donors:
             self.has_joined = self.has_joined or not self._has_begun
+            self.has_just_joined = self.node not in current_nodes
             assert self.arrived is not None
-            for name, bits in repair.rates.items():
-                self.arrived["method"]["averagers"][name]["compression"]["bits"] = bits
+            for name, setting in repair.rates.items():
+                write_setting(self.arrived["method"]["averagers"][name]["compression"], setting)
         else:
             self._state.restart_rates(repair.rates)
         self._start_running(repair)
+
+    def _get_last_outcome(self) -> Outcome:
+        assert self._last_round is not None
+        return self._last_round.outcome
 
     def _refuse_dissenters(self, repair: Repair, statuses: Mapping[int, Status]) -> None:
         """Ends the nodes whose scripts step differently. With members, the others regroup."""
@@ -353,6 +466,7 @@ class Team:
             f"attach: the ranks step differently: {places}. All must take the same optimizer steps at the "
             "same learning rates, read the same gradients, and leave the loop together. So decide by the "
             "run's step, not by a local loss or counter, and register schedulers for returning ranks"
+            f"{self._state.advice}"
         )
 
     def _transfer_state(self, repair: Repair, statuses: Mapping[int, Status]) -> None:
@@ -370,10 +484,10 @@ class Team:
             self._leave()
             raise
         if not self.is_between_steps:  # the rest of this step changes the tensors that it shares
-            snapshot = map_tensors(snapshot, lambda _, tensor: tensor.to("cpu", copy=True))
+            snapshot = copy_to_cpu(snapshot)
         self.arrived = cast(Snapshot, snapshot)
         self._has_unloaded_state = True
-        self._last_outcome = None
+        self._last_round = None
 
     def _give_state(self, receivers: Sequence[int], most_nbytes: int) -> None:
         feeder = self.feeder
@@ -397,13 +511,14 @@ class Team:
 
     def _refuse_newer_state(self, donors: Mapping[int, int], statuses: Mapping[int, Status]) -> None:
         """Ends a new process whose checkpoint is newer than the run that it would join."""
-        if self._has_begun or self.node not in donors:
-            return
-        run_step = statuses[donors[self.node]].step
-        if self._state.step > run_step:
+        if not self._has_begun and self.node in donors:
+            self.refuse_newer_step(self._state.step, statuses[donors[self.node]].step)
+
+    def refuse_newer_step(self, saved_step: int, run_step: int) -> None:
+        if saved_step > run_step:
             self._leave()
             raise ValueError(
-                f"attach: this rank has a checkpoint of step {self._state.step}, but the others began "
+                f"attach: this rank has a checkpoint of step {saved_step}, but the others began "
                 f"without it and are at step {run_step}; stop them, and start all together"
             )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import Any, Protocol, TypedDict, runtime_checkable
 
 from torch import Tensor, nn
@@ -14,6 +15,7 @@ from torch.optim.optimizer import Optimizer, StateDict
 from dance.distributed.model_tensors import digest
 from dance.distributed.optimizer_states import load_state, save_state
 from dance.lowrank.look_ahead import LookAhead, LookAheadSnapshot
+from dance.lowrank.settings import Setting
 from dance.synchronous.averager import AveragerState, GradientAverager
 from dance.synchronous.compression import GradientCodec
 from dance.synchronous.riders import ChangingTensors, Rider
@@ -58,6 +60,7 @@ class Snapshot(TypedDict):
     method: MethodSnapshot
     tensors: dict[str, Tensor]
     optimizers: list[StateDict]
+    optimized_names: list[list[str]]  # of the parameters of each optimizer, in its order
     objects: dict[str, object]
 
 
@@ -72,10 +75,12 @@ class TrainingState:
     Attributes:
         is_replaying: Whether dance steps an optimizer itself, to repeat a step of the others.
         step: The step that the script is in, or will begin next.
+        epoch: The script's, if it has told; nodes that start together continue from the latest.
         rounds: The rounds that were applied.
         shared_step: The latest step in which the riders have travelled.
         rates_text: The learning rates of the last optimizer step.
         steps_by_node: The steps in which each node has taken part.
+        advice: Ends the messages about ranks that step differently, or whose weights differ.
         objects: Further state of the script, by name.
         riders: States that are averaged every few steps.
         kept_equal: The layers whose buffers one of the riders keeps equal.
@@ -101,6 +106,8 @@ class TrainingState:
         self.look_ahead = look_ahead
         self.is_replaying = False
         self.step = 0
+        self.epoch = 0
+        self.advice = ""
         self.rounds = 0
         self.shared_step = -1
         self.rates_text = ""
@@ -109,6 +116,12 @@ class TrainingState:
         self.kept_equal: Collection[nn.Module] = ()
         self.changing = ChangingTensors(self)
         self.riders: list[Rider] = [self.changing]
+
+    def start_look_ahead(self) -> None:
+        self.look_ahead.add_optimizers(list(self.optimizers))
+        self.look_ahead.bind(self.params)
+        for averager in self.averagers.values():
+            averager.compression.follows_muon = self.look_ahead.follows_muon
 
     def list_active(self) -> dict[str, Tensor]:
         """Returns the parameters whose gradients travel."""
@@ -169,7 +182,7 @@ class TrainingState:
         method = self.snapshot_method()
         shared = [self.params, buffers, [optimizer.state_dict() for optimizer in self.optimizers]]
         digests = [digest(tensor) for tensor in list_tensors([*shared, method["averagers"]]).values()]
-        return hashlib.sha256(repr((self.step, self.rounds, digests)).encode()).hexdigest()[:16]
+        return hashlib.sha256(repr((self.epoch, self.step, self.rounds, digests)).encode()).hexdigest()[:16]
 
     def read_counters(self) -> Counters:
         return Counters(
@@ -213,6 +226,7 @@ class TrainingState:
             method=self.snapshot_method(),
             tensors={name: tensor.detach() for name, tensor in tensors.items()},
             optimizers=[save_state(optimizer) for optimizer in self.optimizers],
+            optimized_names=self._list_optimized_names(),
             objects={name: save_state(target) for name, target in self.objects.items()},
         )
 
@@ -224,11 +238,16 @@ class TrainingState:
                 tensors[name].data.copy_(values)
             else:
                 self._replace_buffer(name, values)
-        for optimizer, state in zip(self.optimizers, snapshot["optimizers"], strict=True):
-            load_state(optimizer, state)
+        orders = zip(snapshot["optimized_names"], self._list_optimized_names(), strict=True)
+        for optimizer, state, order in zip(self.optimizers, snapshot["optimizers"], orders, strict=True):
+            load_state(optimizer, _reorder(state, *order))
         self.load_objects(snapshot["objects"])
         self.load_method(snapshot["method"])
         self.clear_gradients()
+
+    def _list_optimized_names(self) -> list[list[str]]:
+        names = {param: name for name, param in self.params.items()}
+        return [[names.get(param, "") for param in list_params(optimizer)] for optimizer in self.optimizers]
 
     def _replace_buffer(self, name: str, values: Tensor) -> None:
         """Sets a buffer that has grown at another node, or is missing here, as a cache may be."""
@@ -244,10 +263,10 @@ class TrainingState:
         for name in self.objects.keys() & states.keys():
             load_state(self.objects[name], states[name])
 
-    def restart_rates(self, rates: Mapping[str, float]) -> None:
-        """Sets the rate of "lowrank" for each group of parameters, and measures the link anew."""
-        for name, bits in rates.items():
-            self.averagers[name].compression.restart_rate(bits)
+    def restart_rates(self, rates: Mapping[str, Setting]) -> None:
+        """Sets the setting of "lowrank" for each group of parameters, and measures the link anew."""
+        for name, setting in rates.items():
+            self.averagers[name].compression.restart_rate(setting)
 
 
 def _name_params(model: nn.Module, optimizers: Sequence[Optimizer]) -> dict[Tensor, str]:
@@ -257,6 +276,17 @@ def _name_params(model: nn.Module, optimizers: Sequence[Optimizer]) -> dict[Tens
         for param in list_params(optimizer):
             names.setdefault(param, f"parameter {len(names)}")
     return names
+
+
+def _reorder(state: StateDict, saved_names: Sequence[str], names: Sequence[str]) -> StateDict:
+    """Returns an optimizer's state for the same parameters in another order, such as that of a set."""
+    if saved_names == names or sorted(saved_names) != sorted(names):
+        return state
+    groups = state["param_groups"]
+    numbers = dict(zip(saved_names, [number for group in groups for number in group["params"]], strict=True))
+    ordered_numbers = (numbers[name] for name in names)
+    groups = [group | {"params": list(islice(ordered_numbers, len(group["params"])))} for group in groups]
+    return {**state, "param_groups": groups}
 
 
 def list_params(optimizer: Optimizer) -> list[Tensor]:

@@ -471,7 +471,7 @@ def refuse(node: int) -> None:
             attach(trainer, **{"members": members} | line)
     with pytest.raises(ValueError, match="under Lightning restart with torchrun"):
         attach(lightning.Trainer(accelerator="cpu"), codec="lowrank", members=members)
-    with pytest.raises(ValueError, match=r"dance\.synchronous\.attach"):
+    with pytest.raises(ValueError, match=r"members to dance\.attach"):
         dance.ddp.attach(Net(), "lowrank", members=members)
 
     accelerator = Accelerator(cpu=True)

@@ -57,14 +57,20 @@ class Mesh:
 
     def gather(self, value: _T) -> list[_T]:
         """Returns the values of all nodes. It may succeed at some of them and fail at others."""
+        self.post(value)
+        return cast("list[_T]", self.collect())
+
+    def post(self, value: object) -> None:
         if not self.is_interrupted:
             self._inboxes[self.process.node].append(value)
             self._send(lambda peer: peer.receive(self.process, value))
+
+    def collect(self) -> list[object]:
         self.signal.wait_for(self._is_settled, self._timeout_s)
         if self.is_interrupted or not all(self._inboxes.values()):
             self.interrupt()
             raise RuntimeError("a connection was closed, or has timed out")
-        return [cast(_T, inbox.popleft()) for inbox in self._inboxes.values()]
+        return [inbox.popleft() for inbox in self._inboxes.values()]
 
     def rank(self) -> int:
         return self.party.nodes.index(self.process.node)

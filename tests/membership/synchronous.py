@@ -9,6 +9,7 @@ import itertools
 import pickle
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -35,12 +36,15 @@ class State:
 
     history: History = ()
     step: int = 0
+    epoch: int = 0
+    late: tuple[int, ...] = ()  # the group that has delivered each late message, or `_ALONE`
     rounds: int = 0
     averagers: Mapping[str, object] = field(default_factory=dict)
     changing = SimpleNamespace(reset=lambda: None)
 
     def snapshot(self, *, only_trained: bool = False) -> dict[str, Any]:
-        return {"history": self.history, "method": {"step": self.step, "rounds": self.rounds}}
+        method = {"step": self.step, "rounds": self.rounds, "late": self.late}
+        return {"history": self.history, "method": method}
 
     def load(self, snapshot: Mapping[str, Any]) -> None:
         self.history = snapshot["history"]
@@ -71,15 +75,26 @@ class _Round:
     outcome: _Outcome | None = None
     stats = _STATS
 
-    def send(self, name: str, history: History) -> None:
+    def send(self, message: tuple[str, History]) -> None:
+        self.start(message)
+        self.finish(message)
+
+    def start(self, message: tuple[str, History]) -> None:
+        if self.mesh is not None:
+            self.mesh.post(message)
+
+    def finish(self, message: tuple[str, History]) -> None:
         if self.mesh is None:
             return
         try:
-            names, histories = zip(*self.mesh.gather((name, history)), strict=True)
+            names, histories = zip(*self.mesh.collect(), strict=True)
         except RuntimeError as error:
             raise LostPeerError(str(error)) from None
-        assert set(names) == {name}, f"{self.mesh.party} is in different rounds: {names}"
-        self.outcome = _Outcome(self.mesh.party, name, histories)
+        assert set(names) == {message[0]}, f"{self.mesh.party} is in different rounds: {names}"
+        self.outcome = _Outcome(self.mesh.party, message[0], histories)
+
+    def abandon(self) -> None:
+        pass
 
 
 def _replay(state: State, part: Mapping[str, Any]) -> None:
@@ -127,12 +142,19 @@ class _ObservedTeam(Team):
         super().rebuild(roster)
 
 
+def _note_late(state: State, round_: Any) -> None:
+    state.late += (_ALONE if round_ is None else round_.outcome.party.serial,)
+
+
 def _get_party(group: Group) -> Party:
     return cast(Mesh, group.message_group).party
 
 
 class SynchronousProgram(Program):
-    """Follows `SynchronousRun`. Every second step has another round before that of its gradients."""
+    """Follows `SynchronousRun`. Every second step has another round before that of its gradients.
+
+    Two of three steps leave a late message in flight, and the name of each round has the fates of all.
+    """
 
     def _train(self, members: Members) -> Party:
         state = State(self.disk.history, len(self.disk.history), self.disk.rounds)
@@ -173,6 +195,9 @@ class SynchronousProgram(Program):
             state.history += (outcome.party.serial,)
             if team.feeder is not None:
                 team.feeder.record(cast(Any, outcome.party.serial))
+            if state.step % 3:
+                name = f"late message of step {state.step}"
+                team.start_late(name, cast(Any, (name, state.history)), partial(_note_late, state))
         state.step += 1
         if state.step % self.schedule.save_every == 0 and not self.disk.is_full:
             self.disk.history = state.history
@@ -181,8 +206,9 @@ class SynchronousProgram(Program):
         self.on_round()
 
     def _run_round(self, team: Team, state: State, kind: str) -> _Outcome | None:
-        name = f"{kind} of step {state.step}"
-        work: Callable[[Any], None] = lambda round_: round_.send(name, state.history)  # noqa: E731
+        team.finish_late()
+        name = f"{kind} of step {state.step}, after late messages of {state.late}"
+        work: Callable[[Any], None] = lambda round_: round_.send((name, state.history))  # noqa: E731
         round_ = team.run(name, work)
         if round_ is None:
             return None

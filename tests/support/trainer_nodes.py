@@ -58,12 +58,23 @@ class Launcher:
     def start(self, script: Callable[..., Any], nodes: Any, world: int, **options: Any) -> None:
         """Calls ``script(node, **options)`` in a new process for each of the ``nodes``."""
         for node in nodes:
-            variables = {"RANK": node, "WORLD_SIZE": world, "MASTER_ADDR": "127.0.0.1", "OMP_NUM_THREADS": 1}
-            variables["MASTER_PORT"] = self._port
-            if self.is_torchrun:
-                variables |= {"TORCHELASTIC_USE_AGENT_STORE": True, "TORCHELASTIC_RESTART_COUNT": 0}
-            Path(f"found{node}").unlink(missing_ok=True)
-            self._nodes[node] = self._fork(_run, script, node, variables, options)
+            self._start_rank(script, node, {"WORLD_SIZE": world}, options)
+
+    def start_machines(self, script: Callable[..., Any], machines: Any, sizes: Any, **options: Any) -> None:
+        """Calls ``script(rank, **options)`` at all ranks of some ``machines``, which have ``sizes``."""
+        for machine in machines:
+            place = {"WORLD_SIZE": sum(sizes), "GROUP_WORLD_SIZE": len(sizes)}
+            place |= {"GROUP_RANK": machine, "LOCAL_WORLD_SIZE": sizes[machine]}
+            for index in range(sizes[machine]):
+                self._start_rank(script, sum(sizes[:machine]) + index, place | {"LOCAL_RANK": index}, options)
+
+    def _start_rank(self, script: Callable[..., Any], rank: int, place: Any, options: Any) -> None:
+        variables = {"RANK": rank, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": self._port, **place}
+        variables["OMP_NUM_THREADS"] = 1
+        if self.is_torchrun:
+            variables |= {"TORCHELASTIC_USE_AGENT_STORE": True, "TORCHELASTIC_RESTART_COUNT": 0}
+        Path(f"found{rank}").unlink(missing_ok=True)
+        self._nodes[rank] = self._fork(_run, script, rank, variables, options)
 
     def join(self, *nodes: int) -> list[Any]:
         """Returns what the nodes have returned; None for one that was killed."""
@@ -94,6 +105,12 @@ class Launcher:
         process.start()
         self._processes.append(process)
         return process
+
+
+def run_machines(launcher: Launcher, script: Callable[..., Any], sizes: Any, options: Any) -> list[Any]:
+    """A scenario without faults. Returns the result of each rank."""
+    launcher.start_machines(script, range(len(sizes)), sizes, **options)
+    return launcher.join(*range(sum(sizes)))
 
 
 def _serve(pipe: Any) -> None:

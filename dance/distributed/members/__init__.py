@@ -14,6 +14,8 @@ proposal       whom the next generation waits for, and whom it leaves out
 connection     separate connections to the store
 interface      the network interface on which groups listen
 spares         stores that replace a lost one
+machine        the ranks that form one node
+world          the default process group of a run whose nodes are machines
 
 Terms:
 
@@ -29,11 +31,13 @@ with needed_by(__name__):
     from dance.distributed.members.connection import Notes as Notes
     from dance.distributed.members.connection import listens as listens
     from dance.distributed.members.interface import agree_on_interface as agree_on_interface
+    from dance.distributed.members.machine import Machine as Machine
     from dance.distributed.members.members import Members
     from dance.distributed.members.outliers import OutlierError, outliers, size_of
     from dance.distributed.members.seat import DroppedError as DroppedError
     from dance.distributed.members.seat import Group
     from dance.distributed.members.spares import SpareStores as SpareStores
+    from dance.distributed.members.world import World as World
     from dance.distributed.store_logging import without_store_logging as without_store_logging
 
 __all__ = ["Group", "Members", "OutlierError", "outliers", "size_of"]

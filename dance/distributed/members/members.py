@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from typing import NoReturn
 
 import torch.distributed as dist
 
@@ -20,9 +21,11 @@ from dance.base.launch import check_launcher_variables
 from dance.base.patching import PatchSet
 from dance.base.site_names import get_withdrawn_ranks
 from dance.distributed.members.connection import Notes
+from dance.distributed.members.machine import Machine, Placement
 from dance.distributed.members.proposal import Expulsion, Proposer
 from dance.distributed.members.records import History
 from dance.distributed.members.seat import Group, Seat, pause_polling
+from dance.distributed.members.world import init_world
 from dance.distributed.torch_internals import Store
 from dance.distributed.tracebacks import unmark_tracebacks
 from dance.distributed.trainer_group import expect_trainer
@@ -69,6 +72,7 @@ class Members:
         if node not in nodes and not joins:
             raise ValueError(f"members: node {node} is none of {sorted(nodes)}; pass joins=True to add it")
         self.node = node
+        self.machine = Machine()
         self._nodes = frozenset(nodes)
         self._timeout_s = timeout_s
         self._num_rounds = 0
@@ -100,6 +104,37 @@ class Members:
         nodes.add(rank)
         members = cls(host.join(rank), rank, nodes, timeout_s=timeout_s, joins=joins)
         expect_trainer(members._patches, all_start=not members.joins and len(nodes) == world_size)
+        return members
+
+    @staticmethod
+    def per_machine(*, timeout_s: float = 5.0) -> Members:
+        """Returns the members of a run in which each machine is one node, for `dance.attach`.
+
+        All ranks call it in place of ``init_process_group``. ``dist.get_rank()`` and
+        ``dist.get_world_size()`` then return the launcher's numbers, whichever machines are present.
+        torchrun, srun and ``dance join`` tell which ranks share a machine; with only RANK and WORLD_SIZE,
+        each process is one.
+
+        Raises:
+            ValueError: A variable is missing, or there is a default process group already.
+            PeerError: The other ranks of this machine have not come within five minutes.
+        """
+        from dance.distributed.members import host  # imported late, since it also runs as a program
+
+        if dist.is_initialized():
+            raise ValueError(
+                "members: per_machine() makes the default process group; remove init_process_group, and call "
+                "it before TrainingArguments or Accelerator"
+            )
+        slurm.export_torchrun_variables()
+        check_launcher_variables()
+        placement = Placement.from_env()
+        machine = Machine.meet(placement)
+        members: Members = _Follower(placement.node)
+        if machine.is_leader:
+            members = Members(host.join(placement.rank), placement.node, placement.nodes, timeout_s=timeout_s)
+        members.machine = machine
+        init_world(placement, machine)
         return members
 
     @property
@@ -306,3 +341,24 @@ class Members:
     def _publish(self, history: History) -> None:
         self._seat.heartbeats.history = history
         self._seat.heartbeats.hurry()
+
+
+class _Follower(Members):
+    """The members at a further rank of a machine, whose leader speaks for the node."""
+
+    def __init__(self, node: int) -> None:
+        self.node = node
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name != "_seat":
+            raise AttributeError(name)
+        raise ValueError(
+            "members: only the first rank of a machine is a member, and only dance.attach connects the "
+            "others; for any other method use Members.from_env()"
+        )
+
+    def record_checkpoint(self, step: int) -> None:
+        pass
+
+    def close(self, *, finished: bool | None = None, resumable: bool = False) -> None:
+        pass

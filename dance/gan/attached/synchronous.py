@@ -32,9 +32,10 @@ from dance.lowrank.look_ahead import LookAhead, compute_lag
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.catch_up import Tail, catch_up
 from dance.synchronous.compression import parse_gradient_codec
-from dance.synchronous.lockstep import Lockstep, LockstepState
+from dance.synchronous.lockstep import LockstepState
 from dance.synchronous.rounds import Round
 from dance.synchronous.training_state import Snapshot, TrainingState, list_params
+from dance.synchronous.watched import WatchedLockstep
 
 
 class _PlayersLookAhead(LookAhead):
@@ -111,7 +112,7 @@ class SynchronousSite(Role):
             look_ahead=_PlayersLookAhead("auto") if isinstance(self._codec, LowRankCodec) else LookAhead(0),
         )
         self._state.objects["the epoch"] = self._epoch
-        self._lockstep = Lockstep(self._state)
+        self._lockstep = WatchedLockstep(self._state)
         self._exact_layers = _choose_exact_layers(self.models, discriminators, options)
         shared_modules = () if options.method.batch_norm in ("local", "none") else self.models.modules
         self._norm = AllSitesNorm(shared_modules, exact=self._exact_layers, add_up=self._add_up_statistics)

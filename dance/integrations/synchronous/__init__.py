@@ -1,4 +1,4 @@
-"""Trainers with ``members`` and without ``every``: adapters of a `dance.synchronous.SynchronousRun`.
+"""Trainers with ``members`` and without ``every``: adapters of the runs in `dance.synchronous`.
 
 Each node's trainer is a single process, which evaluates and saves by itself.
 
@@ -6,6 +6,8 @@ Each node's trainer is a single process, which evaluates and saves by itself.
     transformers   the adapter for a Trainer
     accelerate     the adapter for an Accelerator
     node           the run, its data and its file in checkpoints, for both adapters
+    elastic_node   the node of `dance.attach`
+    scheduled_node the node of `dance.integrations.attach`, with the next two modules
     schedule       which node trains on which batches
     readers        read the batches at given positions from a loader
     checkpoints    a node's folder, and its file in a checkpoint

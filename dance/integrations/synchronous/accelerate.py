@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -10,17 +11,19 @@ from accelerate import Accelerator
 from accelerate.utils import DistributedType, send_to_device
 from torch import nn
 
+from dance.base.patching import PatchSet
 from dance.integrations import report
 from dance.integrations.members import leave_default_group
 from dance.integrations.patching import check_library
 from dance.integrations.synchronous import checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
+from dance.integrations.synchronous.elastic_node import ElasticNode
 from dance.integrations.synchronous.node import Node, Options
 
 _REQUIRED_ATTRIBUTES = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects", "step")
 
 
-def install(accelerator: Accelerator, options: Options) -> SynchronousAttachment:
+def install(accelerator: Accelerator, options: Options, node_type: type[Node]) -> SynchronousAttachment:
     check_library("accelerate", accelerator, _REQUIRED_ATTRIBUTES)
     has_prepared = accelerator._models or accelerator._dataloaders
     if has_prepared and accelerator.distributed_type != DistributedType.NO:
@@ -28,18 +31,30 @@ def install(accelerator: Accelerator, options: Options) -> SynchronousAttachment
             "attach: prepare has tied a model or a loader to ranks that may be lost; with members, call "
             "attach before prepare"
         )
-    leave_default_group(accelerator)
-    return _AcceleratorAttachment(accelerator, options)
+    rank = accelerator.process_index
+    world_size = accelerator.num_processes
+    leave_default_group(accelerator, options.members.machine.index)
+    attachment = _AcceleratorAttachment(accelerator, options, node_type)
+    if node_type is ElasticNode:
+        attachment.keep_ranks(rank, world_size)
+    else:
+        report.say(
+            "this Accelerator is now a single process, so device_specific seeds are equal at all nodes, and "
+            "a scheduler steps once in each step. dance.attach keeps process_index and num_processes as "
+            "under DDP"
+        )
+    return attachment
 
 
 class _AcceleratorAttachment(SynchronousAttachment):
     """Drives the script's loop. What the accelerator has prepared by then is the state of the run."""
 
-    def __init__(self, accelerator: Accelerator, options: Options) -> None:
-        super().__init__(options)
+    def __init__(self, accelerator: Accelerator, options: Options, node_type: type[Node]) -> None:
+        super().__init__(options, node_type)
         self._accelerator = accelerator
         self._number = options.members.node
         self._has_looped = False
+        self._num_optimizers = 0  # of the node
         project = accelerator.project_configuration
         if project.automatic_checkpoint_naming:
             node_folder = checkpoints.get_node_folder(project.project_dir, self._number)
@@ -49,8 +64,31 @@ class _AcceleratorAttachment(SynchronousAttachment):
         self.patches.wrap(accelerator, "load_state", self._load_state)
         self.patches.wrap(accelerator, "save_state", self._save_state)
         self.patches.wrap(accelerator, "log", self._log)
-        self.patches.before(accelerator, "backward", self._check_loop)
+        self.patches.wrap(accelerator, "backward", self._backward)
         self.patches.before(accelerator, "end_training", self._leave)
+
+    def keep_ranks(self, rank: int, world_size: int) -> None:
+        """Lets seeds and schedulers see the launcher's ranks, and `prepare` give all equal weights."""
+        accelerator = self._accelerator
+        vars(accelerator.state).update(process_index=rank, num_processes=world_size)
+        self.patches.wrap(accelerator, "prepare_data_loader", self._prepare_whole_loader)
+        self.patches.after(accelerator, "prepare", self._join_when_prepared)
+
+    def _prepare_whole_loader(
+        self, original: Callable[..., object], *args: object, **kwargs: object
+    ) -> object:
+        """Each rank evaluates all examples, and `batches` divides those of training."""
+        with PatchSet() as patches:
+            patches.set(self._accelerator.state, "num_processes", 1)
+            patches.set(self._accelerator.state, "process_index", 0)
+            return original(*args, **kwargs)
+
+    def _join_when_prepared(self) -> None:
+        accelerator = self._accelerator
+        if self._node is None and accelerator._models and accelerator._optimizers:
+            self._start()
+        elif self._node is not None and len(accelerator._optimizers) != self._num_optimizers:
+            raise ValueError("attach: with members, pass all models and optimizers to one call of prepare")
 
     def _start(self) -> Node:
         """Returns the node, which the first call makes."""
@@ -62,7 +100,9 @@ class _AcceleratorAttachment(SynchronousAttachment):
                 "attach: pass the model and its optimizer to accelerator.prepare before the loop"
             )
         models = nn.ModuleList(accelerator._models)
-        node = Node(self._settings, models, accelerator._optimizers, accelerator.gradient_accumulation_steps)
+        self._num_optimizers = len(accelerator._optimizers)
+        slot_length = accelerator.gradient_accumulation_steps
+        node = self._node_type(self._settings, models, accelerator._optimizers, slot_length)
         self._adopt(node)
         return node
 
@@ -94,19 +134,22 @@ class _AcceleratorAttachment(SynchronousAttachment):
             named_objects = {f"dance_{index}": each for index, each in enumerate(objects) if each is not None}
             node.run.register(**named_objects)
             self._has_looped = True
-        while node.run.begin_step(total):
+        while node.begin_step(total):
             accelerator.step = 0  # counts the batches that `accumulate` has seen
             try:
                 yield node.run.step
+                node.catch_skipped_step()
             finally:
                 node.end_step()
 
-    def _check_loop(self) -> None:
+    def _backward(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
         if not self._has_looped:
             raise ValueError(
                 "attach: with members the run drives the loop, or else this node would train alone; write "
                 "`for batch in attached.batches(loader, steps):` or `for step in attached.steps(steps):`"
             )
+        with nullcontext() if self._accelerator.sync_gradients else self._start().no_sync():
+            original(*args, **kwargs)
 
     def _log(
         self, original: Callable[..., None], values: Mapping[str, object], *args: object, **kwargs: object
@@ -122,6 +165,9 @@ class _AcceleratorAttachment(SynchronousAttachment):
         """Saves into this node's folder. The node file comes last, and so marks a complete checkpoint."""
         if output_dir is not None:
             output_dir = str(checkpoints.get_node_folder(output_dir, self._number))
+        if not self._settings.members.machine.is_leader:
+            return Path(output_dir or self._accelerator.project_dir)
+        if output_dir is not None:
             checkpoints.remove(output_dir)
         folder = original(output_dir, *args, **kwargs)
         node = self._start()

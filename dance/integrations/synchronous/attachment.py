@@ -15,13 +15,15 @@ class SynchronousAttachment(Attachment):
     """One node of a run in which all step on their mean gradient.
 
     Attributes:
-        states: Its `dance.synchronous.SynchronousRun`; empty until training begins.
+        states: Its `dance.synchronous.SynchronousRun`, or under `dance.attach` its
+            `dance.synchronous.ElasticRun`; empty until training begins.
     """
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, node_type: type[Node]) -> None:
         super().__init__(None, None, {})
         self.notices = Notices(at_every_rank=True)
         self._settings = options
+        self._node_type = node_type
         self._node: Node | None = None
         self._has_left = False
         self._objects: dict[str, Stateful] = {}

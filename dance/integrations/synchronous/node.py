@@ -1,26 +1,24 @@
-"""`Node`: a `SynchronousRun` together with its data and its file in checkpoints. Both adapters drive one."""
+"""`Node`: what both adapters need of a run: its steps, its data and its file in checkpoints."""
 
 from __future__ import annotations
 
-import copy
-import json
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import asdict, dataclass, fields
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, fields
+from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
-import dance.synchronous
 from dance.codecs import Like
 from dance.distributed.members import Members
 from dance.integrations import report
 from dance.integrations.synchronous import checkpoints
-from dance.integrations.synchronous.readers import Reader, make_reader
-from dance.integrations.synchronous.schedule import Schedule, Source
 from dance.lowrank.look_ahead import Length
+from dance.synchronous import ElasticRun, SynchronousRun
 from dance.synchronous.compression import parse_gradient_codec
 
 
@@ -55,100 +53,92 @@ class Options:
         return parsed
 
 
-class Node:
-    """This process in a run. It sends nothing before the first step.
+class Node(ABC):
+    """This process in a run.
 
     Args:
         optimizers: With or without the wrappers of Accelerate.
         slot_length: The batches of a step.
     """
 
+    run: SynchronousRun | ElasticRun
+
     def __init__(
         self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], slot_length: int
     ) -> None:
-        self.run = dance.synchronous.attach(
-            model,
-            [_unwrap(optimizer) for optimizer in optimizers],
-            members=options.members,
-            codec=options.codec,
-            look_ahead=options.look_ahead,
-            min_ranks=options.min_ranks,
-            wait_s=options.wait_s,
-            save=options.save,
-        )
-        self.schedule = Schedule(slot_length, self._find_source)
-        self.run.register(dance_schedule=self.schedule)
-        self.source: Source | None = None
         self._number = options.members.node
-        self._own_data = options.own_data
-        self._sources: dict[int, Source] = {}  # as last announced
-        self._fresh_nodes: set[int] = set()  # whose announcements were read in this step
-        self._reader: Reader | None = None
-        self._has_read = False
+        self._is_leader = options.members.machine.is_leader
         self._has_ended = False
 
+    @property
+    @abstractmethod
+    def last_nodes(self) -> tuple[int, ...]:
+        """Those whose gradients the last step has used; none if the others took it without this one."""
+
+    @property
+    @abstractmethod
+    def steps_done(self) -> int:
+        """The steps that a checkpoint would have now."""
+
+    @property
+    @abstractmethod
+    def epoch(self) -> Fraction | None:
+        """The passes over the data so far; None for a stream without a length."""
+
+    @abstractmethod
     def open_data(self, loader: Iterable[Any], seed: int) -> None:
-        """Tells the other nodes which data this one has. Call it before the first step."""
-        self._reader = make_reader(loader, seed=seed, node=self._number, own_data=self._own_data)
-        self.source = self._reader.describe()
-        self.run.members.notes().set(_make_source_key(self._number), json.dumps(asdict(self.source)))
+        """Call it before the first step."""
 
-    def _find_source(self, node: int) -> Source:
-        """Returns what ``node`` has announced. If that is unknown and lost, it is taken for this node's."""
-        assert self.source is not None
-        if node != self._number and node not in self._fresh_nodes:
-            self._fresh_nodes.add(node)
-            with suppress(RuntimeError):  # the store is gone
-                text = self.run.members.notes().get(_make_source_key(node))
-                if text is not None:
-                    self._sources[node] = Source(**json.loads(text))
-        return self._sources.get(node, self.source)
+    @abstractmethod
+    def begin_step(self, total: int) -> bool:
+        """Begins the run's step, if that is below ``total``. If not, all nodes end with equal tensors."""
 
+    @abstractmethod
     def read_batches(self) -> list[Any]:
-        """Returns this node's batches of the step that has begun."""
-        assert self._reader is not None
-        slot, readers = self.schedule.find_slot(self._number, self.run.nodes)
-        if not self._has_read:
-            self._has_read = True
-            if len(readers) == 1:
-                report.say(f"node {self._number} reads all of its data")
-            else:
-                report.say(f"nodes {sorted(readers)} divide one dataset; pass own_data=True if theirs differ")
-        length = self.schedule.slot_length
-        return self._reader.read(slot, length, stride=len(readers) * length)
+        """Returns this rank's batches of the step that has begun."""
 
-    def end_step(self) -> None:
-        self.run.end_step()
-        if self._reader is not None and self.run.last_nodes:
-            self.schedule.advance(self.run.last_nodes)
-        self._fresh_nodes.clear()
+    @abstractmethod
+    def tell_tokens(self, num_tokens: int) -> None:
+        """Tells the others the tokens of those batches."""
+
+    @abstractmethod
+    def count_tokens(self) -> int:
+        """Returns the tokens that all ranks have told, once the gradients of the step are averaged."""
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Returns the context of a backward pass that only accumulates."""
+        return nullcontext()
+
+    def catch_skipped_step(self) -> None:  # noqa: B027
+        """Call it when the script has run through a step, whether or not it has taken it."""
+
+    @abstractmethod
+    def end_step(self) -> None: ...
+
+    @abstractmethod
+    def go_to(self, step: int, epoch: float | None = None) -> None:
+        """Continues from a trainer's checkpoint; with ``epoch`` from one without a node file."""
+
+    @abstractmethod
+    def describe_state(self) -> checkpoints.NodeState: ...
+
+    @abstractmethod
+    def load(self, state: checkpoints.NodeState) -> None:
+        """Continues from the file of any node. The residuals of another are not delivered twice."""
 
     def write_checkpoint(self, folder: str | Path) -> None:
         """Writes this node's file into the ``folder`` of a checkpoint."""
-        run = self.run
-        schedule = copy.copy(self.schedule)
-        schedule.load_state_dict(self.schedule.state_dict())
-        if self._reader is not None and run.steps_done > run.step:
-            schedule.advance(run.nodes)
-        state = checkpoints.NodeState(
-            node=self._number, step=run.steps_done, run=run.state_dict(), schedule=schedule.state_dict()
-        )
-        checkpoints.write(folder, state)
+        checkpoints.write(folder, self.describe_state())
 
     def record_checkpoint(self) -> None:
         """Makes a restart wait for the checkpoint that this node has just completed."""
-        self.run.members.record_checkpoint(self.run.steps_done)
-
-    def load(self, state: checkpoints.NodeState) -> None:
-        """Continues from the file of any node. The residuals of another are not delivered twice."""
-        self.run.load_state_dict(state["run"], with_residuals=state["node"] == self._number)
-        self.schedule.load_state_dict(state["schedule"])
-        self.schedule.forget_nodes()
+        self.run.members.record_checkpoint(self.steps_done)
 
     def stats(self) -> dict[str, Any]:
         figures = self.run.stats()
-        figures["ddp_bytes"] = figures["raw_bytes"]
-        figures["ranks"] = len(self.run.last_nodes or self.run.nodes)
+        if self._is_leader:
+            figures["ddp_bytes"] = figures["raw_bytes"]
+        figures["ranks"] = len(self.last_nodes or self.run.nodes)
         return figures
 
     def make_log_entries(self, *, texts: bool) -> dict[str, object]:
@@ -157,7 +147,7 @@ class Node:
         entries = report.make_log_entries(figures, texts=texts)
         entries["dance/ranks"] = figures["ranks"]
         if texts:
-            entries["dance/nodes"] = ", ".join(map(str, self.run.last_nodes or self.run.nodes))
+            entries["dance/nodes"] = ", ".join(map(str, self.last_nodes or self.run.nodes))
         return entries
 
     def close(self) -> None:
@@ -165,18 +155,14 @@ class Node:
         if self._has_ended:
             return
         self._has_ended = True
-        self._reader = None  # ends its workers
         figures = self.stats()
         self.run.close()
-        report.say(report.format_last_line(figures, other_nbytes=0, sharded=False))
-        report.say(f"the nodes took part in these numbers of steps: {figures['steps_by_node']}")
+        if self._is_leader:
+            report.say(report.format_last_line(figures, other_nbytes=0, sharded=False))
+            report.say(f"the nodes took part in these numbers of steps: {figures['steps_by_node']}")
 
 
-def _make_source_key(node: int) -> str:
-    return f"source/{node}"
-
-
-def _unwrap(optimizer: Optimizer) -> Optimizer:
+def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
     while type(optimizer).__name__ == "AcceleratedOptimizer":  # it may have been prepared several times
         optimizer = vars(optimizer)["optimizer"]
     return optimizer

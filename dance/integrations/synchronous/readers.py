@@ -4,35 +4,23 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from itertools import count, islice
 from typing import Any
 
-import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from dance.integrations.fingerprints import take_fingerprint
 from dance.integrations.synchronous.schedule import Source
+from dance.synchronous.loading import is_stream, load_batches, seed_epoch, unwrap_loader
 
 _EPOCHS_PER_NODE = 1 << 20  # nodes with data of their own shuffle as in epochs that are so far apart
-_LOADER_OPTIONS = (
-    "collate_fn",
-    "num_workers",
-    "pin_memory",
-    "timeout",
-    "worker_init_fn",
-    "multiprocessing_context",
-    "prefetch_factor",
-)
 
 
 def make_reader(loader: Iterable[Any], *, seed: int, node: int, own_data: bool | None) -> Reader:
     """Returns the reader of a DataLoader, which Accelerate may have prepared."""
-    plain_loader = getattr(loader, "base_dataloader", loader)
-    if not isinstance(plain_loader, DataLoader):
-        raise ValueError(f"attach: with members expected a torch DataLoader, got {type(loader).__name__}")
-    is_stream = isinstance(plain_loader.dataset, IterableDataset) or plain_loader.batch_sampler is None
-    reader_class = _StreamReader if is_stream else _IndexReader
+    plain_loader = unwrap_loader(loader)
+    reader_class = _StreamReader if is_stream(plain_loader) else _IndexReader
     return reader_class(plain_loader, seed=seed, node=node, own_data=own_data)
 
 
@@ -53,25 +41,20 @@ class Reader:
         """Returns ``length`` batches from position ``slot``. The next slot is probably ``stride`` later."""
         raise NotImplementedError
 
+    def name_examples(self) -> str:
+        """Returns a text that is equal at the nodes with one dataset, however they batch it."""
+        return self._make_name()
+
     def _make_name(self, *traits: object) -> str:
         if self._own_data:
             return f"node {self._node}"
         digest = take_fingerprint(self._loader.dataset)["digest"] if self._own_data is None else None
         return hashlib.sha256(repr((digest, traits)).encode()).hexdigest()[:16]
 
-    def _set_epoch(self, epoch: int) -> int:
-        """Tells the samplers and the dataset of an epoch, and returns the seed of its order."""
+    def _seed_epoch(self, epoch: int) -> AbstractContextManager[None]:
         if self._own_data:
             epoch += _EPOCHS_PER_NODE * self._node
-        loader = self._loader
-        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
-        for part in (loader.batch_sampler, sampler, loader.dataset):
-            if part is not None and hasattr(part, "set_epoch"):
-                part.set_epoch(epoch)
-        generator = getattr(sampler, "generator", None)
-        if isinstance(generator, torch.Generator):
-            generator.manual_seed(self._seed + epoch)
-        return self._seed + epoch
+        return seed_epoch(self._loader, self._seed, epoch)
 
 
 class _IndexReader(Reader):
@@ -94,12 +77,8 @@ class _IndexReader(Reader):
     def read(self, slot: int, length: int, stride: int) -> list[Any]:
         if (slot, stride) != self._expected_read:
             positions = (first + offset for first in count(slot, stride) for offset in range(length))
-            options = {name: getattr(self._loader, name) for name in _LOADER_OPTIONS}
-            # Workers get seeds that differ between nodes and starts, and the script's generator is untouched.
-            generator = torch.Generator().manual_seed(self._seed + _EPOCHS_PER_NODE * self._node + slot)
-            indices = map(self._find_indices, positions)
-            loader = DataLoader(self._loader.dataset, batch_sampler=indices, generator=generator, **options)
-            self._batches = iter(loader)
+            seed = self._seed + _EPOCHS_PER_NODE * self._node + slot  # differs between nodes and starts
+            self._batches = load_batches(self._loader, map(self._find_indices, positions), seed)
         self._expected_read = (slot + stride, stride)
         return list(islice(self._batches, length))
 
@@ -112,8 +91,7 @@ class _IndexReader(Reader):
 
     def _shuffle(self, epoch: int) -> list[list[Any]]:
         assert self._loader.batch_sampler is not None
-        with torch.random.fork_rng(devices=[]):
-            torch.default_generator.manual_seed(self._set_epoch(epoch))
+        with self._seed_epoch(epoch):
             return [list(indices) for indices in self._loader.batch_sampler]
 
 
@@ -139,8 +117,7 @@ class _StreamReader(Reader):
 
     def _repeat(self) -> Iterator[Any]:
         for epoch in count():
-            with torch.random.fork_rng(devices=[]):  # samplers and workers draw their seeds here
-                torch.default_generator.manual_seed(self._set_epoch(epoch))
+            with self._seed_epoch(epoch):  # samplers and workers draw their seeds here
                 batches = iter(self._loader)
                 first_batches = list(islice(batches, 1))
             if not first_batches:

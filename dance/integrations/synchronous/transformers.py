@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
-from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
@@ -38,11 +37,11 @@ _REQUIRED_ATTRIBUTES = (
 _Batches = tuple[list[Any], Any]  # and the number of their tokens, if the loss is divided by it
 
 
-def install(trainer: Trainer, options: Options) -> SynchronousAttachment:
+def install(trainer: Trainer, options: Options, node_type: type[Node]) -> SynchronousAttachment:
     check_library("transformers", trainer, _REQUIRED_ATTRIBUTES)
     _check_arguments(trainer.args, options)
-    leave_default_group(trainer.accelerator)
-    return _TrainerAttachment(trainer, options)
+    leave_default_group(trainer.accelerator, options.members.machine.index)
+    return _TrainerAttachment(trainer, options, node_type)
 
 
 def _check_arguments(args: TrainingArguments, options: Options) -> None:
@@ -64,12 +63,13 @@ def _check_arguments(args: TrainingArguments, options: Options) -> None:
 class _TrainerAttachment(SynchronousAttachment):
     """Keeps a node's trainer at the step of the run."""
 
-    def __init__(self, trainer: Trainer, options: Options) -> None:
-        super().__init__(replace(options, save=self._save_for_quorum))
+    def __init__(self, trainer: Trainer, options: Options, node_type: type[Node]) -> None:
+        super().__init__(replace(options, save=self._save_for_quorum), node_type)
         self._trainer = trainer
         self._checkpoint: str | None = None
         self._is_in_step = False
         self._has_own_weights = False  # since the others have taken the last step without this node
+        self._tokens_before_step: int | None = None  # if the trainer counts them
         args = trainer.args
         self._shared_folder = Path(args.output_dir)
         node_folder = checkpoints.get_node_folder(args.output_dir, options.members.node)
@@ -85,6 +85,7 @@ class _TrainerAttachment(SynchronousAttachment):
         self.patches.wrap(trainer, "_load_optimizer_and_scheduler", self._load_optimizer)
         self.patches.wrap(trainer, "_save_checkpoint", self._save_checkpoint)
         self.patches.wrap(trainer, "log", self._log)
+        self.patches.wrap(trainer.accelerator, "backward", self._backward)
 
     @property
     def _started_node(self) -> Node:
@@ -117,15 +118,16 @@ class _TrainerAttachment(SynchronousAttachment):
     def _start(self, loader: Iterable[Any]) -> None:
         trainer = self._trainer
         args = trainer.args
-        node = Node(self._settings, trainer.model, [trainer.optimizer], args.gradient_accumulation_steps)
+        node = self._node_type(
+            self._settings, trainer.model, [trainer.optimizer], args.gradient_accumulation_steps
+        )
         self._adopt(node)
         node.run.register(dance_scheduler=trainer.lr_scheduler, dance_trainer=_Decisions(trainer))
         if trainer.accelerator.scaler is not None:
             node.run.register(dance_scaler=trainer.accelerator.scaler)
         node.open_data(loader, args.seed if args.data_seed is None else args.data_seed)
-        assert node.source is not None
         for name in ("logging_strategy", "eval_strategy", "save_strategy"):
-            if node.source.length is None and getattr(args, name) == "epoch":
+            if node.epoch is None and getattr(args, name) == "epoch":
                 raise ValueError(f"attach: with members a stream without a length needs {name}='steps'")
         if self._checkpoint is not None:
             self._resume(node, self._checkpoint)
@@ -142,6 +144,8 @@ class _TrainerAttachment(SynchronousAttachment):
             return [], None
         node = self._started_node
         batches = send_to_device(node.read_batches(), device)
+        if trainer.args.include_num_input_tokens_seen not in ("no", False):
+            self._tell_tokens(batches)
         batches, num_tokens = original(iter(batches), num_batches, device)
         if num_tokens is not None and trainer.args.average_tokens_across_devices:
             # Each node divides its loss by its own tokens, so the weighted mean is that over all tokens.
@@ -149,8 +153,22 @@ class _TrainerAttachment(SynchronousAttachment):
             node.run.weight = float(num_tokens.max())
         return batches, num_tokens
 
+    def _tell_tokens(self, batches: list[Any]) -> None:
+        """The trainer counts a batch after its backward pass, which is too late for the round."""
+        state = self._trainer.state
+        self._tokens_before_step = state.num_input_tokens_seen
+        for batch in batches:
+            self._trainer._track_num_input_tokens(batch)
+        self._started_node.tell_tokens(state.num_input_tokens_seen - self._tokens_before_step)
+        state.num_input_tokens_seen = self._tokens_before_step
+
+    def _backward(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        is_synced = self._node is None or self._trainer.accelerator.sync_gradients
+        with nullcontext() if is_synced else self._started_node.no_sync():
+            original(*args, **kwargs)
+
     def _begin_step(self) -> bool:
-        self._is_in_step = self._started_node.run.begin_step(self._trainer.state.max_steps)
+        self._is_in_step = self._started_node.begin_step(self._trainer.state.max_steps)
         self._follow_run()
         return self._is_in_step
 
@@ -162,20 +180,21 @@ class _TrainerAttachment(SynchronousAttachment):
         trainer.state.global_step += missed_steps
         trainer._globalstep_last_logged += missed_steps
         trainer._initial_global_step += missed_steps
-        assert node.source is not None
-        if node.source.length is None:
+        if node.epoch is None:
             trainer.state.epoch = node.run.step / trainer.state.max_steps  # as for any stream
         else:
-            trainer.state.epoch = float(node.schedule.epoch)
+            trainer.state.epoch = float(node.epoch)
 
     def _end_step(self) -> None:
         """Ends the step before the trainer decides whether to log, evaluate, save or stop."""
         node = self._started_node
-        epoch = int(node.schedule.epoch)
+        epoch = int(node.epoch or 0)
+        if self._tokens_before_step is not None:
+            self._trainer.state.num_input_tokens_seen = self._tokens_before_step + node.count_tokens()
         node.end_step()
         self._is_in_step = False
-        self._has_own_weights = not node.run.last_nodes
-        if int(node.schedule.epoch) > epoch:
+        self._has_own_weights = not node.last_nodes
+        if int(node.epoch or 0) > epoch:
             self._trainer.control.should_epoch_stop = True
         self._follow_run()
         if node.run.step >= self._trainer.state.max_steps:
@@ -201,7 +220,10 @@ class _TrainerAttachment(SynchronousAttachment):
     def _find_checkpoint(self) -> str | None:
         """Returns the latest complete checkpoint of any node that this one can see; of several, its own."""
         folders = [Path(self._trainer.args.output_dir)]
-        if not self._settings.members.training():  # or else the others may remove theirs at any time
+        members = self._settings.members
+        if (
+            members.machine.is_leader and not members.training()
+        ):  # or else the others may remove theirs at any time
             folders += [self._shared_folder, *self._shared_folder.glob(checkpoints.NODE_FOLDERS)]
         steps = {}
         for folder in folders:
@@ -219,26 +241,22 @@ class _TrainerAttachment(SynchronousAttachment):
 
     def _resume(self, node: Node, folder: str) -> None:
         node_state = checkpoints.read(folder)
+        state = self._trainer.state
         if node_state is None:
-            self._resume_without_members(node, folder)
+            self.notices.warn_once(
+                f"{folder} is not of a run with members. The run resumes from its model, optimizer and "
+                "epoch, with zero residuals"
+            )
+            node.go_to(state.global_step, state.epoch or 0.0)
         else:
             node.load(node_state)
-        node.run.step = self._trainer.state.global_step  # a callback may save before the optimizer's step
-
-    def _resume_without_members(self, node: Node, folder: str) -> None:
-        state = self._trainer.state
-        self.notices.warn_once(
-            f"{folder} is not of a run with members. The run resumes from its model, optimizer and epoch, "
-            "with zero residuals"
-        )
-        assert node.source is not None
-        if node.source.length is not None:
-            node.schedule.first_position = round((state.epoch or 0.0) * node.source.length)
-            node.schedule.epoch = Fraction(node.schedule.first_position, node.source.length)
+            node.go_to(state.global_step)  # a callback may save before the optimizer's step
 
     def _save_checkpoint(self, original: Callable[..., None], model: object, trial: object) -> None:
         trainer = self._trainer
         folder = Path(trainer.args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
+        if not self._settings.members.machine.is_leader:
+            return
         if self._node is None or trainer.args.save_only_model:
             original(model, trial)
             return
@@ -285,6 +303,7 @@ class _Decisions:
         return {
             "best_metric": None if state.best_metric is None else float(state.best_metric),
             "best_global_step": state.best_global_step,
+            "num_input_tokens_seen": state.num_input_tokens_seen,
             "callbacks": {name: each.state().get("attributes", {}) for name, each in callbacks.items()},
         }
 
@@ -292,6 +311,7 @@ class _Decisions:
         state = self._trainer.state
         if state.best_global_step != decisions["best_global_step"]:
             state.best_model_checkpoint = None
+        state.num_input_tokens_seen = decisions["num_input_tokens_seen"]
         state.best_metric = decisions["best_metric"]
         state.best_global_step = decisions["best_global_step"]
         for name, callback in self._list_callbacks().items():

@@ -1,0 +1,225 @@
+"""`Machine`: the ranks that form one node, and the exact collectives among them."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from dance.base.packing import pack, unpack
+from dance.base.site_names import NEW_GROUP_RANKS, get_site_names, get_withdrawn_ranks
+from dance.distributed import lifetime
+from dance.distributed.members.seat import Group
+from dance.distributed.pieces import copy_each, unflatten_like
+from dance.distributed.torch_internals import Store, TCPStore
+from dance.errors import PeerError
+
+_MEETING = timedelta(minutes=5)  # for all ranks of a machine to start
+_TIMEOUT = timedelta(hours=12)  # the other ranks wait while the first one catches up
+_POLL_S = 0.05
+_BUCKET_NBYTES = 1 << 25
+
+
+@dataclass(frozen=True, kw_only=True)
+class Placement:
+    """Where the launcher has put this process.
+
+    Attributes:
+        node: The number of its machine, among ``nodes``.
+        ranks: Those of its machine.
+    """
+
+    rank: int
+    world_size: int
+    node: int
+    nodes: frozenset[int]
+    ranks: range
+
+    @classmethod
+    def from_env(cls) -> Placement:
+        """Reads torchrun's variables. Without those of machines, each process is one."""
+        rank = int(os.environ["RANK"])
+        world_size = max(int(os.environ["WORLD_SIZE"]), rank + 1)
+        if "GROUP_RANK" not in os.environ or "LOCAL_WORLD_SIZE" not in os.environ:
+            nodes = frozenset(range(world_size)) - get_withdrawn_ranks() | {rank}
+            return cls(rank=rank, world_size=world_size, node=rank, nodes=nodes, ranks=range(rank, rank + 1))
+        first_rank = rank - int(os.environ["LOCAL_RANK"])
+        ranks = range(first_rank, first_rank + int(os.environ["LOCAL_WORLD_SIZE"]))
+        node = int(os.environ["GROUP_RANK"])
+        all_nodes = set(range(int(os.environ["GROUP_WORLD_SIZE"])))
+        if sites := get_site_names(range(world_size)):  # the hub knows a site by its ranks
+            node = first_rank
+            all_nodes = {sites.index(site) for site in sites}
+        nodes = frozenset(all_nodes) - get_withdrawn_ranks() | {node}
+        return cls(rank=rank, world_size=world_size, node=node, nodes=nodes, ranks=ranks)
+
+
+class Machine:
+    """The ``ranks`` of one node, which meet at ``store``. The first is its *leader*, and alone a member.
+
+    If one of them is lost, the collectives of the others raise RuntimeError, and so the node is lost.
+
+    Attributes:
+        index: That of this process among the ranks.
+    """
+
+    def __init__(self, rank: int = 0, ranks: Sequence[int] = (0,), store: Store | None = None) -> None:
+        self.index = ranks.index(rank)
+        self.size = len(ranks)
+        self._ranks = ranks
+        self._store = store
+        self._host_group: dist.ProcessGroup | None = None
+        self._gpu_group: dist.ProcessGroup | None = None
+        self._num_barriers = 0
+
+    @classmethod
+    def meet(cls, placement: Placement) -> Machine:
+        """Returns once all ranks of this machine have called it. It needs no other machine."""
+        size = len(placement.ranks)
+        if size == 1:
+            return cls()
+        # An abstract socket ends with its process, so a restarted machine finds nothing of its last start.
+        run = f"{os.environ['MASTER_ADDR']} {os.environ['MASTER_PORT']} {placement.node}"
+        name = f"\0dance-machine-{hashlib.sha256(run.encode()).hexdigest()[:24]}"
+        try:
+            store = _host_store(name, size) if placement.rank == placement.ranks[0] else _join_store(name)
+        except OSError as error:
+            raise PeerError(
+                f"members: the {size} ranks of node {placement.node} have not met ({error}); start all of "
+                "them together and only once, on one machine"
+            ) from error
+        return cls(placement.rank, placement.ranks, store)
+
+    @property
+    def is_leader(self) -> bool:
+        return self.index == 0
+
+    def connect(self, device: torch.device) -> None:
+        """Forms the machine's groups: over gloo, and for a GPU also over NCCL."""
+        if self._store is None or self._host_group is not None:
+            return
+        rank = self._ranks[self.index]
+        token = NEW_GROUP_RANKS.set(self._ranks)
+        try:
+            self._host_group = lifetime.make_group(
+                self._store, "dance/machine", self._ranks, rank, connect_s=_TIMEOUT.seconds, timeout=_TIMEOUT
+            )
+            if device.type == "cuda" and dist.is_nccl_available():
+                self._gpu_group = lifetime.make_nccl_group(self._store, "dance/gpus", self._ranks, rank)
+        finally:
+            NEW_GROUP_RANKS.reset(token)
+
+    @property
+    def group(self) -> Group:
+        """The ranks over gloo, with their indices as nodes."""
+        assert self._host_group is not None
+        return Group(generation=0, nodes=tuple(range(self.size)), process_group=self._host_group)
+
+    def wait_for_all(self) -> None:
+        """A barrier that works before `connect`."""
+        if self._store is None:
+            return
+        self._num_barriers += 1
+        key = f"barrier/{self._num_barriers}"
+        if self._store.add(key, 1) == self.size:
+            self._store.set(f"{key}/open", "")
+        self._store.wait([f"{key}/open"], _TIMEOUT)
+
+    def tell(self, news: object = None) -> Any:
+        """Returns the leader's ``news``, which are small and of the types that `pack` takes."""
+        if self.size == 1:
+            return news
+        data = bytearray(pack(news)) if self.is_leader else bytearray()
+        length = torch.tensor([len(data)], device="cpu")
+        self.broadcast([length])
+        data += bytes(int(length) - len(data))
+        self.broadcast([torch.frombuffer(data, dtype=torch.uint8)])
+        return news if self.is_leader else unpack(data)
+
+    def gather(self, row: Tensor) -> Tensor:
+        """Returns the flat ``row`` on the CPU of each rank, as a matrix."""
+        rows = row.expand(self.size, -1).clone()
+        if self.size > 1:
+            dist.all_gather(list(rows), row, self._host_group)
+        return rows
+
+    def add_up(self, tensors: Sequence[Tensor]) -> None:
+        """Gives the leader the sums of ``tensors``, in place. Those of the other ranks become undefined."""
+        self._apply(tensors, dist.reduce)
+
+    def broadcast(self, tensors: Sequence[Tensor]) -> None:
+        """Gives all ranks the values of the leader's ``tensors``."""
+        self._apply(tensors, dist.broadcast)
+
+    @torch.no_grad()
+    def _apply(self, tensors: Sequence[Tensor], collective: Callable[..., object]) -> None:
+        if self.size == 1:
+            return
+        for bucket in _fill_buckets(tensors):
+            group = self._gpu_group if bucket[0].is_cuda and self._gpu_group else self._host_group
+            assert group is not None
+            leader = dist.get_global_rank(group, 0)
+            if len(bucket) == 1 and bucket[0].is_contiguous():
+                collective(bucket[0], leader, group=group)
+                continue
+            flat = torch.cat([tensor.flatten() for tensor in bucket])
+            collective(flat, leader, group=group)
+            copy_each(bucket, unflatten_like(flat, bucket))
+
+    def close(self) -> None:
+        """Lets the other ranks fail at once if they still wait for this one."""
+        if self._host_group is not None:
+            lifetime.destroy(self._host_group)
+            self._host_group = None
+
+
+def _fill_buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+    """Yields runs of tensors of one dtype and device, which are small or single."""
+    bucket: list[Tensor] = []
+    nbytes = 0
+    for tensor in tensors:
+        is_alike = not bucket or (tensor.dtype, tensor.device) == (bucket[0].dtype, bucket[0].device)
+        if bucket and not (is_alike and nbytes + tensor.nbytes <= _BUCKET_NBYTES):
+            yield bucket
+            bucket = []
+            nbytes = 0
+        bucket.append(tensor)
+        nbytes += tensor.nbytes
+    if bucket:
+        yield bucket
+
+
+def _host_store(name: str, size: int) -> Store:
+    """Starts a store on loopback, and tells the other ranks its port."""
+    with socket.socket(socket.AF_UNIX) as door:
+        door.bind(name)
+        door.listen(size)
+        door.settimeout(_MEETING.seconds)
+        listener = socket.create_server(("127.0.0.1", 0))
+        port = listener.getsockname()[1]
+        store = TCPStore(
+            "127.0.0.1", port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
+        )
+        for _ in range(size - 1):
+            with door.accept()[0] as peer:
+                peer.sendall(str(port).encode())
+    return store
+
+
+def _join_store(name: str) -> Store:
+    deadline_s = time.monotonic() + _MEETING.seconds
+    while time.monotonic() < deadline_s:
+        with socket.socket(socket.AF_UNIX) as door:
+            if door.connect_ex(name) == 0 and (port := door.recv(8)):
+                return TCPStore("127.0.0.1", int(port), is_master=False, timeout=_MEETING)
+        time.sleep(_POLL_S)
+    raise TimeoutError("its first rank has not come")

@@ -1,0 +1,109 @@
+"""`ElasticNode`: the node of `dance.attach`, which has the steps and the data of an `ElasticRun`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
+from fractions import Fraction
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from dance.integrations.patching import warn
+from dance.integrations.synchronous import checkpoints
+from dance.integrations.synchronous.node import Node, Options, unwrap_optimizer
+from dance.synchronous import ElasticRun
+from dance.synchronous.ddp.reader import LaneReader
+from dance.synchronous.ddp.run import make_worker
+
+
+class ElasticNode(Node):
+    """One rank of a machine. It joins the run when it is made."""
+
+    run: ElasticRun
+
+    def __init__(
+        self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], slot_length: int
+    ) -> None:
+        super().__init__(options, model, optimizers, slot_length)
+        plain_optimizers = [unwrap_optimizer(optimizer) for optimizer in optimizers]
+        look_ahead = "auto" if options.look_ahead is None else options.look_ahead
+        self._worker = make_worker(model, plain_optimizers, options.members, options.codec, look_ahead)
+        self.run = ElasticRun(self._worker)
+        self._slot_length = slot_length
+
+    @property
+    def last_nodes(self) -> tuple[int, ...]:
+        return self._worker.last_nodes
+
+    @property
+    def steps_done(self) -> int:
+        return self._worker.steps_done
+
+    @property
+    def epoch(self) -> Fraction:
+        return self._worker.division.progress
+
+    def open_data(self, loader: Iterable[Any], seed: int) -> None:
+        self._worker.reader = LaneReader(loader, self._worker.machine, self._number, seed)
+
+    def begin_step(self, total: int) -> bool:
+        self._end_epoch_if_over()
+        return self._worker.begin_step(total)
+
+    def read_batches(self) -> list[Any]:
+        reader = self._worker.reader
+        assert reader is not None
+        batches = []
+        num_examples = 0
+        for _ in range(self._slot_length):
+            batches.append(reader.read())
+            num_examples += reader.num_examples
+        self.run.weight = num_examples
+        return batches
+
+    def tell_tokens(self, num_tokens: int) -> None:
+        self._worker.num_tokens = num_tokens
+
+    def count_tokens(self) -> int:
+        return self._worker.total_tokens
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        return self.run.no_sync()
+
+    def catch_skipped_step(self) -> None:
+        self._worker.average_missed()
+
+    def end_step(self) -> None:
+        self._worker.end_step()
+        self._end_epoch_if_over()
+
+    def _end_epoch_if_over(self) -> None:
+        reader = self._worker.reader
+        division = self._worker.division
+        if reader is not None and division.is_over(drops_last=reader.drops_last):
+            division.go_to_epoch(division.epoch + 1)
+
+    def go_to(self, step: int, epoch: float | None = None) -> None:
+        self._worker.state.step = step
+        if epoch is not None:
+            self._worker.division.go_to_epoch(int(epoch))
+
+    def describe_state(self) -> checkpoints.NodeState:
+        return checkpoints.NodeState(
+            node=self._number, step=self.steps_done, run=self.run.state_dict(), schedule={}
+        )
+
+    def load(self, state: checkpoints.NodeState) -> None:
+        if not state["schedule"]:
+            self.run.load_state_dict(state["run"])
+            return
+        warn(
+            "this checkpoint is of dance.integrations.attach, so its epoch begins again, with zero residuals"
+        )
+        self.go_to(state["step"], float(Fraction(*state["schedule"]["epoch"])))
+
+    def close(self) -> None:
+        self._worker.reader = None  # ends its workers
+        super().close()

@@ -1,0 +1,19 @@
+"""`dance.attach` with members: DDP's contract, on the rounds and the recovery of `dance.synchronous`.
+
+Each machine is a node. Its ranks add up their gradients at its *leader*, which alone takes part in rounds.
+
+    run           `ElasticRun`, which the script gets
+    worker        takes one rank through its steps
+    start         keeps a checkpoint that the script has loaded before attach
+    models        finds the groups of parameters
+    backward      finds the end of each backward pass, and keeps DDP from communicating
+    averaging     takes the mean within the machine, and then in a round
+    division      which node reads which examples
+    reader        loads this rank's batches
+    collectives   the script's own small collectives
+
+Terms:
+
+- A *lane* is the part of an epoch that one node has yet to read.
+- A node's *appetite* is the number of examples that it reads in a step.
+"""

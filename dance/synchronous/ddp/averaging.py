@@ -1,0 +1,179 @@
+"""`Averaging`: takes the mean of a group's gradients within each machine, and then in a round."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import astuple, dataclass, replace
+from typing import TypedDict
+
+import torch
+from torch import Tensor
+
+from dance.distributed.members import Machine
+from dance.pace.report import Pace, Share, Team
+from dance.synchronous.lockstep import Lockstep
+from dance.synchronous.rounds import Round
+from dance.synchronous.training_state import TrainingState
+
+
+@dataclass(frozen=True)
+class Report:
+    """What a rank tells its machine, and a machine the others, along with its gradients.
+
+    Attributes:
+        weight: Its share in the mean.
+        num_read, appetite, signature: See `Reading`.
+        num_missed: The ranks whose scripts will not apply this mean as the others do.
+        num_tokens: Those that a trainer has counted in this step.
+        compute_s: The time of a recent step without communication.
+    """
+
+    weight: float
+    num_read: float
+    appetite: float
+    signature: float
+    num_missed: float
+    num_tokens: float
+    compute_s: float = 0.0
+
+
+class _Result(TypedDict):
+    """What a leader tells its ranks after a round."""
+
+    reports: dict[int, list[float]]
+    bits: float | None
+    is_finite: bool
+    positions: list[int]  # of the parameters that have a mean gradient
+    buffers: list[str]  # that it has averaged
+
+
+class Averaging:
+    """The collectives of one rank for a backward pass. Only the leader has a ``lockstep``.
+
+    Attributes:
+        reports: Of the nodes of the last round; none if the others have gone on without this one.
+        is_finite: Whether the mean of that round is.
+    """
+
+    def __init__(self, state: TrainingState, machine: Machine, lockstep: Lockstep | None) -> None:
+        self.reports: dict[int, Report] = {}
+        self.is_finite = True
+        self.pace = Pace(reports=lockstep is not None)
+        self._state = state
+        self._machine = machine
+        self._lockstep = lockstep
+        self._timed_step: int | None = None
+
+    @torch.no_grad()
+    def average(self, name: str, params: Sequence[Tensor], has_grads: Sequence[bool], report: Report) -> None:
+        """Gives ``params``, which form the group ``name``, their mean gradient at all ranks."""
+        if self._timed_step != self._state.step:
+            self._timed_step = self._state.step
+            self.pace.begin_step()
+        stall = self.pace.clock.begin_stall(params[0].device)
+        has_grads, report = self._add_up_machine(params, has_grads, report)
+        result = None
+        if self._lockstep is not None:
+            grads = [
+                param.grad if has_grad else None for param, has_grad in zip(params, has_grads, strict=True)
+            ]
+            result = self._run_round(self._lockstep, name, grads, report)
+        self._share(self._machine.tell(result), params)
+        stall.lap()
+
+    def _add_up_machine(
+        self, params: Sequence[Tensor], has_grads: Sequence[bool], report: Report
+    ) -> tuple[Sequence[bool], Report]:
+        """Gives the leader the mean of its ranks' gradients. Returns which exist, and their report."""
+        if self._machine.size == 1:
+            return has_grads, report
+        fields = astuple(report)
+        rows = self._machine.gather(torch.tensor([*fields, *has_grads], dtype=torch.float64, device="cpu"))
+        reports = [Report(*row) for row in rows[:, : len(fields)].tolist()]
+        any_has_grads = rows[:, len(fields) :].any(0).tolist()
+        weight = sum(each.weight for each in reports)
+        grads = _fill_gradients(
+            [param for param, has_grad in zip(params, any_has_grads, strict=True) if has_grad]
+        )
+        if grads:
+            torch._foreach_mul_(grads, report.weight / weight)
+            self._machine.add_up(grads)
+        if len({each.signature for each in reports}) > 1:
+            raise ValueError(
+                "attach: the ranks of this machine have different examples, or orders of them; give all the "
+                "same dataset and sampler, or loop over run.steps(total) and let each rank read its own data"
+            )
+        return any_has_grads, Report(
+            weight=weight,
+            num_read=max(each.num_read for each in reports),
+            appetite=min(each.appetite for each in reports),
+            signature=report.signature,
+            num_missed=sum(each.num_missed for each in reports),
+            num_tokens=sum(each.num_tokens for each in reports),
+        )
+
+    def _run_round(
+        self, lockstep: Lockstep, name: str, grads: Sequence[Tensor | None], report: Report
+    ) -> _Result:
+        averager = self._state.averagers[name]
+        report = replace(report, compute_s=self.pace.clock.compute_s)
+        averager.compression.compute_s = report.compute_s
+        lockstep.weight = report.weight
+        lockstep.make_row = lambda: astuple(report)
+        round_ = lockstep.average(name, grads)
+        if round_ is None:
+            positions = [position for position, grad in enumerate(grads) if grad is not None]
+            return _Result(reports={}, bits=None, is_finite=True, positions=positions, buffers=[])
+        self.pace.team = self._describe_team(lockstep, round_)
+        self.pace.is_late = round_.setting is not None and round_.setting.is_late
+        names = averager.averaged_params
+        return _Result(
+            reports=lockstep.rows,
+            bits=round_.bits,
+            is_finite=not round_.stats.found_nonfinite(),
+            positions=[position for position, each in enumerate(averager.params) if each in names],
+            buffers=list(self._state.changing.names) if self._state.shared_step == self._state.step else [],
+        )
+
+    def _describe_team(self, lockstep: Lockstep, round_: Round) -> Team | None:
+        if round_.link is None:
+            return self.pace.team if len(round_.nodes) > 1 else None
+        reports = _parse_reports(lockstep.rows)
+        return Team(
+            size=len(reports),
+            member="machine",
+            numel=sum(param.numel() for param in self._state.list_active().values()),
+            link=round_.link,
+            is_speaker=True,
+            shares={
+                node: Share(examples=each.weight, compute_s=each.compute_s) for node, each in reports.items()
+            },
+            node=lockstep.team.node,
+        )
+
+    def _share(self, result: _Result, params: Sequence[Tensor]) -> None:
+        """Gives the other ranks of the machine what the round has changed at its leader."""
+        self.reports = _parse_reports(result["reports"])
+        self.is_finite = result["is_finite"]
+        if self._machine.size == 1:
+            return
+        self._machine.broadcast(_fill_gradients([params[position] for position in result["positions"]]))
+        if result["buffers"]:
+            tensors = self._state.list_tensors()
+            self._machine.broadcast([tensors[name].data for name in result["buffers"]])
+        if self._lockstep is None and self.reports:
+            self._state.look_ahead.note_pass(result["bits"])
+
+
+def _parse_reports(rows: Mapping[int, Sequence[float]]) -> dict[int, Report]:
+    return {node: Report(*row) for node, row in rows.items()}
+
+
+def _fill_gradients(params: Sequence[Tensor]) -> list[Tensor]:
+    """Returns the gradients of ``params``; those that had none get zeros."""
+    grads = []
+    for param in params:
+        if param.grad is None:
+            param.grad = torch.zeros_like(param)
+        grads.append(param.grad)
+    return grads

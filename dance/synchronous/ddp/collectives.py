@@ -1,0 +1,117 @@
+"""`ScriptCollectives`: the small collectives of a script, as rounds that survive the loss of a machine."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from dance.distributed.members import Machine
+from dance.pace.clock import StepClock
+from dance.synchronous.lockstep import Lockstep
+from dance.synchronous.rounds import Round, make_table, read_table
+
+_MAX_NBYTES = 1 << 20
+_CPU = torch.device("cpu")
+
+
+class ScriptCollectives:
+    """Only the leader of ``machine`` has a ``lockstep``.
+
+    A machine is alone before the loop, and from its return until its next step, since the others are then
+    elsewhere in their scripts. Its results are those of its own ranks.
+
+    Attributes:
+        has_started: Whether the script has reached its loop.
+    """
+
+    def __init__(self, machine: Machine, lockstep: Lockstep | None, clock: StepClock) -> None:
+        self.has_started = False
+        self._machine = machine
+        self._lockstep = lockstep
+        self._clock = clock
+
+    def mean(self, values: Tensor, weight: float) -> Tensor:
+        """Returns the weighted mean of ``values`` in float64; NaN if all weights are 0."""
+        flat = _flatten(values)
+        row = torch.cat([flat * weight if weight else torch.zeros_like(flat), flat.new_tensor([weight])])
+        sums = self._reduce("a mean", row, lambda rows: rows.sum(0))
+        return (sums[:-1] / sums[-1]).view(values.shape)
+
+    @torch.no_grad()
+    def all_reduce(self, values: Tensor, op: dist.ReduceOp, world_size: int) -> None:
+        """In a sum, each absent rank counts with the mean of the others."""
+        if op == dist.ReduceOp.MAX:
+            result = self._reduce("a maximum", _flatten(values), lambda rows: rows.amax(0))
+        elif op == dist.ReduceOp.MIN:
+            result = self._reduce("a minimum", _flatten(values), lambda rows: rows.amin(0))
+        elif op == dist.ReduceOp.AVG:
+            result = self.mean(values, 1.0)
+        elif op == dist.ReduceOp.SUM:
+            result = self.mean(values, 1.0) * world_size
+        else:
+            raise ValueError("attach: with members all_reduce takes SUM, AVG, MIN or MAX; use one of these")
+        values.copy_((result if values.is_floating_point() else result.round()).view(values.shape))
+
+    @torch.no_grad()
+    def broadcast(self, values: Tensor) -> None:
+        """If rank 0 is absent, the first rank that is present takes its place."""
+        if not self.has_started:
+            raise ValueError(
+                "attach: before the loop a machine may be alone, so a broadcast has no result; let each rank "
+                "compute the value by itself. The loop begins with the latest checkpoint that any has loaded"
+            )
+        _check_size(values)
+        data = values.detach().to(_CPU, copy=True).flatten().view(torch.uint8)
+
+        def offer(round_: Round) -> Tensor:
+            assert self._lockstep is not None
+            return data * (round_.nodes[0] == self._lockstep.team.node)
+
+        total = self._add_up("a broadcast", offer)
+        if total is not None:
+            data.copy_(total)
+        self._machine.broadcast([data])
+        values.copy_(data.view(values.dtype).view(values.shape))
+
+    def barrier(self) -> None:
+        self._reduce("a barrier", torch.zeros(1, dtype=torch.float64, device=_CPU), lambda rows: rows[0])
+
+    def _reduce(self, name: str, row: Tensor, reduce: Callable[[Tensor], Tensor]) -> Tensor:
+        """Applies ``reduce`` to the rows of each machine, and then to the results of the machines."""
+        result = reduce(self._machine.gather(row)).contiguous()
+
+        def offer(round_: Round) -> Tensor:
+            assert self._lockstep is not None
+            return make_table(result, round_.nodes.index(self._lockstep.team.node), len(round_.nodes))
+
+        table = self._add_up(name, offer)
+        if table is not None:
+            result = reduce(read_table(table, table.numel() // (4 * len(row)))).contiguous()
+        self._machine.broadcast([result])
+        return result
+
+    def _add_up(self, name: str, offer: Callable[[Round], Tensor]) -> Tensor | None:
+        """Returns the sum over the nodes; None except at a leader that is not alone."""
+        if self._lockstep is None or not self.has_started or self._lockstep.team.has_just_joined:
+            return None
+        self._lockstep.team.is_between_steps = False  # a node that joined here would not know of this call
+        stall = self._clock.begin_stall(_CPU)
+        total = self._lockstep.add_up(name, offer)
+        stall.lap()
+        return total
+
+
+def _flatten(values: Tensor) -> Tensor:
+    _check_size(values)
+    return values.detach().to(_CPU, torch.float64).flatten()
+
+
+def _check_size(values: Tensor) -> None:
+    if not 0 < values.nbytes <= _MAX_NBYTES:
+        raise ValueError(
+            f"attach: with members a collective of the script takes 1 to {_MAX_NBYTES} bytes, got "
+            f"{values.nbytes}; reduce metrics before you send them, and pass all DDP modules to dance.attach"
+        )

@@ -1,0 +1,135 @@
+"""`Division`: gives each node its own examples of an epoch. All ranks keep an equal copy.
+
+It deals in *positions* in the order of the epoch. Each node reads its lane from the front, as far as it
+likes, and reports that in the step's round. Lanes are divided anew only between steps, and only if the nodes
+have changed or a lane runs short. So the unread examples of a lost node go to the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from fractions import Fraction
+from itertools import chain
+from typing import TypeAlias, TypedDict
+
+Lane: TypeAlias = list[range]
+
+
+class DivisionState(TypedDict):
+    epoch: int
+    size: int
+    num_columns: int
+    lanes: dict[int, list[tuple[int, int]]]
+    appetites: dict[int, int]
+
+
+def count(lane: Lane) -> int:
+    return sum(map(len, lane))
+
+
+def cut(lane: Lane, length: int) -> tuple[Lane, Lane]:
+    """Returns the first ``length`` positions of a lane, and the others."""
+    front = []
+    back = []
+    for span in lane:
+        front.append(span[:length])
+        back.append(span[length:])
+        length = max(0, length - len(span))
+    return list(filter(None, front)), list(filter(None, back))
+
+
+class Division:
+    """The progress of a run through its data.
+
+    Attributes:
+        size: The positions of the epoch; 0 until it is open.
+        num_columns: The nodes that have opened it.
+    """
+
+    def __init__(self) -> None:
+        self.epoch = 0
+        self.size = 0
+        self.num_columns = 1
+        self._lanes: dict[int, Lane] = {}
+        self._appetites: dict[int, int] = {}  # of the nodes of the last step
+
+    @property
+    def readers(self) -> list[int]:
+        return sorted(self._appetites)
+
+    @property
+    def progress(self) -> Fraction:
+        """The epochs that were read so far."""
+        return self.epoch + (1 - Fraction(self._count_unread(), self.size) if self.size else Fraction(0))
+
+    def is_over(self, *, drops_last: bool) -> bool:
+        """Returns whether the open epoch has too few examples for another step."""
+        least = max(1, sum(self._appetites.values())) if drops_last else 1
+        return self.size > 0 and self._count_unread() < least
+
+    def go_to_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+        self.size = 0
+        self._lanes = {}
+
+    def open(self, size: int, nodes: Sequence[int]) -> None:
+        """Divides an epoch among the nodes of the last step, or before the first step among ``nodes``."""
+        appetites = self._appetites or dict.fromkeys(nodes, 1)
+        self.size = size
+        self.num_columns = len(appetites)
+        self._divide([range(size)], appetites)
+
+    def find_lanes(self, nodes: Sequence[int]) -> dict[int, Lane]:
+        """Returns the lanes in a step of ``nodes``.
+
+        The others may not know of a new node yet, so it gets positions that they will not reach in this step.
+        """
+        lanes = dict(self._lanes)
+        for node in sorted(set(nodes) - lanes.keys()):
+            spare_counts = {
+                other: count(lane) - self._appetites.get(other, 0) for other, lane in lanes.items()
+            }
+            giver = max(sorted(lanes), key=spare_counts.__getitem__)
+            num_given = max(spare_counts[giver] + 1, 0) // 2
+            lanes[giver], lanes[node] = cut(lanes[giver], count(lanes[giver]) - num_given)
+        return lanes
+
+    def advance(self, read_counts: Mapping[int, int], appetites: Mapping[int, int]) -> None:
+        """Ends a step in which the nodes have read so many positions of their lanes."""
+        lanes = self.find_lanes(list(read_counts))
+        self._lanes = {node: cut(lane, read_counts.get(node, 0))[1] for node, lane in lanes.items()}
+        self._appetites = {node: max(1, appetite) for node, appetite in appetites.items()}
+        has_lost_node = self._lanes.keys() != appetites.keys()
+        if has_lost_node or any(count(self._lanes[node]) < appetites[node] for node in appetites):
+            unread = chain.from_iterable(self._lanes.values())
+            self._divide(sorted(unread, key=lambda span: span.start), self._appetites)
+
+    def _count_unread(self) -> int:
+        return sum(map(count, self._lanes.values()))
+
+    def _divide(self, unread: Lane, appetites: Mapping[int, int]) -> None:
+        """Makes lanes that last for equally many steps."""
+        nodes = sorted(appetites)
+        total = count(unread)
+        lengths = {node: total * appetites[node] // sum(appetites.values()) for node in nodes}
+        for node in nodes[: total - sum(lengths.values())]:
+            lengths[node] += 1
+        self._lanes = {}
+        for node in nodes:
+            self._lanes[node], unread = cut(unread, lengths[node])
+
+    def state_dict(self) -> DivisionState:
+        return DivisionState(
+            epoch=self.epoch,
+            size=self.size,
+            num_columns=self.num_columns,
+            lanes={node: [(span.start, span.stop) for span in lane] for node, lane in self._lanes.items()},
+            appetites=dict(self._appetites),
+        )
+
+    def load_state_dict(self, state: DivisionState) -> None:
+        self.epoch = state["epoch"]
+        self.size = state["size"]
+        self.num_columns = state["num_columns"]
+        self._lanes = {node: [range(*ends) for ends in lane] for node, lane in state["lanes"].items()}
+        self._appetites = dict(state["appetites"])

@@ -1,0 +1,289 @@
+"""`ElasticRun`, the result of `dance.attach` for a model with members."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, TypeVar, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from dance.base.say import say
+from dance.codecs import Like
+from dance.distributed.members import Members
+from dance.lowrank.look_ahead import Length, LookAhead
+from dance.lowrank.settings import may_be_late
+from dance.synchronous.attachment import check_arguments
+from dance.synchronous.compression import parse_codec
+from dance.synchronous.ddp.models import find_models
+from dance.synchronous.ddp.reader import LaneReader
+from dance.synchronous.ddp.worker import Worker, WorkerState
+from dance.synchronous.training_state import Stateful
+
+_LOG = logging.getLogger("dance")
+_VERSION = 1
+_Metric = TypeVar("_Metric", float, Tensor)
+
+
+def make_worker(
+    model: nn.Module, optimizers: Sequence[Optimizer], members: Members, codec: Like, look_ahead: Length
+) -> Worker:
+    """Checks the arguments of `dance.attach`, joins the run, and says what it does."""
+    check_arguments(model, optimizers, members)
+    settings = parse_codec(codec)
+    worker = Worker(find_models(model, optimizers), optimizers, members, settings, LookAhead(look_ahead))
+    if not members.machine.is_leader:
+        return worker
+    numel = sum(param.numel() for param in model.parameters() if param.requires_grad)
+    line = (
+        f"node {members.node} sends the gradients of {numel:,} parameters to nodes {list(worker.nodes)} in "
+        f"every step, with codec {settings}"
+    )
+    if members.machine.size > 1:
+        line += f", as one mean of its {members.machine.size} ranks"
+    elif os.environ.get("LOCAL_WORLD_SIZE", "1") != "1" and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
+        line += "; with Members.per_machine() each machine would send only once"
+    if may_be_late(settings):
+        line += "; on a slow link most of each gradient arrives one step late"
+    if look_ahead != 0:
+        line += "; optimizer.step() now keeps the weights a few updates ahead, if it has momentum"
+    say(_LOG, line)
+    return worker
+
+
+class _SharedValues:
+    """Gives a dictionary of the script the interface of a scheduler."""
+
+    def __init__(self, values: MutableMapping[str, object]) -> None:
+        self._values = values
+
+    def state_dict(self) -> dict[str, object]:
+        return dict(self._values)
+
+    def load_state_dict(self, state: Mapping[str, object]) -> None:
+        self._values.clear()
+        self._values.update(state)
+
+
+def register_objects(worker: Worker, objects: Mapping[str, object]) -> None:
+    if worker.has_started:
+        raise ValueError("attach: call register before the loop")
+    for name, target in objects.items():
+        if isinstance(target, dict):
+            target = _SharedValues(target)
+        if not isinstance(target, Stateful):
+            raise ValueError(
+                f"attach: expected {name} to be a dict or to have state_dict and load_state_dict, got a "
+                f"{type(target).__name__}; put plain values into a dict"
+            )
+        worker.state.objects[name] = target
+
+
+class ElasticRun:
+    """One rank of a run that survives lost machines. All ranks make the same calls, except where noted.
+
+    When ``backward()`` returns, the gradients are the mean over the machines that are present.
+
+    Attributes:
+        members: The nodes of the run. ``members.node`` is this machine.
+    """
+
+    def __init__(self, worker: Worker) -> None:
+        self.members = worker.members
+        self._worker = worker
+        self._epoch: int | None = None  # that `epochs` has yielded
+
+    @property
+    def step(self) -> int:
+        """The number of the run's steps before the present one, equal at all ranks."""
+        return self._worker.state.step
+
+    @property
+    def nodes(self) -> tuple[int, ...]:
+        """The nodes that train now."""
+        return self._worker.nodes
+
+    @property
+    def weight(self) -> float | None:
+        """This rank's share in the mean; set it before ``backward()``, such as to the tokens of the step.
+
+        With None it is the number of examples from `batches`, and 1 in a loop over `steps`.
+        """
+        return self._worker.weight
+
+    @weight.setter
+    def weight(self, weight: float | None) -> None:
+        if weight is not None and not 0.0 < weight < math.inf:
+            raise ValueError(
+                f"attach: expected a finite weight above 0, got {weight!r}; or call skip_batch()"
+            )
+        self._worker.weight = None if weight is None else float(weight)
+
+    def register(self, **objects: object) -> None:
+        """Names further state that a returning machine copies. Call it before the loop.
+
+        Args:
+            **objects: Schedulers, a GradScaler, a moving average, or a dict of values such as the best loss.
+        """
+        register_objects(self._worker, objects)
+
+    def epochs(self, start: int, stop: int | None = None) -> Iterator[int]:
+        """Yields the run's epochs, like ``range``. They jump at a machine that returns.
+
+        A loaded checkpoint may start them later. At their end all ranks have equal weights and buffers.
+        """
+        worker = self._worker
+        division = worker.division
+        if stop is None:
+            start, stop = 0, start
+        if division.epoch < start:
+            division.go_to_epoch(start)
+        if not worker.has_started:
+            worker.meet()
+        while division.epoch < stop:
+            self._epoch = division.epoch
+            try:
+                yield division.epoch
+            finally:
+                last_epoch = self._epoch
+                self._epoch = None
+            if division.epoch == last_epoch:
+                division.go_to_epoch(last_epoch + 1)
+        worker.meet()
+        while not worker.equalize(self.step):
+            worker.meet()
+        worker.report_pace()
+
+    def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
+        """Yields this rank's batches of the present epoch. Call it once in each pass of `epochs`.
+
+        The machines that are present divide the examples that nobody has read yet, and all end together. Each
+        may have its own batch size, and accumulate as many batches as it likes.
+
+        Args:
+            loader: A DataLoader over the whole dataset, with or without a DistributedSampler.
+
+        Raises:
+            ValueError: The loader reads a stream, the machines have different data, or no optimizer steps.
+        """
+        worker = self._worker
+        epoch = self._epoch
+        if epoch != worker.division.epoch:
+            raise ValueError(
+                "attach: run.batches divides one epoch of the training data; call it once in each pass of "
+                "`for epoch in run.epochs(count)`, and read validation data with its own loader"
+            )
+        assert epoch is not None
+        reader = LaneReader(loader, worker.machine, self.members.node)
+        while not worker.division.is_over(drops_last=reader.drops_last):
+            worker.meet()
+            if worker.division.epoch != epoch:  # the others have gone on while this machine was away
+                return
+            yield from self._read_step(reader)
+        worker.division.go_to_epoch(epoch + 1)
+
+    def _read_step(self, reader: LaneReader) -> Iterator[Any]:
+        worker = self._worker
+        worker.reader = reader
+        try:
+            worker.open_step()
+            while not worker.has_used_gradients:
+                if reader.has_read_epoch:
+                    raise ValueError(
+                        "attach: a whole epoch of run.batches has passed without a backward pass outside of "
+                        "no_sync() and an optimizer step; use it only for training, and accumulate less"
+                    )
+                yield reader.read()
+        finally:
+            worker.end_step()
+            worker.reader = None
+
+    def steps(self, total: int) -> Iterator[int]:
+        """Yields the run's steps below ``total``, for a script that chooses its own data.
+
+        They jump at a machine that returns. At their end all ranks have equal weights and buffers.
+        """
+        worker = self._worker
+        while worker.begin_step(total):
+            try:
+                yield self.step
+                worker.catch_skipped_step()
+            finally:
+                worker.end_step()
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Returns a context in which backward passes only accumulate. A DDP module's own works too."""
+        return self._worker.watch.no_sync()
+
+    def skip_batch(self, model: nn.Module | None = None) -> None:
+        """Takes the place of ``backward()`` at a rank that has no loss, as after running out of memory.
+
+        The gradients are then the mean of the others, so go on to clip and step as usual.
+
+        Args:
+            model: The one whose pass is left out, if the models have separate passes.
+        """
+        self._worker.skip_batch(model)
+
+    def mean(self, value: _Metric, weight: float = 1.0) -> _Metric:
+        """Returns the mean of a number or a small tensor over the ranks that are present.
+
+        Args:
+            value: Such as a validation loss.
+            weight: Such as the number of its examples.
+        """
+        if not 0.0 <= weight < math.inf:
+            raise ValueError(f"attach: expected a finite weight of at least 0, got {weight!r}")
+        if not isinstance(value, Tensor):
+            return float(
+                self._worker.collectives.mean(torch.tensor(value, dtype=torch.float64, device="cpu"), weight)
+            )
+        dtype = value.dtype if value.is_floating_point() else torch.float64
+        return self._worker.collectives.mean(value, weight).to(value.device, dtype)
+
+    def stats(self) -> dict[str, Any]:
+        """Returns the counters of this machine. It sends nothing.
+
+        Returns:
+            ``steps`` and ``nodes``. The first rank of a machine also has the other keys of
+            `dance.synchronous.SynchronousRun.stats`, and ``compute_s``, ``wait_s`` and ``speedup``.
+        """
+        return self._worker.stats()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the step, the place in the data and the unsent gradients, to be saved with the model.
+
+        The first rank of any machine may call it alone. A step counts once its gradients are averaged.
+        """
+        return {"version": _VERSION, "node": (self._worker.state_dict(),)}  # no library flattens a tuple
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Loads a `state_dict` of any machine, after the optimizer's state and before the loop.
+
+        The run continues from the latest one that any machine has loaded, unless it is in progress.
+
+        Raises:
+            ValueError: The loop has begun, or the state is of something else.
+        """
+        if self._worker.has_started:
+            raise ValueError("attach: load the state of the run before the loop")
+        if state.get("version") != _VERSION or "node" not in state:
+            raise ValueError(
+                f"attach: expected a state of version {_VERSION} from ElasticRun.state_dict(), got one with "
+                f"the keys {sorted(state)}"
+            )
+        self._worker.load_state_dict(cast(WorkerState, state["node"][0]))
+
+    def rejoin(self, state: Mapping[str, Any]) -> None:
+        """The name under which `dance.elastic.Checkpoints` calls `load_state_dict`."""
+        self.load_state_dict(state)
+
+    def close(self) -> None:
+        """Removes the hooks, and leaves the run. The end of the script does so, too."""
+        self._worker.report_pace()
+        self._worker.close()

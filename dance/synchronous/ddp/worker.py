@@ -1,0 +1,409 @@
+"""`Worker`: one rank of a run with DDP's contract. All ranks of a machine make the same calls."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import sys
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TypedDict, cast
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from dance.base.patching import PatchSet
+from dance.distributed.members import Members, World
+from dance.lowrank.look_ahead import LookAhead
+from dance.synchronous.compression import GradientCodec
+from dance.synchronous.ddp.averaging import Averaging, Report
+from dance.synchronous.ddp.backward import BackwardWatch
+from dance.synchronous.ddp.collectives import ScriptCollectives
+from dance.synchronous.ddp.division import Division, DivisionState
+from dance.synchronous.ddp.models import Models, ModelState
+from dance.synchronous.ddp.reader import LaneReader, Reading
+from dance.synchronous.ddp.start import OwnStart
+from dance.synchronous.lockstep import Lockstep, LockstepState
+from dance.synchronous.loop import Loop, Quorum
+from dance.synchronous.state_transfer import give_state, take_state
+from dance.synchronous.training_state import Snapshot, list_params
+
+_LOG = logging.getLogger("dance.synchronous")
+_ADVICE = (
+    ". Decide by values from run.mean or dist.all_reduce, call these at all ranks, and leave out a batch "
+    "with run.skip_batch()"
+)
+
+
+class WorkerState(TypedDict):
+    """What a checkpoint has of a node, beside the script's own objects. Only a leader has a ``lockstep``."""
+
+    node: int
+    data: DivisionState
+    lockstep: LockstepState | None
+
+
+class Worker:
+    """Joins the run of ``members``, and has the weights of the others when it is made.
+
+    Attributes:
+        weight: This rank's share in the mean; None counts the examples from the reader.
+        reader: The one whose batches the present step uses.
+        nodes: Those that train now.
+        last_nodes: Those whose gradients the last step has used; none if the others took it without this one.
+        num_tokens: Those of this rank in the present step, if its owner counts them.
+    """
+
+    def __init__(
+        self,
+        models: Models,
+        optimizers: Sequence[Optimizer],
+        members: Members,
+        codec: GradientCodec,
+        look_ahead: LookAhead,
+    ) -> None:
+        self.members = members
+        self.models = models
+        self.machine = members.machine
+        self.weight: float | None = None
+        self.reader: LaneReader | None = None
+        self.nodes: tuple[int, ...] = (members.node,)
+        self.last_nodes: tuple[int, ...] = ()
+        self.num_tokens = 0
+        self.division = Division()
+        groups = models.params if self.machine.is_leader else {}
+        self.state = ModelState(models.root, optimizers, groups, codec=codec, look_ahead=look_ahead)
+        self.state.objects["dance_data"] = self.division
+        self.state.advice = _ADVICE
+        self._patches = PatchSet()
+        self._step: _Step | None = None
+        self._needs_state = True  # whether the leader must give its state to its ranks
+        self._own_start: OwnStart | None = None
+        self._has_warned = False
+        self._has_steps_without_round = False
+        for optimizer in optimizers:  # before the hooks that need the mean
+            hook = torch.compiler.disable(partial(self._before_update, self._list_groups(optimizer)))  # type: ignore[no-untyped-call]
+            self._patches.on_undo(optimizer.register_step_pre_hook(hook).remove)
+        self._loop = self._make_loop()
+        lockstep = None if self._loop is None else self._loop.lockstep
+        self._averaging = Averaging(self.state, self.machine, lockstep)
+        self.collectives = ScriptCollectives(self.machine, lockstep, self._averaging.pace.clock)
+        self.watch = BackwardWatch(models.called, models.params, self._after_backward)
+        self._patches.on_undo(self.watch.close)
+        self._model_params = set(models.root.parameters())
+        if isinstance(dist.group.WORLD, World):
+            self._patches.set(dist.group.WORLD, "collectives", self.collectives)
+        self._connect()
+
+    def _list_groups(self, optimizer: Optimizer) -> list[str]:
+        own_params = set(list_params(optimizer))
+        return [name for name, params in self.models.params.items() if not own_params.isdisjoint(params)]
+
+    def _make_loop(self) -> Loop | None:
+        if not self.machine.is_leader:
+            self.state.start_look_ahead()
+            self._patches.on_undo(self.state.look_ahead.close)
+            return None
+        lockstep = Lockstep(self.state)
+        lockstep.keeps_buffers_equal = True
+        return Loop(lockstep, self.members, Quorum())
+
+    def _connect(self) -> None:
+        self.machine.connect(next(iter(self.state.params.values())).device)
+        if self._loop is not None:
+            self._loop.connect()
+            replaced = self._loop.lockstep.team.equalize()
+            self._own_start = None if replaced is None else OwnStart(self.state, replaced)
+        self._follow_leader(gives_state=True)
+
+    # ------------------------------------------------------------------------------------------------- steps
+
+    @property
+    def has_started(self) -> bool:
+        return self.collectives.has_started
+
+    @property
+    def total_tokens(self) -> int:
+        """The sum of ``num_tokens`` over the ranks of the last round."""
+        return round(sum(report.num_tokens for report in self._averaging.reports.values()))
+
+    @property
+    def steps_done(self) -> int:
+        """The steps that a checkpoint would have now. One counts once its gradients are averaged."""
+        return self.state.step + (self._step is not None and bool(self._step.averaged_groups))
+
+    @property
+    def has_used_gradients(self) -> bool:
+        """Whether an optimizer has stepped on a mean, or a GradScaler has reason to skip it."""
+        step = self._step
+        return (
+            step is not None
+            and bool(step.averaged_groups)
+            and (step.has_update or not self._averaging.is_finite)
+        )
+
+    def meet(self) -> None:
+        """Lets nodes leave and join, between two steps. The step and the epoch may jump."""
+        gives_state = self._needs_state
+        self._needs_state = False
+        if self._loop is not None:
+            self.state.epoch = self.division.epoch
+            if self._own_start is not None:
+                self._own_start.restore()
+                self._own_start = None
+            team = self._loop.lockstep.team
+            if gives_state:
+                team.finish_late()
+            self._loop.meet()
+            gives_state |= team.arrived is not None
+        self.collectives.has_started = True
+        self._follow_leader(gives_state=gives_state)
+
+    def begin_step(self, total: float) -> bool:
+        """Begins the run's step, if that is below ``total``. If not, all ranks end with equal tensors."""
+        self.meet()
+        while self.state.step >= total:
+            if self.equalize(total):
+                return False
+            self.meet()
+        self.open_step()
+        return True
+
+    def equalize(self, total: float) -> bool:
+        """Ends a loop of ``total`` steps, just after `meet`. Returns False if this node must meet again."""
+        is_done = bool(self.machine.tell(self._loop is not None and self._loop.equalize(total)))
+        if is_done:
+            self._follow_leader(gives_state=True)
+        return is_done
+
+    def open_step(self) -> None:
+        """Begins a step, just after `meet`."""
+        if self.reader is not None:
+            self.reader.begin_step(self.division, self.nodes)
+        if self._loop is not None:
+            self._loop.lockstep.begin_step()
+        self._step = _Step()
+
+    def catch_skipped_step(self) -> None:
+        """Takes part in the rounds of a step that the script has left without any backward pass."""
+        step = self._step
+        if step is None or step.averaged_groups:
+            return
+        if step.passed_groups:
+            self._has_steps_without_round = True
+        elif not self._has_steps_without_round:
+            self.average_missed()
+
+    def average_missed(self) -> None:
+        """Takes part in the rounds of this step, if it has had none."""
+        if self._step is not None and not self._step.averaged_groups:
+            self._average_missed(self._list_trained_groups())
+
+    def end_step(self) -> None:
+        """It sends nothing."""
+        step = self._step
+        self._step = None
+        if step is None:
+            return
+        reports = self._averaging.reports if step.averaged_groups else {}
+        self.last_nodes = tuple(reports)
+        if self._loop is None:
+            self.state.step += 1
+        else:
+            self._loop.end_step()
+        if self.reader is not None and reports:
+            self._check_data(reports)
+            _advance(self.division, reports)
+
+    def _check_data(self, reports: Mapping[int, Report]) -> None:
+        first_node = next((node for node in self.division.readers if node in reports), min(reports))
+        if reports[self.members.node].signature != reports[first_node].signature:
+            raise ValueError(
+                f"attach: node {self.members.node} has other examples than node {first_node}, or another "
+                "order or drop_last. Give all the same dataset and sampler. For different data, loop over "
+                "run.steps(total), or call dance.integrations.attach(trainer, members=members)"
+            )
+
+    def _follow_leader(self, *, gives_state: bool) -> None:
+        """Tells the other ranks of the machine who is present, and gives them the tensors that they lack."""
+        nodes = () if self._loop is None else self._loop.nodes
+        self.nodes, gives_state = self.machine.tell((nodes, gives_state))
+        if not gives_state or self.machine.size == 1:
+            return
+        most_nbytes = self.state.bound_nbytes()
+        if self._loop is None:
+            snapshot = take_state(self.machine.group, 0, lambda _: self.state.snapshot(), most_nbytes)
+            self.state.load(cast(Snapshot, snapshot))
+            return
+        leader_snapshot = self.state.snapshot()
+        leader_snapshot["method"]["averagers"] = {}
+        give_state(self.machine.group, range(1, self.machine.size), leader_snapshot, None, most_nbytes)
+
+    # --------------------------------------------------------------------------------------------- gradients
+
+    def skip_batch(self, model: nn.Module | None = None) -> None:
+        """Stands in for a backward pass through ``model``, or through all models."""
+        step = self._require_step("skip_batch()")
+        self.watch.reset()
+        names = self._list_trained_groups()
+        if model is not None:
+            params = set(model.parameters())
+            names = [name for name in names if not params.isdisjoint(self.models.params[name])]
+        for name in filter(self.watch.would_sync, names):
+            self._average(step, name)
+
+    def _list_trained_groups(self) -> list[str]:
+        return [
+            name for name, params in self.models.params.items() if any(each.requires_grad for each in params)
+        ]
+
+    def _require_step(self, action: str) -> _Step:
+        if self._step is None:
+            raise ValueError(
+                f"attach: {action} is outside of a step, where the other machines cannot take part. Train in "
+                "`for batch in run.batches(loader)` or `for step in run.steps(total)`, and put any other "
+                "pass under run.no_sync()"
+            )
+        return self._step
+
+    def _after_backward(self, is_synced_by_group: Mapping[str, bool]) -> None:
+        if self._step is None and not any(is_synced_by_group.values()):
+            return
+        step = self._require_step("a backward pass")
+        step.passed_groups.update(is_synced_by_group)
+        if self.reader is not None:
+            step.count_batch(self.reader.reading.num_read, self.reader.num_examples)
+        for name, is_synced in is_synced_by_group.items():
+            if is_synced:
+                self._average(step, name)
+
+    def _before_update(
+        self,
+        names: Sequence[str],
+        _optimizer: Optimizer,
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+    ) -> None:
+        if self.state.is_replaying:
+            return
+        step = self._require_step("optimizer.step()")
+        step.has_update = True
+        has_closure = any(map(callable, (*args[1:], kwargs.get("closure"))))
+        if not has_closure:
+            self._average_missed([name for name in names if name not in step.averaged_groups])
+
+    def _average_missed(self, names: Sequence[str]) -> None:
+        """Averages later than the others may have clipped or stepped, so this node then takes their state."""
+        assert self._step is not None
+        if names and not self._has_warned:
+            self._has_warned = True
+            _LOG.warning(
+                "dance: no backward pass of step %d has averaged the gradients here, so node %d may have to "
+                "copy the state of another. To leave out a batch, call run.skip_batch() in place of "
+                "backward(), and go on with the step",
+                self.state.step,
+                self.members.node,
+            )
+        for name in names:
+            self._average(self._step, name, is_missed=True)
+
+    def _average(self, step: _Step, name: str, *, is_missed: bool = False) -> None:
+        params = self.models.params[name]
+        is_own = [param in self._model_params or param in self.watch.trained_params for param in params]
+        has_grads = [own and param.grad is not None for param, own in zip(params, is_own, strict=True)]
+        weight = self.weight or step.num_examples or 1.0
+        if name not in step.passed_groups and not (is_missed and step.has_update and any(has_grads)):
+            weight = 0.0
+            for param, has_grad in zip(params, has_grads, strict=True):
+                if has_grad:
+                    param.grad = None
+            has_grads = [False] * len(params)
+        reading = Reading() if self.reader is None else self.reader.reading
+        report = Report(weight, *reading, num_missed=is_missed, num_tokens=self.num_tokens)
+        self._averaging.average(name, params, has_grads, report)
+        step.averaged_groups.add(name)
+        self._read_reports(self._averaging.reports)
+
+    def _read_reports(self, reports: Mapping[int, Report]) -> None:
+        if not reports:
+            self.nodes = (self.members.node,)
+            return
+        self.nodes = tuple(reports)
+        late_nodes = [node for node, report in reports.items() if report.num_missed]
+        is_late = self.members.node in late_nodes
+        self._needs_state |= is_late and self.machine.size > 1
+        if self._loop is not None and 0 < len(late_nodes) < len(reports):
+            self._loop.lockstep.team.request_repair(is_deviant=is_late)
+
+    # ------------------------------------------------------------------------------------------------- state
+
+    def stats(self) -> dict[str, object]:
+        figures = (
+            {"steps": self.state.step, "nodes": self.nodes} if self._loop is None else self._loop.stats()
+        )
+        return {**figures, **self._averaging.pace.stats()}
+
+    def state_dict(self) -> WorkerState:
+        """Returns the state after `steps_done`."""
+        division = copy.deepcopy(self.division)
+        if self.reader is not None and self.steps_done > self.state.step and self._averaging.reports:
+            _advance(division, self._averaging.reports)
+        lockstep = None if self._loop is None else self._loop.snapshot()
+        return WorkerState(node=self.members.node, data=division.state_dict(), lockstep=lockstep)
+
+    def load_state_dict(self, saved: WorkerState) -> None:
+        """Loads any node's state, but not the residuals of another. A node that has joined ignores it."""
+        lockstep_state = saved["lockstep"]
+        if self._loop is None:
+            return
+        if lockstep_state is None:
+            raise ValueError(
+                "attach: this state is of a further rank of a machine, and has no gradients; save that of "
+                "the rank with LOCAL_RANK 0"
+            )
+        lockstep = self._loop.lockstep
+        if lockstep.team.has_joined:
+            lockstep.team.refuse_newer_step(lockstep_state["method"]["step"], self.state.step)
+            return
+        if saved["node"] != self.members.node:
+            lockstep_state = {**lockstep_state, "residuals": {}}
+        lockstep.load_state_dict(lockstep_state)
+        self.division.load_state_dict(saved["data"])
+        self.members.record_checkpoint(self.state.step)
+
+    def report_pace(self) -> None:
+        self._averaging.pace.end()
+
+    def close(self) -> None:
+        self._patches.undo()
+        if self._loop is not None:
+            self._loop.close(finished=sys.exc_info()[1] is None)
+        self.machine.close()
+
+
+class _Step:
+    """What has happened in the present step.
+
+    Attributes:
+        num_examples: Of the batches that have had a backward pass.
+    """
+
+    def __init__(self) -> None:
+        self.passed_groups: set[str] = set()
+        self.averaged_groups: set[str] = set()
+        self.has_update = False
+        self.num_examples = 0
+        self._counted_position = -1
+
+    def count_batch(self, position: int, num_examples: int) -> None:
+        """Counts the batch that ends at ``position`` once, however many passes it has."""
+        if position != self._counted_position:
+            self._counted_position = position
+            self.num_examples += num_examples
+
+
+def _advance(division: Division, reports: Mapping[int, Report]) -> None:
+    read_counts = {node: int(report.num_read) for node, report in reports.items()}
+    division.advance(read_counts, {node: int(report.appetite) for node, report in reports.items()})

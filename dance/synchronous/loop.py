@@ -1,0 +1,238 @@
+"""`Loop`: takes one node through the steps of a run, from its entry to its end."""
+
+from __future__ import annotations
+
+import atexit
+import hashlib
+import json
+import logging
+import sys
+import time
+import traceback
+import warnings
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from torch.optim import Optimizer
+
+from dance.distributed.connections import link_stats
+from dance.distributed.members import Members
+from dance.distributed.recovery import AbortError, Recovery
+from dance.lowrank.settings import LowRankCodec, may_be_late
+from dance.synchronous.catch_up import catch_up
+from dance.synchronous.lockstep import Lockstep, LockstepState
+from dance.synchronous.state_transfer import describe_unsendable
+from dance.synchronous.team import Traffic
+
+_LOG = logging.getLogger("dance.synchronous")
+_REGROUP_S = 600.0  # for nodes to start, and for a store to be restarted
+_POLL_S = 0.25
+
+
+@dataclass(frozen=True, kw_only=True)
+class Quorum:
+    """The arguments of `attach` that say when too few ranks are left."""
+
+    min_ranks: int = 1
+    wait_s: float = 600.0
+    save: Callable[[int], object] | None = None
+
+
+class Loop:
+    """Drives a ``lockstep`` among ``members``, and closes both when the script ends.
+
+    Attributes:
+        has_started: Whether the script has reached its first step.
+        last_nodes: Those whose gradients the last step has used; none if the others took it without this one.
+    """
+
+    def __init__(self, lockstep: Lockstep, members: Members, quorum: Quorum) -> None:
+        self.lockstep = lockstep
+        self.members = members
+        self.has_started = False
+        self.last_nodes: tuple[int, ...] = ()
+        self._state = lockstep.state
+        self._quorum = quorum
+        self._is_connected = False
+        self._is_closed = False
+        self._has_checked_scaler = False
+        self._handles = [each.register_step_pre_hook(self._check_scaler) for each in self._state.optimizers]
+        atexit.register(self._close_at_exit)
+
+    @property
+    def steps_done(self) -> int:
+        """The steps that a checkpoint would have now. One counts once its gradients are averaged."""
+        return self._state.step + self.lockstep.has_averaged
+
+    @property
+    def nodes(self) -> tuple[int, ...]:
+        return self.lockstep.team.nodes if self._is_connected else (self.members.node,)
+
+    def connect(self) -> None:
+        """Enters the run, with whatever the script has loaded by now."""
+        recovery = Recovery(
+            self.members, "attach", self._describe_settings(), wait_s=_REGROUP_S, report=_LOG.warning
+        )
+        if self._state.step:
+            self.members.record_checkpoint(self._state.step)
+        tail = catch_up(self.members, self._state)
+        recovery.enter()
+        self.lockstep.connect(recovery, tail=tail)
+        self._is_connected = True
+
+    def meet(self) -> None:
+        """Lets nodes leave and join, between two steps."""
+        if self._is_closed:
+            raise ValueError("attach: this run is closed; call close() only after the last step")
+        if self.has_started:
+            self.lockstep.meet()
+            return
+        if refusal := describe_unsendable(self._state.snapshot()):
+            warnings.warn(f"attach: no node can join or return: {refusal}", stacklevel=5)
+        if not self._is_connected:
+            self.connect()
+        self.has_started = True
+        self.lockstep.meet()
+        look_ahead = "" if self._state.look_ahead.length == 0 else ", and a look-ahead in the optimizer"
+        _LOG.warning(
+            "dance: node %d trains from step %d with nodes %s; gradients travel as %s%s",
+            self.members.node,
+            self._state.step,
+            list(self.nodes),
+            self._describe_settings()["codec"],
+            look_ahead,
+        )
+
+    def begin_step(self, total: float) -> bool:
+        """Begins the run's step, if that is below ``total``. If not, all nodes end with equal tensors."""
+        while True:
+            self.meet()
+            if self._state.step >= total:
+                if self.equalize(total):
+                    return False
+            elif self._must_wait():
+                self._await_quorum()
+            else:
+                self.lockstep.begin_step()
+                return True
+
+    def equalize(self, total: float) -> bool:
+        """Ends a loop of ``total`` steps, just after `meet`. Returns False if this node must meet again."""
+        state = self._state
+        team = self.lockstep.team
+        if state.step > total or state.shared_step == state.step:  # it has ended before a node joined
+            return True
+        team.is_between_steps = False  # a new node would end the loop again
+        self.lockstep.share_all()
+        return not (team.is_away or team.needs_repair)
+
+    def end_step(self) -> None:
+        """Ends the step of `begin_step`. It sends nothing."""
+        if self.lockstep.in_step:
+            self.last_nodes = self.lockstep.step_nodes
+            self.lockstep.end_step()
+            self._state.step += 1
+
+    def _describe_settings(self) -> dict[str, object]:
+        state = self._state
+        averager, *_ = state.averagers.values()
+        layout = [(name, list(param.shape), str(param.dtype)) for name, param in state.params.items()]
+        return {
+            "codec": str(averager.compression.settings),
+            "look_ahead": state.look_ahead.length,
+            "min_ranks": self._quorum.min_ranks,
+            "model": _hash(layout),
+            "order of the optimizers' parameters, which dance.attach ignores": _hash([*averager.params]),
+            "optimizers": [type(optimizer).__name__ for optimizer in state.optimizers],
+        }
+
+    def _must_wait(self) -> bool:
+        """Returns whether too few nodes are left. They first complete a step that one of them has begun."""
+        return len(self.nodes) < self._quorum.min_ranks and self.lockstep.team.may_pause
+
+    def _await_quorum(self) -> None:
+        """Saves, and waits for enough nodes. One that is copying the state is awaited to its end."""
+        quorum = self._quorum
+        _LOG.warning(
+            "dance: only nodes %s are left at step %d; they wait up to %g s until there are %d",
+            list(self.nodes),
+            self._state.step,
+            quorum.wait_s,
+            quorum.min_ranks,
+        )
+        if quorum.save is not None:
+            quorum.save(self._state.step)
+        deadline_s = time.monotonic() + quorum.wait_s
+        while self._must_wait():
+            if time.monotonic() > deadline_s and len(self.members.alive()) <= len(self.nodes):
+                self.close(finished=False)
+                saved = (
+                    "nothing was saved, since attach has no `save`" if quorum.save is None else "it is saved"
+                )
+                raise AbortError(
+                    f"attach: only nodes {list(self.nodes)} are left at step {self._state.step}, but "
+                    f"min_ranks is {quorum.min_ranks}; {saved}. Start all nodes again, or lower min_ranks"
+                )
+            time.sleep(_POLL_S)
+            self.lockstep.meet()
+
+    def _check_scaler(self, optimizer: Optimizer, *_: object) -> None:
+        if self._has_checked_scaler or not self.lockstep.in_step:
+            return
+        self._has_checked_scaler = True
+        if not self._state.list_scalers() and _is_stepped_by_scaler(optimizer):
+            warnings.warn(
+                "attach: a GradScaler scales the loss, but is not registered. The residuals cannot follow "
+                "its scale, and a returning node would have another one; call run.register(scaler=scaler)",
+                stacklevel=3,
+            )
+
+    def stats(self) -> dict[str, object]:
+        traffic = self.lockstep.team.traffic if self._is_connected else Traffic()
+        averager, *_ = self._state.averagers.values()
+        compression = averager.compression
+        stats: dict[str, object] = {
+            "steps": self._state.step,
+            "nodes": self.nodes,
+            "steps_by_node": dict(sorted(self._state.steps_by_node.items())),
+            **vars(traffic),
+            "codec": compression.describe(),
+        }
+        if isinstance(compression.settings, LowRankCodec):
+            stats["bits"] = compression.settings.bits or compression.setting.bits
+        if may_be_late(compression.settings):
+            stats["wait"] = compression.setting.wait
+        return stats | link_stats(None)
+
+    def snapshot(self) -> LockstepState:
+        """Returns the state of this node after `steps_done`."""
+        snapshot = self.lockstep.state_dict()
+        snapshot["method"]["step"] = self.steps_done
+        steps_by_node = self._state.steps_by_node + Counter(self.lockstep.step_nodes)
+        snapshot["method"]["steps_by_node"] = dict(steps_by_node)
+        return snapshot
+
+    def _close_at_exit(self) -> None:
+        self.close(finished=not hasattr(sys, "last_value"))  # an uncaught exception sets it
+
+    def close(self, *, finished: bool) -> None:
+        if self._is_closed:
+            return
+        self._is_closed = True
+        atexit.unregister(self._close_at_exit)
+        for handle in self._handles:
+            handle.remove()
+        self.lockstep.close()
+        self.members.close(finished=finished, resumable=True)
+
+
+def _hash(value: object) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:16]
+
+
+def _is_stepped_by_scaler(optimizer: Optimizer) -> bool:
+    """Returns whether an enabled GradScaler has called the step that ``optimizer`` is about to take."""
+    if hasattr(optimizer, "found_inf"):  # the scaler gives that to a fused optimizer
+        return True
+    return any(frame.f_code.co_name == "_maybe_opt_step" for frame, _ in traceback.walk_stack(None))
