@@ -86,6 +86,10 @@ METHODS = {
     "ErrorFeedback": "encode, residual, velocity, begin_step, forget_step, state_dict, load_state_dict",
     "Packet": "dtype, payload, nbytes, indices, check_finite, header, to_bytes, from_bytes, from_parts",
     "CompressionState": f"codec, stats, rescale, close, {STATE}",
+    "ElasticRun": (
+        "epochs, batches, steps, register, no_sync, skip_batch, mean, step, nodes, weight, stats, close, "
+        "state_dict, load_state_dict"
+    ),
     "SynchronousRun": (
         "steps, begin_step, end_step, register, step, steps_done, weight, nodes, stats, close, state_dict, "
         "load_state_dict"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import islice
 from statistics import mean
 
 import simulated_gpu
@@ -86,10 +87,44 @@ def _count_at_rank(rank: int, is_distant: bool, codec: str) -> Tallies:
     return Tallies(num_buckets=len(state.layout.buckets), steps=steps, save=save, rescale=rescale)
 
 
+def count_with_members() -> Tally:
+    """Returns the tally of two late steps at a lone node, which lacks only the packets of the transport."""
+    return run_ranks(_count_at_node, 1)[0]
+
+
+def _count_at_node(rank: int) -> Tally:
+    simulated_gpu.start(simulated_gpu.build())
+    torch.ops.simulated.fill_new_memory(False)
+    members = dance.Members(get_store(), rank, [rank], timeout_s=600.0)
+    dry_run = DryRun()
+    with dry_run, dry_run.replace_kernels(), torch.autograd.set_multithreading_enabled(False):
+        model = _Weights()
+        optimizer = torch.optim.AdamW(model.parameters(), foreach=True)
+        run = dance.attach(model, optimizer, members=members, codec=LATE_CODEC)
+        steps = run.steps(2 * _FIRST_STEPS)
+
+        def take_steps(num_steps: int) -> None:
+            for _ in islice(steps, num_steps):
+                optimizer.zero_grad()
+                model().backward()
+                optimizer.step()
+
+        take_steps(_FIRST_STEPS)
+        with dry_run.count() as tally:
+            take_steps(2)
+        run.close()
+    return tally
+
+
 def measure() -> list[Count]:
     counts = list_counts("distant", count_steps(is_distant=True))
     counts += list_counts("near", count_steps(is_distant=False))
-    return counts + list_counts("near, late", count_steps(is_distant=False, codec=LATE_CODEC))
+    counts += list_counts("near, late", count_steps(is_distant=False, codec=LATE_CODEC))
+    peak_nbytes = count_with_members().peak_nbytes
+    return [
+        *counts,
+        Count("`lowrank`, Llama, late, with members", "bytes per weight: peak memory", peak_nbytes / NUMEL),
+    ]
 
 
 def list_counts(distance: str, tallies: Tallies) -> list[Count]:

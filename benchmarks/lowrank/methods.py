@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Callable
 from dataclasses import dataclass
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -52,7 +54,9 @@ def set_up(name: str, model: torch.nn.Module, optimizer: torch.optim.Optimizer, 
         local = LocalSGD(model, every=_LOCAL_SGD_PARTS * delay, delay=delay, codec="eden:bits=1")
         return Method(model, local.step, local.sync)
     if family == DILOCO:
-        return _set_up_diloco(model, optimizer, every=int(option))
+        return set_up_diloco(
+            model, optimizer, int(option), rank=dist.get_rank(), min_ranks=dist.get_world_size()
+        )
     if family == POWERSGD:
         return _set_up_powersgd(model, rank=int(option))
     ddp = _wrap(model, bucket_mb)
@@ -92,23 +96,26 @@ def _set_up_powersgd(model: torch.nn.Module, rank: int) -> Method:
     return Method(ddp, forget_first_step)
 
 
-def _set_up_diloco(model: torch.nn.Module, optimizer: torch.optim.Optimizer, every: int) -> Method:
+def set_up_diloco(
+    model: torch.nn.Module, optimizer: torch.optim.Optimizer, every: int, *, rank: int, min_ranks: int
+) -> Method:
     """Rank 0 hosts the lighthouse. torchft listens on all interfaces, so this runs only in a testbed."""
     from torchft import Manager, ProcessGroupGloo
     from torchft.coordination import LighthouseServer
     from torchft.local_sgd import DiLoCo
 
-    rank = dist.get_rank()
     host = os.environ["NODE_ADDR"]
+    mock.patch.object(socket, "gethostname", lambda: host).start()  # by which it offers its state
     port = int(os.environ["MASTER_PORT"])
-    lighthouse = LighthouseServer(f"{host}:{port}", min_replicas=dist.get_world_size()) if rank == 0 else None
+    lighthouse = LighthouseServer(f"{host}:{port}", min_replicas=min_ranks) if rank == 0 else None
     store = dist.TCPStore(host, port + 1, is_master=True, wait_for_workers=False)
-    dist.barrier()
+    if dist.is_initialized():
+        dist.barrier()
     manager = Manager(
         ProcessGroupGloo(timeout=dist.default_pg_timeout),
-        load_state_dict=None,
-        state_dict=None,
-        min_replica_size=dist.get_world_size(),
+        load_state_dict=lambda state: model.load_state_dict(state),
+        state_dict=lambda: model.state_dict(),
+        min_replica_size=min_ranks,
         use_async_quorum=False,
         timeout=dist.default_pg_timeout,
         rank=0,

@@ -17,11 +17,12 @@ UNLIMITED = 0.0
 _ALONE = "one rank"
 _COLUMNS = ("link", "method", "rate", "steps", "final loss by seed", "speed", "MB", "most steps at bits")
 _LEGEND = """\
-Each run lasts {seconds:g} s, and each method is shown at the best of the learning rates that were run.
+Each run lasts {seconds:g} s. On the link of one step each method is shown at the better of two learning
+rates, which it keeps on the other links; the lone rank has the best of four.
 *Speed* is how many times as long one rank needs for the same final loss. It is interpolated between lone runs
 of three lengths, from the mean difference to the lone run of the same seed. A link is named by the steps that
 a message takes at the floor. DDP and DiLoCo are left out where one message takes half of a run.
-With `--resume` the heading shows only the last command; rows that are missing were not run."""
+Four ranks take as many steps as they would with a core each; a run that mostly sleeps measures that time."""
 Record = Mapping[str, Any]
 
 

@@ -6,6 +6,7 @@ import copy
 import multiprocessing
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 
@@ -31,6 +32,11 @@ class SharedClock:
         with self._times_s.get_lock():
             self._times_s[step] = self._times_s[step] or time.monotonic()
             return self._times_s[step] - self._times_s[0]
+
+    def measure_s(self) -> float:
+        """Returns the time since the first reading at any rank, for ranks that count their own steps."""
+        self.read_s(0)
+        return time.monotonic() - float(self._times_s[0])
 
 
 class StepCounter:
@@ -64,6 +70,7 @@ def train(
     decays: bool = True,
     num_points: int = 4,
     during: AbstractContextManager[object] = _NO_CONTEXT,
+    before_step: Callable[[], object] = lambda: None,
 ) -> Curve:
     """Trains with the task's optimizer or else AdamW, inside ``during``. Evaluations follow afterwards.
 
@@ -85,6 +92,7 @@ def train(
             if progress * num_points >= len(snapshots) + 1:
                 snapshots.append(copy.deepcopy(model.state_dict()))
                 curve.times_s.append(time.monotonic() - start_s)
+            before_step()
             curve.steps += 1
             factor = 1.0 - progress if decays else 1.0
             optimizer.param_groups[0]["lr"] = rate * min(curve.steps / task.warmup_steps, factor)

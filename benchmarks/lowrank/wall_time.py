@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.findings import RESULTS, Findings, findings, heading, load, save, say
-from benchmarks.lowrank import methods, training
+from benchmarks.lowrank import four_ranks, methods, training
 from benchmarks.lowrank.race_table import UNLIMITED, Record, choose_best_runs, format_tables
 from benchmarks.lowrank.tasks import TASKS, TimedTask
 from benchmarks.lowrank.training import Curve
@@ -154,7 +154,13 @@ class _Race:
         for link in other_links:
             for family, method in self._list_entries(link).items():
                 self._run_pair(link, method, best[family]["rate"] if family in best else lone_rate, seed=1)
+        if methods.ATTACH in best:
+            self._run_four_ranks(first_link, best[methods.ATTACH]["rate"])
         for seed in _SEEDS[1:]:
+            if seed == _SEEDS[-1]:  # between the other methods' runs, since a shared machine's speed drifts
+                self._run_lanes(
+                    [self._describe(UNLIMITED, methods.ALONE, lone_rate, seed=each) for each in _SEEDS]
+                )
             for family in [family for family in best if family not in rivals or family in best_rivals]:
                 self._run_pair(first_link, entries[family], best[family]["rate"], seed=seed)
 
@@ -163,8 +169,7 @@ class _Race:
         run = self._describe(UNLIMITED, methods.ALONE, self._task.rate, seed=1)
         self._run_lanes([replace(run, rate=factor * run.rate) for factor in _LONE_RATE_FACTORS])
         run = replace(run, rate=self._find_best(UNLIMITED, methods.ALONE)["rate"])
-        runs = [replace(run, seconds=factor * run.seconds) for factor in (0.5, 2.0)]
-        self._run_lanes(runs + [replace(run, seed=seed) for seed in _SEEDS])
+        self._run_lanes([replace(run, seconds=factor * run.seconds) for factor in (0.5, 2.0)])
         return run.rate
 
     def _run_lanes(self, runs: Sequence[Run]) -> None:
@@ -177,6 +182,16 @@ class _Race:
         if not self._results.of(**asdict(run)):
             profile = self._make_profile(link)
             self._record(run, measure_pair(self._task, run, profile), profile)
+
+    def _run_four_ranks(self, link: float, rate: float) -> None:
+        run = self._describe(link, four_ranks.NAME, rate, seed=1)
+        profile = self._make_profile(link)
+        if profile is not None and not self._results.of(**asdict(run)):
+            compute_s = run.seconds / self._lone_steps
+            curve = four_ranks.measure(
+                self._task, profile, compute_s=compute_s, seconds=run.seconds, rate=rate
+            )
+            self._record(run, curve, profile)
 
     def _describe(self, link: float, method: str, rate: float, *, seed: int) -> Run:
         return Run(
@@ -198,7 +213,7 @@ class _Race:
 
     @property
     def _lone_steps(self) -> int:
-        runs = self._results.of(task=self._name, method=methods.ALONE, seconds=self._config.seconds)
+        runs = self._results.of(task=self._name, method=methods.ALONE, seconds=self._config.seconds, seed=1)
         return round(fmean(run["steps"] for run in runs))
 
     def _make_profile(self, link: float) -> Profile | None:

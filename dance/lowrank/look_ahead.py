@@ -315,8 +315,8 @@ class LookAhead:
             if length == 0 or not params:
                 continue
             key = next(iter(params))
-            if key in self._loaded.ages:
-                follower.ages[key] = self._loaded.ages.pop(key)
+            for name in self._loaded.ages.keys() & params.keys():  # another rank may have another order
+                follower.ages[key] = self._loaded.ages.pop(name)
             if is_adam and not any(optimizer.state.get(param) for param in params.values()):
                 follower.ages.pop(key, None)  # the script has cleared the momentum
             age = follower.ages.get(key, 0) + 1

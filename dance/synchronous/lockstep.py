@@ -49,7 +49,6 @@ class Lockstep:
 
     Attributes:
         weight: This rank's share in the mean, relative to those of the others.
-        keeps_buffers_equal: Whether buffers that change are averaged in every step, and not every tenth.
         make_row: If set, returns some numbers that each round of gradients tells the other nodes.
         rows: Those of the last such round, by node; none at a dropped node.
         in_step: Whether gradients are averaged now.
@@ -60,7 +59,6 @@ class Lockstep:
     def __init__(self, state: TrainingState) -> None:
         self.state = state
         self.weight = 1.0
-        self.keeps_buffers_equal = False
         self.make_row: Callable[[], Sequence[float]] | None = None
         self.rows: dict[int, list[float]] = {}
         self.in_step = False
@@ -91,6 +89,10 @@ class Lockstep:
         if recovery is not None:
             recovery.attach(self._team)
         self._team.load_arrived()
+
+    def keep_buffers_equal(self) -> None:
+        """Averages the buffers that change in every round of gradients, and not only in every tenth step."""
+        self.state.changing.kept_names = set(self.state.list_names()) - self.state.params.keys()
 
     def meet(self) -> None:
         """Lets nodes leave and join. ``state.step`` moves on if this node has been away."""
@@ -224,7 +226,7 @@ class Lockstep:
     def _are_riders_due(self) -> bool:
         """A step that only accumulates has no round, so the riders take the next one."""
         state = self.state
-        if self.keeps_buffers_equal and not state.params.keys() >= set(state.changing.names):
+        if any(name in state.changing.kept_names for name in state.changing.names):
             return True
         is_due = state.step < SHARE_EVERY or state.step // SHARE_EVERY != state.shared_step // SHARE_EVERY
         return is_due and state.shared_step != state.step

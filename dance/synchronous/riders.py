@@ -67,9 +67,13 @@ class ChangingTensors:
 
     Its layout follows the tensors that the model has at first. One that appears later, or takes another shape
     at some rank, is left alone: a cache of positions grows with each rank's own sequences.
+
+    Attributes:
+        kept_names: The tensors that travel in every summary, once they have changed.
     """
 
     def __init__(self, source: TensorSource) -> None:
+        self.kept_names: Collection[str] = ()
         self._source = source
         self._shapes = {name: tensor.shape for name, tensor in source.list_tensors().items()}
         self._all_names = source.list_names()
@@ -112,7 +116,8 @@ class ChangingTensors:
         for name, values in zip(self._names, parts, strict=True):
             if name in tensors and name not in left_out:
                 tensors[name].data.copy_(values.view(self._shapes[name]))
-        self._names = [name for name in compress(self._all_names, has_changed) if name not in left_out]
+        names = {*compress(self._all_names, has_changed), *set(self._names).intersection(self.kept_names)}
+        self._names = [name for name in self._all_names if name in names and name not in left_out]
         self._report_shapes(self._source.list_untrained().keys() - tensors.keys())
         self.reset()
 

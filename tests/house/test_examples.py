@@ -192,6 +192,11 @@ def elastic_lowrank(printed: list[str]) -> None:
     assert float(accuracy.removeprefix("accuracy ")) > 0.8
 
 
+def elastic_ddp(printed: list[str]) -> None:
+    *_, last_line = printed[0].splitlines()
+    assert float(last_line.removeprefix("epoch 4: nodes (0, 1), accuracy ")) > 0.8
+
+
 def trainer_gpt2(printed: list[str]) -> None:
     assert Path(printed[0].rpartition("the model is in ")[2].strip(), "model.safetensors").is_file()
 
@@ -239,6 +244,7 @@ CHECKS = {
         local_sgd_mlp,
         elastic_training,
         elastic_local_sgd,
+        elastic_ddp,
         elastic_lowrank,
         trainer_gpt2,
         table_sites,

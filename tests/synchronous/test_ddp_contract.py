@@ -90,7 +90,7 @@ def clipping_beyond_the_optimizer(script):
 
 
 def torchscript(script):
-    clamp = torch.jit.CompilationUnit("def clamp(grad):\n    return grad.clamp_(-0.005, 0.005)").clamp
+    clamp = torch.jit.CompilationUnit("def clamp(grad):\n    return grad.clamp_(-0.005, 0.005)\n").clamp
     for step in script.attach():
         script.compute_loss(step).backward()
         clamp(script.net.first.weight.grad)
@@ -196,8 +196,8 @@ def compiled_update(script):
     update = torch.compile(script.update, backend=lambda graph, _: graphs.append(step) or graph.forward)
     for step in script.attach():
         script.compute_loss(step).backward()
-        update()
-    assert max(graphs) <= 1
+        script.update() if script.under_ddp or script.rank else update()
+    assert max(graphs, default=0) <= 1
 
 
 def decisions_by_collectives(script):

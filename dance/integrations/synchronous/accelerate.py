@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
+import torch
 from accelerate import Accelerator
+from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType, send_to_device
 from torch import nn
 
-from dance.base.patching import PatchSet
 from dance.integrations import report
 from dance.integrations.members import leave_default_group
 from dance.integrations.patching import check_library
@@ -70,7 +71,8 @@ class _AcceleratorAttachment(SynchronousAttachment):
     def keep_ranks(self, rank: int, world_size: int) -> None:
         """Lets seeds and schedulers see the launcher's ranks, and `prepare` give all equal weights."""
         accelerator = self._accelerator
-        vars(accelerator.state).update(process_index=rank, num_processes=world_size)
+        _set_ranks(rank, world_size)
+        self.patches.set(accelerator.dataloader_config, "dispatch_batches", False)  # only rank 0 would read
         self.patches.wrap(accelerator, "prepare_data_loader", self._prepare_whole_loader)
         self.patches.after(accelerator, "prepare", self._join_when_prepared)
 
@@ -78,9 +80,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
         self, original: Callable[..., object], *args: object, **kwargs: object
     ) -> object:
         """Each rank evaluates all examples, and `batches` divides those of training."""
-        with PatchSet() as patches:
-            patches.set(self._accelerator.state, "num_processes", 1)
-            patches.set(self._accelerator.state, "process_index", 0)
+        with _as_single_process():
             return original(*args, **kwargs)
 
     def _join_when_prepared(self) -> None:
@@ -169,7 +169,8 @@ class _AcceleratorAttachment(SynchronousAttachment):
             return Path(output_dir or self._accelerator.project_dir)
         if output_dir is not None:
             checkpoints.remove(output_dir)
-        folder = original(output_dir, *args, **kwargs)
+        with _as_single_process():
+            folder = original(output_dir, *args, **kwargs)
         node = self._start()
         node.write_checkpoint(folder)
         node.record_checkpoint()
@@ -186,7 +187,9 @@ class _AcceleratorAttachment(SynchronousAttachment):
             folder = Path(input_dir).expanduser()
             folders = [folder, *folder.glob(checkpoints.NODE_FOLDERS)]
             input_dir = str(checkpoints.find_latest(folders, self._number) or folder)
-        original(input_dir, *args, **kwargs)
+        random_state = torch.get_rng_state()
+        with _as_single_process():
+            original(input_dir, *args, **kwargs)
         if self._has_looped:  # as when the script returns to its best model
             return
         state = checkpoints.read(self._loaded_folder)
@@ -195,5 +198,24 @@ class _AcceleratorAttachment(SynchronousAttachment):
                 f"{self._loaded_folder} is incomplete, or not of a run with members, so the steps and the "
                 "data begin at 0"
             )
-        else:
-            self._start().load(state)
+            return
+        self._start().load(state)
+        is_own = state["node"] == self._number and self._settings.members.machine.is_leader
+        if not is_own and self._accelerator.num_processes > 1:  # or two ranks would draw equal noise
+            torch.set_rng_state(random_state)
+            torch.manual_seed(int(torch.randint(1 << 62, ())) + state["step"])
+
+
+def _set_ranks(rank: int, world_size: int) -> None:
+    for state in (PartialState(), AcceleratorState()):
+        vars(state).update(process_index=rank, num_processes=world_size)
+
+
+@contextmanager
+def _as_single_process() -> Iterator[None]:
+    ranks = PartialState().process_index, PartialState().num_processes
+    _set_ranks(0, 1)
+    try:
+        yield
+    finally:
+        _set_ranks(*ranks)

@@ -38,7 +38,7 @@ class ScheduledNode(Node):
         loop = make_loop(model, plain_optimizers, options.members, options.codec, options.look_ahead, quorum)
         self.run = SynchronousRun(loop)
         self._lockstep = loop.lockstep
-        self._lockstep.keeps_buffers_equal = True  # so that all nodes evaluate, and decide, alike
+        self._lockstep.keep_buffers_equal()  # so that all nodes evaluate, and decide, alike
         self._schedule = Schedule(slot_length, self._find_source)
         self.run.register(dance_schedule=self._schedule)
         self._source: Source | None = None

@@ -107,7 +107,7 @@ class Worker:
             self._patches.on_undo(self.state.look_ahead.close)
             return None
         lockstep = Lockstep(self.state)
-        lockstep.keeps_buffers_equal = True
+        lockstep.keep_buffers_equal()
         return Loop(lockstep, self.members, Quorum())
 
     def _connect(self) -> None:
