@@ -105,7 +105,7 @@ def set_up_diloco(
     from torchft.local_sgd import DiLoCo
 
     host = os.environ["NODE_ADDR"]
-    mock.patch.object(socket, "gethostname", lambda: host).start()  # by which it offers its state
+    mock.patch.object(socket, "gethostname", return_value=host).start()  # by which it offers its state
     port = int(os.environ["MASTER_PORT"])
     lighthouse = LighthouseServer(f"{host}:{port}", min_replicas=min_ranks) if rank == 0 else None
     store = dist.TCPStore(host, port + 1, is_master=True, wait_for_workers=False)

@@ -107,7 +107,7 @@ class Checkpoints:
             ValueError: Ranks save different steps or parts, or a state holds a value that cannot be stored.
             DanceError: Checkpoints of another run cannot be moved aside.
         """
-        if self._has_leader():
+        if self._has_delegate():
             return
         rank, world = self._get_rank_and_world()
         states = {name: _extract_state(part) for name, part in self._parts.items()}
@@ -236,7 +236,7 @@ class Checkpoints:
             ValueError: A state does not fit, such as that of another model, or was saved under another name.
             DanceError: The folder cannot be created.
         """
-        if self._has_leader():
+        if self._has_delegate():
             return 0
         make_folder(self._folder)
         self._has_claimed_folder = False
@@ -384,9 +384,9 @@ class Checkpoints:
             )
         return missing_names
 
-    def _has_leader(self) -> bool:
+    def _has_delegate(self) -> bool:
         """Returns whether the first rank of this machine saves and resumes for this one."""
-        return self._elastic_part is not None and not self._elastic_part.members.machine.is_leader
+        return self._elastic_part is not None and not self._elastic_part.members.machine.is_delegate
 
     def _get_rank_and_world(self) -> tuple[int, int]:
         """Returns the rank and the world size. An elastic node saves alone, as rank 0 of 1."""

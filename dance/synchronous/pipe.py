@@ -23,6 +23,7 @@ _MAX_GROWTH = 2.0
 _POLL_S = 0.02
 _MAX_POLL_S = 0.25
 _MAX_SILENCE_S = 600.0  # the other node may have been replaced while this one was paused
+_NUM_KEYS = 2  # used in turn, since a TCPStore keeps the memory of a key that was emptied
 _DATA, _END = b"+", b"-"  # the first byte of a burst
 _LENGTH_NBYTES = 8
 _HEAD_NBYTES = _LENGTH_NBYTES + hashlib.sha256().digest_size
@@ -108,4 +109,4 @@ class Pipe:
         raise PeerError("the other node is gone")
 
     def _make_key(self, kind: str) -> str:
-        return f"{self._name}/{kind}/{self._num_bursts}"
+        return f"{self._name}/{kind}/{self._num_bursts % _NUM_KEYS}"

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from dance.errors import PeerError
 
-_MESSAGE_NBYTES = 1 << 24
+_MESSAGE_NBYTES = 1 << 23
 
 
 class _Slice(TypedDict):

@@ -157,7 +157,7 @@ class SynchronousProgram(Program):
     """
 
     def _train(self, members: Members) -> Party:
-        state = State(self.disk.history, len(self.disk.history), self.disk.rounds)
+        state = State(self.disk.history, len(self.disk.history), rounds=self.disk.rounds)
         if self.disk.history:
             self._record_checkpoint(members, "finds")
         recovery = Recovery(

@@ -13,12 +13,12 @@ from dance.distributed.members import Machine
 from dance.errors import PeerError
 from dance.synchronous import streaming
 from dance.synchronous.ddp.division import Division
-from dance.synchronous.ddp.reader import LaneReader
+from dance.synchronous.ddp.reader import QueueReader
 
 
 def make_readers(node, size, batch_size, num_ranks=1, **options):
     loader = DataLoader(range(size), batch_size, **options)
-    return [LaneReader(loader, Machine(rank, range(num_ranks)), node) for rank in range(num_ranks)]
+    return [QueueReader(loader, Machine(rank, range(num_ranks)), node) for rank in range(num_ranks)]
 
 
 def take_step(division, readers, accumulation, lost=(), unaware_of=()):
@@ -84,7 +84,7 @@ def test_equal_nodes_have_the_steps_of_a_distributed_sampler(sizes, drop_last):
 def test_the_batches_of_a_custom_sampler_stay_whole():
     batches = [list(range(start * start, (start + 1) ** 2)) for start in range(12)]
     loader = DataLoader(range(144), batch_sampler=batches)
-    readers = {node: [LaneReader(loader, Machine(), node)] for node in (0, 1)}
+    readers = {node: [QueueReader(loader, Machine(), node)] for node in (0, 1)}
     division = Division()
     steps = [take_step(division, readers, {0: 1, 1: 1}) for _ in range(6)]
     assert steps == [first + second for first, second in zip(batches[::2], batches[1::2], strict=True)]

@@ -1,4 +1,4 @@
-"""A DDP script with epochs, validation and checkpoints, while machines of several ranks are lost and return."""
+"""A DDP script with epochs, validation and checkpoints, while machines are lost and return."""
 
 from __future__ import annotations
 

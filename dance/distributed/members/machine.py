@@ -64,7 +64,7 @@ class Placement:
 
 
 class Machine:
-    """The ``ranks`` of one node, which meet at ``store``. The first is its *leader*, and alone a member.
+    """The ``ranks`` of one node, which meet at ``store``. The first is its *delegate*, and alone a member.
 
     If one of them is lost, the collectives of the others raise RuntimeError, and so the node is lost.
 
@@ -100,7 +100,7 @@ class Machine:
         return cls(placement.rank, placement.ranks, store)
 
     @property
-    def is_leader(self) -> bool:
+    def is_delegate(self) -> bool:
         return self.index == 0
 
     def connect(self, device: torch.device) -> None:
@@ -135,15 +135,15 @@ class Machine:
         self._store.wait([f"{key}/open"], _TIMEOUT)
 
     def tell(self, news: object = None) -> Any:
-        """Returns the leader's ``news``, which are small and of the types that `pack` takes."""
+        """Returns the delegate's ``news``, which are small and of the types that `pack` takes."""
         if self.size == 1:
             return news
-        data = bytearray(pack(news)) if self.is_leader else bytearray()
+        data = bytearray(pack(news)) if self.is_delegate else bytearray()
         length = torch.tensor([len(data)], device="cpu")
         self.broadcast([length])
         data += bytes(int(length) - len(data))
         self.broadcast([torch.frombuffer(data, dtype=torch.uint8)])
-        return news if self.is_leader else unpack(data)
+        return news if self.is_delegate else unpack(data)
 
     def gather(self, row: Tensor) -> Tensor:
         """Returns the flat ``row`` on the CPU of each rank, as a matrix."""
@@ -153,11 +153,11 @@ class Machine:
         return rows
 
     def add_up(self, tensors: Sequence[Tensor]) -> None:
-        """Gives the leader the sums of ``tensors``, in place. Those of the other ranks become undefined."""
+        """Gives the delegate the sums of ``tensors``, in place. Those of the other ranks become undefined."""
         self._apply(tensors, dist.reduce)
 
     def broadcast(self, tensors: Sequence[Tensor]) -> None:
-        """Gives all ranks the values of the leader's ``tensors``."""
+        """Gives all ranks the values of the delegate's ``tensors``."""
         self._apply(tensors, dist.broadcast)
 
     @torch.no_grad()
@@ -167,12 +167,12 @@ class Machine:
         for bucket in _fill_buckets(tensors):
             group = self._gpu_group if bucket[0].is_cuda and self._gpu_group else self._host_group
             assert group is not None
-            leader = dist.get_global_rank(group, 0)
+            delegate = dist.get_global_rank(group, 0)
             if len(bucket) == 1 and bucket[0].is_contiguous():
-                collective(bucket[0], leader, group=group)
+                collective(bucket[0], delegate, group=group)
                 continue
             flat = torch.cat([tensor.flatten() for tensor in bucket])
-            collective(flat, leader, group=group)
+            collective(flat, delegate, group=group)
             copy_each(bucket, unflatten_like(flat, bucket))
 
     def close(self) -> None:

@@ -131,7 +131,7 @@ class Members:
         placement = Placement.from_env()
         machine = Machine.meet(placement)
         members: Members = _Follower(placement.node)
-        if machine.is_leader:
+        if machine.is_delegate:
             members = Members(host.join(placement.rank), placement.node, placement.nodes, timeout_s=timeout_s)
         members.machine = machine
         init_world(placement, machine)
@@ -344,7 +344,7 @@ class Members:
 
 
 class _Follower(Members):
-    """The members at a further rank of a machine, whose leader speaks for the node."""
+    """The members at a further rank of a machine, whose delegate speaks for the node."""
 
     def __init__(self, node: int) -> None:
         self.node = node

@@ -25,7 +25,7 @@ _ALTERNATIVES = "use dist.all_reduce, dist.broadcast from rank 0, or run.mean"
 class Collectives(Protocol):
     """Operations among the ranks that are present, in place."""
 
-    def all_reduce(self, values: Tensor, op: dist.ReduceOp, world_size: int) -> None: ...
+    def all_reduce(self, values: Tensor, op: object, world_size: int) -> None: ...
 
     def broadcast(self, values: Tensor) -> None: ...
 
@@ -36,7 +36,7 @@ class World(dist.ProcessGroup):
     """torch calls its methods for the collectives of the default group."""
 
     def __init__(self, rank: int, size: int) -> None:
-        super().__init__(rank, size)  # type: ignore[call-arg, arg-type]
+        super().__init__(rank, size)  # type: ignore[call-arg]
         self.machine = Machine()
         self.collectives: Collectives | None = None
 
@@ -69,7 +69,7 @@ class World(dist.ProcessGroup):
                 copy.copy_(values)
         return _make_ended_work(inputs)
 
-    def barrier(self, opts: object = None) -> dist.Work:  # type: ignore[override]
+    def barrier(self, opts: object = None) -> dist.Work:
         if self.collectives is None:
             self.machine.wait_for_all()
         else:
@@ -79,9 +79,9 @@ class World(dist.ProcessGroup):
     def _refuse_others(self, *_args: object, **_kwargs: object) -> NoReturn:
         _refuse("this collective")
 
-    gather = scatter = send = recv = alltoall = alltoall_base = _refuse_others  # type: ignore[assignment]
-    reduce_scatter = reduce_scatter_single = _reduce_scatter_base = _refuse_others  # type: ignore[assignment]
-    all_gather_single = _allgather_base = all_to_all_single = _refuse_others  # type: ignore[assignment]
+    gather = scatter = send = recv = alltoall = alltoall_base = _refuse_others
+    reduce_scatter = reduce_scatter_single = _reduce_scatter_base = _refuse_others
+    all_gather_single = _allgather_base = all_to_all_single = _refuse_others
 
     def _require_run(self, collective: str) -> Collectives:
         if self.collectives is None:

@@ -165,7 +165,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
         """Saves into this node's folder. The node file comes last, and so marks a complete checkpoint."""
         if output_dir is not None:
             output_dir = str(checkpoints.get_node_folder(output_dir, self._number))
-        if not self._settings.members.machine.is_leader:
+        if not self._settings.members.machine.is_delegate:
             return Path(output_dir or self._accelerator.project_dir)
         if output_dir is not None:
             checkpoints.remove(output_dir)
@@ -200,7 +200,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
             )
             return
         self._start().load(state)
-        is_own = state["node"] == self._number and self._settings.members.machine.is_leader
+        is_own = state["node"] == self._number and self._settings.members.machine.is_delegate
         if not is_own and self._accelerator.num_processes > 1:  # or two ranks would draw equal noise
             torch.set_rng_state(random_state)
             torch.manual_seed(int(torch.randint(1 << 62, ())) + state["step"])

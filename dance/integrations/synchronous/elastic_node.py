@@ -14,7 +14,7 @@ from dance.integrations.patching import warn
 from dance.integrations.synchronous import checkpoints
 from dance.integrations.synchronous.node import Node, Options, unwrap_optimizer
 from dance.synchronous import ElasticRun
-from dance.synchronous.ddp.reader import LaneReader
+from dance.synchronous.ddp.reader import QueueReader
 from dance.synchronous.ddp.run import make_worker
 
 
@@ -46,7 +46,7 @@ class ElasticNode(Node):
         return self._worker.division.progress
 
     def open_data(self, loader: Iterable[Any], seed: int) -> None:
-        self._worker.reader = LaneReader(loader, self._worker.machine, self._number, seed)
+        self._worker.reader = QueueReader(loader, self._worker.machine, self._number, seed)
 
     def begin_step(self, total: int) -> bool:
         self._end_epoch_if_over()

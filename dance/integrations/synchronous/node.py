@@ -67,7 +67,7 @@ class Node(ABC):
         self, options: Options, model: nn.Module, optimizers: Sequence[Optimizer], slot_length: int
     ) -> None:
         self._number = options.members.node
-        self._is_leader = options.members.machine.is_leader
+        self._is_delegate = options.members.machine.is_delegate
         self._has_ended = False
 
     @property
@@ -136,7 +136,7 @@ class Node(ABC):
 
     def stats(self) -> dict[str, Any]:
         figures = self.run.stats()
-        if self._is_leader:
+        if self._is_delegate:
             figures["ddp_bytes"] = figures["raw_bytes"]
         figures["ranks"] = len(self.last_nodes or self.run.nodes)
         return figures
@@ -157,7 +157,7 @@ class Node(ABC):
         self._has_ended = True
         figures = self.stats()
         self.run.close()
-        if self._is_leader:
+        if self._is_delegate:
             report.say(report.format_last_line(figures, other_nbytes=0, sharded=False))
             report.say(f"the nodes took part in these numbers of steps: {figures['steps_by_node']}")
 

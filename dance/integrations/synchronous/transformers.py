@@ -222,7 +222,7 @@ class _TrainerAttachment(SynchronousAttachment):
         folders = [Path(self._trainer.args.output_dir)]
         members = self._settings.members
         if (
-            members.machine.is_leader and not members.training()
+            members.machine.is_delegate and not members.training()
         ):  # or else the others may remove theirs at any time
             folders += [self._shared_folder, *self._shared_folder.glob(checkpoints.NODE_FOLDERS)]
         steps = {}
@@ -255,7 +255,7 @@ class _TrainerAttachment(SynchronousAttachment):
     def _save_checkpoint(self, original: Callable[..., None], model: object, trial: object) -> None:
         trainer = self._trainer
         folder = Path(trainer.args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
-        if not self._settings.members.machine.is_leader:
+        if not self._settings.members.machine.is_delegate:
             return
         if self._node is None or trainer.args.save_only_model:
             original(model, trial)

@@ -1,6 +1,6 @@
 """`dance.attach` with members: DDP's contract, on the rounds and the recovery of `dance.synchronous`.
 
-Each machine is a node. Its ranks add up their gradients at its *leader*, which alone takes part in rounds.
+Each machine is a node. Its ranks add up their gradients at its delegate, which alone takes part in rounds.
 
     run           `ElasticRun`, which the script gets
     worker        takes one rank through its steps
@@ -14,6 +14,6 @@ Each machine is a node. Its ranks add up their gradients at its *leader*, which 
 
 Terms:
 
-- A *lane* is the part of an epoch that one node has yet to read.
+- A *queue* is the part of an epoch that one node has yet to read.
 - A node's *appetite* is the number of examples that it reads in a step.
 """

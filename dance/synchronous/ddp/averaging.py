@@ -38,7 +38,7 @@ class Report:
 
 
 class _Result(TypedDict):
-    """What a leader tells its ranks after a round."""
+    """What a delegate tells its ranks after a round."""
 
     reports: dict[int, list[float]]
     bits: float | None
@@ -48,7 +48,7 @@ class _Result(TypedDict):
 
 
 class Averaging:
-    """The collectives of one rank for a backward pass. Only the leader has a ``lockstep``.
+    """The collectives of one rank for a backward pass. Only the delegate has a ``lockstep``.
 
     Attributes:
         reports: Of the nodes of the last round; none if the others have gone on without this one.
@@ -84,7 +84,7 @@ class Averaging:
     def _add_up_machine(
         self, params: Sequence[Tensor], has_grads: Sequence[bool], report: Report
     ) -> tuple[Sequence[bool], Report]:
-        """Gives the leader the mean of its ranks' gradients. Returns which exist, and their report."""
+        """Gives the delegate the mean of its ranks' gradients. Returns which exist, and their report."""
         if self._machine.size == 1:
             return has_grads, report
         fields = astuple(report)
@@ -152,7 +152,7 @@ class Averaging:
         )
 
     def _share(self, result: _Result, params: Sequence[Tensor]) -> None:
-        """Gives the other ranks of the machine what the round has changed at its leader."""
+        """Gives the other ranks of the machine what the round has changed at its delegate."""
         self.reports = _parse_reports(result["reports"])
         self.is_finite = result["is_finite"]
         if self._machine.size == 1:

@@ -18,7 +18,7 @@ _CPU = torch.device("cpu")
 
 
 class ScriptCollectives:
-    """Only the leader of ``machine`` has a ``lockstep``.
+    """Only the delegate of ``machine`` has a ``lockstep``.
 
     A machine is alone before the loop, and from its return until its next step, since the others are then
     elsewhere in their scripts. Its results are those of its own ranks.
@@ -41,7 +41,7 @@ class ScriptCollectives:
         return (sums[:-1] / sums[-1]).view(values.shape)
 
     @torch.no_grad()
-    def all_reduce(self, values: Tensor, op: dist.ReduceOp, world_size: int) -> None:
+    def all_reduce(self, values: Tensor, op: object, world_size: int) -> None:
         """In a sum, each absent rank counts with the mean of the others."""
         if op == dist.ReduceOp.MAX:
             result = self._reduce("a maximum", _flatten(values), lambda rows: rows.amax(0))
@@ -94,7 +94,7 @@ class ScriptCollectives:
         return result
 
     def _add_up(self, name: str, offer: Callable[[Round], Tensor]) -> Tensor | None:
-        """Returns the sum over the nodes; None except at a leader that is not alone."""
+        """Returns the sum over the nodes; None except at a delegate that is not alone."""
         if self._lockstep is None or not self.has_started or self._lockstep.team.has_just_joined:
             return None
         self._lockstep.team.is_between_steps = False  # a node that joined here would not know of this call

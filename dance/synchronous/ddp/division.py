@@ -1,8 +1,8 @@
 """`Division`: gives each node its own examples of an epoch. All ranks keep an equal copy.
 
-It deals in *positions* in the order of the epoch. Each node reads its lane from the front, as far as it
-likes, and reports that in the step's round. Lanes are divided anew only between steps, and only if the nodes
-have changed or a lane runs short. So the unread examples of a lost node go to the others.
+It deals in positions in the order of the epoch. Each node reads its queue from the front, as far as it
+likes, and reports that in the step's round. Queues are divided anew only between steps, and only if the nodes
+have changed or a queue runs short. So the unread examples of a lost node go to the others.
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ from fractions import Fraction
 from itertools import chain
 from typing import TypeAlias, TypedDict
 
-Lane: TypeAlias = list[range]
+Queue: TypeAlias = list[range]
 
 
 class DivisionState(TypedDict):
     epoch: int
     size: int
     num_columns: int
-    lanes: dict[int, list[tuple[int, int]]]
+    queues: dict[int, list[tuple[int, int]]]
     appetites: dict[int, int]
 
 
-def count(lane: Lane) -> int:
-    return sum(map(len, lane))
+def count(queue: Queue) -> int:
+    return sum(map(len, queue))
 
 
-def cut(lane: Lane, length: int) -> tuple[Lane, Lane]:
-    """Returns the first ``length`` positions of a lane, and the others."""
+def cut(queue: Queue, length: int) -> tuple[Queue, Queue]:
+    """Returns the first ``length`` positions of a queue, and the others."""
     front = []
     back = []
-    for span in lane:
+    for span in queue:
         front.append(span[:length])
         back.append(span[length:])
         length = max(0, length - len(span))
@@ -50,7 +50,7 @@ class Division:
         self.epoch = 0
         self.size = 0
         self.num_columns = 1
-        self._lanes: dict[int, Lane] = {}
+        self._queues: dict[int, Queue] = {}
         self._appetites: dict[int, int] = {}  # of the nodes of the last step
 
     @property
@@ -70,7 +70,7 @@ class Division:
     def go_to_epoch(self, epoch: int) -> None:
         self.epoch = epoch
         self.size = 0
-        self._lanes = {}
+        self._queues = {}
 
     def open(self, size: int, nodes: Sequence[int]) -> None:
         """Divides an epoch among the nodes of the last step, or before the first step among ``nodes``."""
@@ -79,51 +79,53 @@ class Division:
         self.num_columns = len(appetites)
         self._divide([range(size)], appetites)
 
-    def find_lanes(self, nodes: Sequence[int]) -> dict[int, Lane]:
-        """Returns the lanes in a step of ``nodes``.
+    def find_queues(self, nodes: Sequence[int]) -> dict[int, Queue]:
+        """Returns the queues in a step of ``nodes``.
 
         The others may not know of a new node yet, so it gets positions that they will not reach in this step.
         """
-        lanes = dict(self._lanes)
-        for node in sorted(set(nodes) - lanes.keys()):
+        queues = dict(self._queues)
+        for node in sorted(set(nodes) - queues.keys()):
             spare_counts = {
-                other: count(lane) - self._appetites.get(other, 0) for other, lane in lanes.items()
+                other: count(queue) - self._appetites.get(other, 0) for other, queue in queues.items()
             }
-            giver = max(sorted(lanes), key=spare_counts.__getitem__)
+            giver = max(sorted(queues), key=spare_counts.__getitem__)
             num_given = max(spare_counts[giver] + 1, 0) // 2
-            lanes[giver], lanes[node] = cut(lanes[giver], count(lanes[giver]) - num_given)
-        return lanes
+            queues[giver], queues[node] = cut(queues[giver], count(queues[giver]) - num_given)
+        return queues
 
     def advance(self, read_counts: Mapping[int, int], appetites: Mapping[int, int]) -> None:
-        """Ends a step in which the nodes have read so many positions of their lanes."""
-        lanes = self.find_lanes(list(read_counts))
-        self._lanes = {node: cut(lane, read_counts.get(node, 0))[1] for node, lane in lanes.items()}
+        """Ends a step in which the nodes have read so many positions of their queues."""
+        queues = self.find_queues(list(read_counts))
+        self._queues = {node: cut(queue, read_counts.get(node, 0))[1] for node, queue in queues.items()}
         self._appetites = {node: max(1, appetite) for node, appetite in appetites.items()}
-        has_lost_node = self._lanes.keys() != appetites.keys()
-        if has_lost_node or any(count(self._lanes[node]) < appetites[node] for node in appetites):
-            unread = chain.from_iterable(self._lanes.values())
+        has_lost_node = self._queues.keys() != appetites.keys()
+        if has_lost_node or any(count(self._queues[node]) < appetites[node] for node in appetites):
+            unread = chain.from_iterable(self._queues.values())
             self._divide(sorted(unread, key=lambda span: span.start), self._appetites)
 
     def _count_unread(self) -> int:
-        return sum(map(count, self._lanes.values()))
+        return sum(map(count, self._queues.values()))
 
-    def _divide(self, unread: Lane, appetites: Mapping[int, int]) -> None:
-        """Makes lanes that last for equally many steps."""
+    def _divide(self, unread: Queue, appetites: Mapping[int, int]) -> None:
+        """Makes queues that last for equally many steps."""
         nodes = sorted(appetites)
         total = count(unread)
         lengths = {node: total * appetites[node] // sum(appetites.values()) for node in nodes}
         for node in nodes[: total - sum(lengths.values())]:
             lengths[node] += 1
-        self._lanes = {}
+        self._queues = {}
         for node in nodes:
-            self._lanes[node], unread = cut(unread, lengths[node])
+            self._queues[node], unread = cut(unread, lengths[node])
 
     def state_dict(self) -> DivisionState:
         return DivisionState(
             epoch=self.epoch,
             size=self.size,
             num_columns=self.num_columns,
-            lanes={node: [(span.start, span.stop) for span in lane] for node, lane in self._lanes.items()},
+            queues={
+                node: [(span.start, span.stop) for span in queue] for node, queue in self._queues.items()
+            },
             appetites=dict(self._appetites),
         )
 
@@ -131,5 +133,5 @@ class Division:
         self.epoch = state["epoch"]
         self.size = state["size"]
         self.num_columns = state["num_columns"]
-        self._lanes = {node: [range(*ends) for ends in lane] for node, lane in state["lanes"].items()}
+        self._queues = {node: [range(*ends) for ends in queue] for node, queue in state["queues"].items()}
         self._appetites = dict(state["appetites"])

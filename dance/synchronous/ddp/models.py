@@ -43,8 +43,8 @@ def find_models(model: nn.Module, optimizers: Sequence[Optimizer]) -> Models:
         for param in module.parameters():
             owners.setdefault(param, name)
     for optimizer in optimizers:
-        for param in list_params(optimizer):
-            owners.setdefault(param, names[0])
+        for optimized in list_params(optimizer):
+            owners.setdefault(optimized, names[0])
     params = {name: [param for param, owner in owners.items() if owner == name] for name in names}
     return Models(root=root, called=dict(zip(names, modules, strict=True)), params=params)
 

@@ -1,4 +1,4 @@
-"""`LaneReader`: loads the batches of one rank from the lane of its node."""
+"""`QueueReader`: loads the batches of one rank from the queue of its node."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch.utils.data import BatchSampler, DistributedSampler
 
 from dance.distributed.members import Machine
 from dance.synchronous.ddp import division
-from dance.synchronous.ddp.division import Division, Lane
+from dance.synchronous.ddp.division import Division, Queue
 from dance.synchronous.loading import is_stream, load_batches, seed_epoch, unwrap_loader
 
 _LEAST_BATCH = 2  # BatchNorm refuses a single example
@@ -27,11 +27,11 @@ class Reading(NamedTuple):
     signature: int = 0
 
 
-class LaneReader:
+class QueueReader:
     """Reads with the dataset, the order and the batch size of ``loader``.
 
     A position stands for an example, or for a whole batch of a custom batch sampler. The ranks of a machine
-    take the positions of its lane in turn.
+    take the positions of its queue in turn.
 
     Attributes:
         num_examples: Those of the last batch.
@@ -55,7 +55,7 @@ class LaneReader:
         self._epoch = -1
         self._order: Sequence[Any] = ()
         self._num_columns = 1
-        self._lane: Lane = []
+        self._queue: Queue = []
         self._num_read = 0  # positions of this rank, in this step
         self._num_batches = 0
         self._expected_batches = 1  # as in the last step
@@ -96,15 +96,15 @@ class LaneReader:
                 f"has {len(self._order)}; give it the dataset with which the epoch began"
             )
         self._num_columns = shared.num_columns
-        self._lane = shared.find_lanes(nodes)[self._node]
+        self._queue = shared.find_queues(nodes)[self._node]
         self._expected_batches = self._num_batches or 1
         self._num_read = 0
         self._num_batches = 0
 
     def read(self) -> Any:
-        """Returns the next batch. Beyond the lane it repeats examples, as DistributedSampler does."""
+        """Returns the next batch. Beyond the queue it repeats examples, as DistributedSampler does."""
         size = self._choose_size()
-        indices = self._find_indices(self._lane, self._num_read, size)
+        indices = self._find_indices(self._queue, self._num_read, size)
         self._num_read += size
         self._num_batches += 1
         if next(self._plan, None) != indices:
@@ -116,30 +116,30 @@ class LaneReader:
         """The last step of an epoch has smaller batches, but as many as the script accumulates."""
         if self.drops_last:
             return self._batch_size
-        num_left = math.ceil(division.count(self._lane) / self._machine.size) - self._num_read
+        num_left = math.ceil(division.count(self._queue) / self._machine.size) - self._num_read
         size = math.ceil(num_left / max(1, self._expected_batches - self._num_batches))
         return min(self._batch_size, max(_LEAST_BATCH, size))
 
     def _restart(self, indices: list[Any]) -> None:
-        """Lets new workers load ``indices``, and then the lane's further batches."""
-        lane = self._lane
+        """Lets new workers load ``indices``, and then the queue's further batches."""
+        queue = self._queue
         starts = count(self._num_read, self._batch_size)
-        later_indices = (self._find_indices(lane, start, self._batch_size) for start in starts)
+        later_indices = (self._find_indices(queue, start, self._batch_size) for start in starts)
         self._plan, loaded_indices = tee(later_indices)
         seed = zlib.crc32(repr((self._seed, self._epoch, indices)).encode())
         self._batches = load_batches(self._loader, chain([indices], loaded_indices), seed)
 
-    def _find_indices(self, lane: Lane, start: int, size: int) -> list[Any]:
-        """Returns the dataset's indices of ``size`` of this rank's positions in ``lane``."""
+    def _find_indices(self, queue: Queue, start: int, size: int) -> list[Any]:
+        """Returns the dataset's indices of ``size`` of this rank's positions in ``queue``."""
         num_ranks = self._machine.size
-        _, rest = division.cut(lane, start * num_ranks)
+        _, rest = division.cut(queue, start * num_ranks)
         padding = (position % len(self._order) for position in count())
         positions = islice(chain(*rest, padding), self._machine.index, size * num_ranks, num_ranks)
         entries = [self._order[self._transpose(position)] for position in positions]
         return entries if self._plain_sampler is not None else list(chain.from_iterable(entries))
 
     def _transpose(self, position: int) -> int:
-        """Lets equal lanes take the examples in turn, so that a step has the same ones as under DDP."""
+        """Lets equal queues take the examples in turn, so that a step has the same ones as under DDP."""
         short_length, num_long = divmod(len(self._order), self._num_columns)
         if position < num_long * (short_length + 1):
             column, row = divmod(position, short_length + 1)
@@ -151,8 +151,11 @@ class LaneReader:
         with seed_epoch(self._loader, self._seed, self._epoch):
             if self._plain_sampler is None:
                 return [list(indices) for indices in self._loader.batch_sampler or ()]
-            sampler = self._plain_sampler.sampler
-            if type(sampler) is DistributedSampler:
+            sampler: Iterable[Any] = self._plain_sampler.sampler
+            if (
+                isinstance(sampler, DistributedSampler)
+                and type(sampler).__iter__ is DistributedSampler.__iter__
+            ):
                 sampler = DistributedSampler(sampler.dataset, 1, 0, sampler.shuffle, sampler.seed)
                 sampler.set_epoch(self._epoch)
             return list(sampler)

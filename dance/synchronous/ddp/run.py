@@ -21,7 +21,7 @@ from dance.lowrank.settings import may_be_late
 from dance.synchronous.attachment import check_arguments
 from dance.synchronous.compression import parse_codec
 from dance.synchronous.ddp.models import find_models
-from dance.synchronous.ddp.reader import LaneReader
+from dance.synchronous.ddp.reader import QueueReader
 from dance.synchronous.ddp.worker import Worker, WorkerState
 from dance.synchronous.training_state import Stateful
 
@@ -37,7 +37,7 @@ def make_worker(
     check_arguments(model, optimizers, members)
     settings = parse_codec(codec)
     worker = Worker(find_models(model, optimizers), optimizers, members, settings, LookAhead(look_ahead))
-    if not members.machine.is_leader:
+    if not members.machine.is_delegate:
         return worker
     numel = sum(param.numel() for param in model.parameters() if param.requires_grad)
     line = (
@@ -179,7 +179,7 @@ class ElasticRun:
                 "`for epoch in run.epochs(count)`, and read validation data with its own loader"
             )
         assert epoch is not None
-        reader = LaneReader(loader, worker.machine, self.members.node)
+        reader = QueueReader(loader, worker.machine, self.members.node)
         while not worker.division.is_over(drops_last=reader.drops_last):
             worker.meet()
             if worker.division.epoch != epoch:  # the others have gone on while this machine was away
@@ -187,7 +187,7 @@ class ElasticRun:
             yield from self._read_step(reader)
         worker.division.go_to_epoch(epoch + 1)
 
-    def _read_step(self, reader: LaneReader) -> Iterator[Any]:
+    def _read_step(self, reader: QueueReader) -> Iterator[Any]:
         worker = self._worker
         worker.reader = reader
         try:

@@ -23,7 +23,7 @@ from dance.synchronous.ddp.backward import BackwardWatch
 from dance.synchronous.ddp.collectives import ScriptCollectives
 from dance.synchronous.ddp.division import Division, DivisionState
 from dance.synchronous.ddp.models import Models, ModelState
-from dance.synchronous.ddp.reader import LaneReader, Reading
+from dance.synchronous.ddp.reader import QueueReader, Reading
 from dance.synchronous.ddp.start import OwnStart
 from dance.synchronous.lockstep import Lockstep, LockstepState
 from dance.synchronous.loop import Loop, Quorum
@@ -38,7 +38,7 @@ _ADVICE = (
 
 
 class WorkerState(TypedDict):
-    """What a checkpoint has of a node, beside the script's own objects. Only a leader has a ``lockstep``."""
+    """What a checkpoint has of a node, beside the script's own objects. Only a delegate has a ``lockstep``."""
 
     node: int
     data: DivisionState
@@ -68,18 +68,18 @@ class Worker:
         self.models = models
         self.machine = members.machine
         self.weight: float | None = None
-        self.reader: LaneReader | None = None
+        self.reader: QueueReader | None = None
         self.nodes: tuple[int, ...] = (members.node,)
         self.last_nodes: tuple[int, ...] = ()
         self.num_tokens = 0
         self.division = Division()
-        groups = models.params if self.machine.is_leader else {}
+        groups = models.params if self.machine.is_delegate else {}
         self.state = ModelState(models.root, optimizers, groups, codec=codec, look_ahead=look_ahead)
         self.state.objects["dance_data"] = self.division
         self.state.advice = _ADVICE
         self._patches = PatchSet()
         self._step: _Step | None = None
-        self._needs_state = True  # whether the leader must give its state to its ranks
+        self._needs_state = True  # whether the delegate must give its state to its ranks
         self._own_start: OwnStart | None = None
         self._has_warned = False
         self._has_steps_without_round = False
@@ -102,7 +102,7 @@ class Worker:
         return [name for name, params in self.models.params.items() if not own_params.isdisjoint(params)]
 
     def _make_loop(self) -> Loop | None:
-        if not self.machine.is_leader:
+        if not self.machine.is_delegate:
             self.state.start_look_ahead()
             self._patches.on_undo(self.state.look_ahead.close)
             return None
@@ -116,7 +116,7 @@ class Worker:
             self._loop.connect()
             replaced = self._loop.lockstep.team.equalize()
             self._own_start = None if replaced is None else OwnStart(self.state, replaced)
-        self._follow_leader(gives_state=True)
+        self._follow_delegate(gives_state=True)
 
     # ------------------------------------------------------------------------------------------------- steps
 
@@ -159,7 +159,7 @@ class Worker:
             self._loop.meet()
             gives_state |= team.arrived is not None
         self.collectives.has_started = True
-        self._follow_leader(gives_state=gives_state)
+        self._follow_delegate(gives_state=gives_state)
 
     def begin_step(self, total: float) -> bool:
         """Begins the run's step, if that is below ``total``. If not, all ranks end with equal tensors."""
@@ -175,7 +175,7 @@ class Worker:
         """Ends a loop of ``total`` steps, just after `meet`. Returns False if this node must meet again."""
         is_done = bool(self.machine.tell(self._loop is not None and self._loop.equalize(total)))
         if is_done:
-            self._follow_leader(gives_state=True)
+            self._follow_delegate(gives_state=True)
         return is_done
 
     def open_step(self) -> None:
@@ -226,7 +226,7 @@ class Worker:
                 "run.steps(total), or call dance.integrations.attach(trainer, members=members)"
             )
 
-    def _follow_leader(self, *, gives_state: bool) -> None:
+    def _follow_delegate(self, *, gives_state: bool) -> None:
         """Tells the other ranks of the machine who is present, and gives them the tensors that they lack."""
         nodes = () if self._loop is None else self._loop.nodes
         self.nodes, gives_state = self.machine.tell((nodes, gives_state))
@@ -237,9 +237,9 @@ class Worker:
             snapshot = take_state(self.machine.group, 0, lambda _: self.state.snapshot(), most_nbytes)
             self.state.load(cast(Snapshot, snapshot))
             return
-        leader_snapshot = self.state.snapshot()
-        leader_snapshot["method"]["averagers"] = {}
-        give_state(self.machine.group, range(1, self.machine.size), leader_snapshot, None, most_nbytes)
+        delegate_snapshot = self.state.snapshot()
+        delegate_snapshot["method"]["averagers"] = {}
+        give_state(self.machine.group, range(1, self.machine.size), delegate_snapshot, None, most_nbytes)
 
     # --------------------------------------------------------------------------------------------- gradients
 
