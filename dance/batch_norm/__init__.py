@@ -8,8 +8,9 @@ from the same steps, so whatever moves all sites alike cancels, and an old offse
 A layer has other offsets for each call, such as those on real and on generated images. The *norm summary* is
 the vector of a site's recent pairs, and each round replaces it by its mean over the sites.
 
-In reading order: `function` (the passes), `offset` (one pair), `places` (the names of calls), `loss_scale`,
-`layer`, `summary` (the layout of a round), `all_sites` (the interface), `finding` and `heads`.
+In reading order: `function` (the passes), `offset` (one pair), `names`, `order` and `places` (which call is
+which), `loss_scale`, `stub` and `transforms` (how a call arrives), `layer`, `summary` (the layout of a
+round), `agreement`, `all_sites` (the interface), `finding`, `heads` and `migration`.
 """
 
 from dance.batch_norm.all_sites import AllSitesNorm, NormState

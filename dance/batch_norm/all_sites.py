@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-import warnings
-import weakref
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TypedDict
 
 import torch
 from torch import Tensor, nn
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from dance.batch_norm import migration
+from dance.batch_norm.agreement import Agreement
 from dance.batch_norm.finding import BatchNorm, count_channels, is_batch_norm, list_running_statistics
-from dance.batch_norm.layer import RUNNING, SharedLayer, is_moments
+from dance.batch_norm.layer import LayerState, SharedLayer
+from dance.batch_norm.names import RUNNING, decode_call
 from dance.batch_norm.offset import OffsetState, Pair
 from dance.batch_norm.places import Places
 from dance.batch_norm.summary import Key, Layout, LayoutState, Vector
 
 _MAX_IDLE_STEPS = 200  # a call that no site has made for so long leaves the summary
 _MAX_WAITING_STEPS = 16  # until the pairs of a step leave the device
-_MAX_ROUNDS_APART = 5  # in which the sites may have no backward pass in common
-_USUAL_MAX_PAIRS = 48  # of a layer; a discriminator with a penalty has about ten
+_MAX_ABSENT_STEPS = 10  # of a main call, while its layer gets others
+_USUAL_MAX_PAIRS = 96  # of a layer; each step of a critic with a penalty has about ten
 
 
 class NormState(TypedDict):
@@ -31,6 +31,7 @@ class NormState(TypedDict):
     offsets: list[OffsetState]
     idle_steps: list[int | None]
     summary: Tensor | None
+    layers: list[LayerState]  # missing in version 0.7.0
 
 
 class AllSitesNorm:
@@ -69,11 +70,10 @@ class AllSitesNorm:
         self._layout = Layout([layer.channels for layer in self._layers], tracking)
         self._summary: Vector | None = None  # the latest, until its round ends
         self._steps = 0
-        self._rounds_apart = 0
+        self._agreement = Agreement(self._layers, is_exact=bool(norms) and set(norms) <= set(exact))
         most_values = _USUAL_MAX_PAIRS * sum(1 + 2 * layer.channels for layer in self._layers)
         self.usual_max_numel = self.numel + most_values
         """A length of the summary that only a script with very many calls exceeds."""
-        self._remove_hook = _forget_repeats_after_steps(self._layers)
 
     @property
     def numel(self) -> int:
@@ -84,6 +84,12 @@ class AllSitesNorm:
         """Sets the weight of this site in exact layers, in any unit. By default all sites count equally."""
         for layer in self._layers:
             layer.share = share
+
+    def spare_own_statistics(self, modules: Sequence[nn.Module]) -> None:
+        """Leaves those layers of ``modules`` plain that normalize by their own batch at test time too."""
+        parts = {part for module in modules for part in module.modules()}
+        for layer in self._layers:
+            layer.spares_own_statistics = layer.module in parts
 
     def set_active(self, is_active: bool) -> None:
         """Makes the layers compute as plain ones do, or see all sites again. They keep their offsets."""
@@ -109,12 +115,17 @@ class AllSitesNorm:
     def _collect_pairs(self) -> dict[Key, Pair]:
         pairs = {}
         for index, layer in enumerate(self._layers):
+            layer.notice_plain_calls()
             running = list_running_statistics(layer.module)
             if running and layer.idle_steps is not None and layer.idle_steps <= _MAX_IDLE_STEPS:
                 pairs[Key(index, RUNNING)] = torch.stack(running).cpu().double().numpy()
+            layer_idle_steps = min((offset.idle_steps for offset in layer.offsets.values()), default=0)
             for name, offset in layer.offsets.items():
                 recent = offset.compute_recent()
-                if recent is not None and offset.idle_steps <= _MAX_IDLE_STEPS:
+                call = decode_call(name)
+                is_main = call is not None and call.is_main
+                has_ended = is_main and offset.idle_steps > layer_idle_steps + _MAX_ABSENT_STEPS
+                if recent is not None and offset.idle_steps <= _MAX_IDLE_STEPS and not has_ended:
                     pairs[Key(index, name)] = recent
         return pairs
 
@@ -137,23 +148,12 @@ class AllSitesNorm:
             if key.name == RUNNING:
                 for buffer, values in zip(list_running_statistics(layer.module), pair, strict=False):
                     buffer.copy_(torch.from_numpy(values))
-            elif key in own:
+            elif key in own and key.name in layer.offsets:
                 layer.offsets[key.name].compare(own[key], pair)
-        self._check_common_calls(self._layout.read_shares(vector))
+                migration.drop_old_name(key.name, layer.offsets)
+        self._agreement.check(self._layout.read_shares(vector), self._steps)
         self._layout.advance(vector, joined)
         self._summary = None
-
-    def _check_common_calls(self, shares: Mapping[Key, float]) -> None:
-        """Warns once if no backward pass is made by all sites that have running statistics."""
-        passes = [share for key, share in shares.items() if not is_moments(key.name)]
-        is_apart = bool(passes) and max(passes) < 0.999 * max(shares.values())
-        self._rounds_apart = self._rounds_apart + 1 if is_apart else 0
-        if self._rounds_apart == _MAX_ROUNDS_APART:
-            warnings.warn(
-                "dance: the sites call their networks from lines that differ in their text, so BatchNorm "
-                "does not see the batches of all sites; let all sites train by the same lines",
-                stacklevel=3,
-            )
 
     def shared_state(self) -> LayoutState:
         """Returns what is equal at all sites, as tensors and JSON."""
@@ -173,25 +173,37 @@ class AllSitesNorm:
             "offsets": [self._layers[key.layer].offsets[key.name].state_dict() for key in keys],
             "idle_steps": [layer.idle_steps for layer in self._layers],
             "summary": None if self._summary is None else torch.from_numpy(self._summary.copy()),
+            "layers": [layer.state_dict() for layer in self._layers],
         }
 
     def load_state_dict(self, state: NormState) -> None:
+        self._load_layers(state)
+        self._layout.load_state_dict(state["layout"])
+        self._summary = None if state["summary"] is None else state["summary"].cpu().numpy().copy()
+
+    def load_offsets(self, state: NormState) -> None:
+        """Loads a state of any step, which the other sites need not have. It keeps the shared state."""
+        self._load_layers(state)
+        for layer in self._layers:
+            for offset in layer.offsets.values():
+                offset.restart_average()  # the others' may be of later steps
+
+    def _load_layers(self, state: NormState) -> None:
         if len(state["idle_steps"]) != len(self._layers):
             raise ValueError(
                 f"the state is of {len(state['idle_steps'])} BatchNorm layers, but the networks have "
                 f"{len(self._layers)}; load it into the networks that saved it"
             )
-        self._layout.load_state_dict(state["layout"])
         for layer, idle_steps in zip(self._layers, state["idle_steps"], strict=True):
             layer.offsets.clear()
             layer.idle_steps = idle_steps
         for (index, name), offset_state in zip(state["keys"], state["offsets"], strict=True):
             self._layers[index].find_offset(name).load_state_dict(offset_state)
-        self._summary = None if state["summary"] is None else state["summary"].cpu().numpy().copy()
+        for index, layer in enumerate(self._layers):
+            layer.load_state_dict(state["layers"][index] if "layers" in state else None)
 
     def remove(self) -> None:
         """Gives the layers their plain ``forward`` back."""
-        self._remove_hook()
         for layer in self._layers:
             layer.remove()
 
@@ -206,14 +218,3 @@ def _check_parts(parts: Sequence[nn.Module]) -> None:
             raise ValueError("BatchNorm cannot see all sites within nn.DataParallel; use a process per GPU")
         if _is_local_norm(part) and count_channels(part) == 0:
             raise ValueError(f"{type(part).__name__} has no size yet; call the network once before attach")
-
-
-def _forget_repeats_after_steps(layers: Sequence[SharedLayer]) -> Callable[[], None]:
-    """Lets several critic steps share their offsets. Returns the function that ends this."""
-    alive = weakref.WeakSet(layers)  # the hook is global, and must not keep a network
-
-    def forget(*_: object) -> None:
-        for layer in alive:
-            layer.forget_repeats()
-
-    return register_optimizer_step_post_hook(forget).remove if layers else lambda: None

@@ -45,6 +45,13 @@ def count_channels(norm: nn.Module) -> int:
     return norm.num_features if isinstance(norm, BatchNorm) else len(_list_vectors(norm)[0])
 
 
+def count_batches(norm: nn.Module) -> int:
+    """Returns torch's count of the batches in the running statistics; 0 if ``norm`` has none."""
+    if not isinstance(norm, BatchNorm) or norm.num_batches_tracked is None:
+        return 0
+    return int(norm.num_batches_tracked)
+
+
 def list_running_statistics(norm: nn.Module) -> list[Tensor]:
     """Returns mean and variance, if ``norm`` has torch's. Those of functional layers are ordinary buffers."""
     if not isinstance(norm, BatchNorm) or norm.running_mean is None or norm.running_var is None:

@@ -16,8 +16,9 @@ from typing import Any, Protocol, TypeAlias
 
 import torch
 from torch import Tensor
-from torch.autograd.function import once_differentiable
 from torch.nn import functional as F  # noqa: N812
+
+from dance.batch_norm.transforms import is_vectorized
 
 Vectors: TypeAlias = Sequence[Tensor] | Tensor  # with a value per channel; a matrix has them as its rows
 
@@ -30,6 +31,9 @@ class Call(Protocol):
 
     def exchange_for_offset(self, stage: str, sums: Vectors) -> Tensor | None:
         """Returns what `join_sums` would add to ``sums``, or None for nothing."""
+
+    def estimate_alone(self, sums: Tensor) -> Tensor:
+        """Does what `join_sums` can do for a batch of sums, which has neither offsets nor messages."""
 
 
 class _Normalize(torch.autograd.Function):
@@ -57,7 +61,7 @@ class _Normalize(torch.autograd.Function):
         kind = "graph" if torch.is_grad_enabled() else "backward"
         stage = f"{kind} {ctx.passes[kind]}"
         ctx.passes[kind] += 1
-        if torch.is_grad_enabled():
+        if torch.is_grad_enabled() or is_vectorized(grad):
             grads = _differentiate_in_graph(grad, batch, weight, ctx.moments, ctx.eps, ctx.call, stage)
         else:
             statistics = (*ctx.moments, ctx.inverse_std)
@@ -90,7 +94,7 @@ def _differentiate(
 def _differentiate_in_graph(
     grad: Tensor, batch: Tensor, weight: Tensor, moments: Vectors, eps: float, call: Call, stage: str
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Does the same by operations that can be differentiated once more."""
+    """Does the same by operations that can be differentiated and vectorized."""
     dims = [0, *range(2, batch.ndim)]
     shape = [-1] + [1] * (batch.ndim - 2)
     moments = torch.stack([*moments])
@@ -99,14 +103,14 @@ def _differentiate_in_graph(
     squares = (values - moments[0].view(shape)).square()
     own_moments = torch.stack([values.mean(dims), squares.mean(dims)])
     mean, variance = _join(own_moments, moments, call, f"{stage} moments")
+    variance = variance - (mean - moments[0]).square()  # zero, but not its second derivative
     inverse_std = (variance + eps).rsqrt()
     normalized = (values - mean.view(shape)) * inverse_std.view(shape)
 
     own_sums = torch.stack([grad.sum(dims), (grad * normalized).sum(dims)])
     # A penalty differentiates the sum of the scores, not their mean, so these sums grow with the batch.
     own_means = own_sums / count_values(batch)
-    means = call.join_sums(stage, own_means.detach())
-    shift, slope = _join(own_means, means, call, f"{stage} sums")
+    shift, slope = _join_sums(own_means, call, stage, f"{stage} sums")
     centered = grad - torch.addcmul(shift.view(shape), normalized, slope.view(shape))
     grad_batch = centered * (weight * inverse_std).view(shape)
     return grad_batch.to(batch.dtype), own_sums[1], own_sums[0]
@@ -122,12 +126,25 @@ class _Joined(torch.autograd.Function):
         return joined.clone()
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        return ctx.call.join_sums(ctx.stage, grad), None, None, None
+        stage = f"{ctx.stage} graph" if torch.is_grad_enabled() else ctx.stage
+        return _join_sums(grad, ctx.call, stage, f"{stage} sums"), None, None, None
 
 
-_join: Callable[[Tensor, Tensor, Call, str], Tensor] = _Joined.apply
+def _join(own: Tensor, joined: Tensor, call: Call, stage: str) -> Tensor:
+    if is_vectorized(own):
+        return joined + (own - own.detach())
+    result: Tensor = _Joined.apply(own, joined, call, stage)  # type: ignore[no-untyped-call]
+    return result
+
+
+def _join_sums(own: Tensor, call: Call, stage: str, next_stage: str) -> Tensor:
+    """Returns the mean of ``own`` over the sites. The gradient of that mean is joined in ``next_stage``."""
+    if is_vectorized(own):
+        return call.estimate_alone(own)
+    return _join(own, call.join_sums(stage, own.detach()), call, next_stage)
+
+
 normalize: Callable[[Tensor, Tensor, Tensor | None, Vectors, float, Call], Tensor] = _Normalize.apply
 
 

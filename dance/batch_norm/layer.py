@@ -1,42 +1,38 @@
-"""Makes one BatchNorm layer see all sites, while it trains.
-
-The layer's own ``forward`` still runs, so a subclass keeps what it adds. Only its call of ``F.batch_norm``
-is replaced.
-"""
+"""Makes one BatchNorm layer see all sites, while it trains."""
 
 from __future__ import annotations
 
 import warnings
-import zlib
-from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import TypedDict
 
 import torch
 from torch import Tensor, nn
-from torch._compile import _disable_dynamo
 from torch.nn import functional as F  # noqa: N812
-from torch.overrides import TorchFunctionMode
 
-from dance.base.patching import PatchSet
-from dance.batch_norm.finding import count_channels, is_own_call
+from dance.batch_norm import migration
+from dance.batch_norm.finding import count_batches, count_channels, is_own_call
 from dance.batch_norm.function import Vectors, count_values, get_ones, normalize
 from dance.batch_norm.loss_scale import LOSS_SCALE
+from dance.batch_norm.names import is_moments, name_sums
 from dance.batch_norm.offset import Offset
+from dance.batch_norm.order import CallOrder, OrderState
 from dance.batch_norm.places import Places
+from dance.batch_norm.stub import Stub
+from dance.batch_norm.transforms import find_transform, warn_about_transform
 
-RUNNING = 1  # the name of the layer's running statistics
-
-# A loop may pass real and generated batches at one place, so repeated calls differ until an optimizer steps.
-# This limit bounds the summary, and keeps cycles of two and of three calls apart.
-_MAX_REPEATS = 6
 _MAX_RECOMPUTED_CALLS = 32
 
 
-def is_moments(name: int) -> bool:
-    """Returns whether a pair's 32-bit name is that of moments, and not of sums."""
-    return name % 2 == 1
+class LayerState(TypedDict):
+    """The saved state of a `SharedLayer`, without its offsets."""
+
+    order: OrderState
+    old_calls: list[int]
+    has_had_batch: bool
 
 
 @dataclass
@@ -44,6 +40,7 @@ class _Call:
     """A call of ``layer``, as its backward passes need it."""
 
     layer: SharedLayer
+    place: int
     name: int
     own_moments: Vectors
     moments: Vectors
@@ -55,7 +52,13 @@ class _Call:
         offset = self.exchange_for_offset(stage, sums)
         return sums if offset is None else sums + offset
 
+    def estimate_alone(self, sums: Tensor) -> Tensor:
+        self.layer.order.note_backward(self.place)
+        warn_about_transform("a vectorized backward pass")
+        return sums
+
     def exchange_for_offset(self, stage: str, sums: Vectors) -> Tensor | None:
+        self.layer.order.note_backward(self.place)
         scale = LOSS_SCALE.read(sums[0])
         offset = self._find_difference(stage, sums if scale is None else torch._foreach_div([*sums], scale))
         return offset if scale is None or offset is None else offset * scale
@@ -64,7 +67,7 @@ class _Call:
         if self.is_exact:
             sums = torch.stack([*sums])
             return self.layer.average(sums)[0].to(sums.dtype) - sums
-        offset = self.layer.find_offset(zlib.crc32(stage.encode(), self.name) & ~1)
+        offset = self.layer.find_offset(name_sums(self.name, stage))
         offset.record(sums, is_single=self.is_single)
         return offset.find_difference(sums, is_single=self.is_single)
 
@@ -78,20 +81,22 @@ class SharedLayer:
         self.offsets: dict[int, Offset] = {}
         self.share = 1.0
         self.idle_steps: int | None = None  # since it has last changed its running statistics
+        self.order = CallOrder()
+        self.spares_own_statistics = False
+        """Whether it stays plain if it would normalize by its own batch at test time too."""
         self._places = places
         self._add_up = add_up
-        self._repeats: Counter[int] = Counter()
         self._calls: deque[_Call] = deque(maxlen=_MAX_RECOMPUTED_CALLS)
-        if isinstance(vars(module).get("forward"), _Forward):  # of an earlier run
-            vars(module)["forward"].layer.remove()
-        self._stub = _Forward(self)
-        self._patches = PatchSet()
-        self._patches.set(module, "forward", self._stub)
+        self._old_calls: list[int] = []  # of version 0.7.0, until new ones inherit their offsets
+        self._has_had_batch = False  # of more than one image, in training
+        self._was_spared = False
+        self._counted_batches = count_batches(module)
+        self._stub = Stub(module, self.normalize)
+        self._stub.patches.on_undo(partial(self.set_active, False))
         self.set_active(True)
 
     def remove(self) -> None:
-        self._patches.undo()
-        self.set_active(False)  # for a wrapper that has kept it
+        self._stub.remove()
 
     def set_active(self, is_active: bool) -> None:
         self._stub.is_active = is_active
@@ -106,15 +111,25 @@ class SharedLayer:
             self.offsets[name] = Offset(self.channels, is_moments=is_moments(name))
         return self.offsets[name]
 
-    def forget_repeats(self) -> None:
-        self._repeats.clear()
+    def split_call(self, name: int) -> None:
+        """Gives every second call of this name another one. The recent pairs have mixed the two."""
+        self.order.alternating.add(name)
+        for offset in self.offsets.values():
+            offset.restart_average()
+
+    def notice_plain_calls(self) -> None:
+        """Counts the running statistics as changed if torch has moved them, as in a full graph."""
+        counted_batches = count_batches(self.module)
+        if self.module.training and counted_batches != self._counted_batches:
+            self.idle_steps = 0
+        self._counted_batches = counted_batches
 
     def end_step(self) -> None:
-        self._repeats.clear()
+        self.order.end_step()
         self._calls.clear()
         if self.idle_steps is not None:
             self.idle_steps += 1
-        for offset in self.offsets.values():
+        for offset in set(self.offsets.values()):  # an inherited one has two names
             offset.idle_steps += 1
 
     def normalize(
@@ -129,7 +144,7 @@ class SharedLayer:
         eps: float = 1e-5,
     ) -> Tensor:
         """Stands in for ``F.batch_norm``, whose arguments it has."""
-        if not training or not is_own_call(self.module, running_mean) or not self._fits(input):
+        if not training or not self._is_shared(input, running_mean, weight, bias):
             return F.batch_norm(input, running_mean, running_var, weight, bias, training, momentum, eps)
         dtype = torch.float64 if input.dtype == torch.float64 else torch.float32
         own = _compute_moments(input.detach(), dtype)
@@ -144,6 +159,37 @@ class SharedLayer:
         weight = get_ones(self.channels, dtype, input.device) if weight is None else weight.to(dtype)
         bias = None if bias is None else bias.to(dtype)
         return normalize(input, weight, bias, call.moments, eps, call)
+
+    def _is_shared(
+        self, batch: Tensor, running_mean: Tensor | None, weight: Tensor | None, bias: Tensor | None
+    ) -> bool:
+        """Returns whether this call in train mode sees all sites, and tells the user why not."""
+        if not is_own_call(self.module, running_mean):
+            return False
+        transform = find_transform([batch, weight, bias])
+        if transform is not None:
+            warn_about_transform(transform)
+            return False
+        return self._fits(batch) and not self._is_spared(batch, running_mean)
+
+    def _is_spared(self, batch: Tensor, running_mean: Tensor | None) -> bool:
+        """Offsets end with the training, so a layer that goes on without running statistics must have none.
+
+        A layer that trains on single images is an instance norm, and is used so at test time.
+        """
+        is_one_image = len(batch) == 1 and count_values(batch) > 1
+        if not is_one_image and _expects_backward():
+            self._has_had_batch = True
+        is_instance_norm = (is_one_image or self._was_spared) and not self._has_had_batch
+        is_spared = self.spares_own_statistics and (running_mean is None or is_instance_norm)
+        if is_spared and not self._was_spared:
+            self._was_spared = True
+            warnings.warn(
+                "dance: a generator's BatchNorm that gets single images or has no running statistics sees "
+                'only its own batch, as at test time; pass batch_norm="all-sites" or "local" to choose',
+                stacklevel=1,
+            )
+        return is_spared
 
     def _fits(self, batch: Tensor) -> bool:
         if batch.shape[1] != self.channels:
@@ -169,18 +215,19 @@ class SharedLayer:
         """Returns the call with the moments of all sites."""
         LOSS_SCALE.note_forward()
         place = self._places.find()
-        repeat = self._repeats[place] % _MAX_REPEATS
-        self._repeats[place] += 1
-        name = zlib.crc32(bytes([repeat]), place) | 1
+        call_name = self.order.name_call(place, has_graph=_expects_backward())
+        name = call_name.encode()
         # A call without gradients may be one site's alone, as for samples, and so waits for nobody.
         is_exact = self._add_up is not None and _expects_backward()
         if is_exact:
             *moments, unbiased_variance = self._join_exactly(own, count)
         else:
+            if self._old_calls and name not in self.offsets:
+                migration.inherit(call_name, self._old_calls, self.offsets)
             offset = self.find_offset(name)
             offset.record(own, is_single=count == 1)
             *moments, unbiased_variance = offset.join_moments(own, count)
-        return _Call(self, name, own, moments, unbiased_variance, is_exact, count == 1)
+        return _Call(self, place, name, own, moments, unbiased_variance, is_exact, count == 1)
 
     def _join_exactly(self, own: Vectors, count: int) -> Vectors:
         own_mean, own_variance = torch.stack([*own]).double()
@@ -199,6 +246,24 @@ class SharedLayer:
         total = self._add_up(message.mul_(self.share))
         return (total[2:] / total[0]).view(pair.shape), total[1] / total[0].square()
 
+    def state_dict(self) -> LayerState:
+        return {
+            "order": self.order.state_dict(),
+            "old_calls": list(self._old_calls),
+            "has_had_batch": self._has_had_batch,
+        }
+
+    def load_state_dict(self, state: LayerState | None) -> None:
+        """Follows the loading of the offsets. Version 0.7.0 has saved nothing but those."""
+        self.order = CallOrder()
+        self._counted_batches = count_batches(self.module)
+        if state is None:
+            self._old_calls = migration.list_old_calls(self.offsets)
+            return
+        self.order.load_state_dict(state["order"])
+        self._old_calls = list(state["old_calls"])
+        self._has_had_batch = state["has_had_batch"]
+
 
 def _compute_moments(batch: Tensor, dtype: torch.dtype) -> Vectors:
     """Returns mean and variance. The CPU computes them in ``dtype`` only if it gets such buffers to fill."""
@@ -211,45 +276,3 @@ def _expects_backward() -> bool:
     if torch.is_grad_enabled():
         return True
     return not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
-
-
-class _Replacement(TorchFunctionMode):
-    """Within this context ``normalize`` runs in place of ``F.batch_norm``."""
-
-    def __init__(self, normalize: Callable[..., Tensor]) -> None:
-        super().__init__()
-        self._normalize = normalize
-
-    def __torch_function__(
-        self,
-        func: Callable[..., Any],
-        types: object,
-        args: Sequence[object] = (),
-        kwargs: Mapping[str, object] | None = None,
-    ) -> object:
-        function = self._normalize if func is F.batch_norm else func
-        return function(*args, **(kwargs or {}))
-
-
-class _Forward:
-    """The ``forward`` of a layer. A copy or a pickle of the layer gets the plain method."""
-
-    def __init__(self, layer: SharedLayer) -> None:
-        self.layer = layer
-        self.is_active = True
-        self._module = layer.module
-        self._forward: Callable[..., object] = layer.module.forward
-        self.__wrapped__ = layer.module.forward  # gives `inspect` the signature
-
-    def __call__(self, *args: object, **kwargs: object) -> object:
-        if not self.is_active or not self._module.training:
-            return self._forward(*args, **kwargs)
-        return self._train(*args, **kwargs)
-
-    @_disable_dynamo  # unlike the public decorator, it does not import the compiler at once
-    def _train(self, *args: object, **kwargs: object) -> object:
-        with _Replacement(self.layer.normalize):
-            return self._forward(*args, **kwargs)
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return getattr, (self._module, "forward")

@@ -17,6 +17,10 @@ Pair: TypeAlias = NDArray[np.float64]  # of shape (2, channels)
 
 _RATE = 0.1  # the weight of the latest batch in the recent pair
 _MAX_RECORDS = 256  # that wait on the device
+# Batches alternate if so many in a row are so much nearer to the last but one than to the last.
+_ALTERNATING_BATCHES = 12
+_ALTERNATING_RATIO = 3.0
+_LEAST_TURN = 0.05  # of the deviation within a batch; above all roundings
 
 
 class OffsetState(TypedDict):
@@ -39,7 +43,10 @@ class Offset:
 
     def __init__(self, channels: int, *, is_moments: bool) -> None:
         self.idle_steps = 0  # since the last record
+        self.alternates = False  # whether two kinds of batches have taken turns
         self._is_moments = is_moments
+        self._last_means: deque[Pair] = deque(maxlen=2)
+        self._turns = 0
         self._records: deque[_Record] = deque(maxlen=_MAX_RECORDS)
         self._count = 0
         self._has_offset = False
@@ -94,7 +101,27 @@ class Offset:
                     self._add(pair, lacks_variance=record.lacks_variance)
         return self._recent if self._count else None
 
+    def _count_turn(self, pair: Pair) -> None:
+        mean, variance = pair
+        if len(self._last_means) == 2:
+            to_last_but_one, to_last = (np.linalg.norm(mean - other) for other in self._last_means)
+            is_turn = to_last > _ALTERNATING_RATIO * to_last_but_one + _LEAST_TURN * np.sqrt(variance.sum())
+            self._turns = self._turns + 1 if is_turn else 0
+            self.alternates |= self._turns >= _ALTERNATING_BATCHES
+        self._last_means.append(mean)
+
+    def restart_average(self) -> None:
+        """Forgets the recent pairs, and keeps the offset."""
+        self._records.clear()
+        self._count = 0
+
+    def suspend(self) -> None:
+        """Leaves this site's pairs as they are, until the next `compare`."""
+        self._has_offset = False
+
     def _add(self, pair: Pair, *, lacks_variance: bool) -> None:
+        if self._is_moments:
+            self._count_turn(pair)
         if lacks_variance and self._count:
             pair[1] = np.square(pair[0] - self._recent[0])
         self._count += 1

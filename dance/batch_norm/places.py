@@ -1,22 +1,22 @@
-"""Names the place in the script from which a network is called, alike at all sites.
+"""Tells apart the places in the script from which a layer is called.
 
-The name hashes the text of the calling lines, so paths and line numbers may differ. It leaves out the lines
-of the networks, those of torch and dance, and whatever has started the function that attached the networks.
+A place is a number made of the positions in the calling functions. It means nothing at another site, and
+only lets `order` notice that a call recurs. It leaves out the frames of the networks, those of torch and
+dance, and whatever has started the function that attached the networks.
 """
 
 from __future__ import annotations
 
 import inspect
-import linecache
-import zlib
 from collections.abc import Iterable, Iterator
-from types import CodeType, FrameType
+from types import FrameType
 
 from torch import nn
 
 from dance.batch_norm.finding import find_forward_code
 
 _LIBRARIES = ("torch", "dance")
+_PLACES = 1 << 53  # so that JSON keeps them
 
 
 class Places:
@@ -24,41 +24,25 @@ class Places:
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:
         self._forwards = {id(code) for code in map(find_forward_code, modules) if code is not None}
-        self._outer_code = {id(frame.f_code): frame.f_code for frame in _walk() if _is_script(frame)}
-        self._lines: dict[tuple[int, int], bytes] = {}
-        self._known_code: list[CodeType] = []  # keeps the ids in use
+        self._outer_code = {id(frame.f_code): frame.f_code for frame in _walk_script()}
 
     def find(self) -> int:
-        """Returns a hash of the current place."""
-        place = 0
-        for frame in _walk():
+        """Returns the current place."""
+        positions: list[int] = []
+        for frame in _walk_script():
             code_id = id(frame.f_code)
             if code_id in self._forwards:
-                place = 0
+                positions.clear()
                 continue
-            line = self._lines.get((code_id, frame.f_lasti))
-            if line is None:
-                line = self._lines[code_id, frame.f_lasti] = _read_line(frame)
-                self._known_code.append(frame.f_code)
-            place = zlib.crc32(line, place)
+            positions.append(frame.f_lasti)
             if code_id in self._outer_code:
                 break
-        return place
+        return hash(tuple(positions)) % _PLACES  # the hash of integers has no seed
 
 
-def _walk() -> Iterator[FrameType]:
+def _walk_script() -> Iterator[FrameType]:
     frame = inspect.currentframe()
     while frame is not None:
-        yield frame
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
+            yield frame
         frame = frame.f_back
-
-
-def _is_script(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES
-
-
-def _read_line(frame: FrameType) -> bytes:
-    if not _is_script(frame):
-        return b""
-    text = linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0).strip()
-    return f"{frame.f_code.co_name}: {text or frame.f_lineno}\n".encode()

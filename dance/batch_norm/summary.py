@@ -23,7 +23,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dance.batch_norm.layer import is_moments
+from dance.batch_norm.names import is_moments
 from dance.batch_norm.offset import Pair
 
 Vector: TypeAlias = NDArray[np.float32]

@@ -241,33 +241,17 @@ def test_calls_keep_their_offsets_if_others_come_and_go(no_memory: None) -> None
     torch.testing.assert_close(found, expected, **FLOAT32)
 
 
-def test_critic_steps_share_their_entries_and_frozen_layers_have_none() -> None:
+def test_a_loop_has_at_most_six_entries_and_frozen_layers_have_none() -> None:
     sites = Sites(make_network(), [1.0])
     (network,), (norm,) = sites.networks, sites.norms
     frozen = copy.deepcopy(network[1].eval().state_dict())
-    optimizer = torch.optim.SGD(network[7].parameters(), lr=0.1)
     for _ in range(3):
-        for _ in range(5):
+        for _ in range(20):
             plain_loss(network, make_batches()[2]).backward()
-            optimizer.step()
         norm.end_step()
         sites.share()
-    assert norm.numel == 1 + 3 * (1 + 2 * 4)  # running statistics, moments and sums of the second layer
+    assert norm.numel == 1 + (1 + 6 * 2) * (1 + 2 * 4)  # running statistics; moments and sums of each call
     torch.testing.assert_close(network[1].state_dict(), frozen, rtol=0, atol=0)
-
-
-def test_scripts_at_other_paths_and_lines_share_their_calls(tmp_path: Any, no_memory: None) -> None:
-    sites = Sites(make_network())
-    losses = {}
-    for site, network in enumerate(sites.networks):
-        path = tmp_path / f"site_{site}.py"
-        path.write_text("\n" * site + "def loss(network, batch):\n    return network(batch).exp().mean()\n")
-        names: dict[str, Any] = {}
-        exec(compile(path.read_text(), str(path), "exec"), names)
-        losses[network] = names["loss"]
-    found = sites.settle(lambda network, batch: losses[network](network, batch), make_batches())
-    expected = compute_gradient(make_network(), names["loss"], torch.cat(make_batches()))
-    torch.testing.assert_close(found, expected, **FLOAT32)
 
 
 def test_an_overflow_leaves_no_trace(no_memory: None) -> None:
@@ -352,13 +336,6 @@ def test_running_statistics_follow_each_batch_size() -> None:
     torch.testing.assert_close(sites.networks[0].state_dict(), plain.state_dict(), **FLOAT32)
 
 
-def test_sites_without_a_common_call_get_a_warning() -> None:
-    sites = Sites(make_network())
-    losses = dict(zip(sites.networks, [plain_loss, plain_loss, two_calls_in_a_line], strict=True))
-    with pytest.warns(UserWarning, match="same lines"):
-        sites.settle(lambda network, batch: losses[network](network, batch), make_batches(), steps=7)
-
-
 def test_a_second_run_takes_the_layers_over(no_memory: None) -> None:
     sites = Sites(make_network())
     earlier_norms = sites.norms
@@ -427,7 +404,7 @@ def test_export() -> None:
     sites.settle(plain_loss, make_batches(), steps=3)
     network, batch = sites.networks[0].eval(), make_batches()[2]
     exported = torch.export.export(network, (batch,)).module()
-    for other in (exported, torch.jit.trace(network, batch), torch.jit.script(copy.deepcopy(network))):
+    for other in (exported, torch.jit.trace(network, batch), torch.jit.script(network)):
         torch.testing.assert_close(other(batch), network(batch))
 
 

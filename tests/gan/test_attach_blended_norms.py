@@ -72,7 +72,9 @@ def train(rank, habit, epochs, state=None):
     dtype = torch.bfloat16 if habit == "bfloat16" else torch.float32
     generator = nn.Linear(4, 2, dtype=dtype)
     discriminator = nn.Sequential(nn.Linear(2, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 1)).to(dtype)
-    judge = torch.compile(discriminator, backend="eager") if habit == "compile" else discriminator
+    judge = discriminator
+    if habit in ("compile", "fullgraph"):
+        judge = torch.compile(discriminator, backend="eager", fullgraph=habit == "fullgraph")
     g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 0.05) for network in (generator, discriminator))
     torch.manual_seed(rank)
     gan = attach(generator, discriminator, g_sgd, d_sgd, main_has_data=True, codec="none")
@@ -106,7 +108,7 @@ def train(rank, habit, epochs, state=None):
 
 
 MAIN_HABITS = ("plain", "plain noise")
-OTHER_HABITS = ("bfloat16", "autocast", "penalty", "compile")
+OTHER_HABITS = ("bfloat16", "autocast", "penalty", "compile", "fullgraph")
 
 
 def check_habits(rank, habits):

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from dance.base.patching import PatchSet
 from dance.batch_norm import find_layers_before_head
 from dance.batch_norm.function import Vectors, normalize
+from dance.batch_norm.transforms import find_transform
 from dance.gan.attached.forward_stub import ForwardStub
 from dance.gan.attached.method import Choice, may_blend, resolve_method
 from dance.gan.attached.model_set import ModelSet
@@ -79,6 +80,9 @@ class _BlendedCall:
     def join_sums(self, stage: str, sums: Tensor) -> Tensor:
         return sums * self.share
 
+    def estimate_alone(self, sums: Tensor) -> Tensor:
+        return sums * self.share
+
     def exchange_for_offset(self, stage: str, sums: Vectors) -> Tensor:
         return torch.stack([*sums]) * (self.share - 1.0)
 
@@ -87,20 +91,28 @@ def normalize_blended(layer: nn.BatchNorm1d, batch: Tensor, share: float) -> Ten
     """Normalizes ``batch`` as a ``share`` of a larger one, whose other rows have the running statistics."""
     assert layer.running_mean is not None
     assert layer.running_var is not None
+    # These tools cannot follow the fast passes of `normalize`, so they get the plain formula.
+    is_traced = torch.compiler.is_compiling() or find_transform([batch, layer.weight, layer.bias]) is not None
     dtype = torch.promote_types(batch.dtype, torch.float32)
+    values = (batch if is_traced else batch.detach()).to(dtype)
     running = [layer.running_mean.data, layer.running_var.data]
     dims = [0, *range(2, batch.ndim)]
-    batch_variance, batch_mean = torch.var_mean(batch.detach().to(dtype), dim=dims, correction=0)
+    batch_variance, batch_mean = torch.var_mean(values, dim=dims, correction=0)
     other_moments = torch.stack(running).to(dtype)
-    difference = torch.stack([batch_mean, batch_variance]).sub_(other_moments)
-    moments = other_moments.add_(difference, alpha=share)
-    moments[1].addcmul_(difference[0], difference[0], value=share * (1 - share))
+    difference = torch.stack([batch_mean, batch_variance]) - other_moments
+    mean, variance = other_moments.add(difference, alpha=share)
+    variance = variance.addcmul(difference[0], difference[0], value=share * (1 - share))
 
     # The running statistics enter the training, so an overflow must not stay in them.
-    torch._foreach_add_(running, difference.nan_to_num_(0.0, 0.0, 0.0).unbind(), alpha=_MOMENTUM)
+    torch._foreach_add_(running, difference.detach().nan_to_num(0.0, 0.0, 0.0).unbind(), alpha=_MOMENTUM)
     if layer.num_batches_tracked is not None:
         layer.num_batches_tracked.add_(1)
 
     weight = torch.ones_like(batch_mean) if layer.weight is None else layer.weight.to(dtype)
     bias = None if layer.bias is None else layer.bias.to(dtype)
-    return normalize(batch, weight, bias, moments, layer.eps, _BlendedCall(share))
+    if not is_traced:
+        return normalize(batch, weight, bias, (mean, variance), layer.eps, _BlendedCall(share))
+    output = (values.transpose(1, -1) - mean) * (weight * (variance + layer.eps).rsqrt())
+    if bias is not None:
+        output = output + bias
+    return output.transpose(1, -1).to(batch.dtype)
