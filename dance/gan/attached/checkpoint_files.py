@@ -16,6 +16,7 @@ from pathlib import Path
 from dance.base.files import make_folder
 from dance.base.packing import pack, unpack
 from dance.base.store import CheckpointStore, hash_bytes, read_verified
+from dance.batch_norm import NormState
 from dance.errors import DanceError
 from dance.gan.attached.model_set import ModelState
 from dance.gan.attached.modes import Hyperparameters
@@ -47,6 +48,7 @@ class Checkpoint:
         script: The settings that the script began with; None in older checkpoints.
         batch_counts: The numbers of batches of the loaders whose length is wrong.
         method: The fields of the `Method`; empty before version 0.7.
+        offsets: The state of BatchNorm over all sites; None without such layers, and up to version 0.7.0.
     """
 
     position: Position
@@ -61,6 +63,7 @@ class Checkpoint:
     script: ScriptSettings | None = None
     batch_counts: dict[str, int] = field(default_factory=dict)
     method: Mapping[str, object] = field(default_factory=dict)
+    offsets: NormState | None = None
 
 
 class CheckpointFiles:

@@ -2,7 +2,8 @@
 
 Between two epochs a rank saves the whole state of its role. Such a checkpoint is exact if all ranks have it.
 At other times a rank saves only its networks and optimizers, so it needs no message from a peer. Both kinds
-include the script's state: hyperparameters, random generators, and registered objects such as schedulers.
+include the offsets of BatchNorm, and the script's state: hyperparameters, random generators, and registered
+objects such as schedulers.
 
 A checkpoint is loaded in four stages, as the things to load come to exist: the constructor of `Checkpoints`,
 `load_role`, `register` and `begin_training`.
@@ -124,6 +125,8 @@ class Checkpoints:
         if is_exact:
             role.sectors.load_state_dict(checkpoint.sectors)
             role.load_state_dict(checkpoint.role)
+        elif checkpoint.offsets is not None and role.norm.layers:
+            role.norm.load_offsets(checkpoint.offsets)
         self._resumption.load_hyperparameters()
         contents = ", ".join(["networks", "optimizers", *checkpoint.objects])
         LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}")
@@ -266,6 +269,7 @@ class Checkpoints:
             role=role.state_dict() if is_exact else self._models.state_dict(),
             sectors=role.sectors.state_dict(),
             method=role.method.to_dict(),
+            offsets=role.norm.state_dict() if role.norm.layers else None,
         )
 
     def _add_script_state(self, checkpoint: Checkpoint, position: Position) -> Checkpoint:

@@ -71,9 +71,10 @@ class Worker(Role):
         self._averager = Averager(self.models, cluster, options)
         self._shared_state = self._averager.shared_state
         self._rank = self._averager.rank
-        self._training = LocalTraining(
-            self.models, self._shared_state.vector, self._averager.norm, options.method
-        )
+        self.norm = self._averager.norm
+        if options.choice.batch_norm == "auto":
+            self.norm.spare_own_statistics(generators.modules)
+        self._training = LocalTraining(self.models, self._shared_state.vector, self.norm, options.method)
 
         # The current epoch.
         self._has_begun_training = False

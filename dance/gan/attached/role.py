@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from torch.optim import Optimizer
 
+from dance.batch_norm import AllSitesNorm
 from dance.gan.attached.method import Choice, Method, resolve_method
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.stats import RankStats
@@ -82,6 +83,8 @@ class Role:
         self.progress = progress
         self.sectors = Sectors()
         """How much each site counts (``weights``, by rank), and its part of the noise distribution."""
+        self.norm = AllSitesNorm([])
+        """The BatchNorm layers that see all sites, whose offsets are in every checkpoint."""
         self.site_waits: dict[int, float] = {}
         """At rank 0, the seconds that each site has waited for others; the slowest one waits least."""
         self.site_paces: dict[int, float] = {}

@@ -103,6 +103,7 @@ class Site(Role):
             generator.modules[0], self._g_optimizer, self, self.sectors, options.noise_only
         )
         self.sharing = Sharing(discriminator, links, options, self.sectors)
+        self.norm = self.sharing.norms.offsets
         self._labels = LabelReporter(self.sectors)
         self._step_hooks = []
         if options.method.name == "ac-gan":

@@ -41,10 +41,14 @@ class SiteNorms:
         if may_use_offsets(choice):
             self._offsets = discriminators.make_all_sites_norm(has_replicas=choice.has_replicas)
         self._offsets.set_active(False)
-        self._first_state = self._offsets.state_dict()
+        self._first_layout = self._offsets.shared_state()
         self._uses_offsets = False
         self._is_in_batch = False
         self._blended = BlendedNorms(discriminators, choice, sectors)
+
+    @property
+    def offsets(self) -> AllSitesNorm:
+        return self._offsets
 
     def start_batch(self, method: Method, *, has_peers: bool) -> None:
         self._end_batch()
@@ -92,8 +96,8 @@ class SiteNorms:
             self._offsets.load_shared_state(layout)
 
     def reset(self) -> None:
-        """Forgets all rounds. All sites call it together."""
-        self._offsets.load_state_dict(self._first_state)
+        """Forgets all rounds, but keeps the offsets. All sites call it together."""
+        self._offsets.load_shared_state(self._first_layout)
 
     def state_dict(self) -> NormState | None:
         return self._offsets.state_dict() if self._offsets.layers else None

@@ -115,9 +115,11 @@ class SynchronousSite(Role):
         self._lockstep = WatchedLockstep(self._state)
         self._exact_layers = _choose_exact_layers(self.models, discriminators, options)
         shared_modules = () if options.method.batch_norm in ("local", "none") else self.models.modules
-        self._norm = AllSitesNorm(shared_modules, exact=self._exact_layers, add_up=self._add_up_statistics)
-        self._state.riders.append(self._norm)
-        self._state.kept_equal = self._norm.tracked_layers
+        self.norm = AllSitesNorm(shared_modules, exact=self._exact_layers, add_up=self._add_up_statistics)
+        if options.choice.batch_norm == "auto":
+            self.norm.spare_own_statistics(generators.modules)
+        self._state.riders.append(self.norm)
+        self._state.kept_equal = self.norm.tracked_layers
         self._handles = [each.register_step_pre_hook(self._before_step) for each in self.models.optimizers]
 
     def catch_up(self) -> None:
@@ -184,7 +186,7 @@ class SynchronousSite(Role):
             )
         self.sectors.weights.clear()  # those of a state that another method has saved
         self._lockstep.weight = weight
-        self._norm.set_share(weight)
+        self.norm.set_share(weight)
         self._has_left = False
         while not self.is_behind_run:
             self._meet()
@@ -229,7 +231,7 @@ class SynchronousSite(Role):
     def _end_step(self) -> None:
         if self._lockstep.in_step:
             self._lockstep.end_step()
-            self._norm.end_step()
+            self.norm.end_step()
             self._has_trained = True
 
     def _ask_if_over(self, is_done: bool) -> bool | None:
@@ -288,7 +290,7 @@ class SynchronousSite(Role):
         return {
             **super().state_dict(),
             "lockstep": self._lockstep.state_dict(),
-            "norm": self._norm.state_dict(),
+            "norm": self.norm.state_dict(),
         }
 
     def load_state_dict(self, state: ModelState) -> None:
@@ -299,7 +301,7 @@ class SynchronousSite(Role):
         if "lockstep" in state:
             site_state = cast(SiteState, state)
             self._lockstep.load_state_dict(site_state["lockstep"])
-            self._norm.load_state_dict(site_state["norm"])
+            self.norm.load_state_dict(site_state["norm"])
 
     def stats(self) -> RankStats:
         team = self._lockstep.team
@@ -316,7 +318,7 @@ class SynchronousSite(Role):
         for handle in self._handles:
             handle.remove()
         self._lockstep.close()
-        self._norm.remove()
+        self.norm.remove()
         self._cluster.close(finished=not failed)
 
 
