@@ -74,6 +74,7 @@ def train(rank, habit, epochs, state=None):
     discriminator = nn.Sequential(nn.Linear(2, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 1)).to(dtype)
     judge = discriminator
     if habit in ("compile", "fullgraph"):
+        torch.compiler.reset()  # each run compiles again, and torch limits how often
         judge = torch.compile(discriminator, backend="eager", fullgraph=habit == "fullgraph")
     g_sgd, d_sgd = (torch.optim.SGD(network.parameters(), 0.05) for network in (generator, discriminator))
     torch.manual_seed(rank)
