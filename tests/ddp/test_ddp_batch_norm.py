@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import warnings
 from functools import partial
 from typing import Any
 
@@ -62,6 +63,37 @@ def test_the_gradient_settles_at_that_of_the_joined_batch(way: str) -> None:
     for first_error, last_error in run_ranks(job, RANKS):
         assert first_error > 0.5
         assert last_error < (8 * 2**-8 if way == "bfloat16" else 100 * 2**-23)
+
+
+def discriminate(rank: int, is_loop: bool) -> None:
+    """Each call has a backward pass, and so is a step. Rank 0 has a script of its own."""
+    warnings.filterwarnings("ignore" if is_loop else "error", "dance")
+    ddp = DistributedDataParallel(nn.BatchNorm1d(4))
+    dance.ddp.attach(ddp, "none", batch_norm="all-ranks")
+    reals = [make_batch(each) for each in range(RANKS)]
+    fakes = [-batch for batch in reals]
+
+    def judge(batches: list[Tensor]) -> Tensor:
+        scores = ddp(batches[rank])
+        scores.sum().backward()
+        return scores
+
+    for _ in range(30 if is_loop else 7):
+        if is_loop:
+            found = [judge(batches) for batches in (reals, fakes)]
+        elif rank == 0:
+            found = [judge(reals)]
+            found.append(judge(fakes))
+        else:
+            found = [judge(reals), judge(fakes)]
+    for scores, batches in zip(found, (reals, fakes), strict=True):
+        expected = nn.BatchNorm1d(4)(torch.cat(batches)).chunk(RANKS)[rank]
+        torch.testing.assert_close(scores, expected)
+
+
+@pytest.mark.parametrize("is_loop", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_real_and_generated_batches_stay_apart(is_loop: bool) -> None:
+    run_ranks(discriminate, RANKS, is_loop)
 
 
 def resume(rank: int, codec: str) -> list[Any]:
