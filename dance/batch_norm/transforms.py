@@ -16,7 +16,9 @@ def find_transform(arguments: Iterable[Tensor | None]) -> str | None:
         return "torch.func"
     if torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
         return "torch.jit.trace"
-    if any(each is not None and forward_ad.unpack_dual(each).tangent is not None for each in arguments):
+    tensors = [each for each in arguments if each is not None]
+    duals = [forward_ad.unpack_dual(each) for each in tensors]  # type: ignore[no-untyped-call]
+    if any(dual.tangent is not None for dual in duals):
         return "forward-mode differentiation"
     return None
 

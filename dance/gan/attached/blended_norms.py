@@ -112,7 +112,7 @@ def normalize_blended(layer: nn.BatchNorm1d, batch: Tensor, share: float) -> Ten
     bias = None if layer.bias is None else layer.bias.to(dtype)
     if not is_traced:
         return normalize(batch, weight, bias, (mean, variance), layer.eps, _BlendedCall(share))
-    output = (values.transpose(1, -1) - mean) * (weight * (variance + layer.eps).rsqrt())
+    output: Tensor = (values.transpose(1, -1) - mean) * (weight * (variance + layer.eps).rsqrt())
     if bias is not None:
         output = output + bias
     return output.transpose(1, -1).to(batch.dtype)
