@@ -1,6 +1,6 @@
 """Tells apart the places in the script from which a layer is called.
 
-A place is a number made of the positions in the calling functions. It means nothing at another site, and
+The positions in the calling functions give each of them a number. It means nothing at another site, and
 only lets `order` notice that a call recurs. It leaves out the frames of the networks, those of torch and
 dance, and whatever has started the function that attached the networks.
 """
