@@ -17,6 +17,7 @@ The modules, in order:
     loop              takes a node through its steps, for both
     lockstep          the rounds of a step, for one or several groups of parameters
     averager          one group's mean; `compression` sends it by "lowrank" or a plain codec
+    nonfinite         carries NaN and infinity through an uncompressed sum
     rounds            a round over the network, or from an outcome
     loading           reads chosen examples with the script's DataLoader
     riders            buffers and other tensors that change without a gradient; the check of equal weights

@@ -24,6 +24,7 @@ from dance.lowrank.planner import Gradients
 from dance.lowrank.rate import Rate
 from dance.lowrank.reducer import Reducer, ReducerSnapshot
 from dance.lowrank.settings import LowRankCodec, Setting, is_low_rank, may_be_late
+from dance.synchronous.nonfinite import hide_nonfinite, restore_nonfinite
 from dance.synchronous.rounds import Round
 
 GradientCodec: TypeAlias = LowRankCodec | Codec
@@ -243,7 +244,7 @@ class _FactorMessage:
 def _send_plain(
     grads: Sequence[Tensor], vector: Vector, share: float, plain_codec: Codec, round_: Round
 ) -> None:
-    """Sends whole gradients. If one is not finite, all become NaN at all ranks, and the residual stays."""
+    """Sends whole gradients. If compression meets NaN or infinity, all become NaN, and the residual stays."""
     sizes = [len(grad) for grad in grads]
     values = torch.empty(sum(sizes), dtype=torch.float32, device=vector.device)
     parts = values.split_with_sizes(sizes)
@@ -252,7 +253,10 @@ def _send_plain(
     residual = vector.residual
     if residual is not None:
         values.add_(residual)
-    errors = None if residual is None or isinstance(plain_codec, Uncompressed) else torch.zeros_like(values)
+    is_exact = isinstance(plain_codec, Uncompressed)
+    if is_exact:
+        hide_nonfinite(values)
+    errors = None if residual is None or is_exact else torch.zeros_like(values)
     request = Request(
         collective="all_reduce",
         inputs=[make_bundle(values, plain_codec, "gradients")],
@@ -263,6 +267,8 @@ def _send_plain(
         two_hops=errors is not None,
     )
     round_.send(request)
+    if is_exact:
+        restore_nonfinite(values)
     if round_.stats.found_nonfinite():
         values.fill_(torch.nan)
     elif residual is not None and errors is not None:
