@@ -14,6 +14,7 @@ from typing import TypedDict
 import torch
 from torch import Tensor
 
+from dance.codecs import Uncompressed
 from dance.distributed.request import FLOATS
 from dance.lowrank.reducer import ReducerSnapshot
 from dance.synchronous.compression import Compression, GradientCodec, Vector
@@ -94,7 +95,7 @@ class GradientAverager:
             grads_by_name = dict(zip(self.params, grads, strict=True))
             for name in vector.shapes:
                 means[name] = _flatten(name, grads_by_name[name], self.params[name], vector.device)
-            self.compression.send(list(means.values()), vector, weight / self._total_weight, round_)
+            self._send(list(means.values()), vector, weight / self._total_weight, round_)
 
         total_weight, *counts = tally.tolist()
         if total_weight not in (0.0, self._total_weight):  # a node was lost or has come, or weights vary
@@ -106,6 +107,18 @@ class GradientAverager:
         self._count_idle_rounds()
         for name, param in self.averaged_params.items():
             _write_gradient(param, means.pop(name))
+
+    def _send(self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round) -> None:
+        """A gradient that is zero at all ranks stays so, whatever the codec and the residuals add to it."""
+        if isinstance(self.compression.settings, Uncompressed):
+            self.compression.send(grads, vector, share, round_)
+            return
+        counts = _find_nonzero(grads)
+        round_.carry("nonzero", counts)
+        self.compression.send(grads, vector, share, round_)
+        for grad, count in zip(grads, counts.tolist(), strict=True):
+            if count == 0:
+                grad.zero_()
 
     def _count_idle_rounds(self) -> None:
         idle_rounds = {}
@@ -173,6 +186,12 @@ def _flatten(name: str, grad: Tensor | None, param: Tensor, device: torch.device
             "build embeddings with sparse=False, and store complex weights as torch.view_as_real does"
         )
     return grad.to(device, dtype).contiguous().view(-1)
+
+
+def _find_nonzero(grads: Sequence[Tensor]) -> Tensor:
+    """Returns 1 for each of the flat ``grads`` that has an entry other than zero, and else 0, on the CPU."""
+    norms = torch.stack(torch._foreach_norm(list(grads), 1))
+    return (norms != 0).to("cpu", torch.float32)
 
 
 def _write_gradient(param: Tensor, mean: Tensor) -> None:
