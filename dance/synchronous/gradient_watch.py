@@ -9,6 +9,7 @@ After a backward pass each ``param.grad`` gets a subclass of Tensor, and is a pl
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 import torch
@@ -80,19 +81,21 @@ class GradientWatch:
 
     Attributes:
         has_new_gradients: Whether a backward pass has added to them since `settle`.
+        is_left_over: Whether another optimizer has stepped since that pass. The owner sets it.
         expected_params: Those that may have a gradient at other ranks. They get zeros if they have none here,
             since scripts list the gradients before they read any.
     """
 
     def __init__(self, params: Iterable[Tensor], on_read: Callable[[], None]) -> None:
         self.has_new_gradients = False
+        self.is_left_over = False
         self.expected_params: Collection[Tensor] = ()
         self._params = list(params)
         self._on_read = on_read
         self._is_armed = False
         self._is_marked = False
         self._backward_pass = -1
-        self._num_versions = 0  # of all gradients, when they were marked
+        self._versions: dict[Tensor, tuple[weakref.ref[Tensor], int]] = {}  # as the last pass has left them
         self._placeholders: dict[Tensor, Tensor] = {}
         self._read_hook = WeakHook(self._report_read)
         accumulation_hook = WeakHook(self._after_accumulation)
@@ -112,11 +115,11 @@ class GradientWatch:
     def disarm(self) -> None:
         """Lets the script read its local gradients, as moving or saving a model does."""
         self._is_armed = False
-        self._unmark_all()
+        self.release()
 
     def settle(self) -> list[Tensor | None]:
         """Returns this rank's gradients as plain tensors, with None for those that no pass has reached."""
-        self._unmark_all()
+        self.release()
         self.has_new_gradients = False
         return [None if self._placeholders.get(param) is param.grad else param.grad for param in self._params]
 
@@ -134,14 +137,27 @@ class GradientWatch:
 
     def has_missed_change(self) -> bool:
         """Returns whether unread gradients were changed by code that subclasses of Tensor cannot see."""
-        return self._is_marked and self._count_versions() > self._num_versions
+        return self._is_marked and self._has_changed(counts_replaced=False)
 
-    def _count_versions(self) -> int:
+    def has_changed_leftovers(self) -> bool:
+        """Returns whether the script has replaced or changed gradients that are left over and still local."""
+        return self.is_left_over and self.has_new_gradients and self._has_changed(counts_replaced=True)
+
+    def _has_changed(self, *, counts_replaced: bool) -> bool:
+        """Compares the gradients with those of the last pass. To clear one is no change."""
         with torch._C.DisableTorchFunctionSubclass():
-            return sum(param.grad._version for param in self._params if param.grad is not None)
+            for param, (reference, version) in self._versions.items():
+                grad = param.grad
+                if grad is None:
+                    continue
+                differs = grad._version != version if reference() is grad else counts_replaced
+                if differs and grad.any():
+                    return True
+        return False
 
     def close(self) -> None:
         self.disarm()
+        self._versions = {}
         for handle in self._handles:
             handle.remove()
         _FOREACH_TYPE.release(self)
@@ -155,8 +171,14 @@ class GradientWatch:
 
     def _after_backward(self) -> None:
         self.has_new_gradients = True
-        if not self._is_armed:
-            return
+        self.is_left_over = False
+        if self._is_armed:
+            self._mark_all()
+        with torch._C.DisableTorchFunctionSubclass():
+            grads = {param: param.grad for param in self._params if param.grad is not None}
+            self._versions = {param: (weakref.ref(grad), grad._version) for param, grad in grads.items()}
+
+    def _mark_all(self) -> None:
         for param in self.expected_params:
             if param.grad is None and param.requires_grad:
                 zeros = torch.zeros_like(param)  # fused optimizers need the parameter's layout
@@ -167,13 +189,13 @@ class GradientWatch:
             grad = param.grad
             if type(grad) is Tensor:
                 _mark(grad, self._read_hook)
-        self._num_versions = self._count_versions()
 
     def _report_read(self) -> None:
         if self._is_marked:
             self._on_read()
 
-    def _unmark_all(self) -> None:
+    def release(self) -> None:
+        """Lets the script read its local gradients until the next backward pass."""
         if not self._is_marked:
             return
         self._is_marked = False

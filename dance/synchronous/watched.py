@@ -1,4 +1,7 @@
-"""`WatchedLockstep`: averages a group's gradients when the script first reads them, or else in the step."""
+"""`WatchedLockstep`: averages a group's gradients when the script first reads them, or else in the step.
+
+A script that calls `WatchedLockstep.average_now` chooses these moments itself, and is no longer watched.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,11 @@ _MIN_STEPS_PER_ROUND = 0.6
 
 
 class WatchedLockstep(Lockstep):
-    """A lockstep whose owner only marks the steps."""
+    """A lockstep whose owner only marks the steps.
+
+    Attributes:
+        num_rounds: The rounds of gradients that this node has taken part in, by group.
+    """
 
     def __init__(self, state: TrainingState) -> None:
         super().__init__(state)
@@ -25,10 +32,15 @@ class WatchedLockstep(Lockstep):
             name: GradientWatch(averager.params.values(), partial(self._average_group, name))
             for name, averager in state.averagers.items()
         }
-        self._num_rounds: Counter[str] = Counter()  # by group
+        self.num_rounds: Counter[str] = Counter()
         self._num_steps: Counter[str] = Counter()  # that have used a new round
         self._rounds_at_step: dict[tuple[int, str], int] = {}  # by optimizer and group
         self._reported_habits: set[str] = set()
+        self._is_watching = True
+        self._averaged_optimizers: set[int] = set()  # by `average_now`, until they step
+        self._stepped_groups: set[str] = set()  # in this step
+        self._waiting_groups: set[str] = set()  # that have stepped on gradients which were left over
+        self._spoiled_groups: set[str] = set()  # whose last round has made all gradients NaN
         self._params = [set(list_params(optimizer)) for optimizer in state.optimizers]
         self._groups = [  # by optimizer
             [name for name, averager in state.averagers.items() if params & {*averager.params.values()}]
@@ -43,21 +55,42 @@ class WatchedLockstep(Lockstep):
 
     def end_step(self) -> None:
         super().end_step()
+        self._averaged_optimizers.clear()
+        self._stepped_groups.clear()
         for watch in self._watches.values():
             watch.disarm()
+
+    def average_now(self, index: int) -> None:
+        """Ends the watch on all gradients. Within a step, it averages those of the optimizer ``index``."""
+        if self._is_watching:
+            self._is_watching = False
+            for watch in self._watches.values():
+                watch.close()
+                watch.drop_placeholders(set(self.state.params.values()))
+        if self.in_step:
+            for name in self._groups[index]:
+                self._average_group(name)
+            self._averaged_optimizers.add(index)
 
     def _average_group(self, name: str) -> None:
         watch = self._watches[name]
         if watch.has_missed_change():
             self._report("TorchScript or an extension has changed gradients before they were averaged")
-        if self.average(name, watch.settle()) is None:
+        round_ = self.average(name, watch.settle())
+        if round_ is None:
             return
+        self._spoiled_groups.discard(name)
+        if round_.stats.found_nonfinite():
+            self._spoiled_groups.add(name)
         averaged_params = self.state.averagers[name].averaged_params.values()
         watch.keep_placeholders(averaged_params)
-        self._num_rounds[name] += 1
+        self.num_rounds[name] += 1
         sharers = [params for params, names in zip(self._params, self._groups, strict=True) if name in names]
         idle_params = set(self.state.averagers[name].active_params.values()).difference(averaged_params)
-        if any(params & idle_params and params.isdisjoint(averaged_params) for params in sharers):
+        has_idle_sharer = any(
+            params & idle_params and params.isdisjoint(averaged_params) for params in sharers
+        )
+        if averaged_params and has_idle_sharer:
             self._report("optimizers step in turn, but every round sends the gradients of all of them")
         self._warn_about_unused_rounds(name)
 
@@ -68,7 +101,7 @@ class WatchedLockstep(Lockstep):
 
     def _warn_about_unused_rounds(self, name: str) -> None:
         is_wasteful = self._num_steps[name] < _MIN_STEPS_PER_ROUND * _WATCHED_ROUNDS
-        if self._num_rounds[name] == _WATCHED_ROUNDS and is_wasteful:
+        if self._is_watching and self.num_rounds[name] == _WATCHED_ROUNDS and is_wasteful:
             warnings.warn(
                 f"attach: the gradients of {name} were read, and so averaged, {_WATCHED_ROUNDS} times for "
                 f"{self._num_steps[name]} steps. That costs round trips, and with compression a part of "
@@ -77,21 +110,52 @@ class WatchedLockstep(Lockstep):
             )
 
     def _prepare_step(self, index: int) -> None:
-        """Averages the optimizer's gradients, unless reading them has. A rank without any takes part too."""
+        """Averages the optimizer's gradients, unless the script has. A rank without any takes part too."""
         for name in self._groups[index]:
-            watch = self._watches[name]
-            has_no_round = self._rounds_at_step.get((index, name), 0) == self._num_rounds[name]
-            if has_no_round and not watch.has_new_gradients and not self.team.is_away:
-                self._report(
-                    f"no backward pass has reached {name} here, so assigned or missing gradients are "
-                    "averaged only in optimizer.step(), after any clipping"
-                )
-            if has_no_round or watch.has_new_gradients:
-                self._average_group(name)
-            watch.drop_placeholders(self._params[index])
-            self._rounds_at_step[index, name] = self._num_rounds[name]
+            if self._is_watching:
+                self._average_unread(index, name)
+            elif index not in self._averaged_optimizers:
+                self._average_late(name, f"the script has not averaged {name} itself, so its gradients")
             self._num_steps[name] += 1
+            if name in self._spoiled_groups and not getattr(self.state.optimizers[index], "found_inf", False):
+                self._report(
+                    f"a gradient of {name} was not finite, so compression has made all of them NaN, and "
+                    'their step is lost. codec="none" keeps the finite entries'
+                )
+        self._averaged_optimizers.discard(index)
+        self._stepped_groups.update(self._groups[index])
+        self._release_leftovers()
         super()._prepare_step(index)
+
+    def _average_unread(self, index: int, name: str) -> None:
+        watch = self._watches[name]
+        has_no_round = self._rounds_at_step.get((index, name), 0) == self.num_rounds[name]
+        if watch.has_changed_leftovers():
+            self._average_late(name, f"gradients of {name} that are assigned or changed after another step")
+        elif watch.has_new_gradients:
+            self._average_group(name)
+        elif has_no_round:
+            subject = f"no backward pass has reached {name} here, so assigned or missing gradients"
+            self._average_late(name, subject)
+        if watch.is_left_over:
+            self._waiting_groups.add(name)
+        watch.drop_placeholders(self._params[index])
+        self._rounds_at_step[index, name] = self.num_rounds[name]
+
+    def _average_late(self, name: str, subject: str) -> None:
+        """Averages gradients that the script may have used already, and says so if any rank has some."""
+        self._average_group(name)
+        if self.state.averagers[name].used_names and not self.team.is_away:
+            self._report(f"{subject} are averaged only in optimizer.step(), after any clipping")
+
+    def _release_leftovers(self) -> None:
+        """Lets a rank read alone what no optimizer is waiting for, as a generator's pass leaves it behind."""
+        unread = {name: watch for name, watch in self._watches.items() if watch.has_new_gradients}
+        is_spent = unread.keys() <= self._stepped_groups - self._waiting_groups
+        for watch in unread.values():
+            watch.is_left_over = True
+            if is_spent:
+                watch.release()
 
     def close(self) -> None:
         super().close()

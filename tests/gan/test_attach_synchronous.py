@@ -269,9 +269,12 @@ def lowers_its_own_rate(game, step):
 
 
 def reads_discarded_gradients(game, step):
-    plain(game, step)
+    descend(game.d_adam, game.d_loss())
+    game.g_adam.zero_grad()
+    game.g_loss().backward()
     if game.rows[0]:
         game.d[0].weight.grad.norm()
+    game.g_adam.step()
 
 
 DISSENTS = [skips_a_step, skips_the_last_step, lowers_its_own_rate, reads_discarded_gradients]
