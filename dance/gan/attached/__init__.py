@@ -54,6 +54,10 @@ The data parallel layout, in which every site trains a whole GAN
     background_round               a round that runs while the site takes extra steps
     round_threads                  its thread, and its deadlocks with the script's collectives
     synchronous, shared_objects    the method "synchronous", and the objects that its new sites copy
+    unseen_steps                   its warning about steps that run no hooks, as in a CUDA graph
+    comparisons                    its warning about a discriminator that compares samples
+    comparison_probe               finds such a discriminator
+    sample_moments                 finds out whether the sites' samples differ
 """
 
 from __future__ import annotations
@@ -203,6 +207,7 @@ def attach(
     if is_alone:
         options = replace(options, choice=replace(choice, is_alone=True), main_has_data=True)
     else:
+        arguments.check_optimizers_take_hooks(generators + discriminators)
         arguments.check_scripted_networks(choice, generators, discriminators)
 
     builder = RoleBuilder(generators, discriminators, options, members)

@@ -203,9 +203,47 @@ def _to_list(value: _T | Sequence[_T]) -> list[_T]:
 
 
 def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
-    """Returns the optimizer inside a wrapper of Accelerate or Lightning, which passes its steps on."""
+    """Returns the optimizer inside a wrapper that passes its steps on.
+
+    Those are the wrappers of Accelerate and Lightning, and any that takes no hooks, such as that of Opacus.
+    """
     if type(optimizer).__module__.startswith(("accelerate.", "lightning", "pytorch_lightning.")):
-        return getattr(optimizer, "optimizer", optimizer)
+        optimizer = getattr(optimizer, "optimizer", optimizer)
+    if _takes_hooks(optimizer):
+        return optimizer
+    inner = {value for value in getattr(optimizer, "__dict__", {}).values() if isinstance(value, Optimizer)}
+    is_wrapper = len(inner) == 1 and hasattr(optimizer, "param_groups")  # a scheduler has an optimizer, too
+    return unwrap_optimizer(inner.pop()) if is_wrapper else optimizer
+
+
+def _takes_hooks(optimizer: Optimizer) -> bool:
+    """Many wrappers do not initialize their base class."""
+    return hasattr(optimizer, "_optimizer_step_pre_hooks")
+
+
+def check_optimizers_take_hooks(models: ModelSet) -> None:
+    """Raises ValueError for an optimizer whose steps cannot be followed."""
+    for optimizer in models.optimizers:
+        if not _takes_hooks(optimizer):
+            raise ValueError(
+                f"attach: the optimizer {type(optimizer).__name__} has not called Optimizer.__init__, so it "
+                "takes no hooks; pass the optimizers inside of it, and keep stepping the wrapper"
+            )
+
+
+def find_averaged_optimizer(optimizer: Optimizer, models: ModelSet, choice: Choice) -> Optimizer:
+    """Checks the argument of `AttachedGan.average_gradients`, and returns it without wrappers."""
+    if choice.name != "synchronous":
+        raise ValueError(
+            f'attach: method="{choice.name}" does not average gradients; pass method="synchronous", or '
+            "leave out gan.average_gradients"
+        )
+    optimizer = unwrap_optimizer(optimizer)
+    if optimizer not in models.optimizers:
+        raise ValueError(
+            f"attach: gan.average_gradients got a {type(optimizer).__name__} that attach has not got; pass "
+            "one of the optimizers of the generator or the discriminator"
+        )
     return optimizer
 
 

@@ -22,6 +22,7 @@ from dance.base.patching import PatchSet
 from dance.distributed.connections import link_stats
 from dance.errors import PeerError
 from dance.gan.attached.advice import log_method_change
+from dance.gan.attached.arguments import find_averaged_optimizer
 from dance.gan.attached.attendance import Attendance
 from dance.gan.attached.batches import Batches, LoaderLengths
 from dance.gan.attached.habits import (
@@ -282,6 +283,28 @@ class AttachedGan:
             if any(id(parameter) not in shared_ids for parameter in group["params"]):
                 return True
         return False
+
+    def average_gradients(self, optimizer: Optimizer) -> None:
+        """Replaces the gradients of ``optimizer`` by their mean over the sites, under "synchronous".
+
+        All sites call it before each step of each optimizer. From the first call on, reading a gradient no
+        longer averages it. Outside of the loop over `batches`, that is the only effect.
+
+        Args:
+            optimizer: One of those that `attach` has got.
+
+        Raises:
+            ValueError: The method is another one, or `attach` has not got this optimizer.
+
+        Example::
+
+            loss.backward()
+            gan.average_gradients(d_optimizer)
+            torch.nn.utils.clip_grad_norm_(discriminator.parameters(), 1.0)
+            d_optimizer.step()
+        """
+        role = self._role
+        role.average_gradients(find_averaged_optimizer(optimizer, role.models, role.choice))
 
     def register_for_checkpointing(self, **objects: Stateful) -> None:
         """Adds objects to the ``checkpoints`` of `attach`, and loads them if the run has resumed.

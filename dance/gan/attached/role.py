@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from dance.batch_norm import AllSitesNorm
@@ -139,6 +140,12 @@ class Role:
         ``is_done`` says that this rank needs no more batches. The epoch is over once all ranks are done.
         """
         return is_done
+
+    def notice_batch(self, samples: Tensor | None) -> None:
+        """Takes the first floating-point tensor of the batch that the script is about to train on."""
+
+    def average_gradients(self, optimizer: Optimizer) -> None:
+        """Gives one of the optimizers the mean gradient of all sites, if the method has such a mean."""
 
     def count_step(self) -> None:
         """Moves to the step of this rank's next batch."""

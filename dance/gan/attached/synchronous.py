@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from dance.batch_norm import AllSitesNorm, NormState, find_layers_before_head
 from dance.gan.attached import advice
 from dance.gan.attached.arguments import Options
+from dance.gan.attached.comparisons import ComparisonWatch
 from dance.gan.attached.habits import warn_about_third_optimizer
 from dance.gan.attached.method import Method
 from dance.gan.attached.model_set import ModelSet, ModelState
@@ -28,6 +29,7 @@ from dance.gan.attached.network import Cluster
 from dance.gan.attached.role import MAIN_RANK, Progress, Role
 from dance.gan.attached.shared_objects import SharedModule, is_common_state
 from dance.gan.attached.stats import RankStats
+from dance.gan.attached.unseen_steps import UnseenSteps
 from dance.lowrank.look_ahead import LookAhead, compute_lag
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.catch_up import Tail, catch_up
@@ -36,6 +38,12 @@ from dance.synchronous.lockstep import LockstepState
 from dance.synchronous.rounds import Round
 from dance.synchronous.training_state import Snapshot, TrainingState, list_params
 from dance.synchronous.watched import WatchedLockstep
+
+_ADVICE = (
+    ". To choose when gradients are averaged, call gan.average_gradients(optimizer) once before the loop, "
+    "and then before each optimizer's clipping and step. Until that call, a site reads and changes only its "
+    "own gradients"
+)
 
 
 class _PlayersLookAhead(LookAhead):
@@ -112,7 +120,9 @@ class SynchronousSite(Role):
             look_ahead=_PlayersLookAhead("auto") if isinstance(self._codec, LowRankCodec) else LookAhead(0),
         )
         self._state.objects["the epoch"] = self._epoch
+        self._state.advice = _ADVICE
         self._lockstep = WatchedLockstep(self._state)
+        self._unseen_steps = UnseenSteps(self._state)
         self._exact_layers = _choose_exact_layers(self.models, discriminators, options)
         shared_modules = () if options.method.batch_norm in ("local", "none") else self.models.modules
         self.norm = AllSitesNorm(shared_modules, exact=self._exact_layers, add_up=self._add_up_statistics)
@@ -120,6 +130,8 @@ class SynchronousSite(Role):
             self.norm.spare_own_statistics(generators.modules)
         self._state.riders.append(self.norm)
         self._state.kept_equal = self.norm.tracked_layers
+        self._comparisons = ComparisonWatch(discriminators.modules, self._is_first_site)
+        self._state.riders.append(self._comparisons)
         self._handles = [each.register_step_pre_hook(self._before_step) for each in self.models.optimizers]
 
     def catch_up(self) -> None:
@@ -162,6 +174,15 @@ class SynchronousSite(Role):
         """Returns whether the script may have updated a module here alone, under ``if gan.is_main:``."""
         return self._cluster.node == MAIN_RANK and self._has_trained
 
+    def _is_first_site(self) -> bool:
+        return self._cluster.node == min(self._lockstep.team.nodes)
+
+    def notice_batch(self, samples: Tensor | None) -> None:
+        self._comparisons.begin_step(samples)
+
+    def average_gradients(self, optimizer: Optimizer) -> None:
+        self._lockstep.average_now(self.models.optimizers.index(optimizer))
+
     def _meet(self) -> None:
         """Lets sites leave and join, and follows the others if they have gone on."""
         self._state.step = self.progress.step
@@ -169,6 +190,7 @@ class SynchronousSite(Role):
         self._lockstep.meet()
         if self._lockstep.team.arrived is None:
             return
+        self._unseen_steps.forget_weights()
         if self._lockstep.team.has_joined or self._state.step != self.progress.step:
             self._follow_run()
 
@@ -232,6 +254,8 @@ class SynchronousSite(Role):
         if self._lockstep.in_step:
             self._lockstep.end_step()
             self.norm.end_step()
+            self._comparisons.end_step()
+            self._unseen_steps.end_step(self._lockstep.num_rounds)
             self._has_trained = True
 
     def _ask_if_over(self, is_done: bool) -> bool | None:
@@ -317,6 +341,7 @@ class SynchronousSite(Role):
     def close(self, *, failed: bool) -> None:
         for handle in self._handles:
             handle.remove()
+        self._comparisons.close()
         self._lockstep.close()
         self.norm.remove()
         self._cluster.close(finished=not failed)

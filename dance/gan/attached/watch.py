@@ -66,6 +66,7 @@ class ScriptWatch:
         tensor = next(habits.find_tensors(batch), None)
         if tensor is not None and tensor.dim() > 0:
             self._role.sectors.shapes.batch_size = len(tensor)
+        self._role.notice_batch(tensor)
         if self._input_watch is not None:
             self._input_watch.set_batch(batch)
         if self._parameter_watch is not None and self._is_first_of_several_sites():
