@@ -119,7 +119,10 @@ def format_pace(times: Times, team: Team, reading: Reading | None, *, is_late: b
         f"per second as this {team.member} alone"
     )
     if balance := _format_balance(team):
-        return f"{line}. {balance}"
+        line += f". {balance}"
+        idle_s = max(share.compute_s for share in team.shares.values()) - team.shares[team.node].compute_s
+        compute_s += idle_s  # the remedies below are for the wait that would remain
+        wait_s = max(0.0, wait_s - idle_s)
     if compute_s == 0.0 or not (is_late or compute_s < wait_s):
         return line
     local_sgd = _format_local_sgd(team, reading, compute_s, wait_s)

@@ -268,7 +268,7 @@ def _send_plain(
     )
     round_.send(request)
     if is_exact:
-        restore_nonfinite(values)
+        round_.has_nonfinite_sums = restore_nonfinite(values)
     if round_.stats.found_nonfinite():
         values.fill_(torch.nan)
     elif residual is not None and errors is not None:

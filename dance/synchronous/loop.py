@@ -22,8 +22,8 @@ from dance.distributed.recovery import AbortError, Recovery
 from dance.lowrank.settings import LowRankCodec, may_be_late
 from dance.synchronous.catch_up import catch_up
 from dance.synchronous.lockstep import Lockstep, LockstepState
+from dance.synchronous.rounds import Traffic
 from dance.synchronous.state_transfer import describe_unsendable
-from dance.synchronous.team import Traffic
 
 _LOG = logging.getLogger("dance.synchronous")
 _REGROUP_S = 600.0  # for nodes to start, and for a store to be restarted

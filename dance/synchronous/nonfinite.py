@@ -19,10 +19,14 @@ def hide_nonfinite(values: Tensor) -> None:
     values.nan_to_num_(_NAN, _POSITIVE_INFINITY, _NEGATIVE_INFINITY)
 
 
-def restore_nonfinite(sums: Tensor) -> None:
-    """Undoes `hide_nonfinite` in a sum of its results. Infinities of both signs give a positive one."""
+def restore_nonfinite(sums: Tensor) -> bool:
+    """Undoes `hide_nonfinite` in a sum of its results, and returns whether that has changed any.
+
+    Infinities of both signs give a positive one.
+    """
     if sums.numel() == 0 or torch.stack(torch.aminmax(sums)).abs().max() < -_NEGATIVE_INFINITY / 2:
-        return
+        return False
     sums.masked_fill_(sums >= _NAN / 2, torch.nan)
     sums.masked_fill_(sums >= _POSITIVE_INFINITY / 2, torch.inf)
     sums.masked_fill_(sums <= _NEGATIVE_INFINITY / 2, -torch.inf)
+    return True

@@ -152,3 +152,21 @@ def _find_dissenters(leaders: Mapping[int, Status]) -> list[int]:
     if measure_strength(first) == measure_strength(second):
         return list(leaders)
     return [node for node in leaders if node not in first]
+
+
+def describe_dissent(statuses: Mapping[int, Status]) -> str:
+    nodes_by_round: dict[str, list[int]] = {}
+    for node, status in statuses.items():
+        if status.pending:
+            nodes_by_round.setdefault(status.pending, []).append(node)
+    places = "; ".join(f"ranks {nodes} are at {name}" for name, nodes in nodes_by_round.items())
+    return (
+        f"the ranks step differently: {places}. All must take the same optimizer steps at the same learning "
+        "rates, read the same gradients, and leave the loop together. So decide by the run's step, not by a "
+        "local loss or counter, and register schedulers for returning ranks"
+    )
+
+
+def parse_status(report: Mapping[str, object]) -> Status:
+    fields = {name: report[name] for name in Status.__dataclass_fields__}
+    return Status(**fields)  # type: ignore[arg-type]

@@ -6,9 +6,9 @@ the others take its `Outcome` from one of them, and run the same code on a `Reco
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TypedDict
 
 import torch
@@ -51,6 +51,7 @@ class Round:
         setting: That of "lowrank" in this round. Its sender sets it, unless the round is recorded.
         link: Over which its sums arrive; None if the round is recorded.
         stats: Those of the call, once it has ended.
+        has_nonfinite_sums: Whether it has delivered NaN or infinity beside finite values.
     """
 
     def __init__(self, number: int, nodes: Sequence[int]) -> None:
@@ -58,6 +59,7 @@ class Round:
         self.nodes = tuple(nodes)
         self.setting: Setting | None = None
         self.link: GroupLink | None = None
+        self.has_nonfinite_sums = False
         self.stats = CallStats(collective="all_reduce", world=len(nodes), numel=0, nonfinite=False)
         self._cargo: dict[str, Tensor] = {}
 
@@ -218,6 +220,25 @@ class RecordedRound(Round):
                 _decode_into(values, Packet.from_bytes(packets[key].numpy(), expected))
             else:
                 values.copy_(self._outcome["sums"][key])
+
+
+@dataclass
+class Traffic:
+    """The totals of this node's rounds."""
+
+    rounds: int = 0
+    bytes_sent: int = 0
+    raw_bytes: int = 0
+    wait_s: float = 0.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class LateRound:
+    """A round that travels while the script goes on. ``on_end`` gets None if it is dropped."""
+
+    round: LiveRound
+    request: Request
+    on_end: Callable[[Round | None], None]
 
 
 def make_table(row: Tensor, rank: int, world: int) -> Tensor:

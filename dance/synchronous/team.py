@@ -13,7 +13,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from typing import cast
 
 import torch
@@ -29,33 +29,22 @@ from dance.errors import PeerError, RunEndedError
 from dance.synchronous.catch_up import Feeder, Rest, Tail, catch_up
 from dance.synchronous.compression import write_setting
 from dance.synchronous.journal import replay
-from dance.synchronous.repair import NEWCOMER, Repair, Status, plan_repair, plan_start
-from dance.synchronous.rounds import LiveRound, Outcome, RecordedRound, Round
+from dance.synchronous.repair import (
+    NEWCOMER,
+    Repair,
+    Status,
+    describe_dissent,
+    parse_status,
+    plan_repair,
+    plan_start,
+)
+from dance.synchronous.rounds import LateRound, LiveRound, Outcome, RecordedRound, Round, Traffic
 from dance.synchronous.state_transfer import UnsendableError, copy_to_cpu, give_state, take_state
 from dance.synchronous.training_state import Snapshot, TrainingState
 
 _LOG = logging.getLogger("dance.synchronous")
 _SILENCE_ROUNDS = 2.0  # a node may be silent for the duration of this many rounds
 _MAX_JOURNAL_NBYTES = 1 << 29
-
-
-@dataclass
-class Traffic:
-    """The totals of this node's rounds."""
-
-    rounds: int = 0
-    bytes_sent: int = 0
-    raw_bytes: int = 0
-    wait_s: float = 0.0
-
-
-@dataclass(frozen=True, kw_only=True)
-class _LateRound:
-    """A round that travels while the script goes on. ``on_end`` gets None if it is dropped."""
-
-    round: LiveRound
-    request: Request
-    on_end: Callable[[Round | None], None]
 
 
 class Team:
@@ -103,7 +92,7 @@ class Team:
         self._is_ready = True
         self._last_round: Round | None = None
         self._was_live = False  # that round
-        self._late: _LateRound | None = None
+        self._late: LateRound | None = None
         self._missed_outcome: Outcome | None = None
 
     @property
@@ -175,7 +164,7 @@ class Team:
             on_end(None)
             return
         round_ = LiveRound(self._state.rounds, self._group, name, is_recorded=self._recovery is not None)
-        self._late = _LateRound(round=round_, request=request, on_end=on_end)
+        self._late = LateRound(round=round_, request=request, on_end=on_end)
         with suppress(PeerError):  # its end fails, too
             round_.start(request)
 
@@ -410,7 +399,7 @@ class Team:
         is_distant = any(status["is_distant"] for status in roster.statuses.values())
         get_state(roster.group.message_group).skip_agreements(is_distant=is_distant)
         statuses = dict.fromkeys(roster.nodes, NEWCOMER)
-        statuses |= {node: _parse_status(report) for node, report in roster.statuses.items()}
+        statuses |= {node: parse_status(report) for node, report in roster.statuses.items()}
         if not any(statuses[node].is_running for node in roster.current):
             statuses = self._gather_statuses()
         self._repair(statuses, roster.current)
@@ -456,18 +445,8 @@ class Team:
         """Ends the nodes whose scripts step differently. With members, the others regroup."""
         if self._recovery is not None and self.node not in repair.dissenters:
             raise OutlierError(dict.fromkeys(repair.dissenters, "its script steps differently"))
-        nodes_by_round: dict[str, list[int]] = {}
-        for node, status in statuses.items():
-            if status.pending:
-                nodes_by_round.setdefault(status.pending, []).append(node)
-        places = "; ".join(f"ranks {nodes} are at {name}" for name, nodes in nodes_by_round.items())
         self._leave()
-        raise ValueError(
-            f"attach: the ranks step differently: {places}. All must take the same optimizer steps at the "
-            "same learning rates, read the same gradients, and leave the loop together. So decide by the "
-            "run's step, not by a local loss or counter, and register schedulers for returning ranks"
-            f"{self._state.advice}"
-        )
+        raise ValueError(f"attach: {describe_dissent(statuses)}{self._state.advice}")
 
     def _transfer_state(self, repair: Repair, statuses: Mapping[int, Status]) -> None:
         donors = repair.state_donors
@@ -521,8 +500,3 @@ class Team:
                 f"attach: this rank has a checkpoint of step {saved_step}, but the others began "
                 f"without it and are at step {run_step}; stop them, and start all together"
             )
-
-
-def _parse_status(report: Mapping[str, object]) -> Status:
-    fields = {name: report[name] for name in Status.__dataclass_fields__}
-    return Status(**fields)  # type: ignore[arg-type]

@@ -130,7 +130,7 @@ class Averaging:
         return _Result(
             reports=lockstep.rows,
             bits=round_.bits,
-            is_finite=not round_.stats.found_nonfinite(),
+            is_finite=not (round_.has_nonfinite_sums or round_.stats.found_nonfinite()),
             positions=[position for position, each in enumerate(averager.params) if each in names],
             buffers=list(self._state.changing.names) if self._state.shared_step == self._state.step else [],
         )

@@ -38,7 +38,7 @@ _ADVICE = (
 
 
 class WorkerState(TypedDict):
-    """What a checkpoint has of a node, beside the script's own objects. Only a delegate has a ``lockstep``."""
+    """What a checkpoint has of a node, beside the script's objects. Only a delegate has a ``lockstep``."""
 
     node: int
     data: DivisionState
