@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import islice
 from statistics import mean
+from unittest import mock
 
 import simulated_gpu
 import simulated_nccl
@@ -22,6 +23,7 @@ from benchmarks.gpu_counts.dry_run import DryRun, Tally
 from dance.cli.bench.llama import CODEC, LLAMA_1B
 from dance.distributed.hierarchy import get_twin
 from dance.distributed.torch_internals import get_store
+from dance.synchronous import riders
 
 NUMEL = sum(shape.numel() for shape in LLAMA_1B.list_shapes())
 LATE_CODEC = f"{CODEC},wait=0.125"
@@ -97,7 +99,8 @@ def _count_at_node(rank: int) -> Tally:
     torch.ops.simulated.fill_new_memory(False)
     members = dance.Members(get_store(), rank, [rank], timeout_s=600.0)
     dry_run = DryRun()
-    with dry_run, dry_run.replace_kernels(), torch.autograd.set_multithreading_enabled(False):
+    constants = mock.patch.object(riders, "_compute_checksums", lambda tensors: [0.0 for _ in tensors])
+    with constants, dry_run, dry_run.replace_kernels(), torch.autograd.set_multithreading_enabled(False):
         model = _Weights()
         optimizer = torch.optim.AdamW(model.parameters(), foreach=True)
         run = dance.attach(model, optimizer, members=members, codec=LATE_CODEC)

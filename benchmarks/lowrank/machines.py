@@ -47,8 +47,8 @@ _TIMED_STEPS = 12
 class Config:
     """What is measured."""
 
-    seconds: float = 120.0
-    """The length of the runs with and without kills; those with unequal speeds take a sixth."""
+    seconds: float = 110.0
+    """The length of the runs with and without kills; those with unequal speeds take a quarter."""
     mbps: float = 4.4
     """The rate of the link, whose round trip is 10 ms."""
     out: Path = RESULTS / "lowrank_machines.json"
@@ -223,8 +223,8 @@ def main() -> int:
     task = FromScratch()  # once, before the ranks are forked
     profile = Profile(up_mbps=config.mbps, down_mbps=config.mbps, round_trip_s=0.01)
     trials = [
-        Trial(name="speeds of 3 to 1", seconds=config.seconds / 6, slowdown=3),
-        Trial(name="the same, as advised", seconds=config.seconds / 6, slowdown=3, accumulation=3),
+        Trial(name="speeds of 3 to 1", seconds=config.seconds / 4, slowdown=3),
+        Trial(name="the same, as advised", seconds=config.seconds / 4, slowdown=3, accumulation=3),
         Trial(name="dance.attach, undisturbed", seconds=config.seconds),
         Trial(name="dance.attach, a kill a minute", seconds=config.seconds, has_kills=True),
         Trial(

@@ -59,7 +59,7 @@ def with_trainer(rank, older=False, victim=None, returns=False, unequal=True, **
     attach(trainer, members=members, codec="lowrank:bits=1" if older else "lowrank:bits=1,wait=0.25")
     try:
         trainer.train(resume_from_checkpoint="save_steps" in more or None)
-    except RuntimeError:
+    except dance.PeerError:
         if victim is None or members.node == 0:
             raise
         os._exit(0)

@@ -50,7 +50,7 @@ def train(rank, **options):
     """Returns None at a rank whose machine has lost another."""
     try:
         return run_script(rank, **options)
-    except RuntimeError:
+    except dance.PeerError:
         if options.get("victim") is None or not Path("struck").exists():
             raise
         os._exit(0)

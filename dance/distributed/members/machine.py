@@ -7,6 +7,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -66,7 +67,7 @@ class Placement:
 class Machine:
     """The ``ranks`` of one node, which meet at ``store``. The first is its *delegate*, and alone a member.
 
-    If one of them is lost, the collectives of the others raise RuntimeError, and so the node is lost.
+    If one of them is lost, the collectives of the others raise PeerError, and so the node is lost.
 
     Attributes:
         index: That of this process among the ranks.
@@ -149,7 +150,8 @@ class Machine:
         """Returns the flat ``row`` on the CPU of each rank, as a matrix."""
         rows = row.expand(self.size, -1).clone()
         if self.size > 1:
-            dist.all_gather(list(rows), row, self._host_group)
+            with _explain_loss():
+                dist.all_gather(list(rows), row, self._host_group)
         return rows
 
     def add_up(self, tensors: Sequence[Tensor]) -> None:
@@ -168,18 +170,29 @@ class Machine:
             group = self._gpu_group if bucket[0].is_cuda and self._gpu_group else self._host_group
             assert group is not None
             delegate = dist.get_global_rank(group, 0)
-            if len(bucket) == 1 and bucket[0].is_contiguous():
-                collective(bucket[0], delegate, group=group)
-                continue
-            flat = torch.cat([tensor.flatten() for tensor in bucket])
-            collective(flat, delegate, group=group)
-            copy_each(bucket, unflatten_like(flat, bucket))
+            is_in_place = len(bucket) == 1 and bucket[0].is_contiguous()
+            flat = bucket[0] if is_in_place else torch.cat([tensor.flatten() for tensor in bucket])
+            with _explain_loss():
+                collective(flat, delegate, group=group)
+            if not is_in_place:
+                copy_each(bucket, unflatten_like(flat, bucket))
 
     def close(self) -> None:
         """Lets the other ranks fail at once if they still wait for this one."""
         if self._host_group is not None:
             lifetime.destroy(self._host_group)
             self._host_group = None
+
+
+@contextmanager
+def _explain_loss() -> Iterator[None]:
+    try:
+        yield
+    except RuntimeError as error:
+        raise PeerError(
+            "members: another rank of this machine has ended, or makes other calls, so the machine leaves "
+            "the run; start all of its ranks again"
+        ) from error
 
 
 def _fill_buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:

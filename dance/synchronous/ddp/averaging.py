@@ -25,7 +25,7 @@ class Report:
         num_read, appetite, signature: See `Reading`.
         num_missed: The ranks whose scripts will not apply this mean as the others do.
         num_tokens: Those that a trainer has counted in this step.
-        compute_s: The time of a recent step without communication.
+        compute_s: The mean time of a step without communication.
     """
 
     weight: float
@@ -116,8 +116,9 @@ class Averaging:
         self, lockstep: Lockstep, name: str, grads: Sequence[Tensor | None], report: Report
     ) -> _Result:
         averager = self._state.averagers[name]
-        report = replace(report, compute_s=self.pace.clock.compute_s)
-        averager.compression.compute_s = report.compute_s
+        clock = self.pace.clock
+        report = replace(report, compute_s=clock.totals.compute_s / max(clock.totals.steps, 1))
+        averager.compression.compute_s = clock.compute_s
         lockstep.weight = report.weight
         lockstep.make_row = lambda: astuple(report)
         round_ = lockstep.average(name, grads)

@@ -233,6 +233,7 @@ EXAMPLES = {
     "ddp_cnn": _example("ddp_cnn.py --codec int8 --steps 4", 2, None),
     "demo": Program([_alone("examples/demo.py --epochs 2", "fresh")], quantities=_COMPLETION, is_slow=True),
     "digits_as_png": _example("digits_as_png.py photos", 1, _PRINTED),
+    "elastic_ddp": _example("elastic_ddp.py --epochs 1", 2, _STEPS),
     "elastic_local_sgd": _example("elastic_local_sgd.py --rounds 2 --every 4", 2, None),
     "elastic_lowrank": _example("elastic_lowrank.py --steps 8", 2, _STEPS),
     "elastic_training": _example("elastic_training.py --steps 6 --every 3", 2, None),
