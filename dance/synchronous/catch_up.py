@@ -31,7 +31,9 @@ _POLL_S = 0.25
 _ANSWER_S = 10.0  # after which a node concludes that the others have not begun to train
 _MAX_TRIES = 3
 _REPORT_S = 5.0
-_MIN_BACKLOG_NBYTES = 1 << 28  # a journal may grow to this, or to the size of the snapshot
+# A journal may grow to this, or to the size of the snapshot. Beyond that, sending the state again is faster.
+_MIN_BACKLOG_NBYTES = 1 << 22
+_MAX_OVERHEAD_NBYTES = 1 << 29  # of a part of the journal, beyond the size of a state
 _MISFITS = (AttributeError, KeyError, RuntimeError, TypeError, ValueError)  # of another model's state
 _SHRINKING = 0.7  # while each part of the journal is at most this share of the last, waiting pays
 
@@ -351,7 +353,7 @@ def _ask_for_feed(members: Members, notes: Notes, name: str) -> int | None:
 
 def _follow_feed(members: Members, pipe: Pipe, feeder: int, state: TrainingState) -> Tail | None:
     node = members.node
-    most_nbytes = state.bound_nbytes() + 2 * _MIN_BACKLOG_NBYTES
+    most_nbytes = state.bound_nbytes() + _MAX_OVERHEAD_NBYTES
     start_s = time.monotonic()
     reported_s = start_s
     received_nbytes = 0

@@ -8,10 +8,11 @@ from dataclasses import replace
 import pytest
 import torch
 from faults import SILENCE_S
-from plain_loop import ALL, Script, check, running, start
+from plain_loop import ALL, Script, check, running, start, train
 
 from benchmarks.faults.phases import FEEDER, NEWCOMER
 from dance.errors import RunEndedError
+from dance.synchronous import catch_up
 
 pytestmark = pytest.mark.processes
 slow = pytest.mark.slow
@@ -50,6 +51,26 @@ def test_the_replay_of_a_new_node_is_exact_so_that_nobody_waits_for_tensors(habi
     assert results[2].computed[0] > step - num_replayed  # the step of its snapshot
     assert results[2].find("while the others wait") == [(0, 0)]
     assert results[0].computed == list(range(len(results[0].history)))
+
+
+def train_with_short_journal(port, node, say, hear):
+    catch_up._MIN_BACKLOG_NBYTES = 0
+    train(port, node, say, hear)
+
+
+@slow
+def test_a_journal_that_outgrows_the_state_gives_way_to_it():
+    script = Script(nodes=PAIR, groups=(ALL,), timeout_s=SILENCE_S)
+    scripts = {0: script, 1: replace(script, phase="computing", at_step=3, fault="report")}
+    with running(scripts, train_with_short_journal) as nodes:
+        nodes.next(1)
+        start(nodes, 2, replace(script, phase="copying", fault="lag"))  # six gradients, and a state of three
+        nodes.next(2)
+        results = nodes.next(*ALL)
+    check(script, results)
+    assert results[0].find("cannot keep up")
+    [(_, nbytes)] = results[2].find("while the others wait")
+    assert nbytes == 3 * len(results[2].weights)
 
 
 @slow
