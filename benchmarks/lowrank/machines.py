@@ -1,6 +1,6 @@
-"""The race's middle link with machines that get lost, or that differ in speed.
+"""The race's middle link, and a faster one, with machines that get lost, or that differ in speed.
 
-    sudo python -m benchmarks.lowrank.machines        eight minutes; needs two idle cores, and torchft
+    sudo python -m benchmarks.lowrank.machines        ten minutes; needs two idle cores, and torchft
 
 Two machines train the task "scratch" of `benchmarks.lowrank.wall_time` under `dance.attach` with members.
 With kills, the second gets SIGKILL every minute and starts again 5 s later. A pause is what a step at the
@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from itertools import count, pairwise
 from pathlib import Path
@@ -26,7 +26,7 @@ import torch
 import torch.distributed as dist
 
 import dance
-from benchmarks.findings import RESULTS, Findings, findings, heading, say
+from benchmarks.findings import RESULTS, Findings, findings, heading, load, save, say
 from benchmarks.lowrank import methods, training
 from benchmarks.lowrank.tasks import FromScratch
 from benchmarks.markdown import table, write_page
@@ -36,6 +36,8 @@ from benchmarks.wide_area import launch
 from dance.cli.parsing import parse
 
 MODULE = "benchmarks.lowrank.machines"
+_MIDDLE_MBPS = 4.4  # a message at the floor takes one step
+_FAST_MBPS = 44.0
 _FIRST_KILL_S = 20.0
 _KILL_EVERY_S = 60.0
 _RESTART_S = 5.0
@@ -49,8 +51,8 @@ class Config:
 
     seconds: float = 110.0
     """The length of the runs with and without kills; those with unequal speeds take a quarter."""
-    mbps: float = 4.4
-    """The rate of the link, whose round trip is 10 ms."""
+    resume: bool = False
+    """Keep the runs that the results file has, and add the others."""
     out: Path = RESULTS / "lowrank_machines.json"
     """Where results go; the table is written beside it."""
 
@@ -59,6 +61,7 @@ class Config:
 class Trial:
     name: str
     seconds: float
+    mbps: float
     is_ours: bool = True
     has_kills: bool = False
     slowdown: int = 1  # of the second machine
@@ -164,7 +167,8 @@ def _kill_and_restart(train: Callable[[], Result], trial: Trial) -> None:
         time.sleep(_RESTART_S)
 
 
-def measure(task: FromScratch, trial: Trial, profile: Profile) -> list[Result | None]:
+def measure(task: FromScratch, trial: Trial) -> list[Result | None]:
+    profile = Profile(up_mbps=trial.mbps, down_mbps=trial.mbps, round_trip_s=0.01)
     clock = training.SharedClock()
 
     def train_at(rank: int, *_: object) -> Result | None:
@@ -195,25 +199,48 @@ def _summarize(trial: Trial, results: list[Result | None]) -> dict[str, object]:
         "loss": first.loss,
         "paused": sum(max(0.0, step_s - 3 * median(steps_s)) for step_s in steps_s) / trial.seconds,
     }
+    if trial.is_ours and trial.has_kills:
+        figures["joint_steps"] = first.batches - len(first.times_s)
     if second is not None and first.alone_s:
         figures["share"] = first.batches / trial.seconds / (1 / first.alone_s + 1 / second.alone_s)
     return asdict(trial) | figures
 
 
 def _format_table(results: Findings) -> str:
-    columns = ("run", "seconds", "steps of the first machine", "time in pauses", "loss", "of both alone")
+    columns = (
+        "run",
+        "Mbit/s",
+        "seconds",
+        "steps of the first machine",
+        "of these with both",
+        "time in pauses",
+        "loss",
+        "of both alone",
+    )
     rows = [
         [
             record["name"],
+            f"{record['mbps']:g}",
             f"{record['seconds']:g}",
             str(record["steps"]),
+            str(record.get("joint_steps", "")),
             f"{100 * record['paused']:.1f} %",
             f"{record['loss']:.3f}",
             f"{100 * record['share']:.0f} % of the examples" if "share" in record else "",
         ]
-        for record in results.records
+        for record in sorted(results.records, key=lambda record: (record["mbps"], -record["seconds"]))
     ]
     return table(columns, rows, left=1)
+
+
+def _list_trials(config: Config) -> list[Trial]:
+    middle = Trial(name="undisturbed", seconds=config.seconds, mbps=_MIDDLE_MBPS)
+    killed = replace(middle, name="a kill a minute", has_kills=True)
+    unequal = replace(middle, name="speeds of 3 to 1", seconds=config.seconds / 4, slowdown=3)
+    advised = replace(unequal, name="speeds of 3 to 1, as advised", accumulation=3)
+    rival = replace(killed, name="torchft's DiLoCo, a kill a minute", is_ours=False)
+    fast_trials = [replace(trial, mbps=_FAST_MBPS) for trial in (killed, advised)]
+    return [middle, killed, rival, unequal, advised, *fast_trials]
 
 
 def main() -> int:
@@ -221,20 +248,14 @@ def main() -> int:
     end_on_sigterm()
     torch.set_num_threads(1)
     task = FromScratch()  # once, before the ranks are forked
-    profile = Profile(up_mbps=config.mbps, down_mbps=config.mbps, round_trip_s=0.01)
-    trials = [
-        Trial(name="speeds of 3 to 1", seconds=config.seconds / 4, slowdown=3),
-        Trial(name="the same, as advised", seconds=config.seconds / 4, slowdown=3, accumulation=3),
-        Trial(name="dance.attach, undisturbed", seconds=config.seconds),
-        Trial(name="dance.attach, a kill a minute", seconds=config.seconds, has_kills=True),
-        Trial(
-            name="torchft's DiLoCo, a kill a minute", seconds=config.seconds, has_kills=True, is_ours=False
-        ),
-    ]
+    earlier = load(config.out) if config.resume else None
     with findings(MODULE, config.out) as results:
-        for trial in trials:
-            results.records.append(_summarize(trial, measure(task, trial, profile)))
-            say(str(results.records[-1]))
+        results.records = [] if earlier is None else earlier.records
+        for trial in _list_trials(config):
+            if not results.of(**asdict(trial)):
+                results.records.append(_summarize(trial, measure(task, trial)))
+                save(results, config.out)
+                say(str(results.records[-1]))
     parts = heading(results), _format_table(results)
     print(*parts, sep="\n\n")
     write_page(config.out, "Lost and unequal machines", *parts)
