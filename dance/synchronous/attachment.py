@@ -12,10 +12,9 @@ from dance.distributed.members import Members
 from dance.lowrank.look_ahead import Length, LookAhead
 from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.compression import parse_gradient_codec
-from dance.synchronous.loop import Loop, Quorum
+from dance.synchronous.loop import Quorum
 from dance.synchronous.run import SynchronousRun
 from dance.synchronous.training_state import TrainingState, list_params
-from dance.synchronous.watched import WatchedLockstep
 
 _ADVICE = ". With dance.attach(model, optimizer, members=members), gradients behave as under DDP"
 
@@ -60,18 +59,18 @@ def attach(
             ...
     """
     quorum = Quorum(min_ranks=min_ranks, wait_s=wait_s, save=save)
-    return SynchronousRun(make_loop(model, optimizer, members, codec, look_ahead, quorum))
+    return SynchronousRun(make_state(model, optimizer, members, codec, look_ahead, quorum), members, quorum)
 
 
-def make_loop(
+def make_state(
     model: nn.Module,
     optimizer: Optimizer | Sequence[Optimizer],
     members: Members,
     codec: Like,
     look_ahead: Length | None,
     quorum: Quorum,
-) -> Loop:
-    """Returns the loop for the arguments of `attach`."""
+) -> TrainingState:
+    """Checks the arguments of `attach`, and returns the state that they describe."""
     optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
     check_arguments(model, optimizers, members)
     if any(isinstance(layer, nn.parallel.DistributedDataParallel) for layer in model.modules()):
@@ -89,7 +88,7 @@ def make_loop(
     groups = {"the model": params}
     state = TrainingState(model, optimizers, groups, codec=settings, look_ahead=LookAhead(look_ahead))
     state.advice = _ADVICE
-    return Loop(WatchedLockstep(state), members, quorum)
+    return state
 
 
 def check_arguments(model: nn.Module, optimizers: Sequence[object], members: object) -> None:

@@ -11,9 +11,11 @@ from typing import Any, cast
 
 from torch.optim import Optimizer
 
+from dance.distributed.members import Members
 from dance.synchronous.lockstep import LockstepState
-from dance.synchronous.loop import Loop
-from dance.synchronous.training_state import Stateful
+from dance.synchronous.loop import Loop, Quorum
+from dance.synchronous.training_state import Stateful, TrainingState
+from dance.synchronous.watched import WatchedLockstep
 
 _LOG = logging.getLogger("dance.synchronous")
 _VERSION = 1
@@ -26,11 +28,13 @@ class SynchronousRun:
         members: The nodes of the run. ``members.node`` is this one.
     """
 
-    def __init__(self, loop: Loop) -> None:
-        self.members = loop.members
-        self._loop = loop
-        self._lockstep = loop.lockstep
-        self._state = loop.lockstep.state
+    def __init__(
+        self, state: TrainingState, members: Members, quorum: Quorum, lockstep: WatchedLockstep | None = None
+    ) -> None:
+        self.members = members
+        self._state = state
+        self._lockstep = lockstep or WatchedLockstep(state)
+        self._loop = Loop(self._lockstep, members, quorum)
         self._warns_outside_step = True
         self._handles = [each.register_step_pre_hook(self._before_step) for each in self._state.optimizers]
 

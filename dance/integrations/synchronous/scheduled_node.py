@@ -20,8 +20,9 @@ from dance.integrations.synchronous.node import Node, Options, unwrap_optimizer
 from dance.integrations.synchronous.readers import Reader, make_reader
 from dance.integrations.synchronous.schedule import Schedule, Source
 from dance.synchronous import SynchronousRun
-from dance.synchronous.attachment import make_loop
+from dance.synchronous.attachment import make_state
 from dance.synchronous.loop import Quorum
+from dance.synchronous.watched import WatchedLockstep
 
 
 class ScheduledNode(Node):
@@ -35,9 +36,11 @@ class ScheduledNode(Node):
         super().__init__(options, model, optimizers, slot_length)
         quorum = Quorum(min_ranks=options.min_ranks, wait_s=options.wait_s, save=options.save)
         plain_optimizers = [unwrap_optimizer(optimizer) for optimizer in optimizers]
-        loop = make_loop(model, plain_optimizers, options.members, options.codec, options.look_ahead, quorum)
-        self.run = SynchronousRun(loop)
-        self._lockstep = loop.lockstep
+        state = make_state(
+            model, plain_optimizers, options.members, options.codec, options.look_ahead, quorum
+        )
+        self._lockstep = WatchedLockstep(state)
+        self.run = SynchronousRun(state, options.members, quorum, self._lockstep)
         self._lockstep.keep_buffers_equal()  # so that all nodes evaluate, and decide, alike
         self._schedule = Schedule(slot_length, self._find_source)
         self.run.register(dance_schedule=self._schedule)
