@@ -8,6 +8,7 @@ from typing import Any
 from dance.integrations.attachment import Attachment
 from dance.integrations.report import Notices
 from dance.integrations.synchronous.node import Node, Options
+from dance.integrations.synchronous.scheduled_node import ScheduledNode
 from dance.synchronous.training_state import Stateful
 
 
@@ -19,7 +20,7 @@ class SynchronousAttachment(Attachment):
             `dance.synchronous.ElasticRun`; empty until training begins.
     """
 
-    def __init__(self, options: Options, node_type: type[Node]) -> None:
+    def __init__(self, options: Options, node_type: type[Node] = ScheduledNode) -> None:
         super().__init__(None, None, {})
         self.notices = Notices(at_every_rank=True)
         self._settings = options
