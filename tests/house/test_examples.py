@@ -83,6 +83,7 @@ def test_it_runs(example: Path, tmp_path: Path) -> None:
         pytest.skip("this torch has no custom collectives in FSDP")
     more = {
         "dcgan_sites": ["--epochs=1", f"--out={tmp_path}/generator.pt"],
+        "elastic_ddp": [f"--checkpoint={tmp_path}/digits.pt"],
         "elastic_training": ["--folder", str(tmp_path)],
         "follow_weights": ["--steps=3"],
         "trainer_gpt2": ["--steps=6", f"--out={tmp_path}"],
