@@ -31,8 +31,6 @@ _POLL_S = 0.25
 _ANSWER_S = 10.0  # after which a node concludes that the others have not begun to train
 _MAX_TRIES = 3
 _REPORT_S = 5.0
-# A journal may grow to this, or to the size of the snapshot. Beyond that, sending the state again is faster.
-_MIN_BACKLOG_NBYTES = 1 << 22
 _MAX_OVERHEAD_NBYTES = 1 << 29  # of a part of the journal, beyond the size of a state
 _MISFITS = (AttributeError, KeyError, RuntimeError, TypeError, ValueError)  # of another model's state
 _SHRINKING = 0.7  # while each part of the journal is at most this share of the last, waiting pays
@@ -56,7 +54,7 @@ class _Feed:
         is_recording: Whether the journal has all entries since the snapshot that were not sent.
     """
 
-    def __init__(self, pipe: Pipe, node: int) -> None:
+    def __init__(self, pipe: Pipe, node: int, journal_nbytes: int) -> None:
         self.is_recording = False
         self.has_sent_all = False
         self._node = node
@@ -69,7 +67,7 @@ class _Feed:
         self._part: Part | None = None  # that the next message has
         self._step_entries: list[Entry] = []  # since its mark
         self._backlog_nbytes = 0
-        self._max_backlog_nbytes = _MIN_BACKLOG_NBYTES
+        self._max_backlog_nbytes = journal_nbytes
 
     @property
     def awaits_snapshot(self) -> bool:
@@ -80,7 +78,7 @@ class _Feed:
         with self._lock:
             if self.awaits_snapshot:
                 self._snapshot = snapshot
-                self._max_backlog_nbytes = max(_MIN_BACKLOG_NBYTES, count_nbytes(snapshot))
+                self._max_backlog_nbytes = max(self._max_backlog_nbytes, count_nbytes(snapshot))
                 self._part = part
                 self._backlog_nbytes = count_nbytes(part["entries"])
                 self.is_recording = True
@@ -277,7 +275,7 @@ class Feeder:
         def is_open() -> bool:
             return self._feeds.get(node) is feed
 
-        feed = _Feed(Pipe(self._members.notes(), name, is_open), node)
+        feed = _Feed(Pipe(self._members.notes(), name, is_open), node, self._state.journal_nbytes)
         self._replace_feed(node, feed)
         threading.Thread(target=feed.run, name="dance-feed", daemon=True).start()
         notes.set(name, str(self._members.node))

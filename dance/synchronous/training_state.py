@@ -84,7 +84,10 @@ class TrainingState:
         objects: Further state of the script, by name.
         riders: States that are averaged every few steps.
         kept_equal: The layers whose buffers one of the riders keeps equal.
+        journal_nbytes: The steps that a node has yet to replay may grow to this, or to the size of the state.
     """
+
+    journal_nbytes = 1 << 28
 
     def __init__(
         self,

@@ -40,6 +40,7 @@ class State:
     late: tuple[int, ...] = ()  # the group that has delivered each late message, or `_ALONE`
     rounds: int = 0
     averagers: Mapping[str, object] = field(default_factory=dict)
+    journal_nbytes = 1 << 28
     changing = SimpleNamespace(reset=lambda: None)
 
     def snapshot(self, *, only_trained: bool = False) -> dict[str, Any]:

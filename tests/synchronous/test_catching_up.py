@@ -12,7 +12,7 @@ from plain_loop import ALL, Script, check, running, start, train
 
 from benchmarks.faults.phases import FEEDER, NEWCOMER
 from dance.errors import RunEndedError
-from dance.synchronous import catch_up
+from dance.synchronous.training_state import TrainingState
 
 pytestmark = pytest.mark.processes
 slow = pytest.mark.slow
@@ -54,7 +54,7 @@ def test_the_replay_of_a_new_node_is_exact_so_that_nobody_waits_for_tensors(habi
 
 
 def train_with_short_journal(port, node, say, hear):
-    catch_up._MIN_BACKLOG_NBYTES = 0
+    TrainingState.journal_nbytes = 0
     train(port, node, say, hear)
 
 

@@ -67,6 +67,8 @@ def _unwrap(module: nn.Module) -> nn.Module:
 class ModelState(TrainingState):
     """Leaves the parameters alone that only an optimizer has, such as master weights."""
 
+    journal_nbytes = 1 << 22  # late messages fill the link, so a longer journal would never get shorter
+
     def list_untrained(self) -> dict[str, Tensor]:
         foreign_names = self.params.keys() - dict(self.model.named_parameters()).keys()
         return {
