@@ -163,16 +163,20 @@ class _Passes:
         self._run = run
         self._num_tiles = fields["num_tiles"]
         self._verdicts = (ctypes.c_float * (5 * self._num_tiles)).from_address(fields["verdicts"])
-        run.tally.message_numels.append(fields["numel"])
+        self._numel = fields["numel"]
 
     def prepare(self) -> None:
+        self._run.tally.message_numels.append(self._numel)
+        self._run_on_tiles()
+
+    def _run_on_tiles(self) -> None:
         self._run.tally.launches += 1
         self._run.tally.tile_launches.append(self._num_tiles)
 
-    orthonormalize = report = accept_late = prepare
+    orthonormalize = report = accept_late = _run_on_tiles
 
     def accept(self) -> None:
-        self.prepare()
+        self._run_on_tiles()
         self._verdicts[:] = [1.0, 0.0, 0.0, 1.0, 1.0] * self._num_tiles
 
     def gather(self, first_tile: int, shape: tuple[int, ...], *_: int) -> None:

@@ -33,6 +33,8 @@ tests/support/lowrank_oracle.py has the same method in plain PyTorch.
 
 from __future__ import annotations
 
+import torch
+
 from dance.lowrank.plan import LatePart, Message
 
 
@@ -51,7 +53,9 @@ def expand(message: Message) -> None:
     message.products.expand_factors()
 
 
-def settle(late: LatePart) -> None:
-    """Writes residuals, debts and states, after `expand` and after the all-reduce of ``late``."""
-    late.passes.accept_late()
-    late.make_products().deduct_late()
+def settle(late: LatePart, errors: torch.Tensor) -> None:
+    """Writes residuals, debts and states, after `expand` and the all-reduce that has left ``errors``."""
+    passes = late.make_passes(late_errors=errors.data_ptr())
+    passes.accept_late()
+    products = late.batch_products(passes) if errors.is_cuda else passes
+    products.deduct_late()

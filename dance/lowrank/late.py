@@ -36,6 +36,7 @@ class _Travelling:
 
     plan: Plan
     part: LatePart
+    errors: torch.Tensor
     work: Work
     count: Callable[[Work, int], None]
     stream: torch.cuda.Stream | None  # in which its passes run
@@ -55,6 +56,10 @@ class LateParts:
     def has_unsent(self) -> bool:
         return bool(self._unsent)
 
+    @property
+    def has_unsent_on_gpu(self) -> bool:
+        return any(unsent.part.factors.is_cuda for unsent in self._unsent)
+
     def add(self, plan: Plan, part: LatePart, prompt_request: Request, peers: Peers) -> None:
         self._unsent.append(_Unsent(plan=plan, part=part, request=prompt_request, peers=peers))
 
@@ -67,14 +72,14 @@ class LateParts:
             factors = part.factors.to(unsent.request.first_tensor.device)
             bundle = make_bundle(factors, unsent.request.inputs[0].codec, "late low-rank factors")
             seed = derive_seed(unsent.peers.seed)
-            request = replace(
-                unsent.request, inputs=[bundle], errors=part.errors, is_awaited=False, seed=seed
-            )
+            errors = torch.zeros_like(part.factors)
+            request = replace(unsent.request, inputs=[bundle], errors=errors, is_awaited=False, seed=seed)
             stream = torch.cuda.current_stream(part.factors.device) if part.factors.is_cuda else None
             work = unsent.peers.submit(request)
-            self._travelling.append(
-                _Travelling(plan=unsent.plan, part=part, work=work, count=unsent.peers.count, stream=stream)
+            travelling = _Travelling(
+                plan=unsent.plan, part=part, errors=errors, work=work, count=unsent.peers.count, stream=stream
             )
+            self._travelling.append(travelling)
 
     def take_in(self, rate: Rate, names: Sequence[str] | None = None) -> None:
         """Waits for the parts that have any of the parameters ``names``, or for all, and settles them."""
@@ -105,7 +110,7 @@ def _settle(travelling: _Travelling) -> CallStats:
     [factors] = travelling.work.result()
     stats.fill_nan_if_nonfinite(part.reports)
     part.factors.copy_(factors)  # does nothing if the gradients' own device computes
-    settle(part)
+    settle(part, travelling.errors)
     return stats
 
 

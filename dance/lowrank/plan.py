@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
@@ -18,29 +19,29 @@ _VERDICT_FIELDS = 5  # Verdict in csrc/lowrank/message.h
 
 @dataclass(frozen=True, kw_only=True)
 class LatePart:
-    """What outlasts the step of a message. A second all-reduce adds up ``factors``, and leaves ``errors``.
+    """What outlasts the step of a message. A second all-reduce adds up ``factors``.
+
+    The errors of that all-reduce get their memory only when it starts, after the step's peak.
 
     Attributes:
         bases: Those of the late directions, as 8-bit integers.
-        local_factors, prompt_factors, reports, passes: The message's own.
+        local_factors, prompt_factors, reports: The message's own.
+        make_passes: Takes the address of the errors as ``late_errors``.
         held: The other arrays that the passes still use.
     """
 
     layout: _native.LowRankLayout
     factors: torch.Tensor
-    errors: torch.Tensor
     bases: torch.Tensor
     local_factors: torch.Tensor
     prompt_factors: torch.Tensor
     reports: torch.Tensor
-    passes: _native.LowRankPasses
+    make_passes: Callable[..., _native.LowRankPasses]
     held: Sequence[torch.Tensor]
 
-    def make_products(self) -> _native.LowRankPasses | BatchedProducts:
-        if not self.factors.is_cuda:
-            return self.passes
+    def batch_products(self, passes: _native.LowRankPasses) -> BatchedProducts:
         arrays = self.bases.float(), self.local_factors, self.prompt_factors
-        return BatchedProducts(self.layout, self.passes, *arrays)
+        return BatchedProducts(self.layout, passes, *arrays)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,7 +104,8 @@ class Plan:
         row_peaks = torch.empty_like(scales)
         verdicts = factors.new_empty(layout.num_tiles, _VERDICT_FIELDS)
         late_arrays = self._allocate_late_arrays(factors)
-        passes = _native.LowRankPasses(
+        make_passes = partial(
+            _native.LowRankPasses,
             num_tiles=layout.num_tiles,
             numel=layout.numel,
             count_bits=self._world.bit_length(),
@@ -124,6 +126,7 @@ class Plan:
             device=factors.get_device(),
             stream=torch.cuda.current_stream(device).cuda_stream if factors.is_cuda else 0,
         )
+        passes = make_passes()
         arrays = bases, local_factors, factors
         products = BatchedProducts(layout, passes, *arrays) if factors.is_cuda else passes
         late = None
@@ -131,12 +134,11 @@ class Plan:
             late = LatePart(
                 layout=layout,
                 factors=late_arrays["late_factors"],
-                errors=late_arrays["late_errors"],
                 bases=late_arrays["late_bases"],
                 local_factors=local_factors,
                 prompt_factors=factors,
                 reports=reports,
-                passes=passes,
+                make_passes=make_passes,
                 held=(self._table, verdicts, late_arrays["late_scales"]),
             )
         return Message(
@@ -158,9 +160,10 @@ class Plan:
         layout = self.layout
         if layout.late_numel == 0:
             return {}
+        factors = like.new_empty(layout.late_numel)
         return {
-            "late_factors": like.new_empty(layout.late_numel),
-            "late_errors": like.new_zeros(layout.late_numel),
+            "late_factors": factors,
+            "late_errors": factors,  # a valid address, which the step's own passes never read
             "late_scales": like.new_empty(layout.num_positions),
             "late_bases": like.new_empty(layout.basis_numel, dtype=torch.int8),
         }

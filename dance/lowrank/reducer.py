@@ -206,6 +206,8 @@ class Reducer:
 
     def finish_step(self) -> None:
         self.wait(num_left=1)
+        if self._late.has_unsent_on_gpu:  # there the last arithmetic is short, and frees its memory first
+            self.wait()
         if self._late.has_unsent:
             # They must not delay the last prompt part, and can travel during its arithmetic.
             for transfer in self._transfers:

@@ -24,10 +24,10 @@ def use_batched_products(plan, message):
     return replace(message, products=BatchedProducts(plan.layout, message.passes, *arrays))
 
 
-def settle_as_a_gpu(late):
-    late.passes.accept_late()
-    arrays = late.bases.float(), late.local_factors, late.prompt_factors
-    BatchedProducts(late.layout, late.passes, *arrays).deduct_late()
+def settle_as_a_gpu(late, errors):
+    passes = late.make_passes(late_errors=errors.data_ptr())
+    passes.accept_late()
+    late.batch_products(passes).deduct_late()
 
 
 class Ranks:
@@ -68,8 +68,7 @@ class Ranks:
             factors = torch.stack([message.late.factors for message in self.messages])
             for message, errors in zip(self.messages, self.lose * factors, strict=True):
                 message.late.factors.copy_((1 - self.lose) * factors.sum(0))
-                message.late.errors.copy_(errors)
-                (settle_as_a_gpu if self.is_batched else settle)(message.late)
+                (settle_as_a_gpu if self.is_batched else settle)(message.late, errors)
         self.steps += 1
         torch.testing.assert_close(grads, grads[0].expand_as(grads), rtol=0, atol=0, equal_nan=True)
         return grads[0]

@@ -99,7 +99,14 @@ def test_late_directions_of_a_llama_stay_within_their_memory():
     simulated_gpu.require()
     tallies = llama.count_steps(is_distant=False, codec=llama.LATE_CODEC)
     for tally in (*tallies.steps, tallies.save, tallies.rescale):
-        assert tally.peak_nbytes <= 5.75 * llama.NUMEL
+        assert tally.peak_nbytes <= 5.55 * llama.NUMEL
+
+
+@pytest.mark.slow
+def test_a_node_with_members_leaves_room_for_its_packets():
+    """Those of the transport take twice the 1/32 byte per weight of a message."""
+    simulated_gpu.require()
+    assert llama.count_with_members().peak_nbytes <= (6 - 2 / 32) * llama.NUMEL
 
 
 def test_a_step_of_a_llama_stays_within_its_budget():

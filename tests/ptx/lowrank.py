@@ -70,10 +70,11 @@ def main():
             message.errors.copy_(0.1 * message.factors)
             expand(message)
             if late is not None:
-                late.errors.copy_(0.1 * late.factors)
-                late.passes.accept_late()
-                arrays = late.bases.float(), late.local_factors, late.prompt_factors
-                BatchedProducts(late.layout, late.passes, *arrays).deduct_late()
+                errors = 0.1 * late.factors
+                open_arrays([errors])
+                passes = late.make_passes(late_errors=errors.data_ptr())
+                passes.accept_late()
+                late.batch_products(passes).deduct_late()
             results += [array.tobytes() for array in as_bytes([grads, message.verdicts, *residuals, *states])]
         return results
 
