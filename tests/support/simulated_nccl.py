@@ -12,6 +12,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dance.distributed import torch_internals
+
 NAME = "simulated"
 
 
@@ -38,6 +40,11 @@ class EnqueuingGroup(dist.ProcessGroup):
         self._host = dist.ProcessGroupGloo(store, rank, size, timeout)
         self._name = ""
         self._streams: dict[torch.device, Any] = {}
+
+    @property
+    def has_run(self) -> bool:
+        """Whether any collective has had tensors on a GPU."""
+        return bool(self._streams)
 
     def getBackendName(self) -> str:  # noqa: N802
         return NAME
@@ -81,6 +88,11 @@ class EnqueuingGroup(dist.ProcessGroup):
             [],
             tensors,
             lambda host: self._host.allreduce([host(each) for each in tensors], opts),
+        )
+
+    def reduce(self, tensors: Any, opts: Any) -> EnqueuedWork:
+        return self._enqueue(
+            "reduce", [], tensors, lambda host: self._host.reduce([host(each) for each in tensors], opts)
         )
 
     def broadcast(self, tensors: Any, opts: Any = None) -> EnqueuedWork:
@@ -147,6 +159,23 @@ def register() -> None:
     """Makes `NAME` a backend for CUDA tensors."""
     if not hasattr(dist.Backend, NAME.upper()):
         dist.Backend.register_backend(NAME, EnqueuingGroup, devices=["cuda"])
+
+
+def stand_in() -> list[dist.ProcessGroup]:
+    """Gives dance this backend where it asks for NCCL. Returns a list, which gets each such group."""
+    register()
+    groups = []
+    make_group = torch_internals.new_group
+
+    def make_simulated_group(*given: Any, backend: str, **options: Any) -> dist.ProcessGroup:
+        if backend != "nccl":
+            return make_group(*given, backend=backend, **options)
+        groups.append(make_group(*given, backend=NAME, **options))
+        return groups[-1]
+
+    torch_internals.new_group = make_simulated_group
+    dist.is_nccl_available = lambda: True
+    return groups
 
 
 def new_group(*, with_gloo: bool = False, timeout_s: float = 900.0) -> dist.ProcessGroup:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import simulated_gpu
+import simulated_nccl
 import simulated_ranks
 import torch
 import torch.distributed as dist
@@ -201,17 +202,22 @@ def test_a_paused_machine_finishes_its_step_alone_and_returns():
     assert "the others have gone on without node 1" in said
 
 
-def on_gpu(rank):
+def on_gpu(rank, has_nccl):
     simulated_ranks.start(default_device=False)
+    groups = simulated_nccl.stand_in() if has_nccl else []
     result = run_script(rank, on_gpu=True)
     assert simulated_gpu.faults() == []
-    return result
+    return result | {"used_nccl": any(group.has_run for group in groups)}
 
 
 @slow
-def test_machines_of_simulated_gpus_end_with_equal_weights():
+def test_machines_of_simulated_gpus_end_with_equal_weights_over_gloo_and_nccl():
+    """Node 1 has ranks 1 and 2, which are not their numbers within it."""
     simulated_gpu.require()
-    check_equal(direct(run_machines, on_gpu, (2, 1), {}))
+    over_gloo = direct(run_machines, on_gpu, (1, 2), {"has_nccl": False})
+    over_nccl = direct(run_machines, on_gpu, (1, 2), {"has_nccl": True})
+    check_equal(over_gloo + over_nccl)
+    assert [result["used_nccl"] for result in over_nccl] == [False, True, True]
 
 
 def stop_and_resume(launcher, sizes, later_sizes, options):

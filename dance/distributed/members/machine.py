@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from itertools import groupby
 from typing import Any
 
 import torch
@@ -20,6 +21,7 @@ from dance.base.packing import pack, unpack
 from dance.base.site_names import NEW_GROUP_RANKS, get_site_names, get_withdrawn_ranks
 from dance.distributed import lifetime
 from dance.distributed.members.seat import Group
+from dance.distributed.model_tensors import group_by_size
 from dance.distributed.pieces import copy_each, unflatten_like
 from dance.distributed.torch_internals import Store, TCPStore
 from dance.errors import PeerError
@@ -197,18 +199,8 @@ def _explain_loss() -> Iterator[None]:
 
 def _fill_buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
     """Yields runs of tensors of one dtype and device, which are small or single."""
-    bucket: list[Tensor] = []
-    nbytes = 0
-    for tensor in tensors:
-        is_alike = not bucket or (tensor.dtype, tensor.device) == (bucket[0].dtype, bucket[0].device)
-        if bucket and not (is_alike and nbytes + tensor.nbytes <= _BUCKET_NBYTES):
-            yield bucket
-            bucket = []
-            nbytes = 0
-        bucket.append(tensor)
-        nbytes += tensor.nbytes
-    if bucket:
-        yield bucket
+    for _, alike in groupby(tensors, lambda tensor: (tensor.dtype, tensor.device)):
+        yield from group_by_size(alike, _BUCKET_NBYTES)
 
 
 def _host_store(name: str, size: int) -> Store:
