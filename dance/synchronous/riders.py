@@ -155,7 +155,7 @@ def make_fingerprint_table(params: Iterable[Tensor], rank: int, world: int) -> T
     sample = _download(samples, torch.float64).nan_to_num(0.0, 0.0, 0.0)
     table = torch.zeros(world, _FINGERPRINT_NUMEL, dtype=torch.float32, device="cpu")
     table[rank] = torch.stack([sample.norm(), sample[::2].sum(), sample[1::2].sum()])
-    return table.flatten()
+    return table.flatten().nan_to_num_()  # infinity would differ from itself
 
 
 def find_deviants(table: Tensor, nodes: Sequence[int]) -> list[int]:

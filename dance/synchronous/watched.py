@@ -10,6 +10,8 @@ import warnings
 from collections import Counter
 from functools import partial
 
+import torch
+
 from dance.synchronous.gradient_watch import GradientWatch
 from dance.synchronous.lockstep import Lockstep
 from dance.synchronous.training_state import TrainingState, list_params
@@ -76,6 +78,8 @@ class WatchedLockstep(Lockstep):
         watch = self._watches[name]
         if watch.has_missed_change():
             self._report("TorchScript or an extension has changed gradients before they were averaged")
+        if torch.compiler.is_compiling():
+            self._report("a function that reads the gradients first is compiled anew in every step")
         round_ = self.average(name, watch.settle())
         if round_ is None:
             return

@@ -39,6 +39,8 @@ class Net(nn.Module):
 class Script:
     """One rank of a script that runs under DDP, or with members."""
 
+    has_older_entrance = False
+
     def __init__(self, rank, under_ddp, codec="none"):
         self.rank, self.under_ddp, self.codec = rank, under_ddp, codec
         if under_ddp:
@@ -196,8 +198,8 @@ def compiled_update(script):
     update = torch.compile(script.update, backend=lambda graph, _: graphs.append(step) or graph.forward)
     for step in script.attach():
         script.compute_loss(step).backward()
-        script.update() if script.under_ddp or script.rank else update()
-    assert max(graphs, default=0) <= 1
+        script.update() if script.under_ddp or not script.rank else update()
+    assert script.has_older_entrance or max(graphs, default=0) <= 1
 
 
 def decisions_by_collectives(script):
@@ -433,6 +435,7 @@ def follow_old_habit(rank, habit):
 
     script = Script(rank, under_ddp=False)
     script.attach = attach
+    script.has_older_entrance = True
     logging.basicConfig(filename=f"said{rank}")
     try:
         HABITS[habit](script)
@@ -448,6 +451,7 @@ def follow_old_habit(rank, habit):
         ("master_weights", "averaged only in optimizer.step()"),
         ("no_backward_pass", "averaged only in optimizer.step()"),
         ("torchscript", "TorchScript"),
+        ("compiled_update", "compiled anew in every step"),
         ("teacher_copied_after_attach", "copies that the script has made"),
         ("clipping_beyond_the_optimizer", "differ from the others'"),
         ("optimizer_in_another_order", "order of the optimizers' parameters"),
