@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import weakref
-from typing import Literal, TypeAlias
+from typing import Literal, TypeAlias, get_args
 
 import torch
 import torch.distributed as dist
@@ -17,7 +17,7 @@ from dance.ddp.overlap import submit_bucket
 from dance.distributed import Work
 from dance.distributed.request import Bundle, Request
 
-BatchNormSetting: TypeAlias = Literal["local", "all-ranks"]
+BatchNormSetting: TypeAlias = Literal["local", "all-nodes", "all-ranks"]
 
 _LOG = logging.getLogger("dance.ddp")
 _EVERY = 10  # steps between two rounds
@@ -28,9 +28,12 @@ class AllRanksNorm:
     """The BatchNorm layers of a DDP module. With the setting "local" it does nothing."""
 
     def __init__(self, setting: BatchNormSetting) -> None:
-        if setting not in ("local", "all-ranks"):
-            raise ValueError(f"CompressionState: expected batch_norm 'local' or 'all-ranks', got {setting!r}")
-        self.setting = setting
+        if setting not in get_args(BatchNormSetting):
+            raise ValueError(
+                "CompressionState: expected batch_norm 'local' or 'all-ranks', also spelled 'all-nodes', "
+                f"got {setting!r}"
+            )
+        self.setting: BatchNormSetting = "local" if setting == "local" else "all-ranks"  # as it is stored
         self._norm: AllSitesNorm | None = None
         self._loaded: NormState | None = None  # before there is a module
         self._round: tuple[torch.Tensor, Work] | None = None

@@ -77,7 +77,7 @@ class CompressionState(HasRankState):
         hierarchical: Reduce exactly within each site, and compress only between sites.
         group: The sites, one in each row, as a 2-D `DeviceMesh` or as lists of the module's ranks. By default
             they are the machines of torchrun.
-        batch_norm: With "all-ranks", BatchNorm sees the batches of all ranks (docs/batch_norm.md).
+        batch_norm: With "all-nodes" or "all-ranks", BatchNorm sees all ranks' batches (docs/batch_norm.md).
         report: Print after some steps, and at the end, how long a step computes and waits, and how much the
             other machines add. `stats` then has these figures too.
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from torch import nn
 from torch.optim import Optimizer
 
+from dance.base.spelling import choose_min_nodes
 from dance.codecs import Like
 from dance.distributed.members import Members
 from dance.lowrank.look_ahead import Length, LookAhead
@@ -26,6 +27,7 @@ def attach(
     members: Members,
     codec: Like = "lowrank",
     look_ahead: Length | None = None,
+    min_nodes: int | None = None,
     min_ranks: int = 1,
     wait_s: float = 600.0,
     save: Callable[[int], object] | None = None,
@@ -41,7 +43,8 @@ def attach(
         codec: "lowrank", "lowrank:bits=0.25", "none", or a codec such as "int8".
         look_ahead: The updates by which the optimizer keeps the weights ahead. By default "lowrank" follows
             the optimizer's momentum, and other codecs have none.
-        min_ranks: With fewer nodes the run calls ``save``, waits for more, and then raises PeerError.
+        min_nodes: With fewer nodes the run calls ``save``, waits for more, and then raises PeerError.
+        min_ranks: An alias of ``min_nodes``.
         wait_s: How long it waits for them.
         save: Writes a checkpoint, given the number of steps done; such as the method of `Checkpoints`.
 
@@ -58,7 +61,7 @@ def attach(
         for step in run.steps(1000):
             ...
     """
-    quorum = Quorum(min_ranks=min_ranks, wait_s=wait_s, save=save)
+    quorum = Quorum(min_ranks=choose_min_nodes(min_nodes, "min_ranks", min_ranks), wait_s=wait_s, save=save)
     return SynchronousRun(make_state(model, optimizer, members, codec, look_ahead, quorum), members, quorum)
 
 
@@ -80,7 +83,9 @@ def make_state(
         )
     min_ranks = quorum.min_ranks
     if isinstance(min_ranks, bool) or not isinstance(min_ranks, int) or min_ranks < 1:
-        raise ValueError(f"attach: expected min_ranks to be a number of nodes, at least 1, got {min_ranks!r}")
+        raise ValueError(
+            f"attach: expected min_nodes or min_ranks to be a number of nodes, at least 1, got {min_ranks!r}"
+        )
     settings = parse_gradient_codec(codec)
     if look_ahead is None:
         look_ahead = "auto" if isinstance(settings, LowRankCodec) else 0

@@ -172,7 +172,8 @@ class Loop:
                 )
                 raise AbortError(
                     f"attach: only nodes {list(self.nodes)} are left at step {self._state.step}, but "
-                    f"min_ranks is {quorum.min_ranks}; {saved}. Start all nodes again, or lower min_ranks"
+                    f"min_nodes or min_ranks is {quorum.min_ranks}; {saved}. Start all nodes again, or "
+                    "lower that number"
                 )
             time.sleep(_POLL_S)
             self.lockstep.meet()

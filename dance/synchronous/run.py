@@ -98,7 +98,7 @@ class SynchronousRun:
         """Yields the run's step numbers below ``total``. They jump at a node that joins, or has been away.
 
         Raises:
-            PeerError: Fewer than ``min_ranks`` nodes are left, and no other has come in time.
+            PeerError: Fewer than ``min_nodes`` nodes are left, and no other has come in time.
             RunEndedError: The others have ended the run while this node was away.
             ValueError: The nodes differ in their settings, or in the optimizer steps that they take.
         """

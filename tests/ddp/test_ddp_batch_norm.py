@@ -43,7 +43,7 @@ def find_errors(rank: int, way: str) -> tuple[float, float]:
     expected = compute_gradient(make_model(), torch.cat([make_batch(rank) for rank in range(RANKS)]))
     ddp = DistributedDataParallel(make_model())
     wrapped = torch.compile(ddp, backend="eager") if way == "compiled" else ddp
-    dance.ddp.attach(wrapped, "none", batch_norm="all-ranks")
+    dance.ddp.attach(wrapped, "none", batch_norm="all-nodes")
     errors = []
     for _ in range(12):
         with torch.autocast("cpu", enabled=way == "bfloat16", cache_enabled=False):
@@ -121,5 +121,5 @@ def test_a_run_resumes_bit_for_bit(codec: str) -> None:
 
 
 def test_an_unknown_setting_is_refused() -> None:
-    with pytest.raises(ValueError, match="'local' or 'all-ranks', got 'all-sites'"):
+    with pytest.raises(ValueError, match="'local' or 'all-ranks', .* got 'all-sites'"):
         dance.ddp.CompressionState("int8", batch_norm="all-sites")

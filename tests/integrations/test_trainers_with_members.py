@@ -354,7 +354,7 @@ def test_a_checkpoint_of_a_plain_trainer_resumes() -> None:
 
 
 def lose_for_good(launcher: Launcher) -> Any:
-    options = {"fate": "killed", "line": {"min_ranks": 3, "wait_s": 0.5}}
+    options = {"fate": "killed", "line": {"min_nodes": 3, "wait_s": 0.5}}
     results = run_together(launcher, with_trainer, 3, options)
     return results, sorted(str(path.parent) for path in Path("out").glob("**/trainer_state.json"))
 

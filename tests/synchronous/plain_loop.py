@@ -134,7 +134,7 @@ def train(port, node, say, hear):
         learner.optimizer,
         members=members,
         codec=script.codec,
-        min_ranks=script.min_ranks,
+        min_nodes=script.min_ranks,
         wait_s=script.wait_s,
         save=None if script.folder is None else lambda step: saved.save(step),
     )

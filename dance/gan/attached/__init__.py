@@ -71,6 +71,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from dance.base.patching import PatchSet
+from dance.base.spelling import choose_min_nodes
 from dance.distributed.members import Members
 from dance.gan.attached import arguments, stages
 from dance.gan.attached.batches import LoaderLengths
@@ -102,8 +103,9 @@ def attach(
     checkpoints: str | os.PathLike[str] | None = None,
     extra_steps: int = 0,
     sectors: SectorKind | None = None,
-    batch_norm: BatchNormSetting = "auto",
+    batch_norm: BatchNormSetting | Literal["all-nodes"] = "auto",
     without: Rule | Collection[Rule] = (),
+    min_nodes: int | None = None,
     min_sites: int = 1,
 ) -> AttachedGan:
     """Trains a GAN over sites, in the script's own loop. Every rank calls it, just before that loop.
@@ -143,12 +145,13 @@ def attach(
         sectors: The sectors of `AttachedGan.randn`, for a script that loads its own checkpoint: "halves" if
             that was trained with version 0.5, and otherwise "directions". By default the optimizers tell, or
             a warning says that they cannot. ``checkpoints`` and `AttachedGan.load_state_dict` keep their own.
-        batch_norm: Whose batches a BatchNorm at a site sees. "all-sites": those of all sites, by offsets that
-            cost no round trip. "exact": the same without delay, for "synchronous" only. "local": the layer
-            stays as it is. "auto" is "all-sites", unless the discriminators gossip.
+        batch_norm: Whose batches a BatchNorm at a site sees. "all-nodes", or its alias "all-sites": those of
+            all sites, by offsets that cost no round trip. "exact": the same without delay, for "synchronous"
+            only. "local": the layer stays as it is. "auto" is "all-nodes", unless the discriminators gossip.
         without: The rules to turn off: "moments", "blending", "label_groups", "drift", "scaled_rates" and
             "untrained".
-        min_sites: The run saves and raises an error once fewer sites than this are left.
+        min_nodes: The run saves and raises an error once fewer nodes with data than this are left.
+        min_sites: An alias of ``min_nodes``.
 
     Returns:
         The object whose `AttachedGan.batches` wraps the loader.
@@ -171,6 +174,7 @@ def attach(
     layout = arguments.choose_layout(method, layout)
     arguments.check_no_sync_batch_norm("generator", generators, method)
     arguments.check_no_sync_batch_norm("discriminator", discriminators, method)
+    min_sites = choose_min_nodes(min_nodes, "min_sites", min_sites)
     arguments.check_arguments(every, weight, min_sites)
     arguments.check_extra_steps(extra_steps)
     arguments.check_sectors(sectors)
@@ -180,7 +184,7 @@ def attach(
         layout=layout,
         every=every,
         has_extra_steps=extra_steps > 0,
-        batch_norm=batch_norm,
+        batch_norm="all-sites" if batch_norm == "all-nodes" else batch_norm,
         without=arguments.parse_rules(without),
         coarse_codec=arguments.find_coarse_codec(codecs),
     )

@@ -338,7 +338,9 @@ def _refuse(choice: Choice, reason: str, argument: str) -> None:
 def check_arguments(every: int | None, weight: float | str, min_sites: int) -> None:
     """Raises ValueError if one of these arguments of `attach` has an invalid value."""
     if isinstance(min_sites, bool) or not isinstance(min_sites, int) or min_sites < 1:
-        raise ValueError(f"attach: expected min_sites to be a number of sites, at least 1, got {min_sites!r}")
+        raise ValueError(
+            f"attach: expected min_nodes or min_sites to be a number of sites, at least 1, got {min_sites!r}"
+        )
     if every is not None and not (isinstance(every, int) and every >= 1):
         raise ValueError(f"attach: expected `every` to be a number of batches, at least 1, got {every!r}")
     if weight != "data" and (isinstance(weight, str) or not 0 < weight < math.inf):
@@ -350,8 +352,8 @@ def check_min_sites(options: Options, world_size: int) -> None:
     num_sites = world_size - (not options.main_has_data)
     if num_sites < options.min_sites:
         raise ValueError(
-            f"attach: min_sites is {options.min_sites}, but the run has only {num_sites} sites; start more, "
-            "or lower min_sites"
+            f"attach: min_nodes or min_sites is {options.min_sites}, but the run has only {num_sites} sites; "
+            "start more, or lower that number"
         )
 
 

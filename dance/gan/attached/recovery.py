@@ -122,8 +122,9 @@ class GanRecovery(Recovery):
         if min_sites == 1 or len(sites) >= min_sites or (not sites and self._may_stay_alone()):
             return
         self._shortage = AbortError(
-            f"attach: the run stops at step {self._get_step()}, because min_sites is {min_sites}, and only "
-            f"the sites {sites} are left; start all ranks again, and they resume from their checkpoints"
+            f"attach: the run stops at step {self._get_step()}, because min_nodes or min_sites is "
+            f"{min_sites}, and only the sites {sites} are left; start all ranks again, and they resume from "
+            "their checkpoints"
         )
         self._raise_shortage()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from dance.base.spelling import choose_min_nodes
 from dance.codecs import Like
 from dance.distributed.members import Members
 from dance.integrations import report
@@ -29,6 +30,7 @@ class Options:
     members: Members
     codec: Like = "lowrank"
     look_ahead: Length | None = None
+    min_nodes: int | None = None
     min_ranks: int = 1
     wait_s: float = 600.0
     save: Callable[[int], object] | None = None
@@ -45,6 +47,7 @@ class Options:
                     f"{', '.join(valid_names)}"
                 )
         parsed = cls(codec="lowrank" if codec is None else codec, **options)
+        parsed = replace(parsed, min_ranks=choose_min_nodes(parsed.min_nodes, "min_ranks", parsed.min_ranks))
         parse_gradient_codec(parsed.codec)
         if not isinstance(parsed.members, Members):
             raise ValueError(f"attach: expected members such as Members.from_env(), got {parsed.members!r}")
