@@ -100,8 +100,8 @@ def main(profile: Profile, ports: list[str]) -> None:
 def _send(target: socket.socket, frame: bytes) -> None:
     try:
         target.send(frame)
-    except OSError as error:  # the port's queue is full: a switch drops the frame
-        if error.errno not in (errno.ENOBUFS, errno.EAGAIN):
+    except OSError as error:  # the port's queue is full, or its cable is pulled: a switch drops the frame
+        if error.errno not in (errno.ENOBUFS, errno.EAGAIN, errno.ENETDOWN):
             raise
 
 
@@ -117,9 +117,12 @@ def _open(port: str) -> socket.socket:
 
 
 def _frames(raw: socket.socket) -> Iterator[bytes]:
-    with contextlib.suppress(BlockingIOError):
+    try:
         while True:
             yield raw.recv(_FRAME_NBYTES)
+    except OSError as error:
+        if error.errno not in (errno.EAGAIN, errno.ENETDOWN):
+            raise
 
 
 if __name__ == "__main__":
