@@ -28,6 +28,7 @@ include_patterns = [
     "CONTRIBUTING.md",
     "docs/**",
     "benchmarks/*.md",
+    "benchmarks/lowrank/*.md",
     "benchmarks/results/*.md",
 ]
 exclude_patterns = [".*", "build", "dist", "runs"]

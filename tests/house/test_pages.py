@@ -26,7 +26,7 @@ from dance import cli
 ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
 PAGES += ["benchmarks/race.md"]
-# The tutorials run in tests/sites/test_tutorial.py and tests/gan/test_by_hand.py.
+# The tutorials run in test_tutorial_on_machines.py, sites/test_tutorial.py and gan/test_by_hand.py.
 FIRST_STEPS = ["README.md", "docs/index.md", "docs/install.md", "docs/quickstart.md"]
 
 
@@ -217,6 +217,14 @@ def test_the_commands_of_the_first_steps_run(tmp_path, monkeypatch, capsys):
                 assert code == 0, (words, printed.err)
                 assert printed.out
     assert (tmp_path / "digits.png").is_file()
+
+
+def test_the_pages_before_the_reference_are_short():
+    first_pages, *others = blocks("docs/index.md", "{toctree}")
+    assert all("Reference" in tree or "Develop" in tree for tree in others)
+    names = ["index", *(line for line in first_pages.splitlines() if not line.startswith(":"))]
+    assert "tutorial" in names
+    assert sum(len((ROOT / "docs" / f"{name}.md").read_text().split()) for name in names) <= 12_000
 
 
 # ---- names

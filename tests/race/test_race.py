@@ -249,7 +249,7 @@ def follow_guide(rank: int, quickstart: str, local_sgd: str) -> tuple[Any, int, 
 @pytest.mark.processes
 @pytest.mark.slow
 def test_the_ways_of_the_guide_run() -> None:
-    quickstart = block("dance.ddp.attach(", DOCS / "quickstart.md")
+    quickstart = block("dance.attach(", DOCS / "quickstart.md")
     ranks = run_ranks(follow_guide, 4, quickstart, block("import LocalSGD", DOCS / "local_sgd.md"))
     for weight, sent, raw in ranks:
         np.testing.assert_array_equal(weight, ranks[0][0])
