@@ -117,6 +117,7 @@ class Ranks:
         ours = {
             "RANK": str(rank),
             "GROUP_RANK": str(rank),
+            "GROUP_WORLD_SIZE": size,
             "WORLD_SIZE": size,
             "LOCAL_RANK": "0",
             "LOCAL_WORLD_SIZE": "1",

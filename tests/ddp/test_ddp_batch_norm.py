@@ -121,5 +121,5 @@ def test_a_run_resumes_bit_for_bit(codec: str) -> None:
 
 
 def test_an_unknown_setting_is_refused() -> None:
-    with pytest.raises(ValueError, match="'local' or 'all-ranks', .* got 'all-sites'"):
+    with pytest.raises(ValueError, match=r"'local' or 'all-ranks', .* got 'all-sites'"):
         dance.ddp.CompressionState("int8", batch_norm="all-sites")

@@ -24,6 +24,7 @@ from trainer_nodes import direct, run_machines
 
 import dance
 from benchmarks.faults.phases import LATE, set_trap
+from dance.distributed.members.machine import Placement
 from dance.pace.clock import Times
 from dance.pace.report import Share, Team, format_pace
 
@@ -280,6 +281,16 @@ def test_a_machine_passes_over_the_loops_that_it_has_missed():
     first, second = direct(return_to_loops)
     assert first == second
     assert first[1] == 0.5
+
+
+def test_a_launcher_without_the_number_of_machines_gets_the_remedy(monkeypatch):
+    for name, value in {"RANK": 3, "WORLD_SIZE": 4, "GROUP_RANK": 1, "LOCAL_WORLD_SIZE": 2}.items():
+        monkeypatch.setenv(name, str(value))
+    with pytest.raises(ValueError, match="lacks LOCAL_RANK and GROUP_WORLD_SIZE; set"):
+        Placement.from_env()
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    monkeypatch.setenv("GROUP_WORLD_SIZE", "2")
+    assert Placement.from_env() == Placement(rank=3, world_size=4, node=1, nodes={0, 1}, ranks=range(2, 4))
 
 
 def test_the_report_names_the_slow_machine_and_the_accumulation_that_balances():

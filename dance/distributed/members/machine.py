@@ -55,6 +55,11 @@ class Placement:
         if "GROUP_RANK" not in os.environ or "LOCAL_WORLD_SIZE" not in os.environ:
             nodes = frozenset(range(world_size)) - get_withdrawn_ranks() | {rank}
             return cls(rank=rank, world_size=world_size, node=rank, nodes=nodes, ranks=range(rank, rank + 1))
+        if missing := [name for name in ("LOCAL_RANK", "GROUP_WORLD_SIZE") if name not in os.environ]:
+            raise ValueError(
+                f"members: the environment has GROUP_RANK, but lacks {' and '.join(missing)}; set LOCAL_RANK "
+                "to this rank's number within its machine, and GROUP_WORLD_SIZE to the number of machines"
+            )
         first_rank = rank - int(os.environ["LOCAL_RANK"])
         ranks = range(first_rank, first_rank + int(os.environ["LOCAL_WORLD_SIZE"]))
         node = int(os.environ["GROUP_RANK"])
