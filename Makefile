@@ -20,7 +20,7 @@ $(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: always help demo test test-fast test-slow test-long test-shaped test-flower test-all durations test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm check-compilers lint format docs bench wheels wheel gpu-check freeze clean
+.PHONY: always help demo test test-fast test-slow test-long test-shaped test-flower test-all test-overdue durations test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm check-compilers lint format docs bench wheels wheel gpu-check freeze clean
 
 help:  ## list the commands
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -89,8 +89,13 @@ test-all: .venv/installed  ## all tests, also those that are too long for CI
 	$(MAKE) test test-slow test-flower
 	$(PYTEST) --measure -m exhaustive
 
-durations:  ## store the durations that the test commands have measured, in tests/durations.tsv
+test-overdue: .venv/installed  ## the slow tests that have not passed since the last release; continues after Ctrl-C
+	$(PYTEST) $(PARALLEL) --measure --overdue -m "(slow or exhaustive) and not shaped" || test $$? = 5
+	$(PYTEST) --measure --overdue -m shaped || test $$? = 5
+
+durations:  ## store the durations and passes that the test commands have measured, in tests/*.tsv
 	$(BIN)/python tests/ci/durations.py
+	$(BIN)/python tests/ci/passes.py
 
 # The tests that reach the core, but for: memory, whose limits on it sanitizers exceed; fuzz and emulated_warp, which build the core with
 # sanitizers of their own; ptx, which checks kernels as they run; and those of collectives, gossip, DDP and training, whose many processes of torch make the same calls of the
@@ -161,6 +166,7 @@ gpu-check:  ## build, test, sanitize and measure on a machine with a GPU
 	bash benchmarks/gpu_check.sh
 
 freeze: .venv/installed  ## at a release: keep its names, flags and files in tests/released, for `make test` to hold to
+	$(BIN)/python tests/ci/passes.py --check
 	$(BIN)/python tests/released/freeze.py
 	git rev-parse HEAD > .ci/release
 

@@ -75,7 +75,10 @@ def _curves_drawn_once(request: pytest.FixtureRequest) -> Iterator[None]:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cases", type=int, metavar="N", help="run at most N cases of a parametrised test")
     parser.addoption("--budget", type=int, metavar="SECONDS", help="run the most relevant tests that fit")
-    parser.addoption("--measure", action="store_true", help="record durations for `make durations`")
+    parser.addoption(
+        "--measure", action="store_true", help="record durations and passes for `make durations`"
+    )
+    parser.addoption("--overdue", action="store_true", help="run only tests without a pass since the release")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -85,9 +88,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
         config.pluginmanager.register(Budget(config.rootpath, budget_s))
     if config.getoption("--measure"):
+        from ci.budget import LEFT_OUT
         from ci.durations import Stopwatch
+        from ci.passes import Recorder
 
         config.pluginmanager.register(Stopwatch())
+        if not hasattr(config, "workerinput"):
+            config.pluginmanager.register(Recorder(config.rootpath, LEFT_OUT))
 
 
 def pytest_report_header() -> str:
@@ -129,6 +136,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     from dance import info
 
     _mark_unsampled_cases(items)
+    if config.getoption("--overdue"):
+        from ci import passes
+
+        overdue = set(passes.list_overdue(config.rootpath, [item.nodeid for item in items]))
+        items[:] = [item for item in items if item.nodeid in overdue]
     if most := config.getoption("--cases"):
         turns = draw_turns((item.nodeid for item in items), get_seed())
         items[:] = [item for item in items if turns[item.nodeid] < most]

@@ -7,34 +7,47 @@ import random
 import time
 from collections import Counter
 from collections.abc import Mapping
+from datetime import datetime
 from pathlib import Path
 
 import pytest
 
-from ci import durations
+from ci import durations, passes
 from ci.change import Priority, Relevance, read_change
 from ci.sampling import draw_turns, get_seed
 
 LEFT_OUT = "left out"
 _PLANNED_SHARE = 0.85  # the rest is for collecting the tests, and for workers that finish early
+_ROTATING_SHARE = 0.25  # of the time that the required tests leave
 
 
 def choose(
-    costs_s: Mapping[str, float], relevances: Mapping[str, Relevance], budget_s: float, seed: str
+    costs_s: Mapping[str, float],
+    relevances: Mapping[str, Relevance],
+    pass_times: Mapping[str, datetime],
+    budget_s: float,
+    seed: str,
 ) -> set[str]:
-    """Returns the required tests, and others by relevance while they fit into the budget.
+    """Returns the required tests, some of those with the oldest pass, and others by relevance.
 
-    Among equals, every function gets one case before any gets a second. The seed decides the rest.
+    Among equals the oldest pass comes first, and every function gets one case before any gets a second.
+    The seed decides the rest.
     """
     turns = draw_turns(costs_s, seed)
     node_ids = sorted(costs_s)
     random.Random(seed).shuffle(node_ids)
-    node_ids.sort(key=lambda node_id: (relevances[node_id], turns[node_id]))
-    chosen = set()
-    for node_id in node_ids:
-        if relevances[node_id].priority == Priority.REQUIRED or costs_s[node_id] <= budget_s:
-            chosen.add(node_id)
-            budget_s -= costs_s[node_id]
+    node_ids.sort(key=lambda node_id: (pass_times.get(node_id, passes.NEVER), turns[node_id]))
+    chosen = {node_id for node_id in node_ids if relevances[node_id].priority == Priority.REQUIRED}
+
+    def fill(queue: list[str], share: float) -> None:
+        left_s = share * (budget_s - sum(costs_s[node_id] for node_id in chosen))
+        for node_id in queue:
+            if node_id not in chosen and costs_s[node_id] <= left_s:
+                chosen.add(node_id)
+                left_s -= costs_s[node_id]
+
+    fill(node_ids, _ROTATING_SHARE)
+    fill(sorted(node_ids, key=relevances.__getitem__), 1.0)
     return chosen
 
 
@@ -55,7 +68,8 @@ class Budget:
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         costs_s = self._estimate_costs([item.nodeid for item in items])
         relevances = {item.nodeid: self._find_relevance(item) for item in items}
-        self._chosen = choose(costs_s, relevances, _PLANNED_SHARE * self._budget_s, get_seed())
+        pass_times = passes.read(self._root / passes.STORED)
+        self._chosen = choose(costs_s, relevances, pass_times, _PLANNED_SHARE * self._budget_s, get_seed())
         # A worker takes a whole file. The most relevant files begin first, and of those the longest.
         file_relevances = {item.path: Relevance(Priority.OTHER) for item in items}
         file_costs_s: Counter[Path] = Counter()

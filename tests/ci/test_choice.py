@@ -1,11 +1,12 @@
 """Which tests a change, a budget and a seed choose."""
 
 import re
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
-from ci import change, durations
+from ci import budget, change, durations, passes
 from ci.budget import choose
 from ci.change import Change, Priority, Relevance
 from ci.durations import Duration
@@ -42,7 +43,7 @@ def test_the_tables_name_tests_and_sources_that_exist():
         assert not function or re.search(f"^def {function}", (ROOT / path).read_text(), re.MULTILINE), start
 
 
-def test_required_tests_exceed_the_budget_and_others_fill_it_by_priority():
+def test_required_tests_exceed_the_budget_and_others_fill_it_by_priority(monkeypatch):
     relevances = {
         "required": Relevance(Priority.REQUIRED),
         "new": Relevance(Priority.NEW_TEST),
@@ -52,21 +53,47 @@ def test_required_tests_exceed_the_budget_and_others_fill_it_by_priority():
         "other": Relevance(Priority.OTHER),
     }
     costs_s = {"required": 10, "new": 5, "long": 50, "near": 5, "far": 5, "other": 5}
+    monkeypatch.setattr(budget, "_ROTATING_SHARE", 0.0)
     for seed in "abcdefgh":
-        assert choose(costs_s, relevances, 0, seed) == {"required"}
-        assert choose(costs_s, relevances, 20, seed) == {"required", "new", "near"}
-        assert choose(costs_s, relevances, 25, seed) == {"required", "new", "near", "far"}
-        assert choose(costs_s, relevances, 65, seed) == {"required", "new", "long"}
+        assert choose(costs_s, relevances, {}, 0, seed) == {"required"}
+        assert choose(costs_s, relevances, {}, 20, seed) == {"required", "new", "near"}
+        assert choose(costs_s, relevances, {}, 25, seed) == {"required", "new", "near", "far"}
+        assert choose(costs_s, relevances, {}, 65, seed) == {"required", "new", "long"}
 
 
 def test_every_function_gets_a_case_first_and_all_cases_have_their_turn():
     costs_s = {f"test_{name}[{case}]": 1 for name in "abc" for case in range(6)}
     relevances = dict.fromkeys(costs_s, Relevance(Priority.OTHER))
-    choices = [choose(costs_s, relevances, 3, str(seed)) for seed in range(60)]
+    choices = [choose(costs_s, relevances, {}, 3, str(seed)) for seed in range(60)]
     for chosen in choices:
         assert sorted(node_id[:6] for node_id in chosen) == ["test_a", "test_b", "test_c"]
     assert set().union(*choices) == set(costs_s)
-    assert choose(costs_s, relevances, 3, "0") == choices[0]
+    assert choose(costs_s, relevances, {}, 3, "0") == choices[0]
+
+
+def test_every_test_has_its_turn_although_the_change_would_fill_the_budget():
+    """A quarter of 8 s is two tests of each run, so 15 runs reach all 30."""
+    relevances = {f"test_changed[{case}]": Relevance(Priority.CHANGED_FILE) for case in range(10)}
+    relevances |= {f"test_other_{number}": Relevance(Priority.OTHER) for number in range(20)}
+    costs_s = dict.fromkeys(relevances, 1)
+    pass_times = {}
+    for run in range(15):
+        chosen = choose(costs_s, relevances, pass_times, 8, str(run))
+        assert len(chosen) == 8
+        assert sum("changed" in node_id for node_id in chosen) >= 6
+        pass_times |= dict.fromkeys(chosen, passes.NEVER + timedelta(1 + run))
+    assert pass_times.keys() == relevances.keys()
+
+
+def test_merged_passes_keep_the_latest_of_the_tests_that_exist(tmp_path):
+    def format_rows(*rows):
+        return "".join(f"{test}\t2026-0{month}-01 00:00:00+00:00\n" for test, month in rows)
+
+    (tmp_path / "tests").mkdir()
+    (tmp_path / passes.STORED).write_text(format_rows(("a", 4), ("b", 1), ("gone", 1)))
+    (tmp_path / "measured").write_text(format_rows(("a", 2), ("b", 3), ("b", 2)))
+    passes.merge(tmp_path, [tmp_path / "measured"], {"a", "b", "never"})
+    assert (tmp_path / passes.STORED).read_text() == format_rows(("a", 4), ("b", 3))
 
 
 def test_the_turns_of_a_matrix_do_not_depend_on_other_tests():

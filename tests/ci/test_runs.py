@@ -120,3 +120,12 @@ def test_sampled_cases_change_with_the_seed_and_the_printed_command_repeats_a_fa
         commands += re.findall(r"python -m pytest (.*)", printed)
     assert commands[0] != commands[1]
     assert "2 failed in" in run_pytest(root, *shlex.split(commands[0]))
+
+
+def test_a_release_waits_for_every_slow_test_to_pass(root):
+    write(root, {"tests/test_red.py": HEADER + "def test_red(): assert False\n"})
+    check = sys.executable, "tests/ci/passes.py", "--check"
+    assert "3 of 3 slow tests have not passed" in run(root, *check)
+    assert "1 failed, 2 passed" in run_pytest(root, "--measure", "--overdue")
+    assert "tests/test_red.py::test_red\n1 of 3 slow tests" in run(root, *check)
+    assert "1 failed in" in run_pytest(root, "--overdue")
