@@ -59,8 +59,10 @@ def test_a_late_receiver_times_no_message_too_short():
         ([(4000, 1), (2000, 9)], 0.5),
         ([(2000, 0.2), (50_000, 100), (2000, 4)], 4),  # a larger message has shown a slower link
         ([(1000, 0.01), (4000, 9)], 9),  # the first may have passed in a burst
-        ([(4000, 1), (4000, 40)], 40),  # too long for a delay
-        ([(4000, 1), (4000, 40), (4000, 9)], 9),
+        ([(4000, 1), (4000, 60)], 60),  # too long for a delay
+        ([(4000, 1), (4000, 60), (4000, 9)], 9),
+        ([(4000, 1), (4000, 40), (4000, 40), (4000, 9), (4000, 40)], 1),  # stalls of a busy machine
+        ([(4000, 1), *[(4000, 40)] * 3], 40),  # too many in a row
         ([(4000, 1), *[(4000, 9)] * 13], 9),  # too often for a delay
     ],
 )

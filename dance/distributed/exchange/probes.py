@@ -27,7 +27,8 @@ _PROBE = struct.Struct("<IQ")  # the length of the timed message (0 if there was
 _TRAILER = struct.Struct("<QQ")  # follows each copy of a probe: the bytes on stripes so far, and the clock
 _OFFSET_PROBES = 16  # one of so many is likely to be on time, and the clocks hardly drift apart meanwhile
 _RECENT_TIMINGS = 12
-_MAX_DELAY_S = 0.015  # of the scheduler; a message that takes this much longer shows a slower link
+_MAX_DELAY_S = 0.015  # of the scheduler; a message that takes this much longer has stalled
+_MAX_STALLS = 2  # one more in a row shows a slower link, as does one beyond `_MIN_COLLAPSE_S`
 _SIMILAR_SHARE = 0.8  # a message of less than this share of the bytes may have fitted into a token bucket
 _MAX_SPEEDUP = 8.0  # small messages say little about much larger ones
 _MIN_TIMED_NBYTES = 1 << 10  # the time of shorter messages says nothing about a link's rate
@@ -57,6 +58,7 @@ class DelayFilter:
 
     def __init__(self) -> None:
         self._timings: deque[Timing] = deque(maxlen=_RECENT_TIMINGS)
+        self._num_stalls = 0
 
     def correct(self, timing: Timing) -> Timing:
         predictions_s = [
@@ -64,8 +66,11 @@ class DelayFilter:
             for earlier in self._timings
             if earlier.num_bytes >= _SIMILAR_SHARE * timing.num_bytes
         ]
-        if timing.seconds > min(predictions_s, default=0.0) + _MAX_DELAY_S:  # the link may have slowed down
+        delay_s = timing.seconds - min(predictions_s, default=0.0)
+        self._num_stalls = self._num_stalls + 1 if delay_s > _MAX_DELAY_S else 0
+        if self._num_stalls > _MAX_STALLS or delay_s > _MIN_COLLAPSE_S:  # the link may have slowed down
             self._timings.clear()
+            self._num_stalls = 0
             predictions_s = []
         least_s = min([timing.seconds, *predictions_s])
         self._timings.append(timing)
