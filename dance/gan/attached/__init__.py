@@ -26,6 +26,7 @@ Both layouts
     resumption                     keeps the settings that a script has changed since its checkpoint
     sector_marks                   keeps the sectors of a script that resumes by itself
     network, recovery, codecs      process groups, and the codec for each kind of tensor
+    codec_choice                   keeps that codec steady on a steady link
     watch, habits, stalls          warnings about scripts that would go wrong in silence
     advice, report, attendance     measurements and progress lines for the log
 

@@ -7,14 +7,15 @@ layout. A coarser codec sends fewer bits.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import TypeAlias
 
-from dance.bandwidth import LinkInfo
+from dance.bandwidth import LinkEstimate
 from dance.codecs import Codec, Like, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.distributed.connections import estimate_path
-from dance.policy import Auto, Send
+from dance.gan.attached.codec_choice import CodecChoice
 
 Setting: TypeAlias = "Like | Mapping[str, Like]"
 
@@ -31,7 +32,6 @@ _COARSEST_FOR_MODEL = "eden:bits=3"
 _KINDS = (*SAFE_CODECS, MODEL)
 _STEP_TIME_SHARE = 0.03  # of a step's time, which the tensors of one kind may spend on a link
 _PACING_ROUND_TRIPS = 0.4  # TCP spreads even a short message over this time, so fewer bits gain nothing
-_DWELL_STEPS = 4  # before a finer codec; short, since on a busy machine one stall can force a coarse one
 _COMPARISON_NUMEL = 1 << 16  # at which the sizes of codecs are compared
 
 
@@ -41,8 +41,9 @@ class Codecs:
     def __init__(self, setting: Setting) -> None:
         self.fixed_codecs = _parse_setting(setting)
         """The codecs that the user has set, by kind. The others follow the speed of the link."""
-        # It picks the finest codec within a time budget.
-        self._policy = Auto(SAFE_CODECS, objective="error", dwell_rounds=_DWELL_STEPS)
+        self._candidates = {kind: [*map(to_codec, texts)] for kind, texts in SAFE_CODECS.items()}
+        # By kind, octave of the size, and receivers.
+        self._choices: dict[tuple[str, int, tuple[int, ...]], CodecChoice] = defaultdict(CodecChoice)
 
     def __str__(self) -> str:
         if not self.fixed_codecs:
@@ -63,24 +64,26 @@ class Codecs:
         return to_codec(_COARSEST_FOR_MODEL)
 
     def choose(
-        self, kind: str, numel: int, links: Mapping[int, LinkInfo | None], step: int, step_s: float | None
+        self, kind: str, numel: int, links: Mapping[int, LinkEstimate | None], step: int, step_s: float | None
     ) -> Codec:
         """Returns the finest codec in which ``numel`` elements cross ``links`` in a small share of a step.
 
         ``links`` has the estimated speed towards each receiver, and ``step_s`` is the duration of a step.
         Until all of these are measured, the result is the coarsest codec. A codec that the user has set
-        always wins.
+        always wins. `CodecChoice` keeps noise from changing the result.
         """
         estimates = [link for link in links.values() if link is not None]
-        if kind in self.fixed_codecs or not step_s or len(estimates) < len(links):
+        if kind in self.fixed_codecs or not step_s or not estimates or len(estimates) < len(links):
             return self.get_coarsest(kind)
-        target = str(list(links))  # the policy decides separately for each set of receivers
         budget_s = _STEP_TIME_SHARE * step_s
         path = estimate_path(group=None)  # the TCP measurements of the connections to other machines
         if path is not None and path.is_distant:
             budget_s = max(budget_s, _PACING_ROUND_TRIPS * path.round_trip_s)
-        send = Send(kind=kind, round=step, numel=numel, target=target, links=estimates, budget_s=budget_s)
-        return self._policy.choose(send)
+        candidates = self._candidates[kind]
+        sizes = [codec.packet_nbytes(numel) for codec in candidates]
+        times_s = [max(link.predict_s(num_bytes) for link in estimates) for num_bytes in sizes]
+        choice = self._choices[kind, numel.bit_length(), tuple(links)]
+        return candidates[choice.choose(times_s, budget_s, step)]
 
 
 def _parse_setting(setting: Setting) -> dict[str, Codec]:
