@@ -23,6 +23,7 @@ DIGIT_CODES = 2 * torch.eye(10)
 
 rank = int(os.environ.get("RANK", os.environ.get("SLURM_PROCID", 0)))
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+parser.add_argument("--method", choices=["auto", "ac-gan"], default="auto")
 parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="model-parallel")
 parser.add_argument("--epochs", type=int, default=80)
 parser.add_argument("--site", type=int, default=rank, help="whose digits to use")
@@ -46,7 +47,7 @@ generator = nn.Sequential(  # takes noise and the code of a digit
     nn.Tanh(),
 )
 # One score per digit, so that a site does not learn to reject the digits of the others.
-discriminator = nn.Sequential(nn.Conv2d(1, 32, 4, 2, 1), nn.LeakyReLU(0.2), nn.Flatten(), nn.Linear(512, 10))
+discriminator = nn.Sequential(nn.Conv2d(1, 48, 4, 2, 1), nn.LeakyReLU(0.2), nn.Flatten(), nn.Linear(768, 10))
 g_optimizer = torch.optim.Adam(generator.parameters(), 2e-3, (0.5, 0.999))
 d_optimizer = torch.optim.Adam(discriminator.parameters(), 8e-3, (0.5, 0.999))
 g_scheduler = LinearLR(g_optimizer, 1, 0, options.epochs)
@@ -57,6 +58,7 @@ gan = dance.gan.attach(
     discriminator,
     g_optimizer,
     d_optimizer,
+    method=options.method,
     layout=options.layout,  # model-parallel: rank 0 runs the only generator; else each site has its own
     main_has_data=True,  # rank 0, the main rank, is a site too
     checkpoints=options.checkpoints,

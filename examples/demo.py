@@ -1,11 +1,12 @@
-"""`make demo`: runs dcgan_sites.py at each site alone and at all sites, over a link that slows down midway.
+"""`make demo`: runs dcgan_sites.py at each site alone and at all sites, over links whose rate changes.
 
     python examples/demo.py
 
-The slow link needs no root: each process delays what it sends through gloo by the time that its bytes would
-take. dance is not told about that, and has to measure it.
+The method is "ac-gan". The links need no root: each process delays what it sends through gloo by the time
+that its bytes would take. dance is not told about that, and has to measure it.
 
-The method is "auto". With plain noise the discriminators gossip as in AC-GAN, but one step late.
+dance gives each kind of message a small share of a step. The steps of this tiny GAN are so short that no
+clock could time such a message, so a pause makes them as long as those of a larger GAN.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import runpy
 import sys
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import redirect_stdout
@@ -34,8 +36,8 @@ from dance.base.launch import launch
 
 EXAMPLE = Path(__file__).with_name("dcgan_sites.py")
 SITES = (0, 1, 2)
-FAST_MBPS = 300.0
-SLOW_MBPS = 4.0
+RATES_MBPS = (1.0, 40.0, 6.0)  # for equal shares of the steps
+STEP_S = 0.3
 MIN_SLEEP_S = 1e-4  # waking a thread takes longer than this
 STEPS_PER_EPOCH = 11
 
@@ -62,28 +64,19 @@ class DelayedSend:
         return self._work.result().wait(*timeout)
 
 
-class SlowLink:
-    """Makes gloo's sends of this process queue up behind a link of ``mbps``."""
+class Link:
+    """The queue of the sends to one peer."""
 
     def __init__(self) -> None:
-        self.mbps = FAST_MBPS
         self._queue: queue.SimpleQueue[DelayedSend] = queue.SimpleQueue()
         self._last_send: DelayedSend | None = None
-        self._lock = threading.Lock()
-        original_send = dist.ProcessGroup.send
-
-        def send_later(group: dist.ProcessGroup, tensors: list[torch.Tensor], *args: int) -> DelayedSend:
-            with self._lock:
-                return self._schedule(partial(original_send, group, tensors, *args), tensors[0].nbytes)
-
-        dist.ProcessGroup.send = send_later
         threading.Thread(target=self._transmit, daemon=True).start()
 
-    def _schedule(self, start: Callable[[], dist.Work], num_bytes: int) -> DelayedSend:
+    def schedule(self, start: Callable[[], dist.Work], duration_s: float) -> DelayedSend:
         now_s = time.monotonic()
         last_send = self._last_send
         free_s = now_s if last_send is None else max(now_s, last_send.due_s)
-        send = DelayedSend(start, due_s=free_s + 8 * num_bytes / (1e6 * self.mbps))
+        send = DelayedSend(start, due_s=free_s + duration_s)
         self._last_send = send
         if send.due_s < now_s + MIN_SLEEP_S and (last_send is None or last_send.has_started):
             send.start()
@@ -99,6 +92,36 @@ class SlowLink:
             send.start()
 
 
+class SlowNetwork:
+    """Makes gloo's sends of this process queue up behind a link of ``mbps`` to each peer."""
+
+    def __init__(self) -> None:
+        self.mbps = RATES_MBPS[0]
+        links: dict[int, Link] = defaultdict(Link)
+        lock = threading.Lock()
+        original_send = dist.ProcessGroup.send
+
+        def send_later(
+            group: dist.ProcessGroup, tensors: list[torch.Tensor], peer: int, tag: int
+        ) -> DelayedSend:
+            start = partial(original_send, group, tensors, peer, tag)
+            with lock:
+                return links[peer].schedule(start, 8 * tensors[0].nbytes / (1e6 * self.mbps))
+
+        dist.ProcessGroup.send = send_later
+
+
+class Metronome:
+    """Lets the time from one `wait` to the next be at least `STEP_S`."""
+
+    def __init__(self) -> None:
+        self._due_s = 0.0
+
+    def wait(self) -> None:
+        time.sleep(max(0.0, self._due_s - time.monotonic()))
+        self._due_s = time.monotonic() + STEP_S
+
+
 def run_example(*arguments: object) -> dict[str, Any]:
     """Runs dcgan_sites.py silently in this process, and returns its variables."""
     sys.argv = [str(EXAMPLE), *map(str, arguments)]
@@ -108,7 +131,8 @@ def run_example(*arguments: object) -> dict[str, Any]:
 
 def run_rank(out: Path, epochs: int) -> None:
     """Trains together, and notes the link and the codecs before each batch; then trains alone."""
-    link = SlowLink()
+    network = SlowNetwork()
+    metronome = Metronome()
     original_attach = dance.gan.attach
     history = []
 
@@ -123,12 +147,15 @@ def run_rank(out: Path, epochs: int) -> None:
 
         def record_step(*_: object) -> None:
             stats = gan.stats()
-            link.mbps = SLOW_MBPS if stats["steps"] >= epochs * STEPS_PER_EPOCH // 2 else FAST_MBPS
-            history.append({**stats, "true_mbps": link.mbps})
-            if gan.is_main and stats["steps"] % 100 == 1:
+            phase = len(RATES_MBPS) * stats["steps"] // (epochs * STEPS_PER_EPOCH + 1)
+            network.mbps = RATES_MBPS[phase]
+            history.append({**stats, "true_mbps": network.mbps})
+            if gan.is_main:  # the other sites wait for its samples
+                metronome.wait()
+            if gan.is_main and stats["steps"] % 50 == 1:
                 # This is the name of the codec in which rank 0 sends generated images to rank 1.
                 codec = stats["links"][1]["codecs"]["image"].partition(":")[0]
-                print(f"step {stats['steps']}: {link.mbps:g} Mbit/s, samples in {codec}", file=sys.stderr)
+                print(f"step {stats['steps']}: {network.mbps:g} Mbit/s, samples in {codec}", file=sys.stderr)
 
         optimizer = g_optimizer if gan.is_main else d_optimizer
         optimizer.register_step_post_hook(record_step)
@@ -136,7 +163,7 @@ def run_rank(out: Path, epochs: int) -> None:
 
     dist.init_process_group("gloo")
     dance.gan.attach = attach_and_record
-    gan = run_example("--epochs", epochs, "--out", out / "together.pt")["gan"]
+    gan = run_example("--method", "ac-gan", "--epochs", epochs, "--out", out / "together.pt")["gan"]
     gan.close()
     (out / f"rank-{gan.rank}.json").write_text(json.dumps(history))
     dist.destroy_process_group()
@@ -147,13 +174,14 @@ def run_rank(out: Path, epochs: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--epochs", type=int, default=80)
+    parser.add_argument("--epochs", type=int, default=40)
     parser.add_argument("--out", type=Path, default=Path("runs/demo"))
     options = parser.parse_args()
     if "RANK" in os.environ:
         return run_rank(options.out, options.epochs)
     options.out.mkdir(parents=True, exist_ok=True)
     print("Three sites with different digits train a DCGAN; then each site trains alone.")
+    print(f"The links are emulated, and a pause makes each joint step last {STEP_S:g} s.")
     path = os.pathsep.join(filter(None, [str(EXAMPLE.parent), os.environ.get("PYTHONPATH")]))
     # `launch` runs this module once per rank, and returns True if Ctrl-C or a signal has ended them.
     if launch("demo", sys.argv[1:], num_processes=len(SITES), environment={"PYTHONPATH": path}):

@@ -130,7 +130,10 @@ def draw_link(
     rates.plot(
         steps, [stats["links"]["0"]["mbps"] for stats in site_history], label="estimate, site 1 to site 0"
     )
-    rates.set(yscale="log", ylabel="Mbit/s")
+    true_rates = sorted({stats["true_mbps"] for stats in site_history})
+    rates.set_yscale("log")
+    rates.set(ylabel="Mbit/s", yticks=true_rates, yticklabels=[f"{rate:g}" for rate in true_rates])
+    bits.set_prop_cycle(color=["orange", "green", "purple"], linestyle=["-", "--", ":"], linewidth=[3, 2, 2])
     for label, history, peer, kind in (
         ("samples", main_history, "1", "image"),
         ("feedback", site_history, "0", "feedback"),
@@ -154,5 +157,4 @@ def draw_codecs(axes: Axes, label: str, history: list[dict[str, Any]], peer: str
     steps = list(codec_by_step)
     numel = 1 << 16
     bits = [8 * dance.codec(codec).packet_nbytes(numel) / numel for codec in codec_by_step.values()]
-    last_codec, _, _ = codec_by_step[steps[-1]].partition(":block")
-    axes.step(steps, bits, where="post", label=f"{label}, in the end {last_codec}")
+    axes.step(steps, bits, where="post", label=label)

@@ -283,6 +283,8 @@ def test_the_demo_follows_the_link_and_draws_its_picture(tmp_path: Path) -> None
     assert len(re.findall(r" of 10 ", done.stdout)) == 5
     assert (tmp_path / "demo.png").read_bytes().startswith(b"\x89PNG")
     last = json.loads((tmp_path / "rank-1.json").read_text())[-1]
+    assert last["method"]["name"] == "ac-gan"
+    assert last["links"]["2"]["mbps"] is not None  # the gossip is long enough to be timed
     assert last["links"]["0"]["mbps"] < 10 * last["true_mbps"]  # a busy machine only lowers the estimate
 
 
