@@ -141,6 +141,9 @@ class Machine:
         if self._store.add(key, 1) == self.size:
             self._store.set(f"{key}/open", "")
         self._store.wait([f"{key}/open"], _TIMEOUT)
+        self._store.set(f"{key}/passed/{self.index}", "")
+        if self.is_delegate:  # the store ends with its process, which may have nothing left to do
+            self._store.wait([f"{key}/passed/{index}" for index in range(self.size)], _TIMEOUT)
 
     def tell(self, news: object = None) -> Any:
         """Returns the delegate's ``news``, which are small and of the types that `pack` takes."""
