@@ -19,10 +19,9 @@ from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.tcp.system import describe_tcp
 from dance.base.write_text import escape_invisible, quote_for_shell
 from dance.cli.parsing import merge_repeats, parse
-from dance.errors import UnavailableError
 
 if TYPE_CHECKING:
-    from dance.cli.bench import BenchConfig
+    from dance.cli.bench import BenchConfig, Measurements
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,6 +69,8 @@ columns (medians over rounds):
   B/elem.      bytes per element on the wire, header included
   error        ||decoded - x|| / ||x|| on Gaussian data
 
+A summary follows the tables, with one line for each codec at the largest size.
+
 On a GPU the calls cycle through arrays of four times its L2 cache, and the output names the GPU, its driver
 and its clocks (docs/kernels.md). A step of lowrank on the shapes of a Llama follows, for comparison with the
 estimate in docs/lowrank.md.
@@ -90,10 +91,13 @@ examples:
         report = {} if config.llama else bench.report(config, bench.measure(config))
         print(json.dumps(report | _report_llama(config), indent=1))
         return 0
-    if not config.llama:
-        _print_codecs(config)
-    if config.includes_llama:
-        print(bench.measure_llama(config).describe())
+    measurements = None if config.llama else _print_codecs(config)
+    try:
+        if config.includes_llama:
+            print(bench.measure_llama(config).describe(), end="\n" if config.llama else "\n\n")
+    finally:
+        if measurements is not None:
+            print(bench.summarize(config, measurements))
     return 0
 
 
@@ -102,13 +106,13 @@ def _report_llama(config: BenchConfig) -> dict[str, object]:
 
     try:
         return {"llama": asdict(bench.measure_llama(config))} if config.includes_llama else {}
-    except UnavailableError as error:
+    except Exception as error:
         if config.llama:
             raise
         return {"llama": {"failed": str(error)}}  # the results of the codecs must not get lost
 
 
-def _print_codecs(config: BenchConfig) -> None:
+def _print_codecs(config: BenchConfig) -> Measurements:
     from rich.console import Console
 
     from dance.cli import bench
@@ -118,6 +122,7 @@ def _print_codecs(config: BenchConfig) -> None:
             config, lambda case: status.update(f"measuring {case.codec} {case.operation}")
         )
     bench.print_table(config, measurements)
+    return measurements
 
 
 def compare_codecs(arguments: list[str]) -> int:

@@ -37,12 +37,14 @@ _GRAPH_CALLS = 100  # at most in one graph, unless one call has more turns
 class TimedCall:
     """A call to time, and what runs before every call without being timed.
 
-    ``turns`` is the number of operations in one call; times are those of one operation.
+    ``turns`` is the number of operations in one call; times are those of one operation. A call that
+    allocates pinned memory must not be captured: up to torch 2.10 that fails, and damages the allocator.
     """
 
     call: Callable[[], object]
     before: Callable[[], object] | None = None
     turns: int = 1
+    pins_memory: bool = False
 
     @staticmethod
     def in_turn(works: Sequence[TimedCall]) -> TimedCall:
@@ -54,6 +56,7 @@ class TimedCall:
             call=partial(_call_all, [work.call for work in works]),
             before=partial(_call_all, before_steps) if before_steps else None,
             turns=len(works),
+            pins_memory=any(work.pins_memory for work in works),
         )
 
 
@@ -208,8 +211,10 @@ class CudaMachine:
         """Returns a function that replays up to ``calls`` calls from a CUDA graph: the seconds per call.
 
         The `before` step is also replayed alone, and subtracted. None if the work cannot be captured because
-        it synchronizes with the GPU.
+        it synchronizes with the GPU or pins memory.
         """
+        if work.pins_memory:
+            return None
         calls = max(1, min(calls, _GRAPH_CALLS // work.turns))
         steps = [work.call] if work.before is None else [work.before, work.call]
         try:

@@ -249,6 +249,29 @@ def test_cli_takes_lists_and_repeated_flags(capsys: pytest.CaptureFixture[str]) 
     assert report["not_built"] == []
 
 
+def test_the_tables_end_with_a_summary_that_fits_a_screen(capsys: pytest.CaptureFixture[str]) -> None:
+    _, out, _ = run_cli(capsys, "--numel", "1Ki", "4Ki", "--repetitions", "1")
+    tables, _, summary = out.partition("Summary in GB/s: 4Ki float32 elements")
+    lines = summary.splitlines()
+    assert len(lines) <= 24
+    assert max(map(len, lines)) <= 80
+    rows = {name: cells for name, *cells in map(str.split, lines[1:-1])}
+    assert rows.pop("codec") == ["B/elem.", "error", "encode", "encode_feedback", "decode", "reduce", "step"]
+    assert [*rows] == [*(kind.name for kind in dance.codecs.CODECS), "lossless", "lowrank"]
+    int8_rows = [line.split() for line in tables.rpartition(" int8:block=256 ")[2].splitlines()[1:8]]
+    cells = {name: cells for name, *cells in int8_rows}
+    speeds = [cells[name][0] for name in ("encode", "encode_feedback", "decode", "reduce")]
+    assert rows["int8"] == [*cells["encode"][-2:], *speeds]
+
+
+def test_the_summary_keeps_codecs_of_one_name_apart(capsys: pytest.CaptureFixture[str]) -> None:
+    flags = "--codec int8 int8:block=32 sign --operation decode_add --numel 1Ki --repetitions 1"
+    _, out, _ = run_cli(capsys, *flags.split())
+    header, *rows = map(str.split, out.splitlines()[-5:-1])
+    assert header[-1] == "decode_add"
+    assert [row[0] for row in rows] == ["int8:block=256", "int8:block=32", "sign"]
+
+
 def test_cli_table(capsys: pytest.CaptureFixture[str]) -> None:
     code, out, _ = run_cli(
         capsys, "--codec", "int8", "--numel", "1Ki", "--repetitions", "1", "--threads", "2"
@@ -382,7 +405,7 @@ def test_without_peers_the_table_says_why(
 @pytest.mark.parametrize("flags", ["--numel 1000", "--numel 1Ki --dtype bfloat16"])
 def test_the_remedy_for_missing_peers_helps(flags, capsys):
     words = f"--peers --codec fp16 --operation decode --repetitions 1 {flags}".split()
-    flag, value = run_cli(capsys, *words)[1].partition("no peers: ")[2].split()[-2:]
+    flag, value = run_cli(capsys, *words)[1].partition("no peers: ")[2].partition("Summary")[0].split()[-2:]
     words[words.index(flag) + 1] = value
     assert "    torch" in run_cli(capsys, *words)[1]
 

@@ -20,6 +20,7 @@ from dance.cli.bench.config import (
 )
 from dance.cli.bench.output import print_table, report
 from dance.cli.bench.results import Measurement, Measurements
+from dance.cli.bench.summary import summarize
 from dance.cli.bench.timing import load_peers, measure, measure_llama
 from dance.cli.roofline import CpuMachine, CudaMachine, TimedCall
 
@@ -43,4 +44,5 @@ __all__ = [
     "print_table",
     "report",
     "sized",
+    "summarize",
 ]

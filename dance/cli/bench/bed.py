@@ -118,7 +118,8 @@ class Bed:
             work = self._prepare_mix()
         elif case.operation == STEP:
             step = self._get_low_rank_step(case.codec)
-            work = TimedCall(call=partial(step.run_with_threads, dance.info()["threads"]), before=step.reset)
+            call = partial(step.run_with_threads, dance.info()["threads"])
+            work = TimedCall(call=call, before=step.reset, pins_memory=True)
         elif case.operation in SUMS:
             work = self._prepare_sum(case)
         elif case.operation.startswith("decode"):

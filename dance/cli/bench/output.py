@@ -19,7 +19,7 @@ from dance.cli.bench.results import Measurement, Measurements
 _COLUMNS = ("GB/s", "x bare pass", "min..max", "B/elem.", "error")
 _GPU_COLUMNS = ("eager GB/s", "marks")
 _MARKS = {
-    "eager": "the call waits for the GPU, so no CUDA graph can hold it; its time includes the host",
+    "eager": "no CUDA graph can hold the call, which waits or pins memory; its time includes the host",
     "cached": "the calls touch less than four times the L2 cache, which may hold their arrays",
     "throttled": "the GPU had lowered its clocks",
 }

@@ -111,10 +111,10 @@ def _measure_size(
                 cpu_rows += _prepare_rows([bed], case, peers, "cpu")
         except UnavailableError as error:
             run.not_built.append((case, str(error)))
-        except (RuntimeError, MemoryError) as error:
+        except Exception as error:  # a faulty kernel can cause any error
             if not isinstance(machine, CudaMachine):
                 raise
-            reason = str(error).partition("\n")[0]
+            reason = str(error).partition("\n")[0] or repr(error)
             if isinstance(error, (MemoryError, machine.torch.OutOfMemoryError)):
                 reason = "out of memory; pass a smaller --numel, or end other programs on this GPU"
             run.failed.append((case, reason))
