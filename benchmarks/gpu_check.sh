@@ -3,7 +3,10 @@
 #   benchmarks/gpu_check.sh prepare      with a network: fetches what the stages need into wheels/, for PYTHON_VERSION (3.12)
 #                                        and MACHINE (this one's: x86_64 or aarch64)
 #   benchmarks/gpu_check.sh [STAGE...]   on a machine with nvcc, torch and a GPU, with or without a network. Stages:
-#     build test two bench memcheck   the default: 10 minutes and the build at most. two: overlap and two levels over NCCL, if there are two GPUs
+#     build lowrank train test two bench memcheck   the default: 20 minutes and the build at most
+#       lowrank                       its bits beside the CPU's, with and without TF32
+#       train                         dance.attach and a synchronous GAN, at two ranks
+#       two                           if there are two GPUs: a machine of two ranks, overlap, and two levels, all over NCCL
 #     race sync full                  other tools of compute-sanitizer; every codec at three sizes
 #     ncu init                        counters of the main kernels; reads of memory that nobody has written
 # PYTHON (python3) is the interpreter; DANCE_CUDA=OFF builds without kernels, to try this file. What a stage prints goes to OUT, by default
@@ -47,6 +50,7 @@ tests=("$python" -m pytest -c "$root/pyproject.toml" --rootdir "$root" -p no:cac
   "$root/tests/patches/test_patches_cuda.py")
 bench=("$python" -m dance bench --device cuda)
 two=("$python" -m torch.distributed.run --standalone --nproc-per-node 2 -m)
+lowrank=("$python" -m benchmarks.gpu.lowrank_bits)
 main=(--numel 64Mi --codec int8 int4 sign topk:ratio=0.01)
 
 worst=0
@@ -85,14 +89,15 @@ build() {
 
 # Each tensor is an allocation of its own, or torch's cache would hide what lies outside.
 sanitize() {
-  stage "$1" "$2" env PYTORCH_NO_CUDA_MEMORY_CACHING=1 compute-sanitizer --tool "$1" --kernel-name kns=dance4cuda --error-exitcode 9 \
-    --print-limit 20 "${tests[@]}" -x -k 'slices or packets_travel or hostile or mix_equals'
+  local tool=(env PYTORCH_NO_CUDA_MEMORY_CACHING=1 compute-sanitizer --tool "$1" --kernel-name kns=dance4cuda --error-exitcode 9 --print-limit 20)
+  stage "$1-lowrank" "$2" "${tool[@]}" "${lowrank[@]}"
+  stage "$1" "$2" "${tool[@]}" "${tests[@]}" -x -k 'slices or packets_travel or hostile or mix_equals'
 }
 
-[ $# -gt 0 ] || set -- build test two bench memcheck
+[ $# -gt 0 ] || set -- build lowrank train test two bench memcheck
 for each in "$@"; do
-  case $each in build | test | two | bench | memcheck | race | sync | full | ncu | init) ;; *)
-    echo "gpu-check: unknown stage $each; choose from build test two bench memcheck race sync full ncu init, or prepare" >&2
+  case $each in build | lowrank | train | test | two | bench | memcheck | race | sync | full | ncu | init) ;; *)
+    echo "gpu-check: unknown stage $each; choose from build lowrank train test two bench memcheck race sync full ncu init, or prepare" >&2
     exit 2 ;;
   esac
 done
@@ -113,15 +118,20 @@ fi
 for each in "$@"; do
   case $each in
     build) ;;  # first, wherever it stands
+    lowrank) stage lowrank 120 "${lowrank[@]}" ;;
+    train)
+      stage attach 120 "${two[@]}" benchmarks.gpu.training attach
+      stage gan 120 "${two[@]}" benchmarks.gpu.training gan ;;
     test) stage test 120 "${tests[@]}" ;;
     two)
       if "$python" -c 'import sys, torch; sys.exit(torch.cuda.device_count() < 2)'; then
+        stage machine 120 "${two[@]}" benchmarks.gpu.training machine
         stage overlap 60 "${two[@]}" benchmarks.gpu.overlap
         stage levels 60 "${two[@]}" benchmarks.collectives.hierarchy --check
       else
-        echo "== two: not run, overlap and two levels need two GPUs" | tee -a "$out/summary.txt"
+        echo "== two: not run, a machine of two ranks, overlap and two levels need two GPUs" | tee -a "$out/summary.txt"
       fi ;;
-    bench) LINES_OF=90 stage bench 130 "${bench[@]}" "${main[@]}" --peers ;;
+    bench) LINES_OF=100 stage bench 130 "${bench[@]}" "${main[@]}" --peers ;;
     memcheck) sanitize memcheck 130 ;;
     race) sanitize racecheck 180 ;;
     sync) sanitize synccheck 120 ;;
@@ -136,5 +146,6 @@ for each in "$@"; do
         --metrics "$metrics" "${bench[@]}" "${main[@]}" --repetitions 1 ;;
   esac
 done
+cat "$out/summary.txt"
 echo "gpu-check: results are in $out"
 exit "$worst"

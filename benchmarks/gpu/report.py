@@ -1,8 +1,8 @@
-"""Checks a GPU's bits against the CPU's, measures the codecs beside torch and CuPy, and writes a page.
+"""Checks a GPU's bits and its training, measures the codecs beside torch and CuPy, and writes a page.
 
     python -m benchmarks.gpu.report [--numel 1Mi 64Mi] [--codec int8 sign] [--out FOLDER]
 
-The exit code is 1 if bits differ. docs/kernels.md explains the page.
+The exit code is 1 if bits differ, or if a check or a row has failed. docs/kernels.md explains the page.
 """
 
 from __future__ import annotations
@@ -12,14 +12,15 @@ import json
 import re
 import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, field
 from itertools import product
 from pathlib import Path
-from typing import Any
 
 import torch
 
 import dance
 from benchmarks import markdown
+from benchmarks.gpu.checks import Verdict, format_verdicts, list_checks, run_check
 from dance.cli import bench
 from dance.cli.bench.output import gpu_notes, marks
 from dance.cli.roofline import torch_with_gpu
@@ -54,10 +55,15 @@ def differences(sizes: Sequence[int]) -> tuple[int, list[str]]:
         _say(f"comparing {numel} elements of {dtype}")
         for codec in (example for kind in CODECS for example in kind.examples):
             case = f"`{codec}` of {numel} elements of {dtype}"
-            for (name, expected), (_, found) in zip(outputs(x, codec), outputs(x.cuda(), codec), strict=True):
+            try:
+                pairs = zip(outputs(x, codec), outputs(x.cuda(), codec), strict=True)
+                for (name, expected), (_, found) in pairs:
+                    count += 1
+                    if found != expected:
+                        failed.append(f"{name}, {case}")
+            except Exception as error:  # the other codecs still count
                 count += 1
-                if found != expected:
-                    failed.append(f"{name}, {case}")
+                failed.append(f"{error!r:.200}, {case}")
     return count, failed
 
 
@@ -96,6 +102,51 @@ def speed_sections(run: bench.Measurements) -> Iterator[str]:
         yield "## Not measured\n\n" + "\n".join(f"- {name}: {why}" for name, why in absent.items())
 
 
+@dataclass
+class Page:
+    """The results so far, as ``sections`` of text and as ``figures``. They are saved after each addition."""
+
+    path: Path
+    title: str
+    sections: dict[str, str]
+    figures: dict[str, object] = field(default_factory=dict)
+
+    def add(self, name: str, text: str, **figures: object) -> None:
+        self.sections[name] = text
+        self.figures |= figures
+        self.path.write_text(json.dumps(self.figures, indent=1) + "\n", encoding="utf-8")
+        markdown.write_page(self.path, self.title, *self.sections.values())
+
+
+def add_checks(page: Page) -> bool:
+    """Returns whether no check has failed."""
+    verdicts: list[Verdict] = []
+    for check in list_checks(torch.cuda.device_count()):
+        _say(f"checking that {check.name}")
+        verdicts.append(run_check(check))
+        page.add("checks", format_verdicts(verdicts), checks=[asdict(verdict) for verdict in verdicts])
+    return all(verdict.result != "failed" for verdict in verdicts)
+
+
+def add_bits(page: Page, sizes: Sequence[int]) -> bool:
+    """Returns whether all bits are equal."""
+    count, failed = differences(sizes)
+    page.add("bits", bits_section(count, failed), compared=count, different=failed)
+    return not failed
+
+
+def add_speeds(page: Page, config: bench.BenchConfig) -> bool:
+    """Returns whether no row has failed."""
+    try:
+        run = bench.measure(config, lambda case: _say(f"timing {case.codec} {case.operation} {case.numel}"))
+    except (RuntimeError, dance.UnavailableError) as error:
+        page.add("speeds", f"The speed was not measured: {error!r:.200}")
+        return False
+    page.sections["notes"] = "\n".join(f"- {note}" for note in gpu_notes(run))
+    page.add("speeds", "\n\n".join(speed_sections(run)), bench=bench.report(config, run))
+    return not run.failed
+
+
 def _say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
@@ -126,18 +177,12 @@ def main(arguments: Sequence[str]) -> int:
     path = given.out / f"gpu_{re.sub(r'[^A-Za-z0-9]+', '-', name)}.json"
     command = f"`{markdown.command_of(['python', '-m', 'benchmarks.gpu.report', *arguments])}`"
 
-    count, failed = differences((1000, min(largest, _CHECKED_NUMEL) + 77))
-    found: dict[str, Any] = {"compared": count, "different": failed}
-    parts = [command, bits_section(count, failed), "The speed was not measured: the run ended early."]
-    try:
-        run = bench.measure(config, lambda case: _say(f"timing {case.codec} {case.operation} {case.numel}"))
-        found["bench"] = bench.report(config, run)
-        notes = "\n".join(f"- {note}" for note in gpu_notes(run))
-        parts = [command, notes, parts[1], *speed_sections(run)]
-    finally:
-        path.write_text(json.dumps(found, indent=1) + "\n", encoding="utf-8")
-        markdown.write_page(path, f"dance on {name}", *parts)
-    return int(bool(failed))
+    sections = {"command": command, "notes": "", "checks": "", "bits": ""}
+    sections["speeds"] = "The speed was not measured: the run ended early."
+    page = Page(path, f"dance on {name}", sections)
+    sizes = (1000, min(largest, _CHECKED_NUMEL) + 77)
+    successes = [add_checks(page), add_bits(page, sizes), add_speeds(page, config)]
+    return int(not all(successes))
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from processes import run_ranks
 import dance
 from benchmarks.gpu import report as gpu_report
 from dance import cli
-from dance.cli import bench
+from dance.cli import bench, measuring
 from dance.codecs import _native
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -91,6 +91,29 @@ def cycles():
     return found
 
 
+def bench_with_errors():
+    """One codec and the Llama raise. Returns the table, the JSON, and the differences of the report."""
+
+    def encode(x, codec, *arguments, plain=dance.encode, **options):
+        if dance.codec(codec).name == "sign":
+            raise ValueError("a wrong flag")
+        return plain(x, codec, *arguments, **options)
+
+    words = f"{BENCH} --codec sign int8 --operation encode"
+    with (
+        mock.patch.object(dance, "encode", encode),
+        mock.patch.object(bench.BenchConfig, "includes_llama", new=True),
+        mock.patch.object(bench, "measure_llama", side_effect=RuntimeError("CUDA error")),
+    ):
+        with redirect_stdout(io.StringIO()) as table, pytest.raises(RuntimeError):
+            measuring.run_bench(words.split()[1:])
+        return (
+            table.getvalue(),
+            json.loads(dance_command(f"{words} --json")[1]),
+            gpu_report.differences([100]),
+        )
+
+
 def observe(rank):
     simulated_gpu.start(simulated_gpu.build())
     dance.cli.roofline._WARM_UP_S = 0.0
@@ -108,6 +131,8 @@ def observe(rank):
         words = f"{BENCH} --codec int8 topk:ratio=0.001 --operation decode_add"
         found["cached"] = json.loads(dance_command(f"{words} --json")[1]), dance_command(words)[1]
         found["cycles"] = cycles()
+        found["lowrank"] = json.loads(dance_command(f"{BENCH} --codec lowrank --operation encode --json")[1])
+        found["errors"] = bench_with_errors()
 
         def spoilt(packet, decode=dance.decode, **options):
             out = decode(packet, **options)
@@ -149,6 +174,23 @@ def test_calls_that_wait_are_marked_eager_and_never_captured():
     marked = [line for line in table.splitlines() if line.rstrip().endswith(" eager")]
     assert len(marked) == [*timing.values()].count("eager")
     assert observed()["failed captures"] == 0
+
+
+def test_lowrank_is_timed_eagerly_because_it_pins_memory():
+    assert [row["timing"] for row in observed()["lowrank"]["results"]] == ["eager"]
+
+
+def test_an_error_in_a_row_or_in_the_llama_loses_no_other_result():
+    table, report, (count, different) = observed()["errors"]
+    *_, row, _, last_line = table.splitlines()
+    assert row.startswith("int8")
+    assert last_line.startswith("Missing rows: 1 failed")
+    assert [row["codec"] for row in report["results"]] == ["int8:block=256"]
+    assert [row["reason"] for row in report["failed"]] == ["a wrong flag"]
+    assert report["llama"] == {"failed": "CUDA error"}
+    assert all(each.startswith("ValueError('a wrong flag'), `sign") for each in different)
+    num_cases = 3 * sum(len(kind.examples) for kind in dance.codecs.CODECS)
+    assert 0 < len(different) == count - 6 * (num_cases - len(different))
 
 
 @pytest.mark.parametrize("operation", bench.OPERATIONS)
@@ -243,26 +285,34 @@ def test_the_report_finds_wrong_bits():
     assert [each.partition(" of ")[0] for each in observed()["spoilt"]] == ["decode, `fp16`"] * 3
 
 
-# Stands in for Python in the notebook's commands: pip only takes notes, and the rest has the simulated GPU.
+# Stands in for Python in the notebook's commands: pip only takes notes, and the rest has simulated GPUs.
 PYTHON = f"""#!{sys.executable}
 import runpy, sys
-sys.argv = sys.argv[2:]
+sys.executable = sys.argv[0]
+sys.argv = sys.argv[sys.argv.index("-m") + 1:]
 if sys.argv[0] == "pip":
     sys.exit(print(*sys.argv))
 sys.path[:0] = [".", "{ROOT}/tests/support"]
-import numpy, simulated_gpu
+import numpy, simulated_gpu, simulated_nccl, torch, torch.distributed as dist
 simulated_gpu.start(simulated_gpu.build())
-simulated_gpu.shutil.which = lambda *_, **__: None  # torch.compile has no GPU to compile for
+simulated_nccl.register()
+def init_process_group(backend, plain=dist.init_process_group, **options):
+    dist.distributed_c10d._get_object_coll_device = lambda group=None: torch.device("cuda")
+    plain(backend.replace("nccl", simulated_nccl.NAME), **options)
+dist.init_process_group = init_process_group
+which = simulated_gpu.shutil.which  # torch.compile has no GPU to compile for
+simulated_gpu.shutil.which = lambda name, **given: which(name, **given) if "sanitizer" in name else None
 runpy.run_module(sys.argv[0], run_name="__main__")
 """
 
 
-def test_the_notebook_writes_a_page(tmp_path, monkeypatch, capsys):
+def test_the_notebook_writes_a_whole_page_although_a_check_fails(tmp_path, monkeypatch, capsys):
     simulated_gpu.require()
     with tarfile.open(tmp_path / "dance.tar.gz", "w:gz") as archive:
         for path in (ROOT / "pyproject.toml", *(ROOT / "benchmarks").rglob("*.py")):
             archive.add(path, "dance-main" / path.relative_to(ROOT))
     nvidia_smi(tmp_path, DRIVERS["hot"][0])
+    command(tmp_path / "compute-sanitizer", 'echo "$@"; echo ========= ERROR SUMMARY: 1 error; exit 9')
     (tmp_path / "python").write_text(PYTHON)
     (tmp_path / "python").chmod(0o755)
     monkeypatch.chdir(tmp_path)
@@ -274,9 +324,12 @@ def test_the_notebook_writes_a_page(tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "google.colab.files", files)
 
     cells, names = json.loads((ROOT / "docs" / "gpu_benchmarks.ipynb").read_text())["cells"], {}
-    for cell in (cell for cell in cells if cell["cell_type"] == "code"):
-        exec("".join(cell["source"]), names)
-        names["OPTIONS"] = ["--numel", str(NUMEL), "--codec", "int8", "sign", "--repetitions", "1"]
+    *first_cells, last_cell = ("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+    for cell in first_cells:
+        exec(cell, names)
+    names["OPTIONS"] = ["--numel", str(NUMEL), "--codec", "int8", "sign", "--repetitions", "1"]
+    with pytest.raises(RuntimeError, match=r"benchmarks\.gpu\.report .* failed"):
+        exec(last_cell, names)
 
     printed = capsys.readouterr().out
     assert f"pip install -v -e {tmp_path}/dance-source/dance-main[torch]" in printed
@@ -285,6 +338,9 @@ def test_the_notebook_writes_a_page(tmp_path, monkeypatch, capsys):
         page, figures = sent.read("gpu_simulated.md").decode(), json.loads(sent.read("gpu_simulated.json"))
     assert page in printed
     assert str(tmp_path) not in page
+    results = [check["result"] for check in figures["checks"]]
+    assert results == ["passed", "passed", "passed", "passed", "failed"], printed
+    assert "ERROR SUMMARY: 1 error" in page
     assert figures["different"] == []
     assert figures["compared"] == 2 * 3 * 6 * sum(len(kind.examples) for kind in dance.codecs.CODECS)
     for words in ("equal those of the CPU", "driver 550.54.15", "throttled", "**dance**", "torch, in place"):

@@ -132,3 +132,21 @@ def test_gpu_check_fits_the_machine(tmp_path, cores, machine):
     assert all(word.endswith(machine) for word in download if word.startswith("manylinux"))
     [limit_s] = (int(each.split()[3]) for each in calls if "--no-build-isolation" in each)
     assert limit_s >= 2 * max(560 / cores, 185)  # the estimates of CMakeLists.txt
+
+
+@pytest.mark.parametrize("num_gpus", [1, 2])
+def test_gpu_check_runs_all_stages_although_one_fails(tmp_path, num_gpus):
+    (tmp_path / "benchmarks").mkdir()
+    check = shutil.copy(ROOT / "benchmarks" / "gpu_check.sh", tmp_path / "benchmarks")
+    script(tmp_path / "python3", f'case "$*" in *device_count*) exit {2 - num_gpus} ;; esac')
+    script(tmp_path / "timeout", 'echo "$@"; case "$*" in *"training attach") exit 1 ;; esac')
+    script(tmp_path / "nvidia-smi", "echo 7.5")
+    variables = {"PATH": f"{tmp_path}:/usr/bin:/bin", "OUT": str(tmp_path / "out")}
+    assert subprocess.run(["bash", check], env=variables, check=False).returncode == 1
+    summary = (tmp_path / "out" / "summary.txt").read_text()
+    stages = ["lowrank", "gan", "test", "bench", "memcheck-lowrank", "memcheck"]
+    assert all(f"== {stage}: exit code 0" in summary for stage in stages)
+    assert "== attach: exit code 1" in summary
+    assert ("== machine: exit code 0" in summary) == (num_gpus == 2)
+    sanitized = (tmp_path / "out" / "memcheck-lowrank.txt").read_text().split()
+    assert {"compute-sanitizer", "benchmarks.gpu.lowrank_bits"} <= {*sanitized}
