@@ -48,7 +48,7 @@ help:  ## list the commands
 	$(PIP) --no-build-isolation -e '.[gan]' --config-settings cmake.define.DANCE_CUDA=OFF
 	@touch $@
 
-demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train a GAN at three sites over a link that slows down; a picture in runs/demo/
+demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train a GAN at three sites over a changing link; a picture in runs/demo/
 	$(BIN)/python examples/demo.py
 
 # The demo's build, and the packages of the extra `test`.

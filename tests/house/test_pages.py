@@ -184,8 +184,8 @@ def kind_of(words):
 def test_no_block_of_the_first_steps_is_left_out(page):
     for text in blocks(page, "sh"):
         assert [words for words in commands(text) if kind_of(words) is None] == []
-    for text in blocks(page, "diff"):  # the first runs in tests/house/test_readme.py
-        assert "transformers.Trainer(" in text or "dance.gan.attach(" in text
+    for text in blocks(page, "diff"):
+        assert "dance.gan.attach(" in text
     known = blocks(page, "python", "sh", "diff", "text", "{toctree}")
     assert [text for text in blocks(page) if text not in known] == []
     if page not in ("README.md", "docs/index.md"):

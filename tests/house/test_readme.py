@@ -25,7 +25,7 @@ def block(page: str, words: str) -> str:
     return str(found)
 
 
-def run(script: str, folder: Path, *launcher: str) -> str:
+def run(script: str, folder: Path, *launcher: str) -> subprocess.CompletedProcess[str]:
     (folder / "script.py").write_text(script)
     done = subprocess.run(
         [sys.executable, *launcher, "script.py"],
@@ -36,16 +36,7 @@ def run(script: str, folder: Path, *launcher: str) -> str:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
-def torchrun(script: str, ranks: int, folder: Path) -> tuple[int, int]:
-    """Returns the bytes sent and the raw bytes that the script prints."""
-    # The processes print unbuffered, into each other's lines: one of them is enough.
-    options = ["--nproc-per-node", str(ranks), "--local-ranks-filter", "0"]
-    printed = run(script, folder, "-m", "torch.distributed.run", *options)
-    sent, raw = re.findall(r"(\d+) bytes instead of (\d+)", printed)[0]
-    return int(sent), int(raw)
+    return done
 
 
 def _trainer(rank: int, lines: str, folder: str) -> tuple[Any, ...]:
@@ -78,7 +69,7 @@ def _trainer(rank: int, lines: str, folder: str) -> tuple[Any, ...]:
 def test_the_line_for_a_trainer_trains_one_model_with_few_bytes(tmp_path: Path) -> None:
     if find_spec("transformers") is None:
         pytest.skip("transformers is not installed")
-    blocks = re.findall(r"```diff\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/attach.md").read_text(), re.DOTALL)
     (diff,) = (each for each in blocks if "transformers.Trainer(" in each)
     lines = "\n".join(line[2:] for line in diff.splitlines() if not line.startswith("-"))
     first, second = run_ranks(_trainer, 2, lines, str(tmp_path))
@@ -90,13 +81,15 @@ def test_the_line_for_a_trainer_trains_one_model_with_few_bytes(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_collectives_under_torchrun(tmp_path: Path) -> None:
-    sent, raw = torchrun(block("README.md", "dd.all_reduce"), 2, tmp_path)
-    assert 0 < sent < raw  # the rate starts low, and then follows the link
+def test_the_script_of_the_readme_prints_what_the_text_says(tmp_path: Path) -> None:
+    launcher = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"
+    printed = run(block("README.md", "dance.attach"), tmp_path, *launcher).stderr
+    assert "optimizer.step() now keeps the weights a few updates ahead" in printed
+    assert re.search(r"2 ranks train on [\d.]+ times as many examples per second", printed)
 
 
 def test_encode_by_hand(tmp_path: Path) -> None:
-    size, lost = run(block("docs/codecs.md", "encode_feedback"), tmp_path).splitlines()
+    size, lost = run(block("docs/codecs.md", "encode_feedback"), tmp_path).stdout.splitlines()
     assert size == f"{64 + (1 << 20) + 4 * 4096} bytes for {4 << 20}"
     assert float(lost) <= 1e-6  # one rounding of float32 at values below 8
 
@@ -107,6 +100,6 @@ def test_train_from_python(tmp_path: Path) -> None:
     assert "rounds=2000" in script
     printed = run(
         script.replace("rounds=2000", "rounds=210"), tmp_path
-    ).split()  # models are exchanged every 200
+    ).stdout.split()  # models are exchanged every 200
     assert int(printed[-1]) > 25 * int(printed[-2]) > 0  # one bit, scales and a sketch: 27
     assert (tmp_path / "runs" / "private" / "samples.png").is_file()

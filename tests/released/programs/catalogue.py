@@ -257,8 +257,8 @@ EXAMPLES = {
 }
 
 PAGES = {
-    "readme": ("README.md", "dd.all_reduce"),
-    "package_ddp": ("PACKAGE.md", "dance.ddp.attach"),
+    "readme": ("README.md", "dance.attach"),
+    "package_ddp": ("PACKAGE.md", "dance.attach"),
     "package_gan": ("PACKAGE.md", "dance.gan.attach"),
     "index": ("docs/index.md", "init_process_group"),
     "quickstart": ("docs/quickstart.md", "init_process_group"),
@@ -284,7 +284,7 @@ def _page(name: str, ranks: int, quantities: list[str] | None) -> Program:
 
 
 _PAGE_PROGRAMS = {
-    "readme": _page("readme", 2, _STEPS),
+    "readme": _page("readme", 2, _COMPLETION),
     "package_ddp": _page("package_ddp", 2, _STEPS),
     "package_gan": _page("package_gan", 3, _STEPS),
     "index": _page("index", 2, _COMPLETION),
