@@ -15,6 +15,7 @@ class Task:
     total_batch: int
     learning_rate: float
     sites: int = 1
+    snapshot_percents: tuple[int, ...] = (50, 80, 90, 100)
     photographs: Path | None = None
     """The folder of the data "flowers"."""
 
