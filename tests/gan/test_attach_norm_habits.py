@@ -98,7 +98,11 @@ def check_calls(rank, way, g_norm):
 
 @pytest.mark.parametrize(
     ("way", "g_norm"),
-    [("model-parallel", nn.Identity), ("data-parallel", nn.Identity), ("data-parallel", nn.BatchNorm2d)],
+    [
+        ("model-parallel", nn.Identity),
+        pytest.param("data-parallel", nn.Identity, marks=pytest.mark.slow),
+        ("data-parallel", nn.BatchNorm2d),
+    ],
 )
 def test_a_discriminator_that_steps_by_itself_cannot_tell_its_calls_apart(way, g_norm):
     """With offsets it can, and at many sites it learns that instead of the images."""
