@@ -20,7 +20,7 @@ import torch
 import dance
 from dance.lowrank.algorithm import expand, project, settle
 from dance.lowrank.budget import Budget
-from dance.lowrank.plan import LatePart, Message
+from dance.lowrank.plan import Message
 from dance.lowrank.planner import Gradients, Planner
 from dance.lowrank.settings import LowRankCodec, choose_encoding
 
@@ -113,15 +113,19 @@ def _compare_step(cpu: Rank, gpu: Rank, step: int, tolerance: float) -> Iterator
     yield "the factors", _are_close([expected.factors], [found.factors], tolerance)
     yield "the reports", torch.allclose(expected.reports, found.reports.cpu(), rtol=tolerance, atol=0.0)
     found.reports.copy_(expected.reports)
-    yield "the bits of the packets", _quantize(expected, found, cpu.encoding.codec)
+    codec = cpu.encoding.codec
+    errors = [expected.errors, found.errors]
+    yield "the bits of the packets", _quantize([expected.factors, found.factors], errors, codec)
     expand(expected)
     expand(found)
     yield "the bits of the gradients", _are_equal([cpu.gradients.values], [gpu.gradients.values])
     if expected.late is not None and found.late is not None:
         yield "the late factors", _are_close([expected.late.factors], [found.late.factors], tolerance)
-        yield "the bits of the late packets", _quantize(expected.late, found.late, cpu.encoding.codec)
-        settle(expected.late)
-        settle(found.late)
+        factors = [expected.late.factors, found.late.factors]
+        errors = [torch.zeros_like(values) for values in factors]
+        yield "the bits of the late packets", _quantize(factors, errors, codec)
+        settle(expected.late, errors[0])
+        settle(found.late, errors[1])
     yield "the bits of the states", _are_equal(cpu.list_states(), gpu.list_states())
     yield "the residuals", _are_close(cpu.gradients.residuals, gpu.gradients.residuals, tolerance)
 
@@ -134,12 +138,12 @@ def _draw_gradients(step: int) -> torch.Tensor:
     return scale * torch.cat([grad.flatten() for grad in grads])
 
 
-def _quantize(expected: Message | LatePart, found: Message | LatePart, codec: dance.codecs.Codec) -> bool:
-    """Lets both ranks encode and decode the CPU's factors, and returns whether their bits agree."""
-    found.factors.copy_(expected.factors)
-    for part in (expected, found):
-        dance.decode(dance.encode_feedback(part.factors, part.errors, codec, seed=1), out=part.factors)
-    return _are_equal([expected.factors, expected.errors], [found.factors, found.errors])
+def _quantize(factors: list[torch.Tensor], errors: list[torch.Tensor], codec: dance.codecs.Codec) -> bool:
+    """Lets both ranks encode and decode the first one's factors, and returns whether their bits agree."""
+    factors[1].copy_(factors[0])
+    for values, residual in zip(factors, errors, strict=True):
+        dance.decode(dance.encode_feedback(values, residual, codec, seed=1), out=values)
+    return _are_equal([factors[0], errors[0]], [factors[1], errors[1]])
 
 
 def _are_equal(expected: Sequence[torch.Tensor], found: Sequence[torch.Tensor]) -> bool:
