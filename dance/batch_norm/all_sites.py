@@ -91,13 +91,6 @@ class AllSitesNorm:
         for layer in self._layers:
             layer.spares_own_statistics = layer.module in parts
 
-    def remove_from(self, modules: Sequence[nn.Module]) -> None:
-        """Makes the layers of ``modules`` plain again. Rounds still equalize their running statistics."""
-        parts = {part for module in modules for part in module.modules()}
-        for layer in self._layers:
-            if layer.module in parts:
-                layer.remove()
-
     def set_active(self, is_active: bool) -> None:
         """Makes the layers compute as plain ones do, or see all sites again. They keep their offsets."""
         for layer in self._layers:

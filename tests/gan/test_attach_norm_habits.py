@@ -1,4 +1,4 @@
-"""BatchNorm over sites in whole runs: checkpoints, local steps, pix2pix, and calls without gradients."""
+"""BatchNorm over sites in whole runs: checkpoints within an epoch, pix2pix, and calls without gradients."""
 
 import warnings
 from contextlib import suppress
@@ -18,7 +18,7 @@ IMAGES = [torch.randn(4, 2, 2, 2, generator=torch.Generator().manual_seed(r)) + 
 WAYS = {
     "synchronous": {"method": "synchronous"},
     "data-parallel": {"layout": "data-parallel"},
-    "model-parallel": {},
+    "model-parallel": {"batch_norm": "all-sites"},
 }
 
 
@@ -38,8 +38,7 @@ def start(g_norm, **options):
 def train(rank, folder, way, stop):
     """Returns the outputs of the discriminator's BatchNorm on real images."""
     torch.manual_seed(rank)
-    options = {"checkpoints": folder, "batch_norm": "all-sites", **WAYS[way]}
-    gan, generator, discriminator, g_sgd, d_sgd = start(nn.Identity(), **options)
+    gan, generator, discriminator, g_sgd, d_sgd = start(nn.Identity(), checkpoints=folder, **WAYS[way])
     outputs = []
     discriminator[0].register_forward_hook(lambda _, __, output: outputs.append(output.detach()))
     with suppress(KeyboardInterrupt):
@@ -67,46 +66,6 @@ def check_interruption(rank, folder, way):
 )
 def test_a_checkpoint_within_an_epoch_has_the_offsets(way, tmp_path):
     run_ranks(check_interruption, SITES, tmp_path, way)
-
-
-def score_twice(rank, g_norm, state=None, **options):
-    """Returns how much the scores of one batch differ between the real and the generated call; the state."""
-    torch.manual_seed(rank)
-    gan, generator, discriminator, g_sgd, d_sgd = start(g_norm(2), **options)
-    if state is not None:
-        gan.load_state_dict(state)
-    for is_last in gan.batches([False] * 24 + [True]):
-        fake = generator(gan.randn(4, 2, 2, 2))
-        real_scores = discriminator(IMAGES[rank])
-        fake_scores = discriminator(IMAGES[rank] if is_last else fake.detach())
-        descend(d_sgd, (real_scores - fake_scores).mean())
-        descend(g_sgd, discriminator(fake).mean())
-    state = gan.state_dict()
-    gan.close()
-    return (real_scores - fake_scores).abs().max().item(), state
-
-
-def check_calls(rank, way, g_norm):
-    assert score_twice(rank, g_norm, **WAYS[way])[0] == 0
-    difference, state = score_twice(rank, g_norm, batch_norm="all-sites", **WAYS[way])
-    assert difference > 0.01
-    # Version 0.7 has saved such offsets by default.
-    difference, state = score_twice(rank, g_norm, state, **WAYS[way])
-    assert difference == 0
-    assert state["method"]["batch_norm"] == ("local" if g_norm is nn.Identity else "all-sites")
-
-
-@pytest.mark.parametrize(
-    ("way", "g_norm"),
-    [
-        ("model-parallel", nn.Identity),
-        pytest.param("data-parallel", nn.Identity, marks=pytest.mark.slow),
-        ("data-parallel", nn.BatchNorm2d),
-    ],
-)
-def test_a_discriminator_that_steps_by_itself_cannot_tell_its_calls_apart(way, g_norm):
-    """With offsets it can, and at many sites it learns that instead of the images."""
-    run_ranks(check_calls, SITES, way, g_norm)
 
 
 def translate(rank, norm, size, *, has_graph=True, **options):

@@ -27,7 +27,6 @@ from dance.gan.attached.method import (
     MethodName,
     Rule,
     resolve_method,
-    spares_discriminators,
 )
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.role import USE_DATA_PARALLEL
@@ -193,8 +192,7 @@ def check_scripted_networks(choice: Choice, generators: ModelSet, discriminators
             f"nn.Sequential, or {USE_DATA_PARALLEL}"
         )
     if choice.batch_norm != "local" and choice.name != "ac-gan":
-        models = generators if spares_discriminators(choice) else generators + discriminators
-        warn_about_scripted_norms(models.layers())
+        warn_about_scripted_norms((generators + discriminators).layers())
 
 
 def _to_list(value: _T | Sequence[_T]) -> list[_T]:
@@ -301,8 +299,8 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
     return replace(
         choice,
         has_batch_norm=bool(norms),
-        has_generator_norms=not is_model_parallel and bool(generators.list_batch_norms()),
         has_head_norms=bool(head_norms),
+        has_only_head_norms=len(head_norms) == len(norms),
         has_replicas=bool(norms) and has_replicas and choice.name == choice.batch_norm == "auto",
     )
 

@@ -29,7 +29,7 @@ from dance.gan.attached.background_round import BackgroundRound
 from dance.gan.attached.codecs import MODEL
 from dance.gan.attached.habits import warn_about_third_optimizer
 from dance.gan.attached.local_training import LocalTraining, LocalTrainingState
-from dance.gan.attached.method import resolve_method, spares_discriminators
+from dance.gan.attached.method import resolve_method
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster
 from dance.gan.attached.role import LOG, MAIN_RANK, EpochAndStep, Progress, Role
@@ -72,9 +72,8 @@ class Worker(Role):
         self._shared_state = self._averager.shared_state
         self._rank = self._averager.rank
         self.norm = self._averager.norm
-        if spares_discriminators(options.choice):
+        if options.choice.batch_norm == "auto":
             self.norm.spare_own_statistics(generators.modules)
-            self.norm.remove_from(discriminators.modules)
         self._training = LocalTraining(self.models, self._shared_state.vector, self.norm, options.method)
 
         # The current epoch.
@@ -388,13 +387,12 @@ class Worker(Role):
             return
         if self.sectors.is_used or skew > SkewMeter.MAX_SKEW:  # with sectors it says little about the data
             has_plain_noise = not self.sectors.is_used and not self._is_conditional
-            is_local = resolve_method(self._choice, self.sectors).batch_norm == "local"
             warn_about_skew(
                 skew,
                 self._discriminators,
                 num_sectors=len(sites) if self.sectors.is_used else 0,
                 has_plain_noise=has_plain_noise,
-                has_local_norm=is_local and self._choice.has_generator_norms,
+                has_local_norm=resolve_method(self._choice, self.sectors).batch_norm == "local",
             )
 
     def _run_step_hooks(self, num_steps: int) -> None:

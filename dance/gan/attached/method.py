@@ -57,8 +57,8 @@ class Choice:
     without: frozenset[Rule] = frozenset()
     is_alone: bool = False
     has_batch_norm: bool = False  # in a network that runs at the sites
-    has_generator_norms: bool = False  # whether some of those layers are a generator's
-    has_head_norms: bool = False  # whether some of them would need blending
+    has_head_norms: bool = False  # whether some of those layers would need blending
+    has_only_head_norms: bool = False
     has_replicas: bool = False  # `nn.DataParallel` copies those layers to GPUs; only this may differ by rank
     coarse_codec: str | None = None  # that the script has set for discriminators, if no mean may have it
 
@@ -77,7 +77,6 @@ class Method:
         moments: Whether Adam's second moments of the discriminators are averaged.
         batch_norm: Whose batches a BatchNorm at a site sees: those of "all-sites" by offsets, the same by
             "exact" statistics, or only the "local" ones. It is "none" if there is no such layer.
-            Under local SGD, "all-sites" may apply to the generators alone; see `spares_discriminators`.
         blending: Whether a discriminator's BatchNorm blends each batch with its running statistics instead.
         drift: Whether each local step is corrected for the site's drift.
         scaled_rates: Whether adaptive optimizers step with a multiple of their rate.
@@ -138,10 +137,7 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
     has_directions = kind == "directions" and choice.layout == "model-parallel"
     follows_labels = sectors is not None and sectors.follows_labels
     corrects_steps = sharing == "local-sgd" and choice.every is None and not is_old
-    batch_norm = _choose_batch_norm(choice, sharing, is_old=is_old)
     details = []
-    if batch_norm == "all-sites" and spares_discriminators(choice):
-        details.append("discriminators get no offsets")
     if sharing == "mean" and choice.coarse_codec is not None:
         details.append(f"the changes travel as {choice.coarse_codec}, but their mean as {MEAN_CODEC}")
     return Method(
@@ -152,7 +148,7 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
         sharing=sharing,
         every=choice.every or (1 if sharing in ("gossip", "gradients") else AVERAGE_EVERY),
         moments=sharing == "mean" and "moments" not in choice.without,
-        batch_norm=batch_norm,
+        batch_norm=_choose_batch_norm(choice, sharing, is_old=is_old),
         blending=has_directions and may_blend(choice),
         drift=corrects_steps and "drift" not in choice.without,
         scaled_rates=corrects_steps and "scaled_rates" not in choice.without,
@@ -161,17 +157,8 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
     )
 
 
-def spares_discriminators(choice: Choice) -> bool:
-    """Returns whether the BatchNorm layers of the discriminators get no offsets, as in AC-GAN.
-
-    Real and generated batches have different offsets. A discriminator that steps by itself learns to tell the
-    two apart by these constants, instead of by the samples. On the mean gradient of all sites they cancel.
-    """
-    return choice.name != "synchronous" and choice.batch_norm == "auto"
-
-
 def may_blend(choice: Choice) -> bool:
-    """Returns whether the layers before a head blend once there are sectors."""
+    """Returns whether the layers before a head are kept from offsets, and blend once there are sectors."""
     is_auto = choice.name == "auto" and choice.batch_norm == "auto"
     return is_auto and choice.has_head_norms and "blending" not in choice.without
 
@@ -208,5 +195,4 @@ def _choose_batch_norm(choice: Choice, sharing: SharingKind, *, is_old: bool) ->
         return "local"
     if choice.batch_norm != "auto":
         return choice.batch_norm
-    spares_all = spares_discriminators(choice) and not choice.has_generator_norms
-    return "local" if is_old or spares_all else "all-sites"
+    return "local" if is_old or (choice.has_only_head_norms and may_blend(choice)) else "all-sites"

@@ -1,8 +1,8 @@
 """The BatchNorm layers of a site's discriminators, in the model parallel layout.
 
-With ``batch_norm="all-sites"`` they see the batches of all sites through `AllSitesNorm`, whose summaries
-travel with the changes and the means of `discriminator_mean`. The layout of a summary changes from round to
-round, so it carries the number of its round, and only those of one round are averaged.
+They see the batches of all sites through `AllSitesNorm`, whose summaries travel with the changes and the
+means of `discriminator_mean`. The layout of a summary changes from round to round, so it carries the number
+of its round, and only those of one round are averaged.
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ class SiteNorms:
     """Applies the method's rule between `start_batch` and `pause`. At other times the layers are plain."""
 
     def __init__(self, discriminators: ModelSet, choice: Choice, sectors: Sectors) -> None:
-        self._offsets = AllSitesNorm(discriminators.modules if may_use_offsets(choice) else [])
+        self._offsets = AllSitesNorm([])
+        if may_use_offsets(choice):
+            self._offsets = discriminators.make_all_sites_norm(has_replicas=choice.has_replicas)
         self._offsets.set_active(False)
         self._first_layout = self._offsets.shared_state()
         self._uses_offsets = False
