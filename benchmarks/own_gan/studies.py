@@ -39,6 +39,7 @@ METHODS = {
     REAL: Method(lambda task, seed: Outcome(snapshots=[])),
     CENTRAL: Method(rivals.train_central),
     "model-parallel": _make_model_parallel(),
+    "with-offsets": Method(Attached(sectors=True, codec=_SLOW_LINK, batch_norm="all-sites"), 1),
     "without-moments": _make_model_parallel("moments"),
     "without-blending": _make_model_parallel("blending"),
     "without-label-groups": _make_model_parallel("label_groups"),
@@ -81,7 +82,7 @@ STUDIES = {
         {
             1: (CENTRAL,),
             4: (*_FROM_NOISE, "ac-gan", *_LOCAL_SGD),
-            16: (*_FROM_NOISE, "ac-gan", "data-parallel"),
+            16: (*_FROM_NOISE, "with-offsets", "ac-gan", "data-parallel"),
         },
     ),
     "residual": Study(
@@ -115,7 +116,9 @@ STUDIES = {
             1: (CENTRAL,),
             5: (
                 "model-parallel",
+                "with-offsets",
                 "without-moments",
+                "ac-gan",
                 "data-parallel",
                 "without-scaled-rates",
                 "without-scaled-rates-and-drift",
@@ -127,7 +130,7 @@ STUDIES = {
     "rules-bn": Study(
         "MLPs with BatchNorm in both networks, on the same images. Central training of them fails.",
         replace(_MLP, network="mlp-bn"),
-        {1: (CENTRAL,), 5: ("model-parallel", "without-blending")},
+        {1: (CENTRAL,), 5: ("model-parallel", "with-offsets", "without-blending")},
         seeds=(0,),
         is_pictured=False,
     ),

@@ -87,14 +87,24 @@ class AllSitesNorm:
 
     def spare_own_statistics(self, modules: Sequence[nn.Module]) -> None:
         """Leaves those layers of ``modules`` plain that normalize by their own batch at test time too."""
-        parts = {part for module in modules for part in module.modules()}
+        parts = _collect_parts(modules)
         for layer in self._layers:
             layer.spares_own_statistics = layer.module in parts
 
-    def set_active(self, is_active: bool) -> None:
-        """Makes the layers compute as plain ones do, or see all sites again. They keep their offsets."""
+    def has_offsets(self, modules: Sequence[nn.Module]) -> bool:
+        """Returns whether a layer of ``modules`` has offsets here, or at another site in the latest round."""
+        announced = {key.layer for key in self._layout.keys if key.name != RUNNING}
+        used = [layer.module for i, layer in enumerate(self._layers) if layer.offsets or i in announced]
+        return bool(used) and not _collect_parts(modules).isdisjoint(used)
+
+    def set_active(self, is_active: bool, *, spared: Sequence[nn.Module] = ()) -> None:
+        """Makes the layers compute as plain ones do, or see all sites again. They keep their offsets.
+
+        The layers of the ``spared`` modules stay plain. Rounds still equalize their running statistics.
+        """
+        spared_parts = _collect_parts(spared)
         for layer in self._layers:
-            layer.set_active(is_active)
+            layer.set_active(is_active and layer.module not in spared_parts)
 
     def end_step(self) -> None:
         """Is called after each batch of the script."""
@@ -206,6 +216,10 @@ class AllSitesNorm:
         """Gives the layers their plain ``forward`` back."""
         for layer in self._layers:
             layer.remove()
+
+
+def _collect_parts(modules: Sequence[nn.Module]) -> set[nn.Module]:
+    return {part for module in modules for part in module.modules()}
 
 
 def _is_local_norm(module: nn.Module) -> bool:

@@ -60,6 +60,11 @@ class Layout:
         self._has_table = True
 
     @property
+    def keys(self) -> Iterable[Key]:
+        """The pairs that have an entry."""
+        return self._centers.keys()
+
+    @property
     def numel(self) -> int:
         return self._first_entry + sum(1 + center.size for center in self._centers.values())
 

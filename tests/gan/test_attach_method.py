@@ -46,7 +46,7 @@ def train(rank, steps=3, state=None, *, sectors=True, norm=nn.Identity, on_batch
     log = Lines()
     logging.getLogger("dance.gan").addHandler(log)
     torch.manual_seed(rank)
-    generator, discriminator = mlp(4, 8, 3), mlp(3, 8, 1, norm=norm)
+    generator, discriminator = mlp(4, 8, 3, norm=options.pop("g_norm", nn.Identity)), mlp(3, 8, 1, norm=norm)
     g_adam, d_adam = adams(generator, discriminator)
     gan = attach(generator, discriminator, g_adam, d_adam, **options)
     try:
@@ -69,7 +69,8 @@ METHODS = [
     ({"every": 2}, {"sectors": "directions", "sharing": "gossip", "every": 2}),
     ({"without": "moments"}, {"sharing": "mean", "moments": False}),
     ({"norm": nn.BatchNorm1d}, {"blending": True, "batch_norm": "local"}),
-    ({"norm": nn.BatchNorm1d, "without": ["blending"]}, {"blending": False, "batch_norm": "all-sites"}),
+    ({"norm": nn.BatchNorm1d, "without": ["blending"]}, {"blending": False, "batch_norm": "local"}),
+    ({"norm": nn.BatchNorm1d, "batch_norm": "all-sites"}, {"blending": False, "batch_norm": "all-sites"}),
     ({"norm": nn.BatchNorm1d, "batch_norm": "local"}, {"blending": False, "batch_norm": "local"}),
     ({"norm": nn.BatchNorm1d, "method": "ac-gan"}, {"sharing": "gossip", "blending": False}),
     ({"norm": OnTwoGpus}, {"sharing": "mean", "batch_norm": "local", "blending": False}),
@@ -123,9 +124,9 @@ def check_unlike_wrappers(rank, folder):
         assert rank != 1 or "forward" not in vars(layers[-1].module)
 
     options = {"norm": norm, "on_batch": check_layer, "main_has_data": True, "codec": "none"}
-    for extra in ({}, {"without": "blending"}, DATA_PARALLEL):
+    for extra in ({}, {"without": "blending"}, DATA_PARALLEL | {"g_norm": nn.BatchNorm1d}):
         stats, _, lines = train(rank, 32, **options, **extra)
-        expected = "local" if rank == 1 or not extra else "all-sites"
+        expected = "all-sites" if rank != 1 and "layout" in extra else "local"
         assert (stats["method"]["batch_norm"], stats["steps"]) == (expected, 32)
         assert stats["method"]["blending"] == (rank != 1 and not extra)
         assert sum("within nn.DataParallel" in line for line in lines) == (rank == 1)
@@ -134,7 +135,7 @@ def check_unlike_wrappers(rank, folder):
     options = {"norm": OnTwoGpus, "main_has_data": True, "codec": "sign", **DATA_PARALLEL}
     _, saved, _ = train(rank, 12, checkpoints=folder, batch_norm="local", **options)
     _, resumed, _ = train(rank, 12, checkpoints=folder, **options)
-    _, expected, _ = train(rank, 12, saved, batch_norm="local", **options)
+    _, expected, _ = train(rank, 12, saved, **options)
     torch.testing.assert_close(resumed["role"]["tensors"], expected["role"]["tensors"], rtol=0, atol=0)
 
 

@@ -1,5 +1,6 @@
-"""BatchNorm over sites in whole runs: checkpoints within an epoch, pix2pix, and calls without gradients."""
+"""BatchNorm over sites in whole runs: checkpoints, local steps, pix2pix, and calls without gradients."""
 
+import shutil
 import warnings
 from contextlib import suppress
 
@@ -18,7 +19,7 @@ IMAGES = [torch.randn(4, 2, 2, 2, generator=torch.Generator().manual_seed(r)) + 
 WAYS = {
     "synchronous": {"method": "synchronous"},
     "data-parallel": {"layout": "data-parallel"},
-    "model-parallel": {"batch_norm": "all-sites"},
+    "model-parallel": {},
 }
 
 
@@ -38,7 +39,8 @@ def start(g_norm, **options):
 def train(rank, folder, way, stop):
     """Returns the outputs of the discriminator's BatchNorm on real images."""
     torch.manual_seed(rank)
-    gan, generator, discriminator, g_sgd, d_sgd = start(nn.Identity(), checkpoints=folder, **WAYS[way])
+    options = {"checkpoints": folder, "batch_norm": "all-sites", **WAYS[way]}
+    gan, generator, discriminator, g_sgd, d_sgd = start(nn.Identity(), **options)
     outputs = []
     discriminator[0].register_forward_hook(lambda _, __, output: outputs.append(output.detach()))
     with suppress(KeyboardInterrupt):
@@ -66,6 +68,66 @@ def check_interruption(rank, folder, way):
 )
 def test_a_checkpoint_within_an_epoch_has_the_offsets(way, tmp_path):
     run_ranks(check_interruption, SITES, tmp_path, way)
+
+
+def score_twice(rank, g_norm, state=None, **options):
+    """Returns how much the scores of one batch differ between the real and the generated call; the state."""
+    torch.manual_seed(rank)
+    gan, generator, discriminator, g_sgd, d_sgd = start(g_norm(2), **options)
+    if state is not None:
+        gan.load_state_dict(state)
+    for is_last in gan.batches([False] * 54 + [True]):
+        fake = generator(gan.randn(4, 2, 2, 2))
+        real_scores = discriminator(IMAGES[rank])
+        fake_scores = discriminator(IMAGES[rank] if is_last else fake.detach())
+        descend(d_sgd, (real_scores - fake_scores).mean())
+        descend(g_sgd, discriminator(fake).mean())
+    state = gan.state_dict()
+    gan.close()
+    return (real_scores - fake_scores).abs().max().item(), state
+
+
+def check_calls(rank, way, g_norm):
+    difference, state = score_twice(rank, g_norm, **WAYS[way])
+    assert difference == 0
+    assert state["method"]["batch_norm"] == ("local" if g_norm is nn.Identity else "all-sites")
+    assert score_twice(rank, g_norm, state, **WAYS[way])[0] == 0
+
+    difference, state = score_twice(rank, g_norm, batch_norm="all-sites", **WAYS[way])
+    assert difference > 0.01
+    assert score_twice(rank, g_norm, state, batch_norm="local", **WAYS[way])[0] == 0
+    # Version 0.7 has saved such offsets by default.
+    difference, state = score_twice(rank, g_norm, state, **WAYS[way])
+    assert difference > 0.01
+    assert (state["method"]["batch_norm"], state["method"]["spares_discriminators"]) == ("all-sites", False)
+
+
+@pytest.mark.parametrize(
+    ("way", "g_norm"),
+    [
+        ("model-parallel", nn.Identity),
+        pytest.param("data-parallel", nn.Identity, marks=pytest.mark.slow),
+        ("data-parallel", nn.BatchNorm2d),
+    ],
+)
+def test_a_discriminator_that_steps_by_itself_has_offsets_only_if_it_was_saved_with_them(way, g_norm):
+    """By offsets it can tell its calls apart, and at many sites it learns that instead of the images."""
+    run_ranks(check_calls, SITES, way, g_norm)
+
+
+def check_lost_checkpoint(rank, folder, way):
+    folder = folder / str(rank)
+    score_twice(rank, nn.Identity, checkpoints=folder, batch_norm="all-sites", **WAYS[way])
+    if rank == 1:
+        shutil.rmtree(folder)
+    difference, state = score_twice(rank, nn.Identity, checkpoints=folder, **WAYS[way])
+    assert difference > 0.01
+    assert state["method"]["batch_norm"] == "all-sites"
+
+
+@pytest.mark.parametrize("way", ["model-parallel", pytest.param("data-parallel", marks=pytest.mark.slow)])
+def test_a_site_without_a_checkpoint_follows_the_offsets_of_the_others(way, tmp_path):
+    run_ranks(check_lost_checkpoint, SITES, tmp_path, way)
 
 
 def translate(rank, norm, size, *, has_graph=True, **options):

@@ -1,4 +1,4 @@
-"""In the model parallel layout, the BatchNorm of averaged discriminators sees the batches of all sites."""
+"""In the model parallel layout, the BatchNorm of averaged discriminators can see the batches of all sites."""
 
 import os
 import signal
@@ -39,7 +39,13 @@ def train(rank, epochs=2, state=None, *, habit="plain", device="cpu", on_batch=l
     outputs = []
     norm.register_forward_hook(lambda _, __, output: outputs.append(output.detach().float().cpu()))
     g_adam, d_adam = adams(generator, discriminator)
-    options = {"main_has_data": True, "weight": rank + 1, "codec": "none", **options}
+    options = {
+        "main_has_data": True,
+        "weight": rank + 1,
+        "codec": "none",
+        "batch_norm": "all-sites",
+        **options,
+    }
     gan = attach(generator, discriminator, g_adam, d_adam, **options)
     randn = torch.randn if habit == "plain noise" else gan.randn
     if state is not None:
@@ -72,11 +78,11 @@ def check_rule(rank):
     torch.testing.assert_close(output, normalize(rank, REALS[rank]))
     assert (method["sharing"], method["batch_norm"]) == ("mean", "local")
 
-    output, *_, method = train(rank, habit="plain noise")
+    output, *_, method = train(rank, habit="plain noise", batch_norm="auto")
     torch.testing.assert_close(output, normalize(rank, REALS[rank]))
     assert (method["sharing"], method["batch_norm"]) == ("gossip", "local")
 
-    output, *_ = train(rank, habit="plain noise", batch_norm="all-sites")
+    output, *_ = train(rank, habit="plain noise")
     torch.testing.assert_close(output, normalize(rank, JOINED))
 
     output, *_, method = train(rank, habit="frozen")

@@ -151,7 +151,7 @@ def test_batch_statistics_cover_all_sites_unless_the_batch_size_is_fixed(is_fixe
     expected = torch.cat([*map(g, inputs)]) if is_fixed else g(torch.cat(inputs))
     torch.testing.assert_close(torch.cat([each[0] for each in results("batch_norm", is_fixed)[1:]]), expected)
     (warning,) = said("batch_norm", is_fixed)
-    assert "batch_norm='all-sites'" in warning
+    assert "method='synchronous'" in warning
 
 
 @job(("none",), ("eden:bits=1",))

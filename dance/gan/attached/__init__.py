@@ -36,7 +36,7 @@ The model parallel layout, in which rank 0 (the G-Node) runs the generator for a
     sharing                        chooses between discriminator_mean and the gossip of discriminators
     frozen_weights                 the weights that gossip must leave alone
     second_moments, site_norms     what else averaged discriminators need: Adam's state, and BatchNorm
-    blended_norms                  the BatchNorm layers for which the offsets of `site_norms` come too late
+    blended_norms                  the BatchNorm layers before a discriminator's head
     division                       the weights and groups by which the sites divide the noise
     protocol, modes, records       the requests of a site
     links, wire, trees             their encoding as bytes; tensor_batches and tensors compress them
@@ -148,7 +148,8 @@ def attach(
             a warning says that they cannot. ``checkpoints`` and `AttachedGan.load_state_dict` keep their own.
         batch_norm: Whose batches a BatchNorm at a site sees. "all-nodes", or its alias "all-sites": those of
             all sites, by offsets that cost no round trip. "exact": the same without delay, for "synchronous"
-            only. "local": the layer stays as it is. "auto" is "all-nodes", unless the discriminators gossip.
+            only. "local": the layer stays as it is. "auto" is "all-nodes", but "local" in discriminators
+            unless they are synchronous.
         without: The rules to turn off: "moments", "blending", "label_groups", "drift", "scaled_rates" and
             "untrained".
         min_nodes: The run saves and raises an error once fewer nodes with data than this are left.

@@ -50,7 +50,7 @@ def log_method_change(saved_method: Mapping[str, object], choice: Choice) -> Non
 def log_replicas(rank: int) -> None:
     LOG.warning(
         f"dance.gan: at rank {rank} BatchNorm sees only the batch of its GPU, because it is within "
-        "nn.DataParallel; start a process for each GPU to let it see all sites"
+        "nn.DataParallel; start a process for each GPU to let the rules for BatchNorm apply"
     )
 
 

@@ -26,6 +26,7 @@ from dance.gan.attached.method import (
     Method,
     MethodName,
     Rule,
+    may_spare_discriminators,
     resolve_method,
 )
 from dance.gan.attached.model_set import ModelSet
@@ -192,7 +193,8 @@ def check_scripted_networks(choice: Choice, generators: ModelSet, discriminators
             f"nn.Sequential, or {USE_DATA_PARALLEL}"
         )
     if choice.batch_norm != "local" and choice.name != "ac-gan":
-        warn_about_scripted_norms((generators + discriminators).layers())
+        models = generators if may_spare_discriminators(choice) else generators + discriminators
+        warn_about_scripted_norms(models.layers())
 
 
 def _to_list(value: _T | Sequence[_T]) -> list[_T]:
@@ -299,8 +301,8 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
     return replace(
         choice,
         has_batch_norm=bool(norms),
+        has_generator_norms=not is_model_parallel and bool(generators.list_batch_norms()),
         has_head_norms=bool(head_norms),
-        has_only_head_norms=len(head_norms) == len(norms),
         has_replicas=bool(norms) and has_replicas and choice.name == choice.batch_norm == "auto",
     )
 

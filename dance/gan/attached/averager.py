@@ -30,6 +30,7 @@ from dance.gan.attached import round_threads, trees, weights
 from dance.gan.attached.arguments import Options
 from dance.gan.attached.codecs import MODEL
 from dance.gan.attached.drift import DriftCorrection
+from dance.gan.attached.method import may_use_offsets
 from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.network import Cluster
 from dance.gan.attached.shared_state import SharedState
@@ -85,7 +86,7 @@ class Averager:
         statistics = self.get_statistics()
         untrained = UntrainedParameters(models if options.method.untrained else ModelSet([], []))
         self.norm = AllSitesNorm([])
-        if options.method.batch_norm == "all-sites":
+        if may_use_offsets(options.choice):
             self.norm = models.make_all_sites_norm(has_replicas=options.choice.has_replicas)
         averaged_ids = {id(tensor) for tensor in parameters + statistics + untrained.list_originals()}
         constants = [tensor for tensor in models.tensors() if id(tensor) not in averaged_ids]

@@ -1,9 +1,9 @@
 """Lets the BatchNorm before the head of a site's discriminator see where a batch lies.
 
 BatchNorm subtracts the mean of a batch. At a site that mean is what sets its data apart, so its discriminator
-cannot tell the generator where the sector belongs. Offsets repair that elsewhere, but come too late for these
-layers (`dance.batch_norm.heads`). Here the running statistics, which cover real and generated batches, stand
-in for the rows of the other sites.
+cannot tell the generator where the sector belongs. So in the layers before a head
+(`dance.batch_norm.heads`) the running statistics, which cover real and generated batches, stand in for the
+rows of the other sites.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ from dance.gan.attached.background_round import BackgroundRound
 from dance.gan.attached.codecs import MODEL
 from dance.gan.attached.habits import warn_about_third_optimizer
 from dance.gan.attached.local_training import LocalTraining, LocalTrainingState
-from dance.gan.attached.method import resolve_method
+from dance.gan.attached.method import Method, resolve_method
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster
 from dance.gan.attached.role import LOG, MAIN_RANK, EpochAndStep, Progress, Role
@@ -74,7 +74,9 @@ class Worker(Role):
         self.norm = self._averager.norm
         if options.choice.batch_norm == "auto":
             self.norm.spare_own_statistics(generators.modules)
-        self._training = LocalTraining(self.models, self._shared_state.vector, self.norm, options.method)
+        self._training = LocalTraining(
+            generators, discriminators, self._shared_state.vector, self.norm, options.method
+        )
 
         # The current epoch.
         self._has_begun_training = False
@@ -107,6 +109,14 @@ class Worker(Role):
         if self._averager.local_sgd.round > 0:  # it has taken over the state of a run in progress
             self._averager.join_pending_round()
             self._follow_run(self._shared_state.read_rows())
+
+    @property
+    def has_discriminator_offsets(self) -> bool:
+        return self.norm.has_offsets(self._discriminators.modules)
+
+    def _resolve_method(self) -> Method:
+        """Returns the method of the run, which `method` adapts to a rank with ``nn.DataParallel``."""
+        return resolve_method(self._choice, self.sectors, has_offsets=self.has_discriminator_offsets)
 
     def _follow_run(self, rows: Mapping[int, Row]) -> None:
         """Takes networks, epoch and step from a round that has no row of this rank, because it was away."""
@@ -157,7 +167,7 @@ class Worker(Role):
                 self._plan_epoch(rows)
         if self.is_behind_run:
             return None
-        self._training.follow_sites(self._site_weights.values(), resolve_method(self._choice, self.sectors))
+        self._training.follow_sites(self._site_weights.values(), self._resolve_method())
         return self._until_step
 
     def _plan_epoch(self, rows: Mapping[int, Row]) -> None:
@@ -359,7 +369,7 @@ class Worker(Role):
         self._follow_sites(rows)
         num_steps = self._last_round_step - previous_round_step
         has_summary = self._training.shares_norms
-        self._training.follow_sites(self._site_weights.values(), resolve_method(self._choice, self.sectors))
+        self._training.follow_sites(self._site_weights.values(), self._resolve_method())
         if self._training.drift is not None:
             self._training.drift.end_round(self._steps_since_round)
         is_epoch_over = self._ends_epoch(rows)
@@ -387,12 +397,13 @@ class Worker(Role):
             return
         if self.sectors.is_used or skew > SkewMeter.MAX_SKEW:  # with sectors it says little about the data
             has_plain_noise = not self.sectors.is_used and not self._is_conditional
+            is_local = self._resolve_method().batch_norm == "local"
             warn_about_skew(
                 skew,
                 self._discriminators,
                 num_sectors=len(sites) if self.sectors.is_used else 0,
                 has_plain_noise=has_plain_noise,
-                has_local_norm=resolve_method(self._choice, self.sectors).batch_norm == "local",
+                has_local_norm=is_local and self._choice.has_generator_norms,
             )
 
     def _run_step_hooks(self, num_steps: int) -> None:

@@ -216,6 +216,8 @@ class MeanHub:
         self._changes: list[_HeldChange] = []
         self._outboxes: dict[int, list[Mean]] = {}
         self._last_step = -1
+        self.has_seen_summaries = False
+        """Whether a site has sent a summary of BatchNorm, which shows that it uses offsets."""
 
     def restart(self, nodes: Iterable[int]) -> None:
         self._outboxes = {node: [] for node in nodes if node != MAIN_RANK or self._main_has_data}
@@ -254,6 +256,7 @@ class MeanHub:
             if change.norms is not None
         ]
         norms = average_summaries(summaries)
+        self.has_seen_summaries |= norms is not None
         for outbox in self._outboxes.values():
             outbox.append(Mean(data, moments, norms))
 

@@ -122,6 +122,10 @@ class GNode(Role):
         """The time spent on executing requests."""
         self.standby = Standby(self._serve_independent_calls, self._explain_stall)
 
+    @property
+    def has_discriminator_offsets(self) -> bool:
+        return self._mean_hub.has_seen_summaries
+
     def begin_epoch(self, length: int, weight: float) -> None:
         """Serves the sites for a whole epoch.
 

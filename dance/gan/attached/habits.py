@@ -183,7 +183,7 @@ def warn_about_batch_norm() -> None:
     warnings.warn(
         "attach: the discriminator has BatchNorm, which normalizes by one site's data and can ruin the "
         "samples if the sites' data differ. If the generator takes only noise, draw it with gan.randn in "
-        "place of torch.randn; otherwise pass batch_norm='all-sites' to attach",
+        "place of torch.randn; otherwise pass method='synchronous' to attach",
         stacklevel=5,
     )
 

@@ -27,10 +27,19 @@ class LocalTrainingState(TypedDict):
 class LocalTraining:
     """Applies ``norm``, `DriftCorrection` and `RateScale` during an epoch, as far as the method has them."""
 
-    def __init__(self, models: ModelSet, shared_weights: Tensor, norm: AllSitesNorm, method: Method) -> None:
+    def __init__(
+        self,
+        generators: ModelSet,
+        discriminators: ModelSet,
+        shared_weights: Tensor,
+        norm: AllSitesNorm,
+        method: Method,
+    ) -> None:
+        models = generators + discriminators
         self.drift = DriftCorrection(models, shared_weights) if method.drift else None
         self.shares_norms = False
-        """Whether BatchNorm sees all sites now; it is equal at all ranks."""
+        """Whether the rounds carry the summaries of BatchNorm now; it is equal at all ranks."""
+        self._discriminators = discriminators
         self._norm = norm
         self._overrides = ExitStack()
         self._corrects_drift = False
@@ -46,8 +55,11 @@ class LocalTraining:
         if method.scaled_rates:
             effective_sites = sum(site_weights) ** 2 / sum(weight**2 for weight in site_weights)
             self._learners = min(effective_sites, _MAX_LEARNERS)
-        self.shares_norms = method.batch_norm == "all-sites" and bool(self._norm.layers)
-        self._norm.set_active(self.shares_norms)
+        # A site that has no offsets learns from the summaries whether the others' discriminators have.
+        may_have_offsets = method.batch_norm == "all-sites" or method.spares_discriminators
+        self.shares_norms = may_have_offsets and bool(self._norm.layers)
+        spared = self._discriminators.modules if method.spares_discriminators else ()
+        self._norm.set_active(self.shares_norms, spared=spared)
         if method.drift and self.drift is not None and not self._corrects_drift:
             self._corrects_drift = True
             self.drift.install(self._overrides)

@@ -1,7 +1,8 @@
 """The method of a run: everything that `attach` does to the script's networks and optimizers, as one value.
 
-A `Choice` holds the script's arguments, and `resolve_method` turns it into a `Method`. The only other thing
-that counts is the noise, which the first batch shows. So all ranks get the same result without a message.
+A `Choice` holds the script's arguments, and `resolve_method` turns it into a `Method`. The only other things
+that count are the noise, which the first batch shows, and the offsets of BatchNorm with which a run has
+resumed. So all ranks get the same result without a message of its own.
 
     name           layout           noise         the sites share
     "auto"         model parallel   plain         discriminators, by gossip
@@ -57,8 +58,8 @@ class Choice:
     without: frozenset[Rule] = frozenset()
     is_alone: bool = False
     has_batch_norm: bool = False  # in a network that runs at the sites
-    has_head_norms: bool = False  # whether some of those layers would need blending
-    has_only_head_norms: bool = False
+    has_generator_norms: bool = False  # whether some of those layers are a generator's
+    has_head_norms: bool = False  # whether some of them would need blending
     has_replicas: bool = False  # `nn.DataParallel` copies those layers to GPUs; only this may differ by rank
     coarse_codec: str | None = None  # that the script has set for discriminators, if no mean may have it
 
@@ -77,6 +78,7 @@ class Method:
         moments: Whether Adam's second moments of the discriminators are averaged.
         batch_norm: Whose batches a BatchNorm at a site sees: those of "all-sites" by offsets, the same by
             "exact" statistics, or only the "local" ones. It is "none" if there is no such layer.
+        spares_discriminators: Whether their layers are kept from offsets that they could have.
         blending: Whether a discriminator's BatchNorm blends each batch with its running statistics instead.
         drift: Whether each local step is corrected for the site's drift.
         scaled_rates: Whether adaptive optimizers step with a multiple of their rate.
@@ -92,6 +94,7 @@ class Method:
     every: int
     moments: bool = False
     batch_norm: BatchNormRule = "none"
+    spares_discriminators: bool = False
     blending: bool = False
     drift: bool = False
     scaled_rates: bool = False
@@ -118,6 +121,8 @@ class Method:
         if self.batch_norm in _BATCH_NORM_PHRASES:
             layers = "any other BatchNorm" if self.blending else "BatchNorm"
             phrases.append(f"{layers} that trains at a site sees {_BATCH_NORM_PHRASES[self.batch_norm]}")
+        if self.spares_discriminators:
+            phrases.append("discriminators get no offsets")
         if self.batch_norm in ("all-sites", "exact"):
             phrases.append("GradScaler.scale is wrapped to read its scale")
         if self.drift:
@@ -127,8 +132,11 @@ class Method:
         return f'method "{self.name}", {self.layout}: {"; ".join([*phrases, *self.details])}'
 
 
-def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
-    """Returns the method of a run whose noise has been drawn from ``sectors``, or else is plain."""
+def resolve_method(choice: Choice, sectors: Sectors | None = None, *, has_offsets: bool = False) -> Method:
+    """Returns the method of a run whose noise has been drawn from ``sectors``, or else is plain.
+
+    Discriminators that have been trained with offsets (``has_offsets``) keep them.
+    """
     is_old = sectors is not None and sectors.is_halved  # a run of version 0.5 continues as it began
     kind: SectorKind | None = None
     if sectors is not None and sectors.is_used and choice.name != "synchronous":
@@ -137,7 +145,13 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
     has_directions = kind == "directions" and choice.layout == "model-parallel"
     follows_labels = sectors is not None and sectors.follows_labels
     corrects_steps = sharing == "local-sgd" and choice.every is None and not is_old
+    batch_norm = _choose_batch_norm(choice, sharing, is_old=is_old)
+    spares_discriminators = batch_norm == "all-sites" and may_spare_discriminators(choice) and not has_offsets
+    if spares_discriminators and not choice.has_generator_norms:
+        batch_norm = "local"
     details = []
+    if batch_norm == "all-sites" and may_spare_discriminators(choice) and has_offsets:
+        details.append("discriminators keep the offsets with which they were saved")
     if sharing == "mean" and choice.coarse_codec is not None:
         details.append(f"the changes travel as {choice.coarse_codec}, but their mean as {MEAN_CODEC}")
     return Method(
@@ -148,7 +162,8 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
         sharing=sharing,
         every=choice.every or (1 if sharing in ("gossip", "gradients") else AVERAGE_EVERY),
         moments=sharing == "mean" and "moments" not in choice.without,
-        batch_norm=_choose_batch_norm(choice, sharing, is_old=is_old),
+        batch_norm=batch_norm,
+        spares_discriminators=spares_discriminators,
         blending=has_directions and may_blend(choice),
         drift=corrects_steps and "drift" not in choice.without,
         scaled_rates=corrects_steps and "scaled_rates" not in choice.without,
@@ -157,8 +172,17 @@ def resolve_method(choice: Choice, sectors: Sectors | None = None) -> Method:
     )
 
 
+def may_spare_discriminators(choice: Choice) -> bool:
+    """Returns whether the BatchNorm layers of a new run's discriminators get no offsets, as in AC-GAN.
+
+    Real and generated batches have different offsets. A discriminator that steps by itself learns to tell the
+    two apart by these constants, instead of by the samples. On the mean gradient of all sites they cancel.
+    """
+    return choice.name != "synchronous" and choice.batch_norm == "auto"
+
+
 def may_blend(choice: Choice) -> bool:
-    """Returns whether the layers before a head are kept from offsets, and blend once there are sectors."""
+    """Returns whether the layers before a head blend once there are sectors."""
     is_auto = choice.name == "auto" and choice.batch_norm == "auto"
     return is_auto and choice.has_head_norms and "blending" not in choice.without
 
@@ -169,7 +193,7 @@ def may_average(choice: Choice) -> bool:
 
 
 def may_use_offsets(choice: Choice) -> bool:
-    """Returns whether BatchNorm sees all sites with some kind of noise."""
+    """Returns whether BatchNorm sees all sites with some kind of noise, in a new run or a resumed one."""
     return _choose_batch_norm(choice, _choose_sharing(choice, "directions"), is_old=False) == "all-sites"
 
 
@@ -195,4 +219,4 @@ def _choose_batch_norm(choice: Choice, sharing: SharingKind, *, is_old: bool) ->
         return "local"
     if choice.batch_norm != "auto":
         return choice.batch_norm
-    return "local" if is_old or (choice.has_only_head_norms and may_blend(choice)) else "all-sites"
+    return "local" if is_old else "all-sites"

@@ -110,9 +110,14 @@ class Role:
         return MAIN_RANK in self.sectors.weights
 
     @property
+    def has_discriminator_offsets(self) -> bool:
+        """Whether the BatchNorm of the discriminators has offsets, here or at another site."""
+        return False
+
+    @property
     def method(self) -> Method:
         """What the run does. It is final once the first batch has shown the noise."""
-        method = resolve_method(self.choice, self.sectors)
+        method = resolve_method(self.choice, self.sectors, has_offsets=self.has_discriminator_offsets)
         if self.choice.has_replicas:
             method = replace(method, batch_norm="local", blending=False)
         return self.complete_method(method)

@@ -41,7 +41,8 @@ class Sharing:
 
     @property
     def _method(self) -> Method:
-        return resolve_method(self._choice, self._sectors)
+        has_offsets = self.norms.offsets.has_offsets(self._models.modules)
+        return resolve_method(self._choice, self._sectors, has_offsets=has_offsets)
 
     @property
     def needs_saved_weights(self) -> bool:

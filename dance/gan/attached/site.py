@@ -132,6 +132,10 @@ class Site(Role):
         return len(self._nodes) == 2 and not self._main_has_data and self._links.codecs.is_exact
 
     @property
+    def has_discriminator_offsets(self) -> bool:
+        return self.norm.has_offsets(self._discriminator.modules)
+
+    @property
     def _has_followed_to_end(self) -> bool:
         return self._is_following and not self.must_follow
 

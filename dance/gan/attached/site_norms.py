@@ -1,8 +1,9 @@
 """The BatchNorm layers of a site's discriminators, in the model parallel layout.
 
-They see the batches of all sites through `AllSitesNorm`, whose summaries travel with the changes and the
-means of `discriminator_mean`. The layout of a summary changes from round to round, so it carries the number
-of its round, and only those of one round are averaged.
+With ``batch_norm="all-sites"``, or if they were saved with offsets, they see the batches of all sites through
+`AllSitesNorm`. Its summaries travel with the changes and the means of `discriminator_mean`. The layout of a
+summary changes from round to round, so it carries the number of its round, and only those of one round are
+averaged.
 """
 
 from __future__ import annotations

@@ -86,11 +86,11 @@ def warn_about_skew(
     if num_sectors >= _MANY_SECTORS:
         reasons.append(f"the mean of {num_sectors} generators blurs their sectors")
     if has_local_norm:
-        reasons.append("BatchNorm sees only one site's batch")
+        reasons.append("the generator's BatchNorm sees only one site's batch")
     elif any(
         layer.training for module in discriminators.modules for layer in find_layers_before_head(module)
     ):
-        reasons.append("the BatchNorm1d before a head learns too late what sets a site's data apart")
+        reasons.append("the BatchNorm1d before a head hides what sets a site's data apart")
     if reasons:
         warnings.warn(
             f"attach: the sites pull apart (skew {measured_skew:.2f}). If their data differ, expect worse "
