@@ -19,7 +19,7 @@ from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig
 from dance.gan.algorithms.acgan.low_rank import LowRankAverage
 from dance.gan.algorithms.experts.summary import CLASS_SIZE, SIZE
 from dance.gan.algorithms.standalone import Standalone
-from dance.gan.config import image_block
+from dance.gan.config.image_blocks import image_block
 from dance.gan.nodes.network import Network
 from dance.gan.nodes.node import build_discriminator_net
 from dance.gan.runner.engine import build

@@ -108,24 +108,24 @@ def _compare_step(cpu: Rank, gpu: Rank, step: int, tolerance: float) -> Iterator
     """Takes a step at both ranks, and yields for each kind of array whether they agree."""
     grads = _draw_gradients(step)
     expected = cpu.project(grads, step)
-    found = gpu.project(grads, step)
-    yield "the bits of the bases", _are_equal([expected.bases], [found.bases])
-    yield "the factors", _are_close([expected.factors], [found.factors], tolerance)
-    yield "the reports", torch.allclose(expected.reports, found.reports.cpu(), rtol=tolerance, atol=0.0)
-    found.reports.copy_(expected.reports)
+    actual = gpu.project(grads, step)
+    yield "the bits of the bases", _are_equal([expected.bases], [actual.bases])
+    yield "the factors", _are_close([expected.factors], [actual.factors], tolerance)
+    yield "the reports", torch.allclose(expected.reports, actual.reports.cpu(), rtol=tolerance, atol=0.0)
+    actual.reports.copy_(expected.reports)
     codec = cpu.encoding.codec
-    errors = [expected.errors, found.errors]
-    yield "the bits of the packets", _quantize([expected.factors, found.factors], errors, codec)
+    errors = [expected.errors, actual.errors]
+    yield "the bits of the packets", _quantize([expected.factors, actual.factors], errors, codec)
     expand(expected)
-    expand(found)
+    expand(actual)
     yield "the bits of the gradients", _are_equal([cpu.gradients.values], [gpu.gradients.values])
-    if expected.late is not None and found.late is not None:
-        yield "the late factors", _are_close([expected.late.factors], [found.late.factors], tolerance)
-        factors = [expected.late.factors, found.late.factors]
+    if expected.late is not None and actual.late is not None:
+        yield "the late factors", _are_close([expected.late.factors], [actual.late.factors], tolerance)
+        factors = [expected.late.factors, actual.late.factors]
         errors = [torch.zeros_like(values) for values in factors]
         yield "the bits of the late packets", _quantize(factors, errors, codec)
         settle(expected.late, errors[0])
-        settle(found.late, errors[1])
+        settle(actual.late, errors[1])
     yield "the bits of the states", _are_equal(cpu.list_states(), gpu.list_states())
     yield "the residuals", _are_close(cpu.gradients.residuals, gpu.gradients.residuals, tolerance)
 
@@ -146,16 +146,16 @@ def _quantize(factors: list[torch.Tensor], errors: list[torch.Tensor], codec: da
     return _are_equal([factors[0], errors[0]], [factors[1], errors[1]])
 
 
-def _are_equal(expected: Sequence[torch.Tensor], found: Sequence[torch.Tensor]) -> bool:
-    pairs = zip(expected, found, strict=True)
+def _are_equal(expected: Sequence[torch.Tensor], actual: Sequence[torch.Tensor]) -> bool:
+    pairs = zip(expected, actual, strict=True)
     return all(
         torch.equal(first.view(torch.uint8), second.cpu().view(torch.uint8)) for first, second in pairs
     )
 
 
-def _are_close(expected: Sequence[torch.Tensor], found: Sequence[torch.Tensor], tolerance: float) -> bool:
+def _are_close(expected: Sequence[torch.Tensor], actual: Sequence[torch.Tensor], tolerance: float) -> bool:
     first = torch.cat(list(expected))
-    second = torch.cat(list(found)).cpu()
+    second = torch.cat(list(actual)).cpu()
     return bool((first - second).norm() <= tolerance * first.norm())
 
 

@@ -77,8 +77,8 @@ class Curve:
 
 
 def read_records(path: Path) -> list[Record]:
-    found = load(path)
-    return [] if found is None else [Record(**fields) for fields in found.records]
+    findings = load(path)
+    return [] if findings is None else [Record(**fields) for fields in findings.records]
 
 
 def list_trials(records: Sequence[Record], method: str) -> list[Record]:

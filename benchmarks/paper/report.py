@@ -62,9 +62,9 @@ Each method tries the same learning rates on MNIST with seed 0, and its variants
 distance. Nothing else is tuned, such as the intervals of averaging, swaps and gossip."""
 
 
-def write_report(found: Findings, records: Sequence[Record], out: Path) -> None:
+def write_report(findings: Findings, records: Sequence[Record], out: Path) -> None:
     first_link, *other_links = records[0].times_s
-    parts = [heading(found), _LEGEND.format(steps=records[0].steps[-1])]
+    parts = [heading(findings), _LEGEND.format(steps=records[0].steps[-1])]
     parts += ["## Quality and cost", f"Over {first_link}.", _tabulate_runs(records, first_link)]
     parts += ["## The goal", _GOAL, f"Over {first_link}:", _tabulate_goal(records, first_link)]
     for link in other_links:

@@ -34,7 +34,7 @@ class Run:
 
     def is_among(self, records: Sequence[Record]) -> bool:
         key = (self.task.data, self.method, self.seed, self.task.learning_rate)
-        return any((each.data, each.method, each.seed, each.learning_rate) == key for each in records)
+        return any((run.data, run.method, run.seed, run.learning_rate) == key for run in records)
 
     def measure(self) -> Record:
         start_s = time.process_time()
@@ -79,7 +79,7 @@ def add_times(record: Record, links: Sequence[RecordedLink]) -> Record:
     times_s = {}
     for link in links:
         seconds = link.time_run(step, end, record.steps, starts=STARTS)
-        times_s[link.name] = [round(each, 2) for each in seconds]
+        times_s[link.name] = [round(time_s, 2) for time_s in seconds]
     return replace(record, times_s=times_s)
 
 

@@ -18,7 +18,8 @@ from processes import HANGS_S, wait_for
 import dance
 from dance import cli
 from dance.base import launch
-from dance.gan.config import MOST_USED, RunConfig
+from dance.gan.config import RunConfig
+from dance.gan.config.flag_groups import MOST_USED
 from dance.gan.config.settings import (
     AcganConfig,
     ExpertsConfig,

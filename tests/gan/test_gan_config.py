@@ -9,7 +9,7 @@ import pytest
 
 from dance.errors import DanceError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, MdganConfig, RunConfig, run
-from dance.gan.config import codec_text, image_block
+from dance.gan.config.image_blocks import codec_text, image_block
 from dance.gan.config.validation import validate
 
 

@@ -49,6 +49,7 @@ The model parallel layout, in which rank 0 (the G-Node) runs the generator for a
 The data parallel layout, in which every site trains a whole GAN
     data_parallel                  decides when to average, and when an epoch ends
     averager, shared_state         one round of averaging, and the tensors that it sends
+    round_advice, skew_meter       what the first rounds measure for the log
     local_training                 the steps between two rounds, with drift
     weight_parts, untrained        which weights travel: those that change, with or without an optimizer
     summary_table                  carries the offsets of BatchNorm in the rounds

@@ -7,9 +7,6 @@ A rank without data has weight 0, and only receives the result. This module deci
 With ``extra_steps`` a round runs in the background, while the site trains on batches that do not count as
 steps of the epoch.
 
-The first rounds also take two measurements for the log: the skew, and the traffic that the model parallel
-layout would have.
-
 A row's ``digest_or_wait_ms`` is a hash of the rank's random state in the first round of an epoch, and later
 the total time that it has waited.
 """
@@ -33,8 +30,8 @@ from dance.gan.attached.method import Method, resolve_method
 from dance.gan.attached.model_set import ModelSet, ModelState
 from dance.gan.attached.network import Cluster
 from dance.gan.attached.role import LOG, MAIN_RANK, EpochAndStep, Progress, Role
-from dance.gan.attached.shared_state import Row
-from dance.gan.attached.skew_meter import SkewMeter, warn_about_skew
+from dance.gan.attached.round_advice import RoundAdvice
+from dance.gan.attached.shared_state import Row, list_sites
 from dance.gan.attached.stats import RankStats
 
 
@@ -99,12 +96,7 @@ class Worker(Role):
         self._background_round: BackgroundRound | None = None
         self._pace = 1.0
 
-        # Advice. The traffic meter is dropped once its estimate is logged.
-        self._is_conditional = False
-        self._skew_meter = SkewMeter(self._shared_state.sketches, self._rank, self._shared_state.vector)
-        self._traffic_meter: advice.ModelParallelTrafficMeter | None = advice.ModelParallelTrafficMeter(
-            generators, discriminators, options.codecs
-        )
+        self._advice = RoundAdvice(generators, discriminators, self._averager, self.sectors, options)
 
         if self._averager.local_sgd.round > 0:  # it has taken over the state of a run in progress
             self._averager.join_pending_round()
@@ -124,7 +116,7 @@ class Worker(Role):
         self.was_absent = True
         if self._training.drift is not None:
             self._training.drift.reset()
-        self._skew_meter.stop()
+        self._advice.skew_meter.stop()
         self._follow_sites(rows)
         self.sectors.set_weights(self._shared_state.read_site_weights())
         self._averager.write_to_networks()
@@ -138,7 +130,7 @@ class Worker(Role):
 
     def _lacks_site(self, rows: Mapping[int, Row]) -> bool:
         """Returns whether only ranks without data have sent ``rows``, while another one is just returning."""
-        return not _list_sites(rows) and len(rows) < len(self._averager.nodes)
+        return not list_sites(rows) and len(rows) < len(self._averager.nodes)
 
     def _ends_epoch(self, rows: Mapping[int, Row]) -> bool:
         return all(row.is_done for row in rows.values()) and not self._lacks_site(rows)
@@ -178,11 +170,11 @@ class Worker(Role):
         if self._rank == MAIN_RANK and self.progress.epoch == 0:
             self._warn_about_setup(rows)
 
-        sites = _list_sites(rows)
+        sites = list_sites(rows)
         self._only_site = None
         if len(sites) == 1 and self._averager.has_fixed_group:
             self._only_site = sites[0]
-            self._skew_meter.stop()
+            self._advice.skew_meter.stop()
         # A single site has nothing to average, so its rounds leave out the networks' weights.
         self._averager.include_weights(self._only_site is None)
         epoch_length = max(row.until_step - row.step for row in rows.values())
@@ -226,14 +218,14 @@ class Worker(Role):
         self.run_epoch = latest_point.epoch
         self.progress.step = latest_point.step
         self._last_round_step = latest_point.step
-        self._skew_meter.stop()
+        self._advice.skew_meter.stop()
         self._averager.write_to_networks()
         if self._rank == MAIN_RANK:
             advice.log_catch_up(points)
 
     def _warn_about_setup(self, opening_rows: Mapping[int, Row]) -> None:
         """Warns at rank 0 if sites share a random seed, or if this rank has no data."""
-        digests = {site: opening_rows[site].digest_or_wait_ms for site in _list_sites(opening_rows)}
+        digests = {site: opening_rows[site].digest_or_wait_ms for site in list_sites(opening_rows)}
         advice.warn_about_equal_seeds(digests)
         if self._weight == 0:
             LOG.warning(
@@ -340,12 +332,10 @@ class Worker(Role):
         self._bytes_before_round = self._averager.local_sgd.bytes_sent
         if self._only_site is None:
             weight_change = self._averager.add_local_change(self._change_scale, self._training.drift)
-            self._skew_meter.write_sketch(weight_change)
+            self._advice.skew_meter.write_sketch(weight_change)
         if self._training.shares_norms:
             self._shared_state.summaries.write(self._averager.local_sgd.round, self._change_scale)
-        model_parallel_nbytes = 0
-        if self._traffic_meter is not None:
-            model_parallel_nbytes = self._traffic_meter.nbytes // max(1, self._steps_since_round)
+        model_parallel_nbytes = self._advice.model_parallel_nbytes // max(1, self._steps_since_round)
         row = Row(
             epoch=self.progress.epoch,
             step=self.progress.step if self._weight else self._last_round_step,
@@ -374,7 +364,7 @@ class Worker(Role):
             self._training.drift.end_round(self._steps_since_round)
         is_epoch_over = self._ends_epoch(rows)
         self._is_epoch_open = not is_epoch_over
-        sites = _list_sites(rows)
+        sites = list_sites(rows)
         self.site_waits = {site: rows[site].digest_or_wait_ms / 1000 for site in sites}
         if self._max_extra_steps > 0:
             self.site_paces = {site: float(self._shared_state.paces[site]) for site in sites}
@@ -382,54 +372,21 @@ class Worker(Role):
             self._averager.write_to_networks()
             if has_summary:
                 self._averager.update_norms()
-            self._check_skew(sites)
+            self._advice.check_skew(sites, self._resolve_method())
         elif is_epoch_over:
             self._averager.broadcast_networks(self._only_site)
         if self._weight == 0:
             self._run_step_hooks(num_steps)
-        self._log_traffic_once(rows, num_steps)
+        if num_steps > 0:
+            sent_nbytes = self._averager.local_sgd.bytes_sent - self._bytes_before_round
+            self._advice.log_traffic_once(rows, sent_nbytes / num_steps, is_averaged=self._only_site is None)
         return is_epoch_over
-
-    def _check_skew(self, sites: list[int]) -> None:
-        """Warns at the first site if the data differ more than these networks and their noise can bear."""
-        skew = self._skew_meter.measure(sites)
-        if skew is None or self._rank != min(sites):
-            return
-        if self.sectors.is_used or skew > SkewMeter.MAX_SKEW:  # with sectors it says little about the data
-            has_plain_noise = not self.sectors.is_used and not self._is_conditional
-            is_local = self._resolve_method().batch_norm == "local"
-            warn_about_skew(
-                skew,
-                self._discriminators,
-                num_sectors=len(sites) if self.sectors.is_used else 0,
-                has_plain_noise=has_plain_noise,
-                has_local_norm=is_local and self._choice.has_generator_norms,
-            )
 
     def _run_step_hooks(self, num_steps: int) -> None:
         """Runs the hooks of the generator's optimizers, such as a moving average, at a rank without data."""
         for _ in range(num_steps):
             for optimizer in self._generators.optimizers:
                 optimizer.step()  # without gradients it changes no weight
-
-    def _log_traffic_once(self, rows: Mapping[int, Row], num_steps: int) -> None:
-        """Logs the bytes per step of both layouts at rank 0, after the first round that covers any steps."""
-        if self._traffic_meter is None or num_steps <= 0:
-            return
-        # In the model parallel layout, sites exchange discriminators, and call rank 0's generator.
-        sharing_nbytes = self._traffic_meter.estimate_sharing_nbytes(
-            len(_list_sites(rows)), uses_sectors=self.sectors.is_used
-        )
-        generator_nbytes = max(row.model_parallel_nbytes for row in rows.values())
-        self._is_conditional = self._traffic_meter.has_seen_conditions()
-        self._traffic_meter.close()
-        self._traffic_meter = None
-        if self._is_conditional and self.sectors.is_used and _list_sites(rows)[:1] == [self._rank]:
-            advice.log_labels_in_sectors()
-        if self._rank == MAIN_RANK and self._only_site is None:
-            sent_nbytes = self._averager.local_sgd.bytes_sent - self._bytes_before_round
-            nbytes_per_step = 2 * sent_nbytes / num_steps  # a rank receives as much as it sends
-            advice.log_layout_traffic("data-parallel", nbytes_per_step, sharing_nbytes + generator_nbytes)
 
     def _write_row(self, row: Row) -> None:
         """Clears the tables of the last round, and enters this rank's ``row`` and its pace."""
@@ -441,7 +398,7 @@ class Worker(Role):
 
     def _follow_sites(self, rows: Mapping[int, Row]) -> None:
         """Adopts the weights that the sites have reported in a round, and their latest step."""
-        site_weights = {site: rows[site].weight for site in _list_sites(rows)}
+        site_weights = {site: rows[site].weight for site in list_sites(rows)}
         self._site_weights = site_weights
         self.sectors.is_halved = any(row.is_halved for row in rows.values())
         self.sectors.is_used |= any(row.uses_sectors for row in rows.values())
@@ -461,7 +418,7 @@ class Worker(Role):
             **super().state_dict(),
             "shared": self._shared_state.save(),
             "local": self._averager.local_sgd.state_dict(),
-            "rounds": self._skew_meter.rounds,
+            "rounds": self._advice.skew_meter.rounds,
             "training": self._training.state_dict(),
         }
 
@@ -471,7 +428,7 @@ class Worker(Role):
         if not self.has_joined:
             worker_state = cast(WorkerState, state)
             self._averager.load_states(worker_state["shared"], worker_state["local"])
-            self._skew_meter.rounds = worker_state["rounds"]
+            self._advice.skew_meter.rounds = worker_state["rounds"]
             if "training" in state:
                 self._training.load_state_dict(worker_state["training"])
             else:
@@ -485,7 +442,7 @@ class Worker(Role):
             wait_s=averager.wait_s,
             codecs={MODEL: averager.codec_name},
             nodes=averager.nodes,
-            skew=self._skew_meter.skew,
+            skew=self._advice.skew_meter.skew,
         )
         if self._max_extra_steps > 0:
             stats["extra_steps"] = self._total_extra_steps
@@ -494,11 +451,5 @@ class Worker(Role):
     def close(self, *, failed: bool) -> None:
         self._training.close()
         self._averager.close()
-        if self._traffic_meter is not None:
-            self._traffic_meter.close()
+        self._advice.close()
         self._cluster.close(finished=not failed)
-
-
-def _list_sites(rows: Mapping[int, Row]) -> list[int]:
-    """Returns the ranks that have data."""
-    return [rank for rank, row in rows.items() if row.weight != 0]

@@ -50,6 +50,11 @@ class Row:
     uses_sectors: bool  # so that a rank without data knows the method too
 
 
+def list_sites(rows: Mapping[int, Row]) -> list[int]:
+    """Returns the ranks that have data."""
+    return [rank for rank, row in rows.items() if row.weight != 0]
+
+
 class SharedState(nn.Module):
     """The module that `LocalSGD` averages. Weights and statistics stay on a GPU; the tables do not.
 

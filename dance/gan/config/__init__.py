@@ -6,7 +6,6 @@ The docstring of each field is the help text of its flag. Nested configs such as
 from __future__ import annotations
 
 import dataclasses
-import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -40,51 +39,10 @@ LOSSES = get_args(Loss)
 # The models whose generators and discriminators can be combined.
 MODELS = tuple(name for name, spec in MODEL_SPECS.items() if not spec.sketches)
 
-# The headings of `dance train --help`, by the first field of RunConfig under each. The flags that
-# most runs need come before them, and those for experiments after them.
-HEADINGS = {
-    "data": "data",
-    "epsilon": "privacy",
-    "model": "networks",
-    "seed": "optimisation",
-    "codec": "messages",
-    "simulate": "simulation",
-    "out": "output",
-    "layout": "ac-gan",
-    "mdgan": "md-gan",
-    "flgan": "fl-gan",
-    "gossipgan": "gossip-gan",
-    "experts": "experts",
-}
-MOST_USED = (
-    "algorithm",
-    "d_nodes",
-    "rounds",
-    "data",
-    "partition",
-    "image_size",
-    "model",
-    "codec",
-    "simulate",
-    "out",
-)
-EXPERIMENTAL = (
-    "g_nodes",
-    "acgan.attachment",
-    "acgan.rotate_every",
-    "acgan.order",
-    "acgan.fake_batch_size",
-    "acgan.feedback_weights",
-    "acgan.weight_sharpness",
-)
-
 AUTO = "auto"  # the value of `resume` that resumes `out` if it has a checkpoint
 _PATH_FIELDS = ("data", "out", "resume", "table")
 # Images of so few elements are points in the plane, for which the 16 levels of int4 are too few.
 POINT_NUMEL = 2
-# The bounds of the block size of an int8 or sign packet (docs/format.md).
-MIN_BLOCK = 32
-MAX_BLOCK = 4096
 # The fields that ExpertsConfig had before `spread`. Runs that saved just these resume with unscaled noise.
 _EXPERTS_FIELDS_BEFORE_SPREAD = {"plan", "least_images", "batches", "distil", "previews"}
 
@@ -333,7 +291,7 @@ class RunConfig:
         return SPECS[self.algorithm]
 
     def codec_of(self, kind: str, image_numel: int = 64) -> str:
-        """Returns the codec of one kind of message as text, or "auto"; `codec_text` fills in `block=image`.
+        """Returns the codec of one kind of message as text, or "auto"; `image_blocks` fills in `block=image`.
 
         Args:
             kind: The kind of message, for example "image" or "d-gradient".
@@ -488,25 +446,6 @@ def _field_from_json(name: str, value: Any, default: object) -> object:
     if isinstance(default, Mapping) and not isinstance(value, Mapping):
         raise ValueError(f"config: {name} is {value!r}; expected an object")
     return value
-
-
-def image_block(image_numel: int) -> int:
-    """Returns the block size that gives each image one scale, or nearly so outside of 32 to 4096 elements.
-
-    Smaller images share scales: the block is the least allowed multiple of an image. Larger ones have several
-    scales: it is the largest allowed divisor of an image, or 4096 if there is none.
-    """
-    if MIN_BLOCK <= image_numel <= MAX_BLOCK:
-        return image_numel
-    if image_numel < MIN_BLOCK:
-        return image_numel * math.ceil(MIN_BLOCK / image_numel)
-    divisors = [block for block in range(MIN_BLOCK, MAX_BLOCK + 1) if image_numel % block == 0]
-    return max(divisors, default=MAX_BLOCK)
-
-
-def codec_text(text: str, image_numel: int) -> str:
-    """Returns the codec's text with `block=image` replaced by the block size for images of this size."""
-    return text.replace("block=image", f"block={image_block(image_numel)}")
 
 
 def under_torchrun() -> bool:

@@ -13,8 +13,9 @@ from operator import attrgetter
 import dance
 from dance.bandwidth import parse_links
 from dance.base import slurm
-from dance.gan.config import MODELS, RunConfig, codec_text, under_torchrun
+from dance.gan.config import MODELS, RunConfig, under_torchrun
 from dance.gan.config.acgan_validation import check_acgan, check_recipes
+from dance.gan.config.image_blocks import codec_text
 from dance.gan.config.model_specs import MODEL_SPECS, model_of, network_argument_settings
 from dance.gan.config.process import check_device
 from dance.gan.config.settings import (

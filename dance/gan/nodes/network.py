@@ -27,7 +27,8 @@ from dance.distributed.device_packets import coding_device
 from dance.distributed.exchange import Exchange, Expected, Message
 from dance.distributed.members import OutlierError, outliers, size_of
 from dance.distributed.pcie import move_packet
-from dance.gan.config import POINT_NUMEL, RunConfig, codec_text
+from dance.gan.config import POINT_NUMEL, RunConfig
+from dance.gan.config.image_blocks import codec_text
 from dance.gan.config.process import node_device
 from dance.policy import Auto, Send
 

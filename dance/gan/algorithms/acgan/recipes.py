@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 import dance
 from dance.bandwidth import LinkEstimate
-from dance.gan.config import codec_text
+from dance.gan.config.image_blocks import codec_text
 from dance.policy.table import format_table_json, interpolate, read_table, validate_seconds
 
 FORMAT = "dance gan calibration"
