@@ -97,15 +97,15 @@ def test_most_nodes_return_at_once_and_take_the_model_of_the_only_survivor(
 
 def _die_while_donating(*_: Any) -> None:
     transfer = importlib.import_module("dance.distributed.recovery.transfer")
-    move = transfer._move
+    send_state, split = transfer.send_state, transfer._split
 
-    def half(group: Any, operation: Any, data_by_rank: dict[int, bytearray], *, is_first: bool) -> None:
-        first_chunks = {rank: data[: transfer._CHUNK_NBYTES] for rank, data in data_by_rank.items()}
-        move(group, operation, first_chunks, is_first=is_first)
-        if not is_first:
-            os.kill(os.getpid(), SIGKILL)
+    def send_first_chunk(group: Any, ranks: list[int], state: object) -> None:
+        assert len(transfer.compress_state(state)) > transfer._CHUNK_NBYTES
+        transfer._split = lambda data: split(data)[:1]
+        send_state(group, ranks, state)
+        os.kill(os.getpid(), SIGKILL)
 
-    transfer._move = half  # type: ignore[attr-defined]
+    transfer.send_state = send_first_chunk
 
 
 def test_a_donor_dies_after_half_of_its_state(tmp_path: Path) -> None:

@@ -150,7 +150,7 @@ class Machine:
         if self.size == 1:
             return news
         data = bytearray(pack(news)) if self.is_delegate else bytearray()
-        length = torch.tensor([len(data)], device="cpu")
+        length = torch.tensor([len(data)], dtype=torch.int64, device="cpu")
         self.broadcast([length])
         data += bytes(int(length) - len(data))
         self.broadcast([torch.frombuffer(data, dtype=torch.uint8)])
