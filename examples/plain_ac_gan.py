@@ -1,6 +1,8 @@
-"""AC-GAN in plain PyTorch and one process. The tests compare `dance.gan.attach` and `dance.gan.run` with it.
+"""AC-GAN in plain PyTorch and one process.
 
-python examples/plain_ac_gan.py
+    python examples/plain_ac_gan.py
+
+The tests compare `dance.gan.attach` and `dance.gan.run` with it.
 """
 
 from copy import deepcopy
