@@ -261,8 +261,13 @@ def flatten(net):
     return nn.utils.parameters_to_vector(net.parameters()).tolist()
 
 
+# Plain DDP can deadlock if it is freed after its group: it holds the GIL, and waits for a thread of gloo.
+KEPT_SCRIPTS = []
+
+
 def follow_habit(rank, habit, under_ddp):
     script = Script(rank, under_ddp)
+    KEPT_SCRIPTS.append(script)
     HABITS[habit](script)
     weights = flatten(script.net)
     dist.destroy_process_group()
