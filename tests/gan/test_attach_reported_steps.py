@@ -234,8 +234,12 @@ class Remedies:
 
     def discarded_gradients(self):
         for _ in self.attach().batches(range(33)):
-            self.step()
+            fake = self.g(torch.randn(8, 4))
+            descend(self.d_sgd, d_loss(self.d(torch.randn(8, 3)), self.d(fake.detach())))
+            self.g_sgd.zero_grad()
+            self.d(fake).mean().neg().backward()
             nn.utils.clip_grad_norm_((self.g if self.is_fixed else self.d).parameters(), 1.0)
+            self.g_sgd.step()
 
 
 MESSAGES = {

@@ -121,10 +121,11 @@ def test_flags_merge_into_a_file_whose_paths_may_begin_at_home(
 
 def test_no_code_outside_of_the_algorithms_compares_with_one_of_their_names() -> None:
     root, names = Path(dance.gan.__file__).parent, {*SPECS, *(spec.group for spec in SPECS.values())} - {None}
+    # `by_hand` has experts and moments, and `attach` has a method of its own that is named "ac-gan".
     found = [
         f"{path.relative_to(root)}:{node.lineno}"
         for path in root.rglob("*.py")
-        if path.relative_to(root).parts[0] not in ("algorithms", "by_hand")  # the latter: experts and moments
+        if path.relative_to(root).parts[0] not in ("algorithms", "by_hand", "attached")
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
         if isinstance(node, ast.Compare)
         and any(isinstance(each, ast.Constant) and each.value in names for each in ast.walk(node))
