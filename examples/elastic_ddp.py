@@ -4,8 +4,7 @@
 
 On two machines, run this with N=0 and N=1. Kill the second, and start it again with the same command:
 
-    torchrun --nnodes 2 --node-rank N --master-addr FIRST --nproc-per-node 2 examples/elastic_ddp.py --epochs
-    500
+    torchrun --nnodes 2 --node-rank N --master-addr FIRST examples/elastic_ddp.py --epochs 500
 """
 
 import argparse

@@ -68,8 +68,11 @@ class Pace:
         self._reading: Reading | None = None  # at the end, the process group may be gone
         self._settled = Times()
         self._steps_at_end = 0
+        self._team_size = 1.0  # in the latest step
+        self._before_team = Times()  # the steps before the team had that size
 
     def begin_step(self) -> None:
+        self._follow_team()
         self.clock.begin_step()
         totals = self.clock.totals
         if not self.reports or self.team is None:
@@ -79,21 +82,30 @@ class Pace:
         if totals.steps == _SETTLED_STEPS:
             self._settled = totals
         elif totals.steps == _REPORTED_STEPS:
-            self._say(f"after {totals.steps} steps", totals.since(self._settled))
+            start = max(self._settled, self._before_team, key=lambda times: times.steps)
+            self._say(f"after {totals.steps} steps", totals.since(start))
+
+    def _follow_team(self) -> None:
+        """Notes if the step that is about to end has had more or fewer members than the one before."""
+        size = 1.0 if self.team is None else self.team.size
+        if size != self._team_size:
+            self._team_size = size
+            self._before_team = self.clock.totals
 
     def end(self) -> None:
-        """Prints the line about all steps, unless there has been none since the last call."""
+        """Prints the line about the steps of the present team, unless there was none since the last call."""
         totals = self.clock.totals
         if self.reports and totals.steps > self._steps_at_end:
             self._steps_at_end = totals.steps
-            self._say("over the whole run", totals)
+            times = totals.since(self._before_team)
+            self._say("over the whole run" if times == totals else f"in the last {times.steps} steps", times)
 
     def stats(self) -> dict[str, float]:
-        """Returns "compute_s", "wait_s" and "speedup" of all steps; nothing without ``reports``."""
+        """Returns "compute_s", "wait_s" and the present team's "speedup"; nothing without ``reports``."""
         totals = self.clock.totals
         if not self.reports:
             return {}
-        speedup = 1.0 if self.team is None else _compute_speedup(totals, self.team)
+        speedup = 1.0 if self.team is None else _compute_speedup(totals.since(self._before_team), self.team)
         return {"compute_s": totals.compute_s, "wait_s": totals.wait_s, "speedup": speedup}
 
     def _say(self, when: str, times: Times) -> None:

@@ -18,7 +18,7 @@ from dance.bandwidth.reading import Reading
 from dance.distributed.meters import GroupLink
 from dance.pace import clock
 from dance.pace.clock import StepClock, Times
-from dance.pace.report import Team, format_pace
+from dance.pace.report import Pace, Team, format_pace
 
 TEAM = Team(size=2, member="machine", numel=10**8, link=GroupLink(None), is_speaker=True)
 
@@ -111,6 +111,23 @@ def test_the_clock_divides_steps_and_leaves_out_a_pause(monkeypatch):
     step_clock.begin_step()
     assert step_clock.totals == Times(steps=5, compute_s=4 * 5 + 2 * 5, wait_s=5 * 3)
     assert step_clock.compute_s == 5
+
+
+def test_steps_without_the_other_machine_do_not_count_as_its_gain(monkeypatch, capsys):
+    now_s = [0.0]
+    monkeypatch.setattr(clock.time, "monotonic", lambda: now_s[0])
+    pace = Pace(reports=True)
+    pace.begin_step()
+    for team, stall_s in [(TEAM, 1)] * 2 + [(None, 0)] * 3 + [(TEAM, 1)] * 2:
+        pace.team = team
+        stall = pace.clock.begin_stall(torch.device("cpu"))
+        now_s[0] += stall_s
+        stall.lap()
+        now_s[0] += 3
+        pace.begin_step()
+    pace.end()
+    assert pace.stats() == {"compute_s": 7 * 3, "wait_s": 4, "speedup": 2 * 3 / (3 + 1)}
+    assert re.search("in the last 2 steps, .* 1.50 times", capsys.readouterr().err)
 
 
 def test_a_run_that_mostly_computes_gets_no_advice():
