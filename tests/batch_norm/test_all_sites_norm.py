@@ -403,8 +403,10 @@ def test_export() -> None:
     sites = Sites(make_network())
     sites.settle(plain_loss, make_batches(), steps=3)
     network, batch = sites.networks[0].eval(), make_batches()[2]
-    exported = torch.export.export(network, (batch,)).module()
-    for other in (exported, torch.jit.trace(network, batch), torch.jit.script(network)):
+    others = [torch.export.export(network, (batch,)).module()]
+    if hasattr(torch.jit, "script"):  # torch 2.16 has no TorchScript
+        others += [torch.jit.trace(network, batch), torch.jit.script(network)]
+    for other in others:
         torch.testing.assert_close(other(batch), network(batch))
 
 

@@ -6,7 +6,8 @@
 set -uo pipefail
 cd "$(dirname "$0")/../.."
 root=$PWD python=$(realpath -s "${PYTHON:-.venv/bin/python}") failed=0
-[ $# -gt 0 ] || set -- readme tests $(basename -s .py examples/*.py)
+# demo_results is a part of the demo, and the server of serve_weights waits for a second command.
+[ $# -gt 0 ] || set -- readme tests $(basename -s .py examples/*.py | grep -vx 'demo_results\|serve_weights')
 
 install() {  # version, folder
   local own
@@ -44,6 +45,7 @@ for version in ${VERSIONS:-2.6 newest}; do
     else
       line=$(grep -m 1 -E "^ +(torchrun|python) .*examples/$name\.py" "examples/$name.py")
       [ "$name" != trainer_gpt2 ] || line+=" --steps 6"  # its first message; all steps take a quarter of an hour
+      [ "$name" != dcgan_sites ] || line+=" --epochs 1"
     fi
     read -ra words <<<"${line/torchrun/python -m torch.distributed.run}"
     if (cd "$folder" && timeout 900 "$home/bin/${words[@]}" >log 2>&1); then
