@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from dance.base.rendezvous import serve_store
 from dance.errors import DanceError, NonFiniteError
 
 # Exit codes. As in `subprocess`, a negative one is the signal that has killed the process.
@@ -66,13 +67,8 @@ def launch(
     up to `restarts` times, unless the launcher was told to stop.
     Raises NonFiniteError if training diverged in one of them, DanceError if one failed.
     """
-    from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but not in the stubs
-
     with socket.create_server(("127.0.0.1", 0)) as server:  # IPv4: its loopback address needs no DNS
-        _, port = server.getsockname()
-        store = TCPStore(
-            "127.0.0.1", port, is_master=True, wait_for_workers=False, master_listen_fd=server.detach()
-        )
+        store = serve_store(server)
     shared_environment = {
         **os.environ,
         **make_torchrun_env(store.port, num_processes, num_processes, threads),

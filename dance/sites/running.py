@@ -18,6 +18,7 @@ from pathlib import Path
 
 from dance.base import launch, site_names
 from dance.base.program import add_hook
+from dance.base.rendezvous import serve_store
 from dance.base.startup.dance_hooks import TUNNEL
 from dance.base.write_text import quote_for_shell
 from dance.errors import DanceError, UnavailableError
@@ -117,12 +118,7 @@ def before_torch() -> None:
 def _start_store(hub: Hub) -> None:
     """Serves the store at which the ranks meet; a failure ends the run."""
     try:
-        from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but for the stubs
-
-        listen_fd = hub.store_socket.detach()
-        hub.store = TCPStore(
-            "127.0.0.1", hub.store_port, is_master=True, wait_for_workers=False, master_listen_fd=listen_fd
-        )
+        hub.store = serve_store(hub.store_socket)
     except Exception as error:  # a broken installation of torch may raise anything
         reason = str(error).partition("\n")[0]
         hub.error = DanceError(

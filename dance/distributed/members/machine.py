@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from dance.base.packing import pack, unpack
+from dance.base.rendezvous import serve_store
 from dance.base.site_names import NEW_GROUP_RANKS, get_site_names, get_withdrawn_ranks
 from dance.distributed import lifetime
 from dance.distributed.members.seat import Group
@@ -217,14 +218,10 @@ def _host_store(name: str, size: int) -> Store:
         door.bind(name)
         door.listen(size)
         door.settimeout(_MEETING.seconds)
-        listener = socket.create_server(("127.0.0.1", 0))
-        port = listener.getsockname()[1]
-        store = TCPStore(
-            "127.0.0.1", port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
-        )
+        store = serve_store(socket.create_server(("127.0.0.1", 0)))
         for _ in range(size - 1):
             with door.accept()[0] as peer:
-                peer.sendall(str(port).encode())
+                peer.sendall(str(store.port).encode())
     return store
 
 

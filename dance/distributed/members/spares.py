@@ -6,6 +6,7 @@ import socket
 from collections.abc import Collection
 from datetime import timedelta
 
+from dance.base.rendezvous import serve_store
 from dance.distributed.members.arrivals import find_local_address
 from dance.distributed.torch_internals import PrefixStore, Store, TCPStore
 from dance.errors import PeerError
@@ -28,9 +29,7 @@ class SpareStores:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         listener = socket.create_server((address, 0), family=family)
         port = listener.getsockname()[1]
-        self._server = TCPStore(
-            address, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
-        )
+        self._server = serve_store(listener)
         store.set(f"spare/{node}", f"{address} {port}")
         self._endpoints: dict[int, tuple[str, int]] = {}
         for peer in sorted(set(nodes) - {host}):
