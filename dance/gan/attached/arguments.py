@@ -303,6 +303,7 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
         has_batch_norm=bool(norms),
         has_generator_norms=not is_model_parallel and bool(generators.list_batch_norms()),
         has_head_norms=bool(head_norms),
+        has_only_head_norms=len(head_norms) == len(norms),
         has_replicas=bool(norms) and has_replicas and choice.name == choice.batch_norm == "auto",
     )
 

@@ -60,6 +60,7 @@ class Choice:
     has_batch_norm: bool = False  # in a network that runs at the sites
     has_generator_norms: bool = False  # whether some of those layers are a generator's
     has_head_norms: bool = False  # whether some of them would need blending
+    has_only_head_norms: bool = False
     has_replicas: bool = False  # `nn.DataParallel` copies those layers to GPUs; only this may differ by rank
     coarse_codec: str | None = None  # that the script has set for discriminators, if no mean may have it
 
@@ -219,4 +220,4 @@ def _choose_batch_norm(choice: Choice, sharing: SharingKind, *, is_old: bool) ->
         return "local"
     if choice.batch_norm != "auto":
         return choice.batch_norm
-    return "local" if is_old else "all-sites"
+    return "local" if is_old or (choice.has_only_head_norms and may_blend(choice)) else "all-sites"
