@@ -1,1 +1,1 @@
-from dance.gan.output.checkpoint import *
+from dance.gan.builtin.output.checkpoint import *

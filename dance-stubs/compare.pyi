@@ -1,1 +1,1 @@
-from dance.gan.compare import *
+from dance.gan.builtin.compare import *

@@ -1,1 +1,1 @@
-from dance.gan.metrics import *
+from dance.gan.builtin.metrics import *

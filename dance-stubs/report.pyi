@@ -1,1 +1,1 @@
-from dance.gan.output.report import *
+from dance.gan.builtin.output.report import *

@@ -51,10 +51,10 @@ if TYPE_CHECKING:
     from dance.ddp import powersgd as powersgd
     from dance.distributed import exchange as exchange
     from dance.distributed.members import Members as Members
-    from dance.gan import compare as compare
-    from dance.gan import metrics as metrics
-    from dance.gan.output import checkpoint as checkpoint
-    from dance.gan.output import report as report
+    from dance.gan.builtin import compare as compare
+    from dance.gan.builtin import metrics as metrics
+    from dance.gan.builtin.output import checkpoint as checkpoint
+    from dance.gan.builtin.output import report as report
     from dance.gossip import ChocoGossip as ChocoGossip
 
 _moved.install()

@@ -55,7 +55,7 @@ _CURVES: dict[frozenset[str], bytes] = {}
 @pytest.fixture(autouse=True)
 def _curves_drawn_once(request: pytest.FixtureRequest) -> Iterator[None]:
     """Runs with the same kinds of metrics share a curves.png: drawing it is a third of a short run."""
-    report = sys.modules.get("dance.gan.output.report")
+    report = sys.modules.get("dance.gan.builtin.output.report")
     if report is None or request.path.stem.startswith(("test_report", "test_moments")):  # they look at it
         yield
         return

@@ -71,7 +71,7 @@ def gan(
     told: called after each round for what else to say. settings: others of the run.
     """
     from dance.gan import RunConfig, run
-    from dance.gan.runner.replica import GanReplica
+    from dance.gan.builtin.runner.replica import GanReplica
 
     os.environ |= {
         "RANK": str(node),

@@ -55,7 +55,7 @@ class Run:
                 "torch._dynamo",
                 "dance.elastic",
                 "dance.gossip",
-                "dance.gan.runner.engine",
+                "dance.gan.builtin.runner.engine",
                 "benchmarks.faults.scripts",
                 *preloaded,
             ]

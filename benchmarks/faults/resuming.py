@@ -38,7 +38,7 @@ def train(folder: str) -> None:
     import torch
 
     from dance.gan import RunConfig
-    from dance.gan.runner.engine import train
+    from dance.gan.builtin.runner.engine import train
 
     torch.set_num_threads(1)
     config = RunConfig(
@@ -64,7 +64,7 @@ def main() -> int:
 
     config = tyro.cli(Config, prog="python -m benchmarks.faults.resuming", description=__doc__)
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["torch._dynamo", "dance.gan.runner.engine"])
+    context.set_forkserver_preload(["torch._dynamo", "dance.gan.builtin.runner.engine"])
     generator = random.Random(config.seed)
 
     def run(folder: Path, kill_after: int | None) -> None:

@@ -39,7 +39,7 @@ import tyro
 from benchmarks.markdown import table
 from dance.base.write_text import hash_text
 from dance.data import Fit, load
-from dance.gan.compare.references import as_webp
+from dance.gan.builtin.compare.references import as_webp
 
 Case = Literal["flower", "kinds", "small", "few", "cars", "fashion", "ac-gan"]
 Row = list[str]

@@ -6,8 +6,9 @@
 Digits, four D-Nodes with three classes each, AC-GAN through the hub. One run alone is a lottery, so the
 curves of three seeds are averaged and smoothed, and the geometric mean of the rounds to three targets counts:
 coarse ones, some times the FID that uncompressed messages have at the end, which all reach. Writes
-benchmarks/results/rounds.json and its table beside it, as .md. dance/gan/algorithms/acgan/recipes.py has the
-ratios of an earlier run, with which `--codec auto` and `dance calibrate gan` multiply the seconds of a round.
+benchmarks/results/rounds.json and its table beside it, as .md. dance/gan/builtin/algorithms/acgan/recipes.py
+has the ratios of an earlier run, with which `--codec auto` and `dance calibrate gan` multiply the seconds of
+a round.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from typing import Any
 from benchmarks.findings import cpu_name
 from benchmarks.markdown import table, write_page
 from dance.gan import AcganConfig, RunConfig, run
-from dance.gan.compare.folder import state_of
+from dance.gan.builtin.compare.folder import state_of
 
 SEEDS = (0, 1, 2)
 ROUNDS = 1200

@@ -64,7 +64,7 @@ def worker(variant: Variant) -> None:
 
     from dance.distributed.exchange import SimulatedExchange
     from dance.gan import RunConfig
-    from dance.gan.runner.engine import build
+    from dance.gan.builtin.runner.engine import build
 
     torch.set_num_threads(variant.threads)
     config = RunConfig(layout="model-parallel", d_nodes=variant.nodes, simulate=True)

@@ -10,7 +10,7 @@ from torch.nn import functional
 
 from benchmarks.own_gan.images import Images
 from benchmarks.own_gan.networks import CLASSES
-from dance.gan.metrics.network import fit
+from dance.gan.builtin.metrics.network import fit
 
 _STEPS = 500
 _BATCH = 64

@@ -12,7 +12,7 @@ from torch.nn.functional import l1_loss, softplus
 from benchmarks.own_gan import networks
 from benchmarks.own_gan.images import Images
 from benchmarks.own_gan.tasks import Task
-from dance.gan.nodes.augment import augment_images
+from dance.gan.builtin.nodes.augment import augment_images
 
 _R1_GAMMA = 0.1
 _R1_EVERY = 8  # steps

@@ -14,8 +14,8 @@ from benchmarks.own_gan.tasks import Task
 from benchmarks.paper.clock import Cost, RecordedLink
 from benchmarks.paper.methods import METHODS
 from benchmarks.paper.records import Record
-from dance.gan.metrics.judge import Judge
-from dance.gan.metrics.network import cached_network, features_of
+from dance.gan.builtin.metrics.judge import Judge
+from dance.gan.builtin.metrics.network import cached_network, features_of
 
 SAMPLES = 1000
 KID_SAMPLES = 200

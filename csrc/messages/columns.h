@@ -1,7 +1,7 @@
 // A tensor of a GAN's message as bytes: the scales of its columns, and a packet of the values divided by them.
-// dance/gan/attached/tensors.py gives the same bytes on a GPU.
+// dance/gan/attached/links/tensors.py gives the same bytes on a GPU.
 //
-// Oracle: dance/gan/attached/tensors.py. Test: tests/gan/test_attach_messages.py.
+// Oracle: dance/gan/attached/links/tensors.py. Test: tests/gan/test_attach_messages.py.
 #pragma once
 
 #include <cstdint>

@@ -2,9 +2,9 @@
 
     time to target = (compute + code + bytes / rate + latency) * rounds
 
-for each recipe of dance.gan.algorithms.acgan.recipes, mean rate and deviation: rounds through a hub are
-simulated over a seeded synthetic trace, as in dance.cli.calibrate. Computing and codecs are timed here. All
-links have the rate of the row, unless that of the hub is given: it carries the messages of all D-Nodes.
+for each recipe of dance.gan.builtin.algorithms.acgan.recipes, mean rate and deviation: rounds through a hub
+are simulated over a seeded synthetic trace, as in dance.cli.calibrate. Computing and codecs are timed here.
+All links have the rate of the row, unless that of the hub is given: it carries the messages of all D-Nodes.
 
 In a round the hub sends generated images ("image") and receives their gradients ("feedback"). Once per period
 of rounds, the discriminators' weights go to the hub and back ("gossip"). `ROUNDS` has the rounds that each
@@ -29,11 +29,11 @@ from dance.base.threads import use_torch_threads
 from dance.cli.calibrate import make_trace, print_links, validate_links
 from dance.codecs.speed import measure_speed
 from dance.data import load
-from dance.gan.config import RunConfig
-from dance.gan.config.validation import validate
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.validation import validate
 
 if TYPE_CHECKING:  # they import torch, which --help does not need
-    from dance.gan.algorithms.acgan.recipes import Recipe, RecipeTable
+    from dance.gan.builtin.algorithms.acgan.recipes import Recipe, RecipeTable
 
 _NUM_START_TIMES = 20  # evenly spaced times on a trace at which simulated rounds start
 _NUM_TIMED_ROUNDS = 8  # timed rounds; their median is the compute time
@@ -74,7 +74,7 @@ def calibrate_gan(
     ``on_step`` gets the description of the current step, the number of steps done and their total.
     Raises ValueError for invalid settings.
     """
-    from dance.gan.algorithms.acgan.recipes import ROUNDS, RecipeTable
+    from dance.gan.builtin.algorithms.acgan.recipes import ROUNDS, RecipeTable
 
     rates, deviations = validate_links(config.mbps, config.deviation, config.latency_ms)
     if config.hub_mbps is not None and not 0.0 < config.hub_mbps < float("inf"):
@@ -170,8 +170,8 @@ def _measure_loads(
     recipe: Recipe, run: RunConfig, shape: tuple[int, ...], discriminator_numel: int
 ) -> dict[str, Load]:
     """Returns the size and the measured coding time of each kind of message, for images of `shape`."""
-    from dance.gan.algorithms.acgan.controller import recipe_codec
-    from dance.gan.algorithms.acgan.recipes import KINDS
+    from dance.gan.builtin.algorithms.acgan.controller import recipe_codec
+    from dance.gan.builtin.algorithms.acgan.recipes import KINDS
 
     image_numel = math.prod(shape)
     loads = {}
@@ -192,8 +192,8 @@ def _time_round(run: RunConfig, shape: tuple[int, ...]) -> tuple[float, int]:
     """
     import torch
 
-    from dance.gan.nodes.batches import Batches
-    from dance.gan.nodes.node import build_discriminator, build_generator
+    from dance.gan.builtin.nodes.batches import Batches
+    from dance.gan.builtin.nodes.node import build_discriminator, build_generator
 
     with use_torch_threads(run.threads):
         images = torch.zeros((run.batch_size, *shape))

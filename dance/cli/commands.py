@@ -144,7 +144,7 @@ def _collect_config_classes() -> dict[str, type[Any]]:
     """Returns the dataclass that defines the flags of each command, for shell completion."""
     from dance.cli import bench, by_hand, calibrate, calibrate_gan, codecs, data
     from dance.cli.race import RaceConfig
-    from dance.gan.compare import command
+    from dance.gan.builtin.compare import command
 
     return {
         "info": measuring.InfoConfig,

@@ -12,7 +12,7 @@ from dance.cli.flags import Flag, add_flag
 from dance.cli.help import UNEXPLAINED, describe_flag, group_by_heading
 from dance.codecs import CODECS
 from dance.data.sources import SOURCES, list_dataset_names
-from dance.gan.config.specs import CODEC_KINDS, Algorithm
+from dance.gan.builtin.config.specs import CODEC_KINDS, Algorithm
 
 # The values of flags whose type does not list them.
 _CODECS = ["auto", *(codec.name for codec in CODECS)]

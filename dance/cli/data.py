@@ -16,7 +16,7 @@ from dance.data import available, fetch
 from dance.data.folder_tree import LEDGER
 
 if TYPE_CHECKING:
-    from dance.gan.algorithms.moments.account import Account
+    from dance.gan.builtin.algorithms.moments.account import Account
 
 
 def _list_datasets(arguments: list[str]) -> int:
@@ -69,8 +69,8 @@ examples:
   dance data spent photos
   dance data spent photos --limit 3"""
     config = parse(SpentConfig, "dance data spent", description, arguments)
-    from dance.gan.algorithms.moments.account import Account, set_limit
-    from dance.gan.algorithms.moments.terms import checked_delta
+    from dance.gan.builtin.algorithms.moments.account import Account, set_limit
+    from dance.gan.builtin.algorithms.moments.terms import checked_delta
 
     delta = checked_delta(config.delta)
     path = os.path.expanduser(config.data)

@@ -1,6 +1,7 @@
 """The command `dance evaluate`, and the same evaluation at the end of `dance train --judge`.
 
-`dance.gan.output.judging` computes the scores. It is imported late, so that `--help` does not load torch.
+`dance.gan.builtin.output.judging` computes the scores. It is imported late, so that `--help` does not load
+torch.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from dance.base.write_text import escape_invisible, print_rows
 from dance.cli.parsing import parse
 
 if TYPE_CHECKING:
-    from dance.gan.output.judging import Judged
+    from dance.gan.builtin.output.judging import Judged
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,8 +61,8 @@ examples:
     config = parse(EvaluateConfig, "dance evaluate", description, arguments)
     if config.sheet is not None and Path(config.sheet).suffix.lower() != ".png":
         raise ValueError(f"--sheet: expected the name of a .png file, got {config.sheet!r}")
-    from dance.gan.output import judging
-    from dance.gan.output.report import write_file
+    from dance.gan.builtin.output import judging
+    from dance.gan.builtin.output.report import write_file
 
     evaluation = judging.evaluate(
         config.runs,
@@ -87,8 +88,8 @@ examples:
 
 def evaluate_finished_run(folder: Path, device: str) -> None:
     """Prints the evaluation of a finished run, and keeps it in the run's folder unless the run is private."""
-    from dance.gan.output import judging
-    from dance.gan.output.report import EVALUATION, write_file
+    from dance.gan.builtin.output import judging
+    from dance.gan.builtin.output.report import EVALUATION, write_file
 
     print()
     evaluation = judging.evaluate(folder, device=device)

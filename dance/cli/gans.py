@@ -17,8 +17,8 @@ from dance.base.launch import EXIT_INTERRUPTED
 from dance.base.write_text import escape_invisible
 from dance.cli.evaluate import evaluate_finished_run
 from dance.cli.parsing import find_explicit_settings, merge_repeats, parse
-from dance.gan.config import RunConfig, under_torchrun
-from dance.gan.config.named_settings import read_config_file, read_setting_names
+from dance.gan.builtin.config import RunConfig, under_torchrun
+from dance.gan.builtin.config.named_settings import read_config_file, read_setting_names
 
 _REPEATABLE_FLAGS = ("--codecs", "--lose")  # flags that may be given several times
 _MAX_CLASSES_IN_ERROR = 20
@@ -77,13 +77,13 @@ def _parse_train_flags(arguments: list[str], description: str) -> tuple[TrainCon
 def _run_training(config: RunConfig, explicit_settings: Collection[str], *, judge: bool) -> int:
     """Trains on this machine or under torchrun, prints the results, and returns the exit code."""
     from dance.cli.run_summary import print_interruption, print_summary
-    from dance.gan.output.progress import mute
-    from dance.gan.runner.engine import run
+    from dance.gan.builtin.output.progress import mute
+    from dance.gan.builtin.runner.engine import run
 
     if not config.simulate:
         slurm.export_unless_sweep()
     if judge and os.environ.get("RANK", "0") == "0":
-        from dance.gan.metrics.judge import check_judge
+        from dance.gan.builtin.metrics.judge import check_judge
 
         check_judge()  # If DINOv2 is unavailable, this fails now rather than after hours of training.
     result = run(config, named=explicit_settings, choose=True)
@@ -101,7 +101,7 @@ def _train_invited(file: Path, config: RunConfig, explicit_settings: Collection[
     """Connects the hub or site whose invitation is `file`, and trains there; returns the exit code."""
     if under_torchrun():
         raise ValueError("--invitation starts its own processes; run it without torchrun")
-    from dance.gan.runner.invited import make_job
+    from dance.gan.builtin.runner.invited import make_job
     from dance.sites import invitation, running
 
     running.before_torch()
@@ -148,8 +148,8 @@ examples:
     from rich.console import Console
     from rich.progress import Progress
 
-    from dance.gan.output.sampling import check_free, write_sample
-    from dance.gan.output.trained import load_generator
+    from dance.gan.builtin.output.sampling import check_free, write_sample
+    from dance.gan.builtin.output.trained import load_generator
 
     out = Path(config.out or Path(config.run) / "generated")
     check_free(out)
@@ -191,7 +191,7 @@ def _parse_class(text: str, names: Sequence[str]) -> int:
 
 def compare(arguments: list[str]) -> int:
     """Compares finished runs if the first argument is a folder; otherwise it first trains the methods."""
-    from dance.gan.compare import command
+    from dance.gan.builtin.compare import command
 
     if arguments and not arguments[0].startswith("-"):
         folders_config = parse(command.FoldersConfig, "dance compare", command.FOLDERS, arguments)

@@ -15,9 +15,9 @@ from dataclasses import fields
 from typing import Any
 
 from dance.cli.flags import Flag, add_flag, iterate_flags
-from dance.gan.config import RunConfig
-from dance.gan.config.defaults import default_text
-from dance.gan.config.flag_groups import EXPERIMENTAL, HEADINGS, MOST_USED
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.defaults import default_text
+from dance.gan.builtin.config.flag_groups import EXPERIMENTAL, HEADINGS, MOST_USED
 
 _OPTIONS_HEADING = "options"
 _MOST_USED_HEADING = "most used"

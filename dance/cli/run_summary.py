@@ -12,9 +12,9 @@ from typing import Any
 
 from dance.base import site_names
 from dance.base.write_text import escape_invisible, quote_for_shell
-from dance.gan.config import under_torchrun
-from dance.gan.output.collapse import remedy
-from dance.gan.output.progress import megabytes
+from dance.gan.builtin.config import under_torchrun
+from dance.gan.builtin.output.collapse import remedy
+from dance.gan.builtin.output.progress import megabytes
 
 # A class counts as generated if a classifier assigns it more than this share of the samples.
 _MIN_CLASS_SHARE = 0.02

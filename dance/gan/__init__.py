@@ -1,21 +1,13 @@
 """Training GANs over edge nodes: your own with `attach`, or the built-in algorithms with `run`.
 
-G is a generator and D a discriminator. ``theta`` is the flat vector of a network's weights, and ``w`` that of
-a generator.
+These are two products, which do not load each other:
 
-Terms:
+    attached   `attach`: AC-GAN and other methods in your own script
+    builtin    `run` and `dance train`: complete programs with their own networks, algorithms and reports
 
-- *Worker* is another word for a D-Node, used in MD-GAN and where each one trains a whole GAN.
-- The *skew* says how much of the differences between the nodes' updates persists, which is a sign of non-IID
-  data.
-- A *count sketch* is the short random projection of a vector from which the skew is computed.
-- An *explicit* setting is one that the user has named, or that differs from its default. Nested settings have
-  dotted names, such as "acgan.period".
-- A *custom* network is one that the user has written.
-- *Block Adam* is an Adam with one second moment per tensor, which nodes can share cheaply.
-- Each evaluation adds a *line* to metrics.jsonl.
-- A *session* is one launch of a run. All of its processes share its id.
-- An *offline* run exchanges files instead of messages.
+They share only `noise` and `skew`. The *skew* says how much of the differences between the nodes' updates
+persists, which is a sign of non-IID data. A *count sketch* is the short random projection of a vector from
+which the skew is computed.
 """
 
 from __future__ import annotations
@@ -28,17 +20,23 @@ from dance.errors import needed_by
 if TYPE_CHECKING:
     from dance.gan.attached import AttachedGan as AttachedGan
     from dance.gan.attached import attach as attach
-    from dance.gan.config import RunConfig as RunConfig
-    from dance.gan.config.settings import AcganConfig as AcganConfig
-    from dance.gan.config.settings import ExpertsConfig as ExpertsConfig
-    from dance.gan.config.settings import FlganConfig as FlganConfig
-    from dance.gan.config.settings import GossipganConfig as GossipganConfig
-    from dance.gan.config.settings import MdganConfig as MdganConfig
-    from dance.gan.output.judging import evaluate as evaluate
-    from dance.gan.output.trained import TrainedGenerator as TrainedGenerator
-    from dance.gan.output.trained import load_generator as load_generator
-    from dance.gan.runner.engine import Result as Result
-    from dance.gan.runner.engine import run as run
+    from dance.gan.builtin import by_hand as by_hand
+    from dance.gan.builtin import compare as compare
+    from dance.gan.builtin import config as config
+    from dance.gan.builtin import metrics as metrics
+    from dance.gan.builtin import models as models
+    from dance.gan.builtin import output as output
+    from dance.gan.builtin.config import RunConfig as RunConfig
+    from dance.gan.builtin.config.settings import AcganConfig as AcganConfig
+    from dance.gan.builtin.config.settings import ExpertsConfig as ExpertsConfig
+    from dance.gan.builtin.config.settings import FlganConfig as FlganConfig
+    from dance.gan.builtin.config.settings import GossipganConfig as GossipganConfig
+    from dance.gan.builtin.config.settings import MdganConfig as MdganConfig
+    from dance.gan.builtin.output.judging import evaluate as evaluate
+    from dance.gan.builtin.output.trained import TrainedGenerator as TrainedGenerator
+    from dance.gan.builtin.output.trained import load_generator as load_generator
+    from dance.gan.builtin.runner.engine import Result as Result
+    from dance.gan.builtin.runner.engine import run as run
 
 __all__ = [
     "AcganConfig",
@@ -55,21 +53,22 @@ __all__ = [
     "load_generator",
     "run",
 ]
+_BUILTIN_PACKAGES = ("by_hand", "compare", "config", "metrics", "models", "output")
 # The module below `dance.gan` of each name that is imported on first access.
 _LAZY_MODULES = {
-    "AcganConfig": "config.settings",
+    "AcganConfig": "builtin.config.settings",
     "AttachedGan": "attached",
-    "ExpertsConfig": "config.settings",
-    "FlganConfig": "config.settings",
-    "GossipganConfig": "config.settings",
-    "MdganConfig": "config.settings",
-    "Result": "runner.engine",
-    "RunConfig": "config",
-    "TrainedGenerator": "output.trained",
+    "ExpertsConfig": "builtin.config.settings",
+    "FlganConfig": "builtin.config.settings",
+    "GossipganConfig": "builtin.config.settings",
+    "MdganConfig": "builtin.config.settings",
+    "Result": "builtin.runner.engine",
+    "RunConfig": "builtin.config",
+    "TrainedGenerator": "builtin.output.trained",
     "attach": "attached",
-    "evaluate": "output.judging",
-    "load_generator": "output.trained",
-    "run": "runner.engine",
+    "evaluate": "builtin.output.judging",
+    "load_generator": "builtin.output.trained",
+    "run": "builtin.runner.engine",
 }
 
 
@@ -77,8 +76,8 @@ if not TYPE_CHECKING:  # a type checker that saw this would accept any attribute
 
     def __getattr__(name: str) -> object:
         """Imports a name on first access: `attach` and `run` stay apart, and configs need no torch."""
-        if name == "config":  # programs use `dance.gan.config` after `import dance.gan`
-            return import_module("dance.gan.config")
+        if name in _BUILTIN_PACKAGES:  # programs use `dance.gan.config` after `import dance.gan`
+            return import_module(f"dance.gan.builtin.{name}")
         if name in _LAZY_MODULES:
             with needed_by(f"dance.gan.{name}"):
                 return getattr(import_module(f"dance.gan.{_LAZY_MODULES[name]}"), name)

@@ -10,10 +10,10 @@ from pathlib import Path
 from dance.base.launch import EXIT_DIVERGED, EXIT_INTERRUPTED, EXIT_PEERS_LOST
 from dance.base.write_text import escape_invisible, make_stdout_lenient
 from dance.errors import DanceError, NonFiniteError, PeerError
-from dance.gan.config import RunConfig
-from dance.gan.config.named_settings import setting_types
-from dance.gan.runner.engine import train
-from dance.gan.runner.sharing import read_data_file, read_models_file
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.named_settings import setting_types
+from dance.gan.builtin.runner.engine import train
+from dance.gan.builtin.runner.sharing import read_data_file, read_models_file
 
 
 def main(arguments: list[str]) -> int:

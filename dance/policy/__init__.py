@@ -1,9 +1,9 @@
 """Policies choose the codec of each send: fixed, replayed from a log, or from measurements of the link.
 
 For a point-to-point packet the sender decides, but the receiver measures the link. It may report a
-`LinkEstimate`, which a `Send` accepts in place of a meter (as in dance.gan.nodes.network). The sender's own
-meter of the reverse direction is valid only for symmetric links. For collectives, all ranks of a group make
-the same decision, from measurements that they have agreed on (`Policy`).
+`LinkEstimate`, which a `Send` accepts in place of a meter (as in dance.gan.builtin.nodes.network). The
+sender's own meter of the reverse direction is valid only for symmetric links. For collectives, all ranks of a
+group make the same decision, from measurements that they have agreed on (`Policy`).
 
 Terms:
 

@@ -16,9 +16,9 @@ import dance.distributed as dd
 from dance.base import slurm
 from dance.distributed.hierarchy import get_hierarchy
 from dance.distributed.members import Members
-from dance.gan.attached.checkpoint_files import Checkpoint, CheckpointFiles
-from dance.gan.attached.network import connect_from_environment
-from dance.gan.attached.role import Position
+from dance.gan.attached.base.role import Position
+from dance.gan.attached.launchers import connect_from_environment
+from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFiles
 from dance.gan.noise.sectors import Sectors
 from dance.integrations.any_program.machines import find_local_peers
 from dance.integrations.patching import warn_if_launched

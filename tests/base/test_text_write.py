@@ -19,13 +19,13 @@ pytest.importorskip("markdown_it")
 from markdown_it import MarkdownIt
 
 from dance.base.write_text import escape_invisible
-from dance.gan.compare import Finished, parse_methods, report
-from dance.gan.compare.command import print_table
-from dance.gan.compare.contents import Contents, build_contents
-from dance.gan.compare.plan import plan
-from dance.gan.compare.progress import RunBars
-from dance.gan.config import RunConfig
-from dance.gan.output.progress import Progress
+from dance.gan.builtin.compare import Finished, parse_methods, report
+from dance.gan.builtin.compare.command import print_table
+from dance.gan.builtin.compare.contents import Contents, build_contents
+from dance.gan.builtin.compare.plan import plan
+from dance.gan.builtin.compare.progress import RunBars
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.output.progress import Progress
 
 NAMES = (
     "<b>x</b>",

@@ -73,7 +73,11 @@ def importers():
     [
         ("dance/lowrank/rate.py", "tests/lowrank/", "tests/synchronous/"),
         ("dance/distributed/collectives.py", "tests/distributed/", "tests/ddp/"),
-        ("dance/gan/attached/g_node.py", "tests/gan/test_attach_main_site.py", "tests/gan/test_painter.py"),
+        (
+            "dance/gan/attached/g_node/node.py",
+            "tests/gan/test_attach_main_site.py",
+            "tests/gan/test_painter.py",
+        ),
     ],
 )
 def test_a_change_of_dance_reaches_its_importers_after_its_own_tests(

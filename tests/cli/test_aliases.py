@@ -13,9 +13,9 @@ from dance import cli
 from dance.cli.gans import TrainConfig
 from dance.cli.parsing import parse
 from dance.gan import ExpertsConfig, RunConfig
-from dance.gan.compare import parse_methods
-from dance.gan.config.named_settings import read_config_file
-from dance.gan.config.validation import validate
+from dance.gan.builtin.compare import parse_methods
+from dance.gan.builtin.config.named_settings import read_config_file
+from dance.gan.builtin.config.validation import validate
 
 STORED = RunConfig(algorithm="moments", experts=ExpertsConfig(plan="kinds"))
 

@@ -18,16 +18,16 @@ from processes import HANGS_S, wait_for
 import dance
 from dance import cli
 from dance.base import launch
-from dance.gan.config import RunConfig
-from dance.gan.config.flag_groups import MOST_USED
-from dance.gan.config.settings import (
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.flag_groups import MOST_USED
+from dance.gan.builtin.config.settings import (
     AcganConfig,
     ExpertsConfig,
     FlganConfig,
     GossipganConfig,
     MdganConfig,
 )
-from dance.gan.config.specs import SPECS
+from dance.gan.builtin.config.specs import SPECS
 
 COMMANDS = ["info", "bench", "train", "evaluate", "invite", "join", "compare", "data list", "data fetch"]
 

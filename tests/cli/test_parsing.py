@@ -10,8 +10,8 @@ import pytest
 
 from dance.cli.gans import SampleConfig, TrainConfig
 from dance.cli.parsing import parse
-from dance.gan.config import RunConfig
-from dance.gan.config.settings import FlganConfig
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.settings import FlganConfig
 
 FILE = RunConfig(seed=7, mirror=True, image_size=32, flgan=FlganConfig(epochs=3, deltas=True))
 

@@ -10,7 +10,7 @@ from torch import nn
 
 import dance
 import dance.distributed as dd
-from dance.gan.attached.link_report import LinkReport
+from dance.gan.attached.links.link_report import LinkReport
 from dance.local_sgd import LocalSGD
 from dance.policy import Auto, Fixed, PerLayer
 

@@ -13,12 +13,12 @@ from tiny_gan import BASE, parts
 from torch import Tensor
 
 from dance.distributed.exchange import SimulatedExchange
-from dance.gan.algorithms.acgan import ModelParallel, acgan
-from dance.gan.algorithms.acgan.low_rank import LowRankAverage
-from dance.gan.config import RunConfig
-from dance.gan.config.settings import AcganConfig
-from dance.gan.nodes.network import Network
-from dance.gan.nodes.node import build_discriminator_net
+from dance.gan.builtin.algorithms.acgan import ModelParallel, acgan
+from dance.gan.builtin.algorithms.acgan.low_rank import LowRankAverage
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.settings import AcganConfig
+from dance.gan.builtin.nodes.network import Network
+from dance.gan.builtin.nodes.node import build_discriminator_net
 
 pytestmark = pytest.mark.medium
 

@@ -9,9 +9,9 @@ import torch
 from tiny_gan import BASE, SHAPE, parts
 
 from dance.distributed.exchange import SimulatedExchange
-from dance.gan.algorithms.acgan import ModelParallel
-from dance.gan.config.settings import AcganConfig
-from dance.gan.config.validation import validate
+from dance.gan.builtin.algorithms.acgan import ModelParallel
+from dance.gan.builtin.config.settings import AcganConfig
+from dance.gan.builtin.config.validation import validate
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 SECTORS = replace(BASE, acgan=AcganConfig(sectors=True))

@@ -22,7 +22,7 @@ from torch.optim.lr_scheduler import LinearLR, OneCycleLR
 from dance.distributed.members import Members
 from dance.errors import DanceError, PeerError
 from dance.gan import attach
-from dance.gan.attached import checkpoints
+from dance.gan.attached.saving import checkpoints
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 STEPS, EPOCHS, RATE = 4, 3, 0.125

@@ -12,7 +12,7 @@ from processes import run_once, run_ranks
 from torch import nn
 
 from dance.gan import attach
-from dance.gan.attached.comparison_probe import Call, find_comparison
+from dance.gan.attached.diagnostics.comparison_probe import RecordedCall, find_comparison
 
 
 def append_spread(rows, size=4):
@@ -81,7 +81,7 @@ SEPARATE = {
 
 
 def probe(network, rows, batch=None):
-    return find_comparison(network, Call((rows,), {}), batch)
+    return find_comparison(network, RecordedCall((rows,), {}), batch)
 
 
 @pytest.mark.parametrize("name", COMPARING)

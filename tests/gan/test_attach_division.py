@@ -15,8 +15,8 @@ from torch.nn.functional import one_hot
 
 from dance.distributed.members import Members
 from dance.gan import attach
-from dance.gan.attached.division import Division
-from dance.gan.attached.method import Choice, resolve_method
+from dance.gan.attached.base.rules import Choice, resolve_method
+from dance.gan.attached.protocol.noise_division import Division
 from dance.gan.noise.labels import LabelCounts, count_labels, group_sites
 from dance.gan.noise.sectors import Sectors
 

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from processes import run_ranks
 
-from dance.gan.attached.network import init_default_group, new_gloo_group
+from dance.gan.attached.cluster.groups import init_default_group, new_gloo_group
 
 pytestmark = [
     pytest.mark.processes,

@@ -20,7 +20,8 @@ from torch import nn
 
 from dance.distributed.members import Members
 from dance.gan import attach
-from dance.gan.attached import g_node, stalls
+from dance.gan.attached.diagnostics import stalls
+from dance.gan.attached.g_node import node as g_node
 
 pytestmark = pytest.mark.processes
 WORLD, STEPS, RATE, MAX_NORM = 3, 4, 0.125, 0.5

@@ -17,11 +17,12 @@ import dance
 from dance.bandwidth import LinkEstimate
 from dance.distributed.exchange import Channels, Meters
 from dance.errors import PeerError
-from dance.gan.attached import tensors, trees
-from dance.gan.attached.codecs import SAFE_CODECS, Codecs
-from dance.gan.attached.links import Links, Part
-from dance.gan.attached.role import Progress
-from dance.gan.attached.tensor_batches import Arrival, Leaf, decode_in_core, encode_all
+from dance.gan.attached.base import trees
+from dance.gan.attached.base.codecs import SAFE_CODECS, Codecs
+from dance.gan.attached.base.role import Progress
+from dance.gan.attached.links import tensors
+from dance.gan.attached.links.peer_links import Links, Part
+from dance.gan.attached.links.tensor_batches import Arrival, Leaf, decode_in_core, encode_all
 
 
 def through(tensor, kind, codec):
@@ -37,7 +38,7 @@ def noise(*shape):
     return torch.randn(*shape, generator=torch.Generator().manual_seed(0))
 
 
-@pytest.mark.parametrize("dtype", tensors.DTYPES.values(), ids=str)
+@pytest.mark.parametrize("dtype", trees.DTYPES.values(), ids=str)
 @pytest.mark.parametrize("shape", [(), (0, 3), (1,), (5, 3, 4, 7)])
 def test_without_a_codec_values_and_memory_order_stay(dtype, shape):
     tensor = (5 * noise(shape)).to(dtype)

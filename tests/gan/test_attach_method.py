@@ -18,7 +18,7 @@ from dance.codecs import Eden
 from dance.distributed.members import Members
 from dance.errors import PeerError
 from dance.gan import attach
-from dance.gan.attached.checkpoint_files import CheckpointFiles
+from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
 
 pytestmark = [pytest.mark.processes, pytest.mark.filterwarnings("ignore:attach")]
 

@@ -15,9 +15,21 @@ from torch import nn
 
 from dance.errors import PeerError
 from dance.gan import attach
-from dance.gan.attached import habits, protocol, trees
-from dance.gan.attached.modes import CallModes
-from dance.gan.attached.protocol import Begin, Call, Change, Close, Done, Envelope, Gradients, Norms, Step
+from dance.gan.attached.base import trees
+from dance.gan.attached.base.modes import CallModes
+from dance.gan.attached.diagnostics import habits
+from dance.gan.attached.protocol import requests as protocol
+from dance.gan.attached.protocol.requests import (
+    Begin,
+    Call,
+    Change,
+    Close,
+    Done,
+    Envelope,
+    Gradients,
+    Norms,
+    Step,
+)
 
 SIZE = protocol.GeneratorSize(modules=1, parameters=2)
 HEADER = protocol.Header(live_calls=[7], traffic_nbytes=100, wait_ms=5)

@@ -14,7 +14,7 @@ from processes import run_ranks
 from torch import nn
 
 from dance.gan import attach
-from dance.gan.attached import report
+from dance.gan.attached.diagnostics import report
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 both_layouts = pytest.mark.parametrize("layout", ["model-parallel", "data-parallel"])

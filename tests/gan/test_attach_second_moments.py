@@ -14,8 +14,13 @@ from torch import nn
 from dance.distributed.members import Members
 from dance.errors import PeerError
 from dance.gan import attach
-from dance.gan.attached.model_set import ModelSet
-from dance.gan.attached.second_moments import adopt_moments, average_moments, check_moments, pack_moments
+from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.sharing.second_moments import (
+    adopt_moments,
+    average_moments,
+    check_moments,
+    pack_moments,
+)
 
 ROUNDING = 1.25  # 1.25 becomes 1 or 1.5
 

@@ -14,10 +14,10 @@ from processes import run_ranks
 from torch import nn
 
 from dance.gan import attach
-from dance.gan.attached.failures import Failures
-from dance.gan.attached.modes import Modes
-from dance.gan.attached.protocol import Call, Gradients
-from dance.gan.attached.served import ServedGenerator
+from dance.gan.attached.base.modes import Modes
+from dance.gan.attached.g_node.generator import ServedGenerator
+from dance.gan.attached.protocol.failures import Failures
+from dance.gan.attached.protocol.requests import Call, Gradients
 
 SITES = range(8)
 PASSES = []

@@ -19,11 +19,11 @@ from torch import nn
 from dance.distributed.members import Members
 from dance.distributed.torch_internals import get_store
 from dance.gan import attach
+from dance.gan.attached.base.modes import CallModes
 from dance.gan.attached.continued_loader import ContinuedLoader
-from dance.gan.attached.modes import CallModes
-from dance.gan.attached.paces import Paces
-from dance.gan.attached.protocol import Call, Done, Envelope, Gradients
-from dance.gan.attached.schedule import Pause, Schedule, Turn
+from dance.gan.attached.g_node.paces import Paces
+from dance.gan.attached.g_node.turns import Pause, Turn, TurnOrder
+from dance.gan.attached.protocol.requests import Call, Done, Envelope, Gradients
 
 pytestmark = pytest.mark.processes
 EXTRA, STEPS = 3, 12
@@ -108,7 +108,7 @@ def test_rank_0_says_once_that_epochs_are_shorter_than_a_slow_batch(caplog):
 def test_the_schedule_keeps_the_bound_and_lets_no_returning_site_step_alone():
     call = Call(0, CallModes([True], [True], [], None, True), None, ([], {}))
     gradients = Gradients([], True, 1.0, [], [])
-    schedule = Schedule(EXTRA)
+    schedule = TurnOrder(EXTRA)
     schedule.paces.slowdowns = {2: 10.0}
     assert schedule.choose(dict.fromkeys([1, 2], Envelope(0, 0, call)), [], 0, 0.0) == Turn([1, 2], 0)
     for step in range(EXTRA):
@@ -124,7 +124,7 @@ def test_the_schedule_keeps_the_bound_and_lets_no_returning_site_step_alone():
 @pytest.mark.parametrize(("done_step", "late_sites"), [(1, set()), (EXTRA, {2})], ids=["break", "skip"])
 def test_a_site_that_skips_the_last_steps_keeps_its_weight_however_early_it_says_so(done_step, late_sites):
     call = Call(0, CallModes([True], [True], [], None, True), None, ([], {}))
-    schedule = Schedule(EXTRA)
+    schedule = TurnOrder(EXTRA)
     assert schedule.choose(dict.fromkeys([1, 2], Envelope(0, 0, call)), [], 0, 0.0) == Turn([1, 2], 0)
     heads = {1: Envelope(0, 1, call), 2: Envelope(0, done_step, Done(True))}
     assert schedule.choose(heads, [], 0, 0.0).step == 1

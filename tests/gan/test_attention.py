@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 from torch import nn
 
 from dance.gan import RunConfig, load_generator, run
-from dance.gan.config.validation import validate
-from dance.gan.models.build import discriminator, generator
-from dance.gan.models.layers import Attention
+from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.models.build import discriminator, generator
+from dance.gan.builtin.models.layers import Attention
 
 pytestmark = [pytest.mark.slow]
 

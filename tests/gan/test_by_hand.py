@@ -24,11 +24,11 @@ from dance import cli
 from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
-from dance.gan.by_hand import container
-from dance.gan.by_hand.container import read
-from dance.gan.config.settings import ExpertsConfig
-from dance.gan.nodes.node_data import run_data
-from dance.gan.runner.engine import train
+from dance.gan.builtin.by_hand import container
+from dance.gan.builtin.by_hand.container import read
+from dance.gan.builtin.config.settings import ExpertsConfig
+from dance.gan.builtin.nodes.node_data import run_data
+from dance.gan.builtin.runner.engine import train
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CONFIG = RunConfig(
@@ -129,7 +129,7 @@ def test_the_hub_has_the_fid_of_a_run_over_a_network(tmp_path: Path) -> None:
 
 
 def test_training_goes_on_after_a_stop(house: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from dance.gan.runner.stopping import Stop
+    from dance.gan.builtin.runner.stopping import Stop
 
     def asked(self: Stop, done: int) -> bool:
         return done < 2

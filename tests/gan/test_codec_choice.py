@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from dance.bandwidth import LinkEstimate, LinkMeter
-from dance.gan.attached.codecs import Codecs
+from dance.gan.attached.base.codecs import Codecs
 
 NUMEL = 4096  # 16 kB uncompressed, 8 kB as fp16, 4 kB as int8, and 2 kB as int4
 STEP_S = 0.2  # of which 3 % carry 750 bytes for each Mbit/s

@@ -15,12 +15,12 @@ from dance.cli import main
 from dance.data import ImageData, load
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator
-from dance.gan.metrics import NOT_MEASURED, Evaluator, evaluator
-from dance.gan.metrics.network import FeatureNetwork
-from dance.gan.nodes.node import GNode
-from dance.gan.output import collapse
-from dance.gan.output.report import read_metrics
-from dance.gan.runner.engine import train
+from dance.gan.builtin.metrics import NOT_MEASURED, Evaluator, evaluator
+from dance.gan.builtin.metrics.network import FeatureNetwork
+from dance.gan.builtin.nodes.node import GNode
+from dance.gan.builtin.output import collapse
+from dance.gan.builtin.output.report import read_metrics
+from dance.gan.builtin.runner.engine import train
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +54,7 @@ def test_the_rules(lines: list[dict[str, Any]], real: float | None, words: str |
 def test_a_collapsed_run_says_so_and_keeps_its_best_generator(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dance.gan.runner.engine.export_run", lambda *_: None)  # which takes seconds
+    monkeypatch.setattr("dance.gan.builtin.runner.engine.export_run", lambda *_: None)  # which takes seconds
     real = load("digits").images
 
     def sample(node: GNode, num_images: int, *, raw: bool = False) -> torch.Tensor:

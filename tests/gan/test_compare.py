@@ -30,10 +30,10 @@ from processes import HANGS_S, wait_for
 from dance import cli
 from dance.base import charts
 from dance.data import load
-from dance.gan.compare import Finished, execute, parse_methods, read_run
-from dance.gan.compare.command import CompareConfig, label_runs, plan_comparison
-from dance.gan.compare.contents import build_contents
-from dance.gan.compare.curves import (
+from dance.gan.builtin.compare import Finished, execute, parse_methods, read_run
+from dance.gan.builtin.compare.command import CompareConfig, label_runs, plan_comparison
+from dance.gan.builtin.compare.contents import build_contents
+from dance.gan.builtin.compare.curves import (
     MEGABYTES,
     ROUNDS,
     WALL,
@@ -42,16 +42,16 @@ from dance.gan.compare.curves import (
     extract_points,
     metric_at_budget,
 )
-from dance.gan.compare.folder import mark_diverged, state_of
-from dance.gan.compare.plan import PlannedRun, geometric_rounds, plan
-from dance.gan.compare.progress import Estimate
-from dance.gan.compare.references import as_webp
-from dance.gan.compare.report import find_codec_spans
-from dance.gan.compare.running import Ended, train_to_end
-from dance.gan.config import RunConfig
-from dance.gan.config.named_settings import flatten_settings
-from dance.gan.runner.engine import train
-from dance.gan.runner.resolving import resolve
+from dance.gan.builtin.compare.folder import mark_diverged, state_of
+from dance.gan.builtin.compare.plan import PlannedRun, geometric_rounds, plan
+from dance.gan.builtin.compare.progress import Estimate
+from dance.gan.builtin.compare.references import as_webp
+from dance.gan.builtin.compare.report import find_codec_spans
+from dance.gan.builtin.compare.running import Ended, train_to_end
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.named_settings import flatten_settings
+from dance.gan.builtin.runner.engine import train
+from dance.gan.builtin.runner.resolving import resolve
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -157,8 +157,8 @@ def test_flags_count_at_their_defaults_and_when_repeated(monkeypatch: pytest.Mon
         planned.extend(runs)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("dance.gan.compare.command.lock_folder", lambda *_: nullcontext())
-    monkeypatch.setattr("dance.gan.compare.command.execute", stop)
+    monkeypatch.setattr("dance.gan.builtin.compare.command.lock_folder", lambda *_: nullcontext())
+    monkeypatch.setattr("dance.gan.builtin.compare.command.execute", stop)
     words = "compare --simulate --methods ac-gan --megabytes 3 --rounds 2000 --evaluate-every 500"
     assert cli.main([*words.split(), "--codecs", "image=int8", "--codecs", "feedback=int8"]) == 130
     config = planned[0].config
@@ -194,9 +194,9 @@ def test_settings_at_their_defaults_replace_those_of_the_painter(tmp_path: Path)
 def test_a_setting_without_effect_in_its_method_is_named(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("dance.gan.compare.command.lock_folder", lambda *_: nullcontext())
-    monkeypatch.setattr("dance.gan.compare.command.execute", lambda *_, **__: Ended())
-    monkeypatch.setattr("dance.gan.compare.command.state_of", lambda *_: "new")
+    monkeypatch.setattr("dance.gan.builtin.compare.command.lock_folder", lambda *_: nullcontext())
+    monkeypatch.setattr("dance.gan.builtin.compare.command.execute", lambda *_, **__: Ended())
+    monkeypatch.setattr("dance.gan.builtin.compare.command.state_of", lambda *_: "new")
     words = "compare --simulate --mdgan.swap-epochs 2 --methods md-gan:flgan.epochs=2 fl-gan:flgan.epochs=2"
     assert cli.main(words.split()) == 0
     (text,) = caplog.messages

@@ -17,13 +17,13 @@ from dance import cli
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator, run
-from dance.gan.algorithms.experts import Experts, hub
-from dance.gan.algorithms.experts.experts import MAX_PENDING_ROUNDS
-from dance.gan.algorithms.experts.hub import Mixture, distill, even_column
-from dance.gan.algorithms.experts.node import match_variance, variance
-from dance.gan.algorithms.experts.plan import Plan, make_plan
-from dance.gan.algorithms.experts.rounding import quantize_delta
-from dance.gan.algorithms.experts.summary import (
+from dance.gan.builtin.algorithms.experts import Experts, hub
+from dance.gan.builtin.algorithms.experts.experts import MAX_PENDING_ROUNDS
+from dance.gan.builtin.algorithms.experts.hub import Mixture, distill, even_column
+from dance.gan.builtin.algorithms.experts.node import match_variance, variance
+from dance.gan.builtin.algorithms.experts.plan import Plan, make_plan
+from dance.gan.builtin.algorithms.experts.rounding import quantize_delta
+from dance.gan.builtin.algorithms.experts.summary import (
     CLASS_SIZE,
     MIN_CLUSTER_SIZE,
     SIZE,
@@ -36,16 +36,16 @@ from dance.gan.algorithms.experts.summary import (
     thumbnail_shape,
     thumbnails,
 )
-from dance.gan.algorithms.standalone import Standalone
-from dance.gan.config.settings import ExpertsConfig
-from dance.gan.models import FlatModule, NetShape, mlp
-from dance.gan.models.build import seeded_generator
-from dance.gan.models.from_noise import FromNoise
-from dance.gan.nodes.batches import Batches
-from dance.gan.nodes.network import decode_packet
-from dance.gan.nodes.node_data import NodeData
-from dance.gan.output import checkpoint
-from dance.gan.runner.stopping import Stop
+from dance.gan.builtin.algorithms.standalone import Standalone
+from dance.gan.builtin.config.settings import ExpertsConfig
+from dance.gan.builtin.models import FlatModule, NetShape, mlp
+from dance.gan.builtin.models.build import seeded_generator
+from dance.gan.builtin.models.from_noise import FromNoise
+from dance.gan.builtin.nodes.batches import Batches
+from dance.gan.builtin.nodes.network import decode_packet
+from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.runner.stopping import Stop
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CONFIG = replace(BASE, algorithm="experts")

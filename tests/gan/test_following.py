@@ -14,9 +14,9 @@ import torch
 from dance import cli
 from dance.data import ImageData, load
 from dance.gan import RunConfig, run
-from dance.gan.config.named_settings import read_config_file
-from dance.gan.metrics import Evaluator, usefulness
-from dance.gan.metrics.usefulness import match_class_shares
+from dance.gan.builtin.config.named_settings import read_config_file
+from dance.gan.builtin.metrics import Evaluator, usefulness
+from dance.gan.builtin.metrics.usefulness import match_class_shares
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 

@@ -14,16 +14,16 @@ from torch.nn.functional import softplus
 import dance
 from dance.codecs import Codec
 from dance.distributed.exchange import SimulatedExchange
-from dance.gan.algorithms.acgan import ModelParallel
-from dance.gan.algorithms.flgan import Flgan
-from dance.gan.algorithms.mdgan import Mdgan, swap_pairs
-from dance.gan.algorithms.standalone import Standalone
-from dance.gan.config import RunConfig
-from dance.gan.config.settings import AcganConfig, FlganConfig, MdganConfig
-from dance.gan.nodes.network import Network
-from dance.gan.nodes.node import build_generator
-from dance.gan.nodes.optimizers import BlockAdam
-from dance.gan.runner.engine import build
+from dance.gan.builtin.algorithms.acgan import ModelParallel
+from dance.gan.builtin.algorithms.flgan import Flgan
+from dance.gan.builtin.algorithms.mdgan import Mdgan, swap_pairs
+from dance.gan.builtin.algorithms.standalone import Standalone
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.settings import AcganConfig, FlganConfig, MdganConfig
+from dance.gan.builtin.nodes.network import Network
+from dance.gan.builtin.nodes.node import build_generator
+from dance.gan.builtin.nodes.optimizers import BlockAdam
+from dance.gan.builtin.runner.engine import build
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, d_nodes=2, r1=0.5, r1_every=2)

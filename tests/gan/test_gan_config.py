@@ -9,8 +9,8 @@ import pytest
 
 from dance.errors import DanceError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, MdganConfig, RunConfig, run
-from dance.gan.config.image_blocks import codec_text, image_block
-from dance.gan.config.validation import validate
+from dance.gan.builtin.config.image_blocks import codec_text, image_block
+from dance.gan.builtin.config.validation import validate
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_a_run_that_cannot_be_is_refused_before_any_process_starts(
     changes: dict[str, Any], words: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "dance.gan.runner.processes.launch", lambda *_, **__: pytest.fail("a process was started")
+        "dance.gan.builtin.runner.processes.launch", lambda *_, **__: pytest.fail("a process was started")
     )
     with pytest.raises((ValueError, DanceError)) as caught:
         run(replace(RunConfig(), **changes))

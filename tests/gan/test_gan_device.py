@@ -20,12 +20,12 @@ from short_training import CONVOLUTIONS, CUSTOM, PAINTERS, RUNS, found, states_o
 from torch._subclasses import FakeTensorMode
 
 from dance.gan import RunConfig
-from dance.gan.config.process import node_device
-from dance.gan.config.validation import validate
-from dance.gan.models.build import discriminator, generator
-from dance.gan.nodes.augment import augment_images
-from dance.gan.output import checkpoint
-from dance.gan.runner.engine import train
+from dance.gan.builtin.config.process import node_device
+from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.models.build import discriminator, generator
+from dance.gan.builtin.nodes.augment import augment_images
+from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.runner.engine import train
 
 pytestmark = pytest.mark.processes
 

@@ -13,13 +13,13 @@ import dance
 from dance.bandwidth import Link, LinkEstimate, Links
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig
-from dance.gan.algorithms.acgan import ModelParallel
-from dance.gan.algorithms.acgan.controller import DWELL, make_guide
-from dance.gan.algorithms.acgan.forecast import Forecast, RoundTraffic
-from dance.gan.algorithms.acgan.recipes import KINDS, ROUNDS, Recipe
-from dance.gan.config import RunConfig
-from dance.gan.config.validation import validate
-from dance.gan.nodes.node_data import NodeData
+from dance.gan.builtin.algorithms.acgan import ModelParallel
+from dance.gan.builtin.algorithms.acgan.controller import DWELL, make_guide
+from dance.gan.builtin.algorithms.acgan.forecast import Forecast, RoundTraffic
+from dance.gan.builtin.algorithms.acgan.recipes import KINDS, ROUNDS, Recipe
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.nodes.node_data import NodeData
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 TINY = replace(BASE, d_nodes=2, codec="auto", simulate=True)

@@ -13,15 +13,15 @@ from torch.nn.functional import softplus
 
 from dance.data import ImageData
 from dance.distributed.exchange import SimulatedExchange
-from dance.gan.config import RunConfig
-from dance.gan.config.settings import AcganConfig
-from dance.gan.config.validation import validate
-from dance.gan.models.losses import r1_penalty
-from dance.gan.nodes.batches import Batches
-from dance.gan.nodes.labels import cycle_labels, draw_labels
-from dance.gan.nodes.node import build_discriminator, build_generator
-from dance.gan.nodes.node_data import NodeData, adopt_num_classes, divide_into_parts, run_data
-from dance.gan.runner.engine import build
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.settings import AcganConfig
+from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.models.losses import r1_penalty
+from dance.gan.builtin.nodes.batches import Batches
+from dance.gan.builtin.nodes.labels import cycle_labels, draw_labels
+from dance.gan.builtin.nodes.node import build_discriminator, build_generator
+from dance.gan.builtin.nodes.node_data import NodeData, adopt_num_classes, divide_into_parts, run_data
+from dance.gan.builtin.runner.engine import build
 
 CONFIG = RunConfig(
     layout="model-parallel",
@@ -154,7 +154,7 @@ def test_every_algorithm_gives_the_same_labels_to_both_sides(
     def note_told(images: Tensor, labels: Tensor, _: Tensor) -> None:
         told.extend((x.detach().numpy().tobytes(), int(y)) for x, y in zip(images, labels, strict=True))
 
-    from dance.gan.models import manual_backward, mlp
+    from dance.gan.builtin.models import manual_backward, mlp
 
     for net, name in ((mlp, "forward"), (manual_backward, "__call__")):  # with autograd, and without
         for kind, note in ((net.Generator, note_made), (net.Discriminator, note_told)):

@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from dance.gan.config import LOSSES as NAMES
-from dance.gan.config import RunConfig
-from dance.gan.models.losses import LOSSES, gradient_penalty, loss_named, r1_penalty
-from dance.gan.nodes.batches import Batches
-from dance.gan.nodes.node import build_discriminator
+from dance.gan.builtin.config import LOSSES as NAMES
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.models.losses import LOSSES, gradient_penalty, loss_named, r1_penalty
+from dance.gan.builtin.nodes.batches import Batches
+from dance.gan.builtin.nodes.node import build_discriminator
 
 # Those of one discriminator; test_two_discriminators.py has the other.
 ALONE = [name for name, loss in LOSSES.items() if loss.discriminators == 1]

@@ -10,12 +10,12 @@ from torch import Tensor, nn
 from torch.func import functional_call, stack_module_state, vmap
 from torch.nn.functional import softplus
 
-from dance.gan.config import MODELS, RunConfig
-from dance.gan.models import FlatModule, Models, NetShape, SpectralConv2d, SpectralLinear
-from dance.gan.models.build import discriminator, generator, seeded_discriminator
-from dance.gan.models.checks import check_models
-from dance.gan.models.custom import factory_named, registered
-from dance.gan.models.layers import one_hot
+from dance.gan.builtin.config import MODELS, RunConfig
+from dance.gan.builtin.models import FlatModule, Models, NetShape, SpectralConv2d, SpectralLinear
+from dance.gan.builtin.models.build import discriminator, generator, seeded_discriminator
+from dance.gan.builtin.models.checks import check_models
+from dance.gan.builtin.models.custom import factory_named, registered
+from dance.gan.builtin.models.layers import one_hot
 
 CONFIG = RunConfig(latent=5, g_widths=(7,), d_widths=(6, 5), channels=4)
 CASES = [

@@ -9,10 +9,10 @@ from tiny_gan import gradient_of
 from torch import Tensor
 from torch.nn.functional import softplus
 
-from dance.gan.config import RunConfig
-from dance.gan.models.losses import r1_penalty
-from dance.gan.nodes.batches import Batches
-from dance.gan.nodes.node import build_discriminator, build_generator
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.models.losses import r1_penalty
+from dance.gan.builtin.nodes.batches import Batches
+from dance.gan.builtin.nodes.node import build_discriminator, build_generator
 
 CONFIG = RunConfig(batch_size=4, latent=5, g_widths=(7,), d_widths=(6, 5), r1=0.5)
 

@@ -17,11 +17,11 @@ from dance.cli.calibrate_gan import CalibrateGanConfig, Load, mean_round_s
 from dance.codecs.speed import Speed
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig
-from dance.gan.algorithms.acgan import ModelParallel
-from dance.gan.algorithms.acgan.controller import DWELL
-from dance.gan.algorithms.acgan.recipes import ROUNDS, Recipe, RecipeTable, read_recipes
-from dance.gan.config import RunConfig
-from dance.gan.config.validation import validate
+from dance.gan.builtin.algorithms.acgan import ModelParallel
+from dance.gan.builtin.algorithms.acgan.controller import DWELL
+from dance.gan.builtin.algorithms.acgan.recipes import ROUNDS, Recipe, RecipeTable, read_recipes
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.validation import validate
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 PLAIN = Recipe(gossip="none", period=1, image="none", feedback="none")
@@ -106,7 +106,7 @@ def test_a_round_takes_its_computing_its_codecs_its_bytes_and_its_latencies() ->
 
 def test_slow_links_want_coarser_and_rarer_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calibrate_gan, "measure_speed", lambda *_, **__: Speed(encode_s=1e-9, decode_s=1e-9))
-    monkeypatch.setattr("dance.gan.algorithms.acgan.recipes.ROUNDS", {PLAIN: 1.0, COARSE: 2.0})
+    monkeypatch.setattr("dance.gan.builtin.algorithms.acgan.recipes.ROUNDS", {PLAIN: 1.0, COARSE: 2.0})
     run = RunConfig(layout="model-parallel", d_nodes=4)
     config = CalibrateGanConfig(mbps=(1.0, 1e6), deviation=(0.0, 0.5), compute_ms=10.0, run=run)
     found = calibrate_gan.calibrate_gan(config)

@@ -16,17 +16,17 @@ import dance
 from dance.bandwidth import parse_links
 from dance.data import ImageData
 from dance.distributed.exchange import SimulatedExchange
-from dance.gan.algorithms.base import Algorithm
-from dance.gan.algorithms.flgan import Flgan, fegan_weights, participants
-from dance.gan.algorithms.gossipgan import Gossipgan, peer_of
-from dance.gan.algorithms.mdgan import Mdgan
-from dance.gan.algorithms.standalone import Standalone
-from dance.gan.config import RunConfig
-from dance.gan.config.settings import FlganConfig, GossipganConfig, MdganConfig
-from dance.gan.models import FlatModule
-from dance.gan.nodes.network import LINK, Network
-from dance.gan.nodes.node_data import NodeData, run_data
-from dance.gan.runner.engine import build
+from dance.gan.builtin.algorithms.base import Algorithm
+from dance.gan.builtin.algorithms.flgan import Flgan, fegan_weights, participants
+from dance.gan.builtin.algorithms.gossipgan import Gossipgan, peer_of
+from dance.gan.builtin.algorithms.mdgan import Mdgan
+from dance.gan.builtin.algorithms.standalone import Standalone
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.settings import FlganConfig, GossipganConfig, MdganConfig
+from dance.gan.builtin.models import FlatModule
+from dance.gan.builtin.nodes.network import LINK, Network
+from dance.gan.builtin.nodes.node_data import NodeData, run_data
+from dance.gan.builtin.runner.engine import build
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, r1=0.5, r1_every=2)

@@ -12,11 +12,11 @@ from torch.nn.functional import softplus
 
 import dance
 from dance.distributed.exchange import SimulatedExchange
-from dance.gan.algorithms.acgan import ModelParallel
-from dance.gan.config.settings import AcganConfig
-from dance.gan.config.validation import validate
-from dance.gan.models.losses import Weighting
-from dance.gan.nodes.node import build_generator
+from dance.gan.builtin.algorithms.acgan import ModelParallel
+from dance.gan.builtin.config.settings import AcganConfig
+from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.models.losses import Weighting
+from dance.gan.builtin.nodes.node import build_generator
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, codec="none", g_optimizer="sgd", beta1=0.0)

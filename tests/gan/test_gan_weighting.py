@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import softplus
 
-from dance.gan.config.settings import SCHEMES
-from dance.gan.models.losses import Weighting
+from dance.gan.builtin.config.settings import SCHEMES
+from dance.gan.builtin.models.losses import Weighting
 
 N, BATCH = 3, 5
 SHARES = (0.5, 0.3, 0.2)

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 import dance
-from dance.gan.models.gaussians import CODECS, Gaussians, Layout, fit
+from dance.gan.builtin.models.gaussians import CODECS, Gaussians, Layout, fit
 
 SHAPE = (1, 6, 6)
 LAYOUT = Layout(shape=SHAPE, clusters=4, rank=3)

@@ -17,12 +17,12 @@ from dance import cli
 from dance.codecs.packet import Packet
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
-from dance.gan.algorithms.gaussians import layout_of
-from dance.gan.by_hand.container import read, write
-from dance.gan.config.settings import ExpertsConfig
-from dance.gan.config.specs import Algorithm
-from dance.gan.runner import engine
-from dance.gan.runner.engine import Result, run, train
+from dance.gan.builtin.algorithms.gaussians import layout_of
+from dance.gan.builtin.by_hand.container import read, write
+from dance.gan.builtin.config.settings import ExpertsConfig
+from dance.gan.builtin.config.specs import Algorithm
+from dance.gan.builtin.runner import engine
+from dance.gan.builtin.runner.engine import Result, run, train
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 Capture = pytest.CaptureFixture[str]

@@ -13,10 +13,10 @@ from torch import Tensor
 from torch.nn.functional import avg_pool2d
 
 from dance.gan import RunConfig, load_generator, run
-from dance.gan.config.validation import validate
-from dance.gan.models.build import discriminator, generator
-from dance.gan.models.checks import check_models
-from dance.gan.models.growing import grow, size_at_round
+from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.models.build import discriminator, generator
+from dance.gan.builtin.models.checks import check_models
+from dance.gan.builtin.models.growing import grow, size_at_round
 
 pytestmark = [pytest.mark.slow]
 

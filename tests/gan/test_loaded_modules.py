@@ -26,12 +26,12 @@ def test_attach_loads_neither_the_runner_nor_local_sgd():
 def test_run_and_its_algorithms_do_not_load_attach():
     """The runner imports an algorithm by its name, so all of them are imported here."""
     modules = list_loaded_modules("""
-import importlib, pkgutil, dance.gan.algorithms
+import importlib, pkgutil, dance.gan.builtin.algorithms
 dance.gan.run
-for module in pkgutil.walk_packages(dance.gan.algorithms.__path__, "dance.gan.algorithms."):
+for module in pkgutil.walk_packages(dance.gan.builtin.algorithms.__path__, "dance.gan.builtin.algorithms."):
     importlib.import_module(module.name)
 """)
-    assert {"dance.gan.algorithms.acgan.model_parallel", "dance.gan.noise.sectors"} <= modules
+    assert {"dance.gan.builtin.algorithms.acgan.model_parallel", "dance.gan.noise.sectors"} <= modules
     assert "dance.gan.attached" not in modules
 
 

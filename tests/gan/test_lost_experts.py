@@ -14,8 +14,8 @@ import torch
 
 from dance import cli
 from dance.gan import ExpertsConfig, RunConfig, load_generator
-from dance.gan.output import checkpoint
-from dance.gan.runner.engine import train
+from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.runner.engine import train
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 

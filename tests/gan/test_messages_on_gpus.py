@@ -18,10 +18,10 @@ from benchmarks.gpu_counts import gans
 from dance.codecs import _native
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
 from dance.gan import attach
-from dance.gan.attached import tensors
-from dance.gan.attached.tensor_batches import Leaf, encode_all
-from dance.gan.nodes.node_data import NodeData
-from dance.gan.runner.regrouping import copy_state, rebuild_algorithm
+from dance.gan.attached.links import tensors
+from dance.gan.attached.links.tensor_batches import Leaf, encode_all
+from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.runner.regrouping import copy_state, rebuild_algorithm
 from dance.gossip import GossipNode, GossipOptions
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

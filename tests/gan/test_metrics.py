@@ -16,8 +16,8 @@ from safetensors.torch import load as weights_of
 
 from dance.data import ImageData, load
 from dance.errors import NonFiniteError
-from dance.gan.metrics import Evaluation, Evaluator
-from dance.gan.metrics.network import SHIPPED, ColourNetwork, FeatureNetwork, _load, features_of
+from dance.gan.builtin.metrics import Evaluation, Evaluator
+from dance.gan.builtin.metrics.network import SHIPPED, ColourNetwork, FeatureNetwork, _load, features_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -320,7 +320,7 @@ def test_the_network_of_the_package_is_taken_and_gives_the_fid_it_gave_elsewhere
 
 
 def test_scoring_leaves_the_random_state_of_training_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    from dance.gan.metrics.network import reproducible
+    from dance.gan.builtin.metrics.network import reproducible
 
     gpu_seeds: list[int] = []
     monkeypatch.setattr(torch.cuda, "manual_seed_all", gpu_seeds.append)

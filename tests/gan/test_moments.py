@@ -17,12 +17,12 @@ from dance.data import ImageData, load
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator, run
-from dance.gan.algorithms.moments import Moments
-from dance.gan.algorithms.moments.fit import estimate_classes
-from dance.gan.algorithms.moments.noise import pack, unpack
-from dance.gan.algorithms.moments.sums import Means, dct_basis
-from dance.gan.algorithms.moments.terms import apply_implied_settings
-from dance.gan.nodes.node_data import NodeData, divide_into_parts
+from dance.gan.builtin.algorithms.moments import Moments
+from dance.gan.builtin.algorithms.moments.fit import estimate_classes
+from dance.gan.builtin.algorithms.moments.noise import pack, unpack
+from dance.gan.builtin.algorithms.moments.sums import Means, dct_basis
+from dance.gan.builtin.algorithms.moments.terms import apply_implied_settings
+from dance.gan.builtin.nodes.node_data import NodeData, divide_into_parts
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CONFIG = RunConfig(epsilon=30.0, d_nodes=2, simulate=True, evaluate_images=1000, evaluate_accuracy="on")

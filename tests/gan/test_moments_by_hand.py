@@ -17,9 +17,9 @@ from dance.cli import main
 from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
-from dance.gan.algorithms.moments.account import Account, set_limit
-from dance.gan.by_hand import container
-from dance.gan.output import trained
+from dance.gan.builtin.algorithms.moments.account import Account, set_limit
+from dance.gan.builtin.by_hand import container
+from dance.gan.builtin.output import trained
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 NAMES = ("Aachen", "Berlin", "Coburg")

@@ -16,9 +16,9 @@ from PIL import Image
 from dance.cli import main
 from dance.data import load
 from dance.errors import DanceError
-from dance.gan.algorithms.moments.account import Account, check, set_limit, spend
-from dance.gan.algorithms.moments.budget import epsilon_of, noise_for
-from dance.gan.algorithms.moments.stages import PrivacyParams
+from dance.gan.builtin.algorithms.moments.account import Account, check, set_limit, spend
+from dance.gan.builtin.algorithms.moments.budget import epsilon_of, noise_for
+from dance.gan.builtin.algorithms.moments.stages import PrivacyParams
 
 pytestmark = [pytest.mark.slow, pytest.mark.released]
 

@@ -17,13 +17,13 @@ from dance.data import ImageData
 from dance.distributed.exchange import Message, SimulatedExchange
 from dance.errors import DanceError
 from dance.gan import RunConfig
-from dance.gan.algorithms.moments import moments
-from dance.gan.algorithms.moments.node import Node
-from dance.gan.algorithms.moments.noise import Draw
-from dance.gan.algorithms.moments.stages import PrivacyParams
-from dance.gan.nodes.node_data import NodeData
-from dance.gan.output import folder as run_folder
-from dance.gan.runner.engine import train
+from dance.gan.builtin.algorithms.moments import moments
+from dance.gan.builtin.algorithms.moments.node import Node
+from dance.gan.builtin.algorithms.moments.noise import Draw
+from dance.gan.builtin.algorithms.moments.stages import PrivacyParams
+from dance.gan.builtin.nodes.node_data import NodeData
+from dance.gan.builtin.output import folder as run_folder
+from dance.gan.builtin.runner.engine import train
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CLASSES, NODES = 2, 3

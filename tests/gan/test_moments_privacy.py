@@ -17,15 +17,15 @@ from torch import Tensor
 from dance.data import ImageData, load
 from dance.errors import DanceError
 from dance.gan import RunConfig
-from dance.gan.algorithms.moments.budget import compose, delta_of, epsilon_of, noise_for
-from dance.gan.algorithms.moments.generator import Fitted
-from dance.gan.algorithms.moments.node import Node
-from dance.gan.algorithms.moments.noise import Draw, from_system, released
-from dance.gan.algorithms.moments.stages import PrivacyParams, Sizes
-from dance.gan.algorithms.moments.sums import clip, dct_basis, unpack_symmetric
-from dance.gan.by_hand.private import fit_locally
-from dance.gan.nodes.node_data import NodeData, run_data
-from dance.gan.runner.agreement import check_data
+from dance.gan.builtin.algorithms.moments.budget import compose, delta_of, epsilon_of, noise_for
+from dance.gan.builtin.algorithms.moments.generator import Fitted
+from dance.gan.builtin.algorithms.moments.node import Node
+from dance.gan.builtin.algorithms.moments.noise import Draw, from_system, released
+from dance.gan.builtin.algorithms.moments.stages import PrivacyParams, Sizes
+from dance.gan.builtin.algorithms.moments.sums import clip, dct_basis, unpack_symmetric
+from dance.gan.builtin.by_hand.private import fit_locally
+from dance.gan.builtin.nodes.node_data import NodeData, run_data
+from dance.gan.builtin.runner.agreement import check_data
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 SHAPE, CLASSES = (1, 4, 8), 3

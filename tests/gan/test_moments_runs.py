@@ -23,12 +23,12 @@ from processes import HANGS_S, forkserver
 from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
-from dance.gan.algorithms.moments.account import Account, set_limit
-from dance.gan.algorithms.moments.node import Node
-from dance.gan.output import folder as run_folder
-from dance.gan.output import report
-from dance.gan.runner import rank as rank_module
-from dance.gan.runner.engine import train
+from dance.gan.builtin.algorithms.moments.account import Account, set_limit
+from dance.gan.builtin.algorithms.moments.node import Node
+from dance.gan.builtin.output import folder as run_folder
+from dance.gan.builtin.output import report
+from dance.gan.builtin.runner import rank as rank_module
+from dance.gan.builtin.runner.engine import train
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CONFIG = RunConfig(epsilon=8.0, data="photos", partition="folders", d_nodes=3, simulate=True, out="run")

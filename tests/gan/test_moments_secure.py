@@ -15,12 +15,12 @@ from scipy.stats import kstest
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan import RunConfig
-from dance.gan.algorithms.moments import Moments
-from dance.gan.algorithms.moments.budget import noise_for
-from dance.gan.algorithms.moments.masks import MAX_MAGNITUDE, Masks, sum_masked
-from dance.gan.algorithms.moments.stages import SECURE_STEPS, PrivacyParams
-from dance.gan.algorithms.moments.terms import apply_implied_settings
-from dance.gan.nodes.node_data import NodeData
+from dance.gan.builtin.algorithms.moments import Moments
+from dance.gan.builtin.algorithms.moments.budget import noise_for
+from dance.gan.builtin.algorithms.moments.masks import MAX_MAGNITUDE, Masks, sum_masked
+from dance.gan.builtin.algorithms.moments.stages import SECURE_STEPS, PrivacyParams
+from dance.gan.builtin.algorithms.moments.terms import apply_implied_settings
+from dance.gan.builtin.nodes.node_data import NodeData
 
 pytestmark = pytest.mark.medium
 

@@ -21,12 +21,12 @@ from torch import Tensor
 from dance.data import Fit, load
 from dance.errors import DanceError
 from dance.gan import RunConfig
-from dance.gan.algorithms.moments import node as node_module
-from dance.gan.algorithms.moments.budget import noise_for
-from dance.gan.algorithms.moments.node import Node
-from dance.gan.algorithms.moments.stages import PrivacyParams
-from dance.gan.algorithms.moments.terms import apply_implied_settings
-from dance.gan.nodes.node_data import NodeData, run_data
+from dance.gan.builtin.algorithms.moments import node as node_module
+from dance.gan.builtin.algorithms.moments.budget import noise_for
+from dance.gan.builtin.algorithms.moments.node import Node
+from dance.gan.builtin.algorithms.moments.stages import PrivacyParams
+from dance.gan.builtin.algorithms.moments.terms import apply_implied_settings
+from dance.gan.builtin.nodes.node_data import NodeData, run_data
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 SHAPE, CLASSES, NUMEL, DIRECTIONS = (1, 8, 8), 2, 64, 60

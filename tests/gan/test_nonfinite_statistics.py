@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dance.cli import main
-from dance.gan.output import checkpoint
+from dance.gan.builtin.output import checkpoint
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
@@ -18,9 +18,9 @@ pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 def test_a_run_saves_resumes_and_reports(
     statistic: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dance.gan.algorithms.acgan.average.skew", lambda *_: float(statistic))
-    monkeypatch.setattr("dance.gan.output.collapse.variety", lambda _: float(statistic))
-    monkeypatch.setattr("dance.gan.metrics.Evaluator.anchor", lambda _: float(statistic))
+    monkeypatch.setattr("dance.gan.builtin.algorithms.acgan.average.skew", lambda *_: float(statistic))
+    monkeypatch.setattr("dance.gan.builtin.output.collapse.variety", lambda _: float(statistic))
+    monkeypatch.setattr("dance.gan.builtin.metrics.Evaluator.anchor", lambda _: float(statistic))
     monkeypatch.chdir(tmp_path)
     flags = "--simulate --algorithm ac-gan --d-nodes 2 --acgan.sync-period 2 --acgan.switch-after 8"
     assert main(f"train {flags} --rounds 6 --evaluate-images 20 --out run".split()) == 0

@@ -21,15 +21,15 @@ from torch import Tensor, nn
 from torch.nn.functional import softplus
 
 from dance.gan import ExpertsConfig, RunConfig, load_generator, run
-from dance.gan.models import Models
-from dance.gan.models.build import seeded_discriminator, seeded_generator
-from dance.gan.models.checks import check_models
-from dance.gan.models.copies import for_inference
-from dance.gan.models.custom import registered
-from dance.gan.nodes.batches import Batches
-from dance.gan.nodes.node import build_discriminator
-from dance.gan.output import checkpoint
-from dance.gan.runner.engine import train
+from dance.gan.builtin.models import Models
+from dance.gan.builtin.models.build import seeded_discriminator, seeded_generator
+from dance.gan.builtin.models.checks import check_models
+from dance.gan.builtin.models.copies import for_inference
+from dance.gan.builtin.models.custom import registered
+from dance.gan.builtin.nodes.batches import Batches
+from dance.gan.builtin.nodes.node import build_discriminator
+from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.runner.engine import train
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from dance.data import ImageData
-from dance.gan.output.folder import STEPS, interpolate, real_images
-from dance.gan.output.pictures import beside_png, column_names, columns_for
+from dance.gan.builtin.output.folder import STEPS, interpolate, real_images
+from dance.gan.builtin.output.pictures import beside_png, column_names, columns_for
 
 Image = pytest.importorskip("PIL.Image")
 

@@ -22,7 +22,7 @@ from torch.nn.utils import parameters_to_vector
 from dance.distributed.exchange import SimulatedExchange
 from dance.distributed.members import Members
 from dance.gan import attach
-from dance.gan.algorithms.acgan import ModelParallel
+from dance.gan.builtin.algorithms.acgan import ModelParallel
 
 AcGan = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "plain_ac_gan.py"))["AcGan"]
 make_sgd = partial(torch.optim.SGD, lr=0.2)

@@ -15,11 +15,11 @@ import pytest
 import torch
 
 from dance.errors import DanceError
-from dance.gan.output import pictures, report
-from dance.gan.output.progress import Progress, megabytes
-from dance.gan.output.report import RunWriter
-from dance.gan.output.sampling import write_sample
-from dance.gan.output.trained import TrainedGenerator
+from dance.gan.builtin.output import pictures, report
+from dance.gan.builtin.output.progress import Progress, megabytes
+from dance.gan.builtin.output.report import RunWriter
+from dance.gan.builtin.output.sampling import write_sample
+from dance.gan.builtin.output.trained import TrainedGenerator
 
 Image = pytest.importorskip("PIL.Image")
 

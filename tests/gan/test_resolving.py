@@ -14,11 +14,11 @@ import pytest
 import dance.gan
 from dance import cli
 from dance.gan import ExpertsConfig, FlganConfig, MdganConfig, RunConfig, run
-from dance.gan.config import ALGORITHMS
-from dance.gan.config.defaults import default_text
-from dance.gan.config.specs import SPECS
-from dance.gan.models.build import d_learning_rate, g_learning_rate
-from dance.gan.runner.resolving import Images, resolve
+from dance.gan.builtin.config import ALGORITHMS
+from dance.gan.builtin.config.defaults import default_text
+from dance.gan.builtin.config.specs import SPECS
+from dance.gan.builtin.models.build import d_learning_rate, g_learning_rate
+from dance.gan.builtin.runner.resolving import Images, resolve
 
 pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
@@ -137,7 +137,7 @@ def test_no_code_outside_of_the_algorithms_compares_with_one_of_their_names() ->
 def test_a_flag_with_its_printed_default_changes_neither_algorithm_nor_model(
     shape: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dance.gan.runner.resolving.resnet18", lambda: None)
+    monkeypatch.setattr("dance.gan.builtin.runner.resolving.resnet18", lambda: None)
 
     def chosen(*named: str) -> RunConfig:
         return resolve(RunConfig(), named, choose=True, images=Images(shape)).config

@@ -14,9 +14,9 @@ from dance.base.files import explain_write_errors
 from dance.cli.gans import train as command
 from dance.data import load
 from dance.gan import RunConfig
-from dance.gan.config.settings import AcganConfig
-from dance.gan.output import checkpoint
-from dance.gan.runner.engine import Result, train
+from dance.gan.builtin.config.settings import AcganConfig
+from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.runner.engine import Result, train
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan import AcganConfig, RunConfig, load_generator, run
-from dance.gan.config.validation import validate
-from dance.gan.models.build import discriminator
-from dance.gan.models.checks import check_models
-from dance.gan.models.losses import loss_named, r1_penalty
+from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.models.build import discriminator
+from dance.gan.builtin.models.checks import check_models
+from dance.gan.builtin.models.losses import loss_named, r1_penalty
 
 pytestmark = [pytest.mark.slow]
 

@@ -37,4 +37,6 @@ def test_released_modules_that_have_moved_have_a_stub() -> None:
     for surface in (ROOT / "tests" / "released").glob("*/surface.json"):
         modules = {name.partition(":")[0] for name in json.loads(surface.read_text())["names"]}
         for old in modules & MOVED_MODULES.keys():
-            assert (ROOT / "dance-stubs" / f"{old.removeprefix('dance.')}.pyi").exists(), old
+            assert (ROOT / "dance-stubs" / f"{old.removeprefix('dance.').replace('.', '/')}.pyi").exists(), (
+                old
+            )

@@ -36,7 +36,7 @@ from tiers import slow_except
 
 import dance
 from dance import cli
-from dance.gan.algorithms.acgan.recipes import read_recipes
+from dance.gan.builtin.algorithms.acgan.recipes import read_recipes
 from dance.patches import Follower, Publisher, apply
 
 pytestmark = [pytest.mark.processes, pytest.mark.released]

@@ -53,7 +53,7 @@ print(changes)
 @pytest.mark.parametrize(
     ("libraries", "patterns"),
     [
-        ("torch.distributed.fsdp", "dance/*/__init__.py dance/gan/attached/*.py"),
+        ("torch.distributed.fsdp", "dance/*/__init__.py dance/gan/attached/**/*.py"),
         pytest.param("torch.distributed.fsdp transformers.trainer", "dance/**/*.py", marks=pytest.mark.slow),
     ],
 )

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from dance.gan.attached.drift import DriftCorrection
-from dance.gan.attached.model_set import ModelSet
+from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.methods.local_sgd.drift import DriftCorrection
 from dance.local_sgd.learning_rate import RateScale
 
 PLACES = ["pre", "post", "global pre", "global post", "closure", "keyword closure"]

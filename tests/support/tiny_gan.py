@@ -7,9 +7,9 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-from dance.gan.algorithms.base import Algorithm
-from dance.gan.config import RunConfig
-from dance.gan.models import FlatModule
+from dance.gan.builtin.algorithms.base import Algorithm
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.models import FlatModule
 
 SHAPE = (1, 4, 8)
 BASE = RunConfig(layout="model-parallel", d_nodes=3, batch_size=5, latent=6, g_widths=(9,), d_widths=(8, 7))

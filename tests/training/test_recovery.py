@@ -33,10 +33,10 @@ import dance
 from dance.distributed.members import Members
 from dance.distributed.recovery import Recovery
 from dance.gan import AcganConfig, RunConfig, load_generator
-from dance.gan.config.specs import SPECS
-from dance.gan.runner.engine import train
-from dance.gan.runner.replica import GanReplica
-from dance.gan.runner.resolving import resolve
+from dance.gan.builtin.config.specs import SPECS
+from dance.gan.builtin.runner.engine import train
+from dance.gan.builtin.runner.replica import GanReplica
+from dance.gan.builtin.runner.resolving import resolve
 from dance.local_sgd import LocalSGD
 from dance.policy import Auto
 

@@ -12,54 +12,18 @@ Terms:
 - The *modes* of a request are the script's settings of the generator and its optimizer, such as ``eval()``.
 - A site's *pace* is the number of batches that it trains on per counted step.
 
-The modules, in order:
+**Begin with `methods/ac_gan.py`**, which tells one round. The files at this level are what a script calls:
+`attach`, then `builder`, `gan` and `loop`. Each folder imports only those below it:
 
-Both layouts
-    method                         what a run does to the networks and optimizers, as one value
-    arguments, builder, start      check the arguments, build the role, and agree where the run resumes
-    gan, loop, batches             the object that scripts use, and its loop over batches
-    role, stats                    the interface between that loop and a layout
-    model_set, weights, rng        the script's networks, their flat weights, and its random generators
-    checkpoints, checkpoint_files  automatic checkpoints
-    script_settings, schedules     what the script has changed before a resume, and its schedulers
-    loaders, stages                the true length of a loader, and a second `attach` of the same networks
-    resumption                     keeps the settings that a script has changed since its checkpoint
-    sector_marks                   keeps the sectors of a script that resumes by itself
-    network, recovery, codecs      process groups, and the codec for each kind of tensor
-    codec_choice                   keeps that codec steady on a steady link
-    watch, habits, stalls          warnings about scripts that would go wrong in silence
-    advice, report, attendance     measurements and progress lines for the log
-
-The model parallel layout, in which rank 0 (the G-Node) runs the generator for all sites
-    site, remote, stand_ins        a site, and its stubs of the generator and of its weights
-    remote_gradients               the generator's gradients as a site sees them
-    sharing                        chooses between discriminator_mean and the gossip of discriminators
-    frozen_weights                 the weights that gossip must leave alone
-    second_moments, site_norms     what else averaged discriminators need: Adam's state, and BatchNorm
-    blended_norms                  the BatchNorm layers before a discriminator's head
-    division                       the weights and groups by which the sites divide the noise
-    protocol, modes, records       the requests of a site
-    links, wire, trees             their encoding as bytes; tensor_batches and tensors compress them
-    g_node, served, standby        the G-Node, its generator, and its background thread
-    epoch_planner, requests        the epochs of the sites, and the requests that run together
-    forward, backward, failures    the generator's passes for many sites, and the errors of single ones
-    schedule, paces                whom the G-Node waits for, with extra steps
-    main_site, hosted              a rank 0 that is both the G-Node and a site
-
-The data parallel layout, in which every site trains a whole GAN
-    data_parallel                  decides when to average, and when an epoch ends
-    averager, shared_state         one round of averaging, and the tensors that it sends
-    round_advice, skew_meter       what the first rounds measure for the log
-    local_training                 the steps between two rounds, with drift
-    weight_parts, untrained        which weights travel: those that change, with or without an optimizer
-    summary_table                  carries the offsets of BatchNorm in the rounds
-    background_round               a round that runs while the site takes extra steps
-    round_threads                  its thread, and its deadlocks with the script's collectives
-    synchronous, shared_objects    the method "synchronous", and the objects that its new sites copy
-    unseen_steps                   its warning about steps that run no hooks, as in a CUDA graph
-    comparisons                    its warning about a discriminator that compares samples
-    comparison_probe               finds such a discriminator
-    sample_moments                 finds out whether the sites' samples differ
+    methods               one file or folder for each value of ``method``, and their registry
+    main_site             a rank 0 that is both kinds of node
+    g_node, d_node        the rank with the generator, and a site with data and a discriminator
+    protocol              what these two say to each other
+    sharing               how the discriminators combine: by gossip, or by a mean
+    saving                checkpoints
+    cluster, diagnostics  who takes part; warnings and progress lines
+    links                 messages as bytes, in codecs that suit the measured link
+    base                  the settings of a run, and the script's networks and loaders
 """
 
 from __future__ import annotations
@@ -75,15 +39,17 @@ from torch.optim import Optimizer
 from dance.base.patching import PatchSet
 from dance.base.spelling import choose_min_nodes
 from dance.distributed.members import Members
-from dance.gan.attached import arguments, stages
+from dance.gan.attached import stages
+from dance.gan.attached.base import arguments
+from dance.gan.attached.base.codecs import Setting
+from dance.gan.attached.base.role import MAIN_RANK
+from dance.gan.attached.base.rules import BatchNormSetting, Choice, Layout, MethodName, Rule
+from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.attached.batches import LoaderLengths
 from dance.gan.attached.builder import RoleBuilder
-from dance.gan.attached.codecs import Setting
+from dance.gan.attached.cluster.groups import runs_alone
 from dance.gan.attached.gan import AttachedGan
-from dance.gan.attached.method import BatchNormSetting, Choice, Layout, MethodName, Rule
-from dance.gan.attached.network import connect_from_environment, runs_alone
-from dance.gan.attached.role import MAIN_RANK
-from dance.gan.attached.sector_marks import SectorKind
+from dance.gan.attached.launchers import connect_from_environment
 
 __all__ = ["AttachedGan", "attach"]
 

@@ -1,8 +1,8 @@
 """Builds the role of this rank for `attach`, and moves it to the point at which the run continues.
 
 In the model parallel layout, rank 0 is the `GNode`, which runs the generator, and every other rank is a
-`Site` with data and a discriminator; a `MainSite` is a rank 0 that is both. In the data parallel layout every
-rank is a `Worker`. A process that runs alone has the plain `Role`.
+`DNode` with data and a discriminator; a `MainSite` is a rank 0 that is both. In the data parallel layout
+every rank is a `Worker`. A process that runs alone has the plain `Role`.
 
 In a fault-tolerant run a restarted rank can join a run in progress.
 """
@@ -21,25 +21,25 @@ from torch import nn
 from torch.jit._script import RecursiveScriptModule
 
 from dance.distributed.members import Members
-from dance.gan.attached.advice import estimate_averaging_nbytes, log_replicas
-from dance.gan.attached.arguments import Options, describe_settings
-from dance.gan.attached.checkpoint_files import CheckpointFiles
-from dance.gan.attached.discriminator_mean import MeanHub
-from dance.gan.attached.g_node import GNode
-from dance.gan.attached.habits import InputWatch, ParameterWatch
-from dance.gan.attached.links import Links
-from dance.gan.attached.main_site import MainSite
-from dance.gan.attached.model_set import ModelSet, ModelState
-from dance.gan.attached.network import Cluster, get_rank, runs_alone
-from dance.gan.attached.role import LOG, MAIN_RANK, Position, Progress, Role
-from dance.gan.attached.sector_marks import mark_optimizers, take_mark
-from dance.gan.attached.site import Site
-from dance.gan.attached.start import Start, Status, agree_on_start
-from dance.gan.attached.watch import ScriptWatch
+from dance.gan.attached.base.arguments import Options, describe_settings
+from dance.gan.attached.base.model_set import ModelSet, ModelState
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Progress, Role
+from dance.gan.attached.base.sector_marks import mark_optimizers, take_mark
+from dance.gan.attached.cluster.groups import Cluster, get_rank, runs_alone
+from dance.gan.attached.cluster.start import Start, Status, agree_on_start
+from dance.gan.attached.d_node.node import DNode
+from dance.gan.attached.diagnostics.advice import estimate_averaging_nbytes, log_replicas
+from dance.gan.attached.diagnostics.habits import InputWatch, ParameterWatch
+from dance.gan.attached.diagnostics.watch import ScriptWatch
+from dance.gan.attached.g_node.node import GNode
+from dance.gan.attached.links.peer_links import Links
+from dance.gan.attached.main_site.node import MainSite
+from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
+from dance.gan.attached.sharing.mean import MeanHub
 
 if TYPE_CHECKING:
-    from dance.gan.attached.checkpoints import Checkpoints
-    from dance.gan.attached.synchronous import SynchronousSite
+    from dance.gan.attached.methods.synchronous.site import SynchronousSite
+    from dance.gan.attached.saving.checkpoints import Checkpoints
 
 # The discriminators that a role of this process has trained. A later `attach` may come with new optimizers.
 _TRAINED_DISCRIMINATORS: WeakSet[nn.Module] = WeakSet()
@@ -79,7 +79,7 @@ class RoleBuilder:
 
     def load_checkpoint(self, folder: str | os.PathLike[str]) -> None:
         """Opens ``folder``, and loads this rank's networks from its newest checkpoint, if there is one."""
-        from dance.gan.attached.checkpoints import Checkpoints  # it loads local SGD
+        from dance.gan.attached.saving.checkpoints import Checkpoints  # it loads local SGD
 
         files = CheckpointFiles(folder, self.rank)
         models = self._select_trained_models()
@@ -114,7 +114,7 @@ class RoleBuilder:
         return start
 
     def _prepare_synchronous_site(self, cluster: Cluster, has_trained: bool) -> SynchronousSite:
-        from dance.gan.attached.synchronous import SynchronousSite  # it loads lowrank
+        from dance.gan.attached.methods.synchronous.site import SynchronousSite  # it loads lowrank
 
         site = SynchronousSite(
             self._generators,
@@ -159,12 +159,12 @@ class RoleBuilder:
         if self._synchronous_site is not None:
             self._synchronous_site.connect()
             return self._synchronous_site
-        from dance.gan.attached.data_parallel import Worker  # it loads local SGD
+        from dance.gan.attached.methods.local_sgd.worker import Worker  # it loads local SGD
 
         return Worker(self._generators, self._discriminators, self._progress, self._cluster, self._options)
 
     def _make_model_parallel_role(self, cluster: Cluster) -> Role:
-        """Returns a connected `Site`, or at rank 0 a `GNode` or a `MainSite`."""
+        """Returns a connected `DNode`, or at rank 0 a `GNode` or a `MainSite`."""
         generators = self._generators
         discriminators = self._discriminators
         options = self._options
@@ -172,7 +172,7 @@ class RoleBuilder:
         device = next(generators.modules[0].parameters()).device
         links = Links(self.rank, options.codecs, progress, device)
         if self.rank != MAIN_RANK:
-            site = Site(generators, discriminators, progress, cluster, links, options=options)
+            site = DNode(generators, discriminators, progress, cluster, links, options=options)
             cluster.start(site)
             return site
 
@@ -232,7 +232,7 @@ class RoleBuilder:
                 role.progress.epoch = role.run_epoch
             _warn_if_generator_is_behind(role, saved_step)
             self.checkpoints.load_role(role, is_exact=is_exact)
-        if isinstance(role, Site) and not is_exact:  # an exact resume has loaded the discriminator
+        if isinstance(role, DNode) and not is_exact:  # an exact resume has loaded the discriminator
             self._restore_discriminator(role)
         if role.takes_data and role.choice.has_replicas and not self.is_alone:
             log_replicas(self.rank)
@@ -248,7 +248,7 @@ class RoleBuilder:
                 f"began without it and are at step {role.progress.step}; stop them, and start all together"
             )
 
-    def _restore_discriminator(self, site: Site) -> None:
+    def _restore_discriminator(self, site: DNode) -> None:
         """Gives a site back the trained discriminator that it had before it connected, if that is better."""
         if self._discriminator_backup is None:
             return
@@ -263,7 +263,7 @@ class RoleBuilder:
         if self._options.is_model_parallel and self.rank != MAIN_RANK:
             # It warns if the site's data would reach rank 0 as an input of the generator.
             input_watch = InputWatch(self._generators.modules[0])
-        parameter_watch = ParameterWatch(self._discriminators) if isinstance(role, Site) else None
+        parameter_watch = ParameterWatch(self._discriminators) if isinstance(role, DNode) else None
         return ScriptWatch(role, input_watch, parameter_watch, owns_default_group=not self.is_alone)
 
 

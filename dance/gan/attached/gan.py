@@ -21,27 +21,27 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from dance.base.patching import PatchSet
 from dance.distributed.connections import link_stats
 from dance.errors import PeerError
-from dance.gan.attached.advice import log_method_change
-from dance.gan.attached.arguments import find_averaged_optimizer
-from dance.gan.attached.attendance import Attendance
+from dance.gan.attached.base.arguments import find_averaged_optimizer
+from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.rng import RandomState, get_random_state, set_random_state
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
 from dance.gan.attached.batches import Batches, LoaderLengths
-from dance.gan.attached.habits import (
+from dance.gan.attached.cluster.attendance import Attendance
+from dance.gan.attached.diagnostics.advice import log_method_change
+from dance.gan.attached.diagnostics.habits import (
     warn_about_idle_loop,
     warn_about_repeated_epochs,
     warn_main_skips_loop,
     warn_trains_alone,
 )
+from dance.gan.attached.diagnostics.report import Report
+from dance.gan.attached.diagnostics.watch import ScriptWatch
 from dance.gan.attached.loop import Loop
-from dance.gan.attached.model_set import ModelState
-from dance.gan.attached.report import Report
-from dance.gan.attached.resumption import Stateful
-from dance.gan.attached.rng import RandomState, get_random_state, set_random_state
-from dance.gan.attached.role import LOG, MAIN_RANK, Role
-from dance.gan.attached.watch import ScriptWatch
+from dance.gan.attached.saving.resumption import Stateful
 from dance.gan.noise.sectors import SectorState
 
 if TYPE_CHECKING:
-    from dance.gan.attached.checkpoints import Checkpoints
+    from dance.gan.attached.saving.checkpoints import Checkpoints
 
 _VERSION = 1
 # The errors of a script whose loop had no batch: an unset variable, len(None), None.dataset, the mean of no

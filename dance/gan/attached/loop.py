@@ -13,14 +13,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from dance.errors import PeerError, RunEndedError
+from dance.gan.attached.base.loaders import BatchCounts, EpochReader, Marker
+from dance.gan.attached.base.role import LOG, Position, Role
 from dance.gan.attached.continued_loader import ContinuedLoader
-from dance.gan.attached.habits import COUNT_STEPS
-from dance.gan.attached.loaders import BatchCounts, EpochReader, Marker
-from dance.gan.attached.role import LOG, Position, Role
-from dance.gan.attached.watch import ScriptWatch
+from dance.gan.attached.diagnostics.habits import COUNT_STEPS
+from dance.gan.attached.diagnostics.watch import ScriptWatch
 
 if TYPE_CHECKING:
-    from dance.gan.attached.checkpoints import Checkpoints
+    from dance.gan.attached.saving.checkpoints import Checkpoints
 
 _T = TypeVar("_T")
 

@@ -1,0 +1,1 @@
+from dance.gan.builtin.output import *

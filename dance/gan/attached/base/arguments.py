@@ -1,0 +1,386 @@
+"""Checks the arguments of `attach`, and describes them so that ranks and checkpoints can be compared."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import TypeVar, cast, get_args
+
+from torch import nn
+from torch.jit._script import RecursiveScriptModule
+from torch.optim import Optimizer
+
+from dance.batch_norm.finding import warn_about_scripted_norms
+from dance.codecs import Like
+from dance.gan.attached.base.codecs import Codecs, Setting
+from dance.gan.attached.base.model_set import ModelSet, list_head_norms
+from dance.gan.attached.base.role import USE_DATA_PARALLEL
+from dance.gan.attached.base.rules import (
+    MEAN_CODEC,
+    BatchNormSetting,
+    Choice,
+    Layout,
+    Method,
+    MethodName,
+    Rule,
+    may_spare_discriminators,
+    resolve_method,
+)
+from dance.gan.attached.base.sector_marks import SectorKind
+
+_ARGUMENT_ORDER = "the order is attach(generator, discriminator, g_optimizer, d_optimizer)"
+_COMPARISON_NUMEL = 1 << 16  # at which the sizes of codecs are compared
+_T = TypeVar("_T")
+# Checkpoints of version 0.6 and earlier lack these settings.
+LATER_SETTINGS = {"method": "auto", "batch_norm": "auto", "without": ""}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """The options of `attach` that the layouts need; its docstring explains them."""
+
+    choice: Choice
+    codecs: Codecs
+    gradient_codec: Like = "auto"  # the argument ``codec`` of the synchronous method, unparsed
+    noise_only: bool
+    main_has_data: bool  # always True in the data parallel layout, and in a process that runs alone
+    extra_steps: int
+    min_sites: int = 1
+    sectors: SectorKind | None = None
+
+    @cached_property
+    def method(self) -> Method:
+        """The method before the first batch has shown which noise the script uses."""
+        return resolve_method(self.choice)
+
+    @property
+    def layout(self) -> Layout:
+        return self.choice.layout
+
+    @property
+    def every(self) -> int | None:
+        return self.choice.every
+
+    @property
+    def is_model_parallel(self) -> bool:
+        return self.layout == "model-parallel"
+
+    @property
+    def steps_per_round(self) -> int:
+        """The steps between two exchanges of all ranks, unless ``every`` sets those of the discriminators."""
+        if self.is_model_parallel:
+            return self.every or 1
+        return self.method.every
+
+    @property
+    def max_lead_steps(self) -> int:
+        """The steps by which a rank of the same run may be ahead of the others."""
+        return self.steps_per_round + (self.extra_steps if self.is_model_parallel else 0)
+
+
+def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
+    """Returns the values that must be equal at all ranks, under the names that error messages show.
+
+    Tensors are listed by position, because their names may differ between ranks.
+    """
+    choice = options.choice
+    settings: dict[str, object] = {
+        "method": choice.name,
+        "layout": choice.layout,
+        "batch_norm": choice.batch_norm,
+        "without": " ".join(sorted(choice.without)),
+        "main_has_data": options.main_has_data,
+        "codec": str(options.gradient_codec if choice.name == "synchronous" else options.codecs),
+        "every": options.steps_per_round,
+        "extra_steps": options.extra_steps,
+        "number of tensors": len(models.tensors()),
+    }
+    for index, tensor in enumerate(models.tensors()):
+        settings[f"tensor #{index}"] = f"{tuple(tensor.shape)} {tensor.dtype}"
+    return settings
+
+
+@contextmanager
+def name_tensors_in_errors(generators: ModelSet, discriminators: ModelSet) -> Iterator[None]:
+    """Replaces labels such as "tensor #3" in a ValueError of the block by the tensors' local names."""
+    names_by_id = _name_tensors(generators, "generator") | _name_tensors(discriminators, "discriminator")
+    names_by_label = {}
+    for index, tensor in enumerate((generators + discriminators).tensors()):
+        if id(tensor) in names_by_id:
+            names_by_label[f"tensor #{index}"] = names_by_id[id(tensor)]
+
+    def replace_label(match: re.Match[str]) -> str:
+        label = match.group()
+        return names_by_label.get(label, label)
+
+    try:
+        yield
+    except ValueError as error:
+        if "tensor #" not in str(error):
+            raise
+        message = re.sub(r"tensor #\d+", replace_label, str(error))
+        raise ValueError(f"{message}. If a shape follows from the data, agree on one encoding") from None
+
+
+def _name_tensors(models: ModelSet, prefix: str) -> dict[int, str]:
+    """Returns the names of all parameters and buffers, by the `id` of the tensor."""
+    names = {}
+    for module in models.modules:
+        for name, tensor in (*module.named_parameters(prefix), *module.named_buffers(prefix)):
+            names[id(tensor)] = name
+    return names
+
+
+def make_model_set(
+    name: str, modules: nn.Module | Sequence[nn.Module], optimizers: Optimizer | Sequence[Optimizer]
+) -> ModelSet:
+    """Checks and bundles the arguments for the "generator" or the "discriminator", as ``name`` says."""
+    plain_optimizers = [unwrap_optimizer(optimizer) for optimizer in _to_list(optimizers)]
+    models = ModelSet(_to_list(modules), plain_optimizers)
+    _check_types(name, models.modules, nn.Module)
+    _check_types(name, models.optimizers, Optimizer)
+    _check_models(name, models)
+    return models
+
+
+def _check_types(name: str, values: Sequence[object], expected_type: type) -> None:
+    """Raises ValueError unless there is at least one value, and all are of ``expected_type``."""
+    if values and all(isinstance(value, expected_type) for value in values):
+        return
+    type_names = "nothing"
+    if values:
+        type_names = ", ".join(type(value).__name__ for value in values)
+    raise ValueError(
+        f"attach: expected a torch {expected_type.__name__} for the {name}, got {type_names}; "
+        f"{_ARGUMENT_ORDER}"
+    )
+
+
+def _check_models(name: str, models: ModelSet) -> None:
+    """Raises ValueError if the optimizers belong to other networks, or a layer cannot train over sites."""
+    parameter_ids: set[int] = set()
+    for module in models.modules:
+        parameter_ids.update(id(parameter) for parameter in module.parameters())
+    if not any(id(parameter) in parameter_ids for parameter in models.trained_parameters()):
+        raise ValueError(f"attach: the optimizer of the {name} has none of its parameters; {_ARGUMENT_ORDER}")
+    if any(nn.parameter.is_lazy(tensor) for tensor in models.tensors()):
+        raise ValueError(f"attach: the {name} has lazy layers; call it once before attach")
+    if any(isinstance(module, nn.parallel.DistributedDataParallel) for module in models.modules):
+        raise ValueError(f"attach: the {name} is wrapped in DistributedDataParallel; leave the wrapper out")
+
+
+def check_no_sync_batch_norm(name: str, models: ModelSet, method: MethodName) -> None:
+    """Raises ValueError if the networks have a layer that communicates by itself."""
+    if not any(isinstance(layer, nn.SyncBatchNorm) for layer in models.layers()):
+        return
+    remedy = "keep BatchNorm"
+    if method == "synchronous":
+        remedy += ', and pass batch_norm="exact" for the same statistics'
+    raise ValueError(f"attach: the {name} has SyncBatchNorm, which waits for all ranks; {remedy}")
+
+
+def check_scripted_networks(choice: Choice, generators: ModelSet, discriminators: ModelSet) -> None:
+    """Refuses or reports what the method cannot do to TorchScript."""
+    is_remote = choice.layout == "model-parallel"
+    if is_remote and isinstance(generators.modules[0], RecursiveScriptModule):  # a traced one takes hooks
+        raise ValueError(
+            "attach: the generator is TorchScript, whose calls cannot be sent to rank 0; wrap it in "
+            f"nn.Sequential, or {USE_DATA_PARALLEL}"
+        )
+    if choice.batch_norm != "local" and choice.name != "ac-gan":
+        models = generators if may_spare_discriminators(choice) else generators + discriminators
+        warn_about_scripted_norms(models.layers())
+
+
+def _to_list(value: _T | Sequence[_T]) -> list[_T]:
+    """Returns the items of a list or a tuple, and any other value as a list of one."""
+    if isinstance(value, (list, tuple)):
+        return list(value)
+    return [cast(_T, value)]
+
+
+def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
+    """Returns the optimizer inside a wrapper that passes its steps on.
+
+    Those are the wrappers of Accelerate and Lightning, and any that takes no hooks, such as that of Opacus.
+    """
+    if type(optimizer).__module__.startswith(("accelerate.", "lightning", "pytorch_lightning.")):
+        optimizer = getattr(optimizer, "optimizer", optimizer)
+    if _takes_hooks(optimizer):
+        return optimizer
+    inner = {value for value in getattr(optimizer, "__dict__", {}).values() if isinstance(value, Optimizer)}
+    is_wrapper = len(inner) == 1 and hasattr(optimizer, "param_groups")  # a scheduler has an optimizer, too
+    return unwrap_optimizer(inner.pop()) if is_wrapper else optimizer
+
+
+def _takes_hooks(optimizer: Optimizer) -> bool:
+    """Many wrappers do not initialize their base class."""
+    return hasattr(optimizer, "_optimizer_step_pre_hooks")
+
+
+def check_optimizers_take_hooks(models: ModelSet) -> None:
+    """Raises ValueError for an optimizer whose steps cannot be followed."""
+    for optimizer in models.optimizers:
+        if not _takes_hooks(optimizer):
+            raise ValueError(
+                f"attach: the optimizer {type(optimizer).__name__} has not called Optimizer.__init__, so it "
+                "takes no hooks; pass the optimizers inside of it, and keep stepping the wrapper"
+            )
+
+
+def find_averaged_optimizer(optimizer: Optimizer, models: ModelSet, choice: Choice) -> Optimizer:
+    """Checks the argument of `AttachedGan.average_gradients`, and returns it without wrappers."""
+    if choice.name != "synchronous":
+        raise ValueError(
+            f'attach: method="{choice.name}" does not average gradients; pass method="synchronous", or '
+            "leave out gan.average_gradients"
+        )
+    optimizer = unwrap_optimizer(optimizer)
+    if optimizer not in models.optimizers:
+        raise ValueError(
+            f"attach: gan.average_gradients got a {type(optimizer).__name__} that attach has not got; pass "
+            "one of the optimizers of the generator or the discriminator"
+        )
+    return optimizer
+
+
+def choose_layout(method: MethodName, layout: Layout | None) -> Layout:
+    """Returns the layout that the arguments of `attach` imply. Raises ValueError if they contradict."""
+    _check_one_of("method", method, get_args(MethodName))
+    if layout not in (None, *get_args(Layout)):
+        raise ValueError(f'attach: expected layout "model-parallel" or "data-parallel", got {layout!r}')
+    if method == "auto":
+        return layout or "model-parallel"
+    own_layout: Layout = "model-parallel" if method == "ac-gan" else "data-parallel"
+    if layout not in (None, own_layout):
+        raise ValueError(
+            f'attach: method="{method}" has the layout "{own_layout}", got {layout!r}; leave out the layout'
+        )
+    return own_layout
+
+
+def _check_one_of(name: str, value: object, values: Sequence[str]) -> None:
+    if value not in values:
+        listing = ", ".join(f'"{allowed}"' for allowed in values)
+        raise ValueError(f"attach: expected {name} to be one of {listing}, got {value!r}")
+
+
+def parse_rules(without: Rule | Collection[Rule]) -> frozenset[Rule]:
+    """Returns the rules that the argument ``without`` names. Raises ValueError for an unknown one."""
+    rules = list(without) if isinstance(without, Collection) and not isinstance(without, str) else [without]
+    for rule in rules:
+        _check_one_of("each rule in `without`", rule, get_args(Rule))
+    return frozenset(rules)
+
+
+def parse_codec(codec: Setting, method: MethodName) -> tuple[Codecs, Like]:
+    """Returns the codecs for the kinds of tensors, and that for the gradients of the synchronous method."""
+    if method != "synchronous":
+        return Codecs(codec), "auto"
+    if isinstance(codec, Mapping):
+        raise ValueError(
+            f'attach: method="synchronous" sends only gradients, got codec={codec!r}; pass one codec, such '
+            'as "auto", "lowrank:bits=1" or "none"'
+        )
+    return Codecs("auto"), codec
+
+
+def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelSet) -> Choice:
+    """Returns ``choice`` with what the method needs to know of the BatchNorm layers at the sites."""
+    is_model_parallel = choice.layout == "model-parallel"
+    site_models = discriminators if is_model_parallel else generators + discriminators
+    norms = site_models.list_batch_norms()
+    head_norms = list_head_norms(discriminators) if is_model_parallel else []
+    wrappers = [layer for layer in site_models.layers() if isinstance(layer, nn.DataParallel)]
+    has_replicas = any(len(wrapper.device_ids) > 1 for wrapper in wrappers)
+    return replace(
+        choice,
+        has_batch_norm=bool(norms),
+        has_generator_norms=not is_model_parallel and bool(generators.list_batch_norms()),
+        has_head_norms=bool(head_norms),
+        has_only_head_norms=len(head_norms) == len(norms),
+        has_replicas=bool(norms) and has_replicas and choice.name == choice.batch_norm == "auto",
+    )
+
+
+def find_coarse_codec(codecs: Codecs) -> str | None:
+    """Returns the codec that the script has set for discriminators, if it is too coarse for their mean."""
+    codec = codecs.fixed_codecs.get("discriminator", MEAN_CODEC)
+    is_coarse = codec.packet_nbytes(_COMPARISON_NUMEL) < MEAN_CODEC.packet_nbytes(_COMPARISON_NUMEL)
+    return str(codec) if is_coarse else None
+
+
+def check_method(options: Options) -> None:
+    """Raises ValueError if an option contradicts the method."""
+    choice = options.choice
+    _check_one_of("batch_norm", choice.batch_norm, get_args(BatchNormSetting))
+    if choice.batch_norm == "exact" and choice.name != "synchronous":
+        raise ValueError(
+            'attach: batch_norm="exact" needs sites that step together; pass method="synchronous", or leave '
+            "out batch_norm"
+        )
+    if choice.name != "auto" and options.extra_steps:
+        _refuse(choice, "waits for all sites in every step", f"extra_steps={options.extra_steps}")
+    if choice.name == "ac-gan" and choice.batch_norm == "all-sites":
+        _refuse(choice, "leaves the networks as they are", 'batch_norm="all-sites"')
+    if choice.name == "synchronous" and choice.every not in (None, 1):
+        _refuse(choice, "averages the gradients of every step", f"every={choice.every}")
+    if choice.name == "synchronous" and options.noise_only:
+        _refuse(choice, "has a generator at every site, and fetches no samples", "noise_only=True")
+
+
+def _refuse(choice: Choice, reason: str, argument: str) -> None:
+    raise ValueError(f'attach: method="{choice.name}" {reason}; leave out {argument}, or pass method="auto"')
+
+
+def check_arguments(every: int | None, weight: float | str, min_sites: int) -> None:
+    """Raises ValueError if one of these arguments of `attach` has an invalid value."""
+    if isinstance(min_sites, bool) or not isinstance(min_sites, int) or min_sites < 1:
+        raise ValueError(
+            f"attach: expected min_nodes or min_sites to be a number of sites, at least 1, got {min_sites!r}"
+        )
+    if every is not None and not (isinstance(every, int) and every >= 1):
+        raise ValueError(f"attach: expected `every` to be a number of batches, at least 1, got {every!r}")
+    if weight != "data" and (isinstance(weight, str) or not 0 < weight < math.inf):
+        raise ValueError(f'attach: expected a weight above 0 or "data", got {weight!r}')
+
+
+def check_min_sites(options: Options, world_size: int) -> None:
+    """Raises ValueError if a run of ``world_size`` ranks could never have enough sites."""
+    num_sites = world_size - (not options.main_has_data)
+    if num_sites < options.min_sites:
+        raise ValueError(
+            f"attach: min_nodes or min_sites is {options.min_sites}, but the run has only {num_sites} sites; "
+            "start more, or lower that number"
+        )
+
+
+def check_sectors(sectors: str | None) -> None:
+    """Raises ValueError unless ``sectors`` is a kind of sectors, or None."""
+    if sectors not in (None, "directions", "halves"):
+        raise ValueError(f'attach: expected sectors "directions", "halves" or None, got {sectors!r}')
+
+
+def check_extra_steps(extra_steps: int) -> None:
+    """Raises ValueError unless ``extra_steps`` is a count."""
+    if isinstance(extra_steps, bool) or not isinstance(extra_steps, int) or extra_steps < 0:
+        raise ValueError(f"attach: expected extra_steps to be a number of batches, got {extra_steps!r}")
+
+
+def check_one_generator(generators: ModelSet, discriminators: ModelSet) -> None:
+    """Raises ValueError unless the generator is one self-contained network, as the G-Node requires."""
+    parameter_ids = {id(parameter) for parameter in generators.modules[0].parameters()}
+    trains_others = any(id(parameter) not in parameter_ids for parameter in generators.trained_parameters())
+    if len(generators.modules) > 1 or len(generators.optimizers) > 1 or trains_others:
+        raise ValueError(
+            "attach: the G-Node serves one generator with one optimizer, but this script trains a second "
+            f"generator or an encoder with it; list them all as `generator`, and {USE_DATA_PARALLEL}"
+        )
+    if any(id(tensor) in parameter_ids for tensor in discriminators.tensors()):
+        raise ValueError(
+            f"attach: the generator shares parameters with the discriminator; {USE_DATA_PARALLEL}"
+        )

@@ -1,0 +1,111 @@
+"""The codecs that are safe for each kind of tensor, and the choice among them for a link.
+
+The kinds of tensors are the generator's "input", its output ("sample" or "image"), the gradient at that
+output ("feedback"), the weights of the "discriminator", and those of the whole "model" in the data parallel
+layout. A coarser codec sends fewer bits.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import TypeAlias
+
+from dance.bandwidth import LinkEstimate
+from dance.codecs import Codec, Like, Uncompressed
+from dance.codecs import codec as to_codec
+from dance.distributed.connections import estimate_path
+from dance.gan.attached.base.codec_choice import CodecChoice
+
+Setting: TypeAlias = "Like | Mapping[str, Like]"
+
+# From finest to coarsest. Samples with two or more spatial dimensions are images; tables and signals are not.
+SAFE_CODECS = {
+    "input": ("none", "fp16", "int8"),
+    "sample": ("none", "fp16", "int8"),
+    "image": ("none", "fp16", "int8", "int4"),
+    "feedback": ("none", "int8", "eden:bits=4", "eden:bits=2"),
+    "discriminator": ("none", "int8", "eden:bits=3", "eden:bits=1"),
+}
+MODEL = "model"  # the kind of the data parallel layout, for which LocalSGD makes the choice
+_COARSEST_FOR_MODEL = "eden:bits=3"
+_KINDS = (*SAFE_CODECS, MODEL)
+_STEP_TIME_SHARE = 0.03  # of a step's time, which the tensors of one kind may spend on a link
+_PACING_ROUND_TRIPS = 0.4  # TCP spreads even a short message over this time, so fewer bits gain nothing
+_COMPARISON_NUMEL = 1 << 16  # at which the sizes of codecs are compared
+
+
+class Codecs:
+    """The argument ``codec`` of `attach`: "auto", the coarsest codec to use, or a codec for each kind."""
+
+    def __init__(self, setting: Setting) -> None:
+        self.fixed_codecs = _parse_setting(setting)
+        """The codecs that the user has set, by kind. The others follow the speed of the link."""
+        self._candidates = {kind: [*map(to_codec, texts)] for kind, texts in SAFE_CODECS.items()}
+        # By kind, octave of the size, and receivers.
+        self._choices: dict[tuple[str, int, tuple[int, ...]], CodecChoice] = defaultdict(CodecChoice)
+
+    def __str__(self) -> str:
+        if not self.fixed_codecs:
+            return "auto"
+        return " ".join(f"{kind}={codec}" for kind, codec in sorted(self.fixed_codecs.items()))
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether nothing is compressed."""
+        return all(isinstance(self.fixed_codecs.get(kind), Uncompressed) for kind in SAFE_CODECS)
+
+    def get_coarsest(self, kind: str) -> Codec:
+        """Returns the codec of ``kind`` on a slow link."""
+        if kind in self.fixed_codecs:
+            return self.fixed_codecs[kind]
+        if kind in SAFE_CODECS:
+            return to_codec(SAFE_CODECS[kind][-1])
+        return to_codec(_COARSEST_FOR_MODEL)
+
+    def choose(
+        self, kind: str, numel: int, links: Mapping[int, LinkEstimate | None], step: int, step_s: float | None
+    ) -> Codec:
+        """Returns the finest codec in which ``numel`` elements cross ``links`` in a small share of a step.
+
+        ``links`` has the estimated speed towards each receiver, and ``step_s`` is the duration of a step.
+        Until all of these are measured, the result is the coarsest codec. A codec that the user has set
+        always wins. `CodecChoice` keeps noise from changing the result.
+        """
+        estimates = [link for link in links.values() if link is not None]
+        if kind in self.fixed_codecs or not step_s or not estimates or len(estimates) < len(links):
+            return self.get_coarsest(kind)
+        budget_s = _STEP_TIME_SHARE * step_s
+        path = estimate_path(group=None)  # the TCP measurements of the connections to other machines
+        if path is not None and path.is_distant:
+            budget_s = max(budget_s, _PACING_ROUND_TRIPS * path.round_trip_s)
+        candidates = self._candidates[kind]
+        sizes = [codec.packet_nbytes(numel) for codec in candidates]
+        times_s = [max(link.predict_s(num_bytes) for link in estimates) for num_bytes in sizes]
+        choice = self._choices[kind, numel.bit_length(), tuple(links)]
+        return candidates[choice.choose(times_s, budget_s, step)]
+
+
+def _parse_setting(setting: Setting) -> dict[str, Codec]:
+    """Returns the codecs of the kinds that ``setting`` does not leave to "auto"."""
+    if isinstance(setting, Mapping):
+        unknown_kinds = setting.keys() - set(_KINDS)
+        if unknown_kinds:
+            kinds = ", ".join(_KINDS)
+            raise ValueError(
+                f"attach: codec has the key {min(unknown_kinds)!r}; the kinds of tensors are {kinds}"
+            )
+        return {kind: to_codec(codec) for kind, codec in setting.items() if codec != "auto"}
+    if setting == "auto":
+        return {}
+    return _limit_to_safe_codecs(to_codec(setting))
+
+
+def _limit_to_safe_codecs(codec: Codec) -> dict[str, Codec]:
+    """Returns ``codec`` for every kind that tolerates it, and the coarsest safe codec for the others."""
+    codecs = dict.fromkeys(_KINDS, codec)
+    for kind, safe_codecs in SAFE_CODECS.items():
+        coarsest_codec = to_codec(safe_codecs[-1])
+        if codec.packet_nbytes(_COMPARISON_NUMEL) < coarsest_codec.packet_nbytes(_COMPARISON_NUMEL):
+            codecs[kind] = coarsest_codec
+    return codecs

@@ -1,0 +1,196 @@
+"""Carries a script's settings of the generator and its optimizer to the rank that runs them.
+
+A script calls ``generator.eval()`` or changes a learning rate at its site, but the real generator is at the
+G-Node. So each request includes the modes. Only plain values can travel: numbers, strings, booleans and None.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from typing import NoReturn, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from dance.gan.attached.base.role import USE_DATA_PARALLEL
+from dance.gan.attached.base.trees import DTYPES, PLAIN_TYPES
+
+Hyperparameters: TypeAlias = list[dict[str, object]]  # an optimizer's `param_groups` without the parameters
+
+
+@dataclass(frozen=True)
+class CallModes:
+    """Training mode, frozen parameters, autocast, and plain attributes such as a temperature."""
+
+    training: list[bool]  # per module
+    requires_grad: list[bool]  # per parameter
+    attributes: list[tuple[int, str, object]]  # the module's index, the name, and the value set since attach
+    autocast_dtype: str | None
+    is_grad_enabled: bool
+
+
+class Modes:
+    """Reads the `CallModes` of a generator at a site, and applies them at the G-Node."""
+
+    def __init__(self, generator: nn.Module) -> None:
+        self._generator = generator
+        self._modules = list(generator.modules())
+        self._parameters = list(generator.parameters())
+        self._device_type = self._parameters[0].device.type
+        self._initial_attributes = [dict(vars(module)) for module in self._modules]
+        self._initial_parts = _list_parts(generator)
+
+    def read(self) -> CallModes:
+        """Returns the modes at a site. Raises RuntimeError for changes that cannot travel."""
+        attributes = self._read_changed_attributes()
+        parts = _list_parts(self._generator)
+        if list(map(id, parts)) != list(map(id, self._initial_parts)):
+            _refuse_replacement("a layer or a tensor")
+        return replace(self.read_flags(), attributes=attributes)
+
+    def read_flags(self) -> CallModes:
+        """Returns the modes without the attributes."""
+        autocast_dtype = None
+        if torch.is_autocast_enabled(self._device_type):
+            autocast_dtype = str(torch.get_autocast_dtype(self._device_type)).removeprefix("torch.")
+        return CallModes(
+            training=[bool(module.training) for module in self._modules],
+            requires_grad=[parameter.requires_grad for parameter in self._parameters],
+            attributes=[],
+            autocast_dtype=autocast_dtype,
+            is_grad_enabled=torch.is_grad_enabled(),
+        )
+
+    def _read_changed_attributes(self) -> list[tuple[int, str, object]]:
+        """Returns the module index, name and value of every public attribute that was set since `attach`."""
+        attributes = []
+        for index, module in enumerate(self._modules):
+            initial_attributes = self._initial_attributes[index]
+            for name, value in vars(module).items():
+                if value is initial_attributes.get(name) or not _is_setting(name):
+                    continue
+                if type(value) not in PLAIN_TYPES:
+                    _refuse_replacement(f"the attribute {name!r}")
+                attributes.append((index, name, value))
+        return attributes
+
+    def drop_current_attributes(self, modes: CallModes) -> CallModes:
+        """Returns ``modes`` without the attributes that the generator at the G-Node has already."""
+        attributes = []
+        for index, name, value in modes.attributes:
+            current_value = vars(self._modules[index]).get(name)
+            if _is_plain_change(current_value, value):
+                attributes.append((index, name, value))
+        return replace(modes, attributes=attributes)
+
+    def freeze(self, modes: CallModes) -> None:
+        """Freezes the parameters that a site has frozen, and no others."""
+        for parameter, requires_grad in zip(self._parameters, modes.requires_grad, strict=True):
+            parameter.requires_grad_(requires_grad)
+
+    @contextmanager
+    def apply(self, modes: CallModes) -> Iterator[None]:
+        """Gives the generator a site's training mode, attributes, autocast and grad mode, within a block."""
+        with ExitStack() as stack:
+            for module, training in zip(self._modules, modes.training, strict=True):
+                if module.training is not training:
+                    _override_attribute(module, "training", training, stack)
+            for index, name, value in modes.attributes:
+                if _is_setting(name):
+                    _override_attribute(self._modules[index], name, value, stack)
+            if modes.autocast_dtype is not None:
+                stack.enter_context(torch.autocast(self._device_type, DTYPES[modes.autocast_dtype]))
+            stack.enter_context(torch.set_grad_enabled(modes.is_grad_enabled))
+            yield
+
+
+def read_hyperparameters(optimizer: Optimizer) -> Hyperparameters:
+    """Returns the learning rates and other numbers of each group, which a site's schedulers set."""
+    groups = []
+    for group in optimizer.param_groups:
+        hyperparameters = {name: value for name, value in group.items() if _is_hyperparameter(value)}
+        groups.append(hyperparameters)
+    return groups
+
+
+def check_hyperparameters(optimizer: Optimizer, new_groups: Hyperparameters) -> None:
+    """Raises ValueError if a step with a site's ``new_groups`` would fail, or spoil the weights."""
+    if len(new_groups) != len(optimizer.param_groups):
+        raise ValueError(
+            f"attach: the generator's optimizer has {len(new_groups)} groups at this site, and "
+            f"{len(optimizer.param_groups)} at rank 0; add groups at all ranks, before attach"
+        )
+    for group, new_group in zip(optimizer.param_groups, new_groups, strict=True):
+        for name, value in new_group.items():
+            if not _can_replace(group.get(name), value):
+                raise ValueError(
+                    f"attach: the generator's optimizer has {name}={value!r} at this site; expected a value "
+                    f"such as {group[name]!r}"
+                )
+
+
+def _can_replace(old_value: object, new_value: object) -> bool:
+    """Returns whether numbers stay numbers, and tuples keep their length."""
+    if isinstance(old_value, tuple):
+        if not isinstance(new_value, tuple) or len(new_value) != len(old_value):
+            return False
+        return all(map(_can_replace, old_value, new_value))
+    if type(old_value) not in (int, float) or isinstance(new_value, Tensor):
+        return True
+    return isinstance(new_value, (int, float)) and (new_value == old_value or math.isfinite(new_value))
+
+
+def set_hyperparameters(optimizer: Optimizer, new_groups: Hyperparameters) -> None:
+    """Updates each group of ``optimizer`` from the matching one of ``new_groups``, except its parameters."""
+    for group, new_group in zip(optimizer.param_groups, new_groups, strict=True):
+        group.update(drop_params(new_group))
+
+
+def drop_params(group: dict[str, object]) -> dict[str, object]:
+    """Returns a copy of an optimizer's group without its list of parameters."""
+    return {name: value for name, value in group.items() if name != "params"}
+
+
+def _is_hyperparameter(value: object) -> bool:
+    """Returns whether ``value`` is plain, a tensor, or a tuple of those, such as Adam's betas."""
+    if isinstance(value, tuple):
+        return all(map(_is_hyperparameter, value))
+    return isinstance(value, (*PLAIN_TYPES, Tensor))
+
+
+def _override_attribute(module: nn.Module, name: str, value: object, stack: ExitStack) -> None:
+    """Sets a plain attribute until ``stack`` closes."""
+    attributes = vars(module)
+    old_value = attributes.get(name)
+    if _is_plain_change(old_value, value):
+        stack.callback(attributes.__setitem__, name, old_value)
+        attributes[name] = value
+
+
+def _is_plain_change(old_value: object, new_value: object) -> bool:
+    """Returns whether both values are plain, and differ. A site may not replace anything else."""
+    return type(old_value) in PLAIN_TYPES and type(new_value) in PLAIN_TYPES and new_value != old_value
+
+
+def _is_setting(name: str) -> bool:
+    """Returns whether an attribute is the user's.
+
+    "training" travels separately, and `attach` sets "forward".
+    """
+    return name not in ("training", "forward") and not name.startswith("_")
+
+
+def _list_parts(generator: nn.Module) -> list[object]:
+    """Returns the layers and tensors of ``generator``, whose identities reveal a replacement."""
+    return [*generator.modules(), *generator.parameters(), *generator.buffers()]
+
+
+def _refuse_replacement(part: str) -> NoReturn:
+    raise RuntimeError(
+        f"attach: this site has replaced {part} of the generator, but only numbers and strings reach the "
+        f"G-Node; do that before attach, or {USE_DATA_PARALLEL}"
+    )

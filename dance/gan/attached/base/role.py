@@ -1,0 +1,191 @@
+"""The interface between the training loop and a layout, and the counters of a run's progress."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from dance.batch_norm import AllSitesNorm
+from dance.gan.attached.base.model_set import ModelSet, ModelState
+from dance.gan.attached.base.rules import Choice, Method, resolve_method
+from dance.gan.attached.base.stats import RankStats
+from dance.gan.noise.sectors import Sectors
+
+LOG = logging.getLogger("dance.gan")
+MAIN_RANK = 0
+# Two remedies that many error messages end with.
+USE_DATA_PARALLEL = (
+    'pass method="synchronous" or layout="data-parallel" to attach, which keep a whole GAN at every site'
+)
+GIVE_MAIN_DATA = "pass main_has_data=True to attach, and give rank 0 a loader"
+
+
+@dataclass
+class Progress:
+    """The number of epochs that have ended at this rank, and the number of steps since the run began."""
+
+    epoch: int = 0
+    step: int = 0
+
+
+class EpochAndStep(NamedTuple):
+    """A point in a run. Later points compare greater."""
+
+    epoch: int
+    step: int
+
+
+@dataclass(frozen=True)
+class Position:
+    """The point at which a checkpoint was saved, and at which a resumed run continues."""
+
+    epoch: int = 0
+    step: int = 0
+    batch: int = 0  # how many batches of that epoch are done
+    is_interrupted: bool = False  # whether another batch had begun
+    has_data: bool = False  # whether the rank had trained on a batch in its latest epoch
+
+    @property
+    def started_steps(self) -> int:
+        """The number of steps, including an interrupted one."""
+        return self.step + 1 if self.is_interrupted else self.step
+
+    def sort_key(self) -> tuple[int, bool, int, int]:
+        """Returns a key by which the most advanced position is the greatest.
+
+        If all sites raise an exception, a rank without data mistakes that for the end of the epoch. So at
+        equal steps, the position of a rank with data wins.
+        """
+        return self.started_steps, self.has_data, self.epoch, self.batch
+
+
+class Role:
+    """The part that a rank plays in a layout. This base class trains alone, in a single process."""
+
+    takes_data = True
+    """Whether this role trains on a loader if the script passes one."""
+    is_late = False
+    """Whether the current batch is an extra step, taken while this rank waits for slower ones."""
+    skips_steps = False
+    """Whether slow ranks get fewer batches than the others."""
+    must_follow = False
+    """Whether this rank's last request has failed, and the other sites cannot go on if it leaves."""
+    choice = Choice(name="auto", layout="model-parallel", is_alone=True)
+    """The arguments that select the method. The builder sets them."""
+
+    def __init__(self, models: ModelSet, progress: Progress) -> None:
+        self.models = models
+        self.progress = progress
+        self.sectors = Sectors()
+        """How much each site counts (``weights``, by rank), and its part of the noise distribution."""
+        self.norm = AllSitesNorm([])
+        """The BatchNorm layers that see all sites, whose offsets are in every checkpoint."""
+        self.site_waits: dict[int, float] = {}
+        """At rank 0, the seconds that each site has waited for others; the slowest one waits least."""
+        self.site_paces: dict[int, float] = {}
+        """With extra steps, the batches that each site has lately trained on per step."""
+        self.site_steps = Counter[int]()
+        """The steps in which each site has trained, if this role counts them."""
+        self.run_epoch = 0
+        """The epoch of the other ranks when this one last joined them; it skips the earlier ones."""
+        self.has_joined = False
+        """Whether this rank has taken its weights from a run in progress."""
+        self.was_absent = False
+        """Whether the others have gone on without this rank since the beginning of its last batch."""
+
+    @property
+    def is_behind_run(self) -> bool:
+        """Whether the other ranks have already ended this rank's epoch, so that it has to skip it."""
+        return self.progress.epoch < self.run_epoch
+
+    @property
+    def is_main_a_site(self) -> bool:
+        """Whether rank 0 has reported to its peers that it has data."""
+        return MAIN_RANK in self.sectors.weights
+
+    @property
+    def has_discriminator_offsets(self) -> bool:
+        """Whether the BatchNorm of the discriminators has offsets, here or at another site."""
+        return False
+
+    @property
+    def method(self) -> Method:
+        """What the run does. It is final once the first batch has shown the noise."""
+        method = resolve_method(self.choice, self.sectors, has_offsets=self.has_discriminator_offsets)
+        if self.choice.has_replicas:
+            method = replace(method, batch_norm="local", blending=False)
+        return self.complete_method(method)
+
+    def complete_method(self, method: Method) -> Method:
+        """Returns ``method`` with what only this role knows, for the log, the statistics and the checkpoints.
+
+        It is called in every batch, and a changed result is logged again.
+        """
+        return method
+
+    def share_objects(self, objects: Mapping[str, object]) -> None:
+        """Takes the objects that the script has registered, in case a site that joins should copy them."""
+
+    def begin_epoch(self, length: int, weight: float) -> int | None:
+        """Begins an epoch with a loader of at least ``length`` batches; ``weight`` is 0 without data.
+
+        Returns the step up to which the epoch lasts at least, or None if this rank has nothing to do in it.
+        """
+        return self.progress.step + length
+
+    def advance(self, is_done: bool) -> bool:
+        """Does the communication that is due before the next batch, and returns whether the epoch is over.
+
+        ``is_done`` says that this rank needs no more batches. The epoch is over once all ranks are done.
+        """
+        return is_done
+
+    def notice_batch(self, samples: Tensor | None) -> None:
+        """Takes the first floating-point tensor of the batch that the script is about to train on."""
+
+    def average_gradients(self, optimizer: Optimizer) -> None:
+        """Gives one of the optimizers the mean gradient of all sites, if the method has such a mean."""
+
+    def count_step(self) -> None:
+        """Moves to the step of this rank's next batch."""
+        self.progress.step += 1
+
+    def raise_failure(self) -> None:
+        """Raises the error that a request of this rank has caused elsewhere, if the script has not had it."""
+
+    def start_following(self, *, failed: bool) -> None:
+        """Notes that the script has ended. This rank passes through epochs as long as it `must_follow`."""
+
+    def abandon_epoch(self) -> None:
+        """Notes that the script takes no more batches from the iterator that it holds. `advance` follows."""
+
+    def leave_epoch(self) -> bool | None:
+        """Takes the place of `advance` when the script leaves its loop by ``break`` or an exception.
+
+        It must not block for long. It returns whether the epoch is over, or None if it has not told the other
+        ranks yet, so that `advance` must still be called for this step.
+        """
+        return self.advance(is_done=True)
+
+    def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
+        """Reacts, once, to an optimizer that `attach` has not got, but that steps others in the loop."""
+
+    def state_dict(self) -> ModelState:
+        """Returns the state of the networks. Subclasses add the state of their communication."""
+        return self.models.state_dict()
+
+    def load_state_dict(self, state: ModelState) -> None:
+        """Loads a state of the same role. A rank that has joined a run keeps its newer weights."""
+        self.models.load_state_dict(state, load_weights=not self.has_joined)
+
+    def stats(self) -> RankStats:
+        return {"bytes_sent": 0, "raw_bytes": 0, "wait_s": 0.0, "codecs": {}, "nodes": (MAIN_RANK,)}
+
+    def close(self, *, failed: bool) -> None:
+        """Leaves the run; without waiting for anyone if the script has ``failed``."""

@@ -1,0 +1,5 @@
+"""Which ranks take part in a run.
+
+They first agree where the run resumes (`start`). If a site is lost or returns, `recovery` forms a new group,
+and `groups.Cluster` repeats the interrupted work.
+"""

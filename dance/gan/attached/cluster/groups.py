@@ -1,0 +1,198 @@
+"""The process groups of `attach`: a fixed one, or one that is formed anew when ranks are lost or return.
+
+A run is fault tolerant if it has `Members`. After a change `Recovery` rebuilds a replica, which here is the
+G-Node, a site, or `LocalSGD`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import TypedDict, TypeVar
+
+import torch.distributed as dist
+from torch.distributed.rendezvous import rendezvous
+
+from dance.base.site_names import is_invited
+from dance.distributed.freeing import free_in_background
+from dance.distributed.members import Group, Members, agree_on_interface
+from dance.distributed.meters import add_carrier
+from dance.distributed.recovery import AbortError, Replica, Roster
+from dance.distributed.torch_internals import (
+    PrefixStore,
+    batch_address_reads,
+    default_group,
+    get_store,
+)
+from dance.errors import PeerError
+from dance.gan.attached.base.arguments import Options, check_min_sites
+from dance.gan.attached.base.role import MAIN_RANK, Progress
+from dance.gan.attached.cluster.attendance import Attendance
+from dance.gan.attached.cluster.recovery import GanRecovery
+
+_HEARTBEAT_MARGIN = 2.0  # a heartbeat may take this many times as long as the last message
+_T = TypeVar("_T")
+
+
+class SiteStatus(TypedDict):
+    """The progress that a site reports when a new group forms."""
+
+    round: int  # the step, under the name that `Recovery` reads
+
+
+class MainStatus(SiteStatus):
+    """The progress that rank 0 reports; sites that join take their epoch from it."""
+
+    epoch: int
+
+
+class Cluster:
+    """The group of a rank. It repeats work that a lost site has interrupted."""
+
+    def __init__(
+        self, members: Members | None, settings: Mapping[str, object], options: Options, progress: Progress
+    ) -> None:
+        self.node = get_rank(members)
+        self.start_step = 0
+        """The step at which the ranks have agreed to resume."""
+        self.recovery: GanRecovery | None = None
+        self.attendance = Attendance()
+        self._options = options
+        self._progress = progress
+        self._fixed_group: Group | None = None
+        if members is not None:
+            self.recovery = GanRecovery(members, settings, options, self._get_step, self.attendance)
+
+    def _get_step(self) -> int:
+        return max(self.start_step, self._progress.step)
+
+    @property
+    def group(self) -> Group:
+        """The current group."""
+        if self.recovery is not None:
+            return self.recovery.roster.group
+        assert self._fixed_group is not None
+        return self._fixed_group
+
+    @property
+    def has_missed_end(self) -> bool:
+        """Whether the others have ended the run without this rank."""
+        return self.recovery is not None and self.recovery.has_missed_end
+
+    def form_fixed_group(self) -> Group:
+        """Connects all ranks of a run without members."""
+        check_min_sites(self._options, dist.get_world_size())
+        nodes = tuple(range(dist.get_world_size()))
+        message_group = new_gloo_group()
+        add_carrier(default_group(), message_group, nodes)
+        self._fixed_group = Group(
+            generation=0, nodes=nodes, process_group=default_group(), second_group=message_group
+        )
+        self.attendance.record_group(0, self._fixed_group.nodes)
+        return self._fixed_group
+
+    def start(self, replica: Replica) -> None:
+        """Gives the first group to ``replica``."""
+        if self.recovery is None:
+            replica.rebuild(Roster(group=self.group, statuses={}, joined=self.group.nodes, settings={}))
+        else:
+            self.recovery.attach(replica)
+
+    def run(self, work: Callable[[], _T]) -> _T:
+        """Returns the result of ``work``, which is repeated if a lost site interrupts it."""
+        if self.recovery is None:
+            return work()
+        return self.recovery.run(work)
+
+    def end_run(self, last_work: Callable[[], None]) -> None:
+        """Does ``last_work`` for the ranks that can still be reached, and ends the run."""
+        recovery = self.recovery
+        if recovery is not None:
+            recovery.needs_site = False
+            recovery.check = partial(_check_contact, recovery.members)
+        with suppress(PeerError):
+            self.run(last_work)
+        if recovery is not None:
+            recovery.members.end_run(resumable=True)
+
+    def record_checkpoint(self, step: int) -> None:
+        """Notes that this rank has the generator of ``step`` on disk, so that a restart waits for it."""
+        if self.recovery is not None:
+            self.recovery.members.record_checkpoint(step)
+
+    def allow_heartbeat_delay(self, wait_s: float) -> None:
+        """Extends the timeout of heartbeats after a message took ``wait_s``, since they share its link."""
+        if self.recovery is not None:
+            self.recovery.members.allow(_HEARTBEAT_MARGIN * wait_s)
+
+    def check_membership(self) -> None:
+        """Raises PeerError if a node is lost or asks to join."""
+        if self.recovery is not None and self.recovery.changed():
+            raise PeerError("attach: the nodes have changed")
+
+    def close(self, *, finished: bool) -> None:
+        """Leaves the group. The run stays resumable, since only the script knows its number of epochs."""
+        if self.recovery is not None:
+            self.recovery.members.close(finished=finished, resumable=True)
+        elif self._fixed_group is not None:
+            destroy_group(self._fixed_group.message_group)
+            self._fixed_group = None
+
+
+def _check_contact(members: Members) -> None:
+    if members.is_cut_off() or len(members.alive()) == 1:
+        raise AbortError("attach: no site is left")
+
+
+def runs_alone(members: Members | None) -> bool:
+    """Returns whether this process is the only rank of the run."""
+    if members is not None:
+        return False
+    return not dist.is_initialized() or dist.get_world_size() == 1
+
+
+def get_rank(members: Members | None) -> int:
+    """Returns the rank that this process was started with, which stays the same when others are lost."""
+    return dist.get_rank() if members is None else members.node
+
+
+@batch_address_reads()
+def init_default_group() -> None:
+    """Forms the default group from torchrun's variables, on the interface that leads to the other ranks."""
+    # In a run that sites enter with `dance join`, a tunnel gives gloo its address.
+    if is_invited():
+        dist.init_process_group("gloo")
+        return
+    store, rank, world_size = next(rendezvous("env://"))
+    agree_on_interface(store, rank, world_size)
+    group_store = PrefixStore("default_pg", store)  # as torch does with a store that it has opened itself
+    dist.init_process_group("gloo", store=group_store, rank=rank, world_size=world_size)
+
+
+@batch_address_reads()
+def new_gloo_group() -> dist.ProcessGroup:
+    """Returns a gloo group of all ranks, on the interface that leads to the others. Every rank calls it."""
+    if not is_invited():
+        agree_on_interface(get_store(), dist.get_rank(), dist.get_world_size())
+    group: dist.ProcessGroup = dist.new_group(backend="gloo")
+    return group
+
+
+def destroy_group(group: dist.ProcessGroup) -> None:
+    """Frees a group that `attach` has made, unless the script has destroyed all groups."""
+    if dist.is_initialized():
+        with suppress(ValueError):
+            dist.destroy_process_group(group)
+        free_in_background(group)
+
+
+def check_main_is_present(roster: Roster) -> None:
+    """Raises AbortError if the G-Node is lost, or was restarted without the generator of a running run."""
+    has_begun = any(status["round"] for status in roster.statuses.values())
+    was_restarted = has_begun and MAIN_RANK not in roster.statuses  # a new process has no status yet
+    if MAIN_RANK not in roster.nodes or was_restarted:
+        raise AbortError(
+            "attach: the G-Node (rank 0) was lost, and the generator with it; start all ranks again, and "
+            "resume with checkpoints=FOLDER or gan.load_state_dict"
+        )

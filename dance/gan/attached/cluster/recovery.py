@@ -1,0 +1,155 @@
+"""`GanRecovery`: the `Recovery` of both layouts, which keeps a rank from before a restart out of the new run.
+
+A rank that was dropped may wake up after the others have restarted from their checkpoints. Their rounds are
+then no longer comparable, so the ranks compare the steps of the GAN. It also ends a run that has fewer than
+``min_sites`` sites left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import TypeVar
+
+import torch
+
+from dance.distributed.members import Group, Members
+from dance.distributed.recovery import AbortError, Recovery, Replica, Roster
+from dance.distributed.settings_check import gather_directly
+from dance.errors import RunEndedError
+from dance.gan.attached.base.arguments import Options
+from dance.gan.attached.base.role import LOG, MAIN_RANK
+from dance.gan.attached.cluster.attendance import Attendance
+from dance.gan.noise.sectors import Sectors
+
+_WAIT_S = 600.0  # for sites to start, and for one to return if none is left
+_HAS_LEFT = "it has left"  # the reason of `Members.lost` for a node that has closed
+_T = TypeVar("_T")
+
+
+class GanRecovery(Recovery):
+    """Regroups the ranks of `attach`. ``get_step`` returns the step of this rank's networks."""
+
+    def __init__(
+        self,
+        members: Members,
+        settings: Mapping[str, object],
+        options: Options,
+        get_step: Callable[[], int],
+        attendance: Attendance,
+    ) -> None:
+        leader = MAIN_RANK if options.is_model_parallel else None
+        super().__init__(members, "attach", settings, wait_s=_WAIT_S, leader=leader, report=LOG.warning)
+        self.needs_site = members.node == MAIN_RANK and not options.main_has_data
+        """Whether this rank has no data, and so waits for a site if all are lost."""
+        self.has_missed_end = False
+        self.sectors = Sectors()
+        """Those of the role, whose weights show which ranks have data."""
+        self._options = options
+        self._get_step = get_step
+        self._attendance = attendance
+        self._shortage: AbortError | None = None
+
+    def enter(self, *, least: int | None = None) -> Roster:
+        """Waits for the first group, which has at least ``min_sites`` sites."""
+        if self._options.min_sites > 1:
+            least = self._options.min_sites + (not self._options.main_has_data)
+        return super().enter(least=least)
+
+    def attach(self, replica: Replica, *, begun: bool = False) -> None:
+        self._attendance.record_group(self._get_step(), self.roster.nodes)
+        super().attach(_CheckedReplica(replica, self._add_status, self._check_roster), begun=begun)
+
+    def run(self, work: Callable[[], _T]) -> _T:
+        self._raise_shortage()
+        return super().run(work)
+
+    def recover(self, error: Exception | None = None) -> None:
+        self._raise_shortage()
+        super().recover(error)
+
+    def _raise_shortage(self) -> None:
+        if self._shortage is not None:
+            raise self._shortage
+
+    def _regroup(self, min_nodes: int) -> Group:
+        if self.needs_site and not self._may_stay_alone() and self._options.min_sites == 1:
+            min_nodes = max(min_nodes, 2)
+        try:
+            return super()._regroup(min_nodes)
+        except RunEndedError:
+            self.has_missed_end = True
+            raise
+
+    def _may_stay_alone(self) -> bool:
+        """Data parallel sites may stop early, and a rank without data then passes through its last epochs."""
+        reasons = set((self.members.lost() or self._lost).values())
+        return not self._options.is_model_parallel and reasons == {_HAS_LEFT}
+
+    def _add_status(self, status: Mapping[str, object]) -> Mapping[str, object]:
+        weights = self.sectors.weights
+        has_data = self.members.node in weights if weights else not self.needs_site
+        attendance = self._attendance.make_record()
+        return {**status, "gan_step": self._get_step(), "has_data": has_data, "attendance": attendance}
+
+    def _check_roster(self, roster: Roster) -> Roster:
+        """Raises AbortError unless this rank may continue in a new group; returns the roster for it."""
+        node = self.members.node
+        if node in roster.statuses:  # a new process has made its checks in `agree_on_start`
+            self._check_history(roster)
+        self._check_sites(roster)
+        self._attendance.adopt_longest(roster.statuses[peer]["attendance"] for peer in roster.current)
+        run_step = max((status["gan_step"] for status in roster.statuses.values()), default=0)
+        self._attendance.record_group(run_step, roster.nodes)
+        if roster.current and not self._options.is_model_parallel:
+            # A restart counts rounds anew, so a dropped rank could seem to have the newest model.
+            return replace(roster, statuses={node: roster.statuses[node] for node in roster.current})
+        return roster
+
+    def _check_history(self, roster: Roster) -> None:
+        step = roster.statuses[self.members.node]["gan_step"]
+        run_step = max((roster.statuses[node]["gan_step"] for node in roster.current), default=step)
+        if is_overtaken(roster, step) or step > run_step + self._options.max_lead_steps + 1:
+            raise AbortError(
+                f"attach: the run was restarted from checkpoints while rank {self.members.node} was at step "
+                f"{step}; start this rank again"
+            )
+
+    def _check_sites(self, roster: Roster) -> None:
+        """Ends the run at all ranks of ``roster`` if it has too few sites. The loop then saves."""
+        min_sites = self._options.min_sites
+        sites = [node for node in roster.nodes if roster.statuses.get(node, {}).get("has_data", True)]
+        if min_sites == 1 or len(sites) >= min_sites or (not sites and self._may_stay_alone()):
+            return
+        self._shortage = AbortError(
+            f"attach: the run stops at step {self._get_step()}, because min_nodes or min_sites is "
+            f"{min_sites}, and only the sites {sites} are left; start all ranks again, and they resume from "
+            "their checkpoints"
+        )
+        self._raise_shortage()
+
+
+def is_overtaken(roster: Roster, step: int) -> bool:
+    """Returns whether restarted ranks have newer checkpoints than the models of those that stayed alive.
+
+    All ranks of a group call it, with the ``step`` of their networks.
+    """
+    if not roster.group.is_start or len(roster.statuses) in (0, len(roster.nodes)):
+        return False
+    steps = gather_directly(roster.group.message_group, torch.tensor([step], device="cpu"))
+    return bool(steps.max() > max(status["gan_step"] for status in roster.statuses.values()))
+
+
+@dataclass(frozen=True)
+class _CheckedReplica:
+    """Extends the status of ``replica``, and checks each group before it rebuilds there."""
+
+    replica: Replica
+    add_status: Callable[[Mapping[str, object]], Mapping[str, object]]
+    check_roster: Callable[[Roster], Roster]
+
+    def status(self) -> Mapping[str, object]:
+        return self.add_status(self.replica.status())
+
+    def rebuild(self, roster: Roster) -> None:
+        self.replica.rebuild(self.check_roster(roster))

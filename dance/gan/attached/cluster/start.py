@@ -1,0 +1,244 @@
+"""Lets all ranks agree before a run where it continues, and whose networks it starts from.
+
+Ranks may have resumed from different checkpoints, those of dance or the script's own, and some from none. In
+the model parallel layout only rank 0 trains the generator, and the sites train discriminators; in the data
+parallel layout all train both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from typing import NamedTuple
+
+import torch
+
+from dance.distributed.members import Group
+from dance.distributed.recovery import transfer
+from dance.distributed.settings_check import GroupGather, check_same, gather_settings
+from dance.errors import PeerError
+from dance.gan.attached.base.model_set import ModelSet, ModelState
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Position
+from dance.gan.attached.base.sector_marks import SectorKind
+from dance.gan.attached.cluster.groups import Cluster
+from dance.gan.attached.cluster.recovery import is_overtaken
+
+# These bound the size of the networks and optimizers that a rank accepts from a peer.
+_MAX_STATE_FACTOR = 8  # the bytes of a tensor with its optimizer state, relative to the tensor alone
+_TENSOR_OVERHEAD_NBYTES = 4096
+_STATE_OVERHEAD_NBYTES = 1 << 20
+
+
+class _Age(NamedTuple):
+    """How long a network has been trained. In comparisons the checkpoint counts first."""
+
+    checkpoint_step: int
+    optimizer_steps: int
+
+
+_UNTRAINED = _Age(checkpoint_step=0, optimizer_steps=0)
+
+
+@dataclass(frozen=True)
+class Status:
+    """The evidence of earlier training that a rank sends to the others."""
+
+    position: Position  # the epoch and step of its checkpoint; zero without one
+    exact_nodes: list[int]  # the ranks with which that checkpoint resumes bit for bit; empty if it does not
+    # The steps of the generator's and the discriminator's optimizers reveal a checkpoint of the script's own.
+    g_steps: int
+    d_steps: int
+    g_writes: int  # to the generator's weights; `load_state_dict` adds to those of the initialization
+    sectors: SectorKind | None  # if the script or the mark of its optimizers tells
+
+    @property
+    def generator_age(self) -> _Age:
+        return _Age(self.position.step, self.g_steps)
+
+    @property
+    def discriminator_age(self) -> _Age:
+        return _Age(self.position.step, self.d_steps)
+
+
+@dataclass(frozen=True)
+class Start:
+    """The position at which all ranks continue, and whether they resume there bit for bit.
+
+    ``sectors`` is None if the networks were trained before, and no rank knows with which.
+    """
+
+    position: Position
+    is_exact: bool
+    sectors: SectorKind | None = "directions"
+
+
+def agree_on_start(
+    status: Status,
+    generators: ModelSet,
+    discriminators: ModelSet,
+    settings: Mapping[str, object],
+    cluster: Cluster,
+) -> Start:
+    """Forms the first group, gives trained networks to the ranks that need them, and returns the start.
+
+    A rank that joins a run in progress has nobody to agree with, and gets the position of its own ``status``.
+    ValueError is raised if the ranks differ in ``settings``.
+    """
+    if cluster.recovery is None:
+        group = cluster.form_fixed_group()
+        check_same("attach", settings, group.message_group)  # no rank can continue without the others
+        return _compare_checkpoints(group, status, generators, discriminators, settings)
+    while True:
+        roster = cluster.recovery.enter()
+        with suppress(PeerError, RuntimeError):  # a rank was lost
+            if not roster.statuses:
+                return _compare_checkpoints(roster.group, status, generators, discriminators, settings)
+            if not is_overtaken(roster, status.position.step):
+                return Start(status.position, is_exact=False)
+
+
+def _compare_checkpoints(
+    group: Group,
+    status: Status,
+    generators: ModelSet,
+    discriminators: ModelSet,
+    settings: Mapping[str, object],
+) -> Start:
+    """Agrees on the start in a ``group`` of new processes."""
+    statuses = _gather_statuses(group, status, settings)
+    start = _choose_start(statuses)
+    if not start.is_exact:
+        _share_networks(group, statuses, generators, discriminators, settings)
+        _warn_about_loaded_weights(group.nodes[group.message_group.rank()], statuses)
+    return start
+
+
+def _gather_statuses(group: Group, status: Status, settings: Mapping[str, object]) -> dict[int, Status]:
+    """Returns the status of every rank whose settings equal those of the group's first rank.
+
+    It raises ValueError at the ranks whose settings differ.
+    """
+    message = {"status": asdict(status), "settings": dict(settings)}
+    messages = gather_settings(message, GroupGather(group.message_group, torch.device("cpu")))
+    if messages is None:  # all ranks have sent the same
+        return dict.fromkeys(group.nodes, status)
+    first_settings = messages[0]["settings"]
+    for name, value in settings.items():
+        if first_settings.get(name) != value:
+            raise ValueError(
+                f"attach: ranks differ in {name}: {first_settings.get(name)} at rank {group.nodes[0]}, "
+                f"{value} here; pass the same at all ranks"
+            )
+    statuses = {}
+    for rank, peer_message in zip(group.nodes, messages, strict=True):
+        if peer_message["settings"] == first_settings:
+            fields = peer_message["status"]
+            position = Position(**fields.pop("position"))
+            statuses[rank] = Status(position, **fields)
+    return statuses
+
+
+def _choose_start(statuses: Mapping[int, Status]) -> Start:
+    """Returns the most advanced position.
+
+    It is exact if these very ranks have all saved that step in full.
+    """
+    positions = [status.position for status in statuses.values()]
+    is_one_point = len({(position.epoch, position.step) for position in positions}) == 1
+    has_same_nodes = all(status.exact_nodes == list(statuses) for status in statuses.values())
+    position = max(positions, key=Position.sort_key)
+    return Start(position, is_exact=is_one_point and has_same_nodes, sectors=_choose_sectors(statuses))
+
+
+def _choose_sectors(statuses: Mapping[int, Status]) -> SectorKind | None:
+    """Returns the sectors of the most trained rank that knows its own."""
+    for status in sorted(statuses.values(), key=lambda status: status.generator_age, reverse=True):
+        if status.sectors is not None:
+            return status.sectors
+    has_checkpoint = any(status.position.step > 0 for status in statuses.values())  # which has the sectors
+    was_trained = any(status.g_steps > 0 for status in statuses.values())
+    return None if was_trained and not has_checkpoint else "directions"
+
+
+def _share_networks(
+    group: Group,
+    statuses: Mapping[int, Status],
+    generators: ModelSet,
+    discriminators: ModelSet,
+    settings: Mapping[str, object],
+) -> None:
+    """Sends trained networks to the ranks that need them.
+
+    In the data parallel layout those are all that are behind, since any of them may be the only survivor. In
+    the model parallel layout it is the first rank that uses a network, unless it has trained its own.
+    """
+    generator_ages = {rank: status.generator_age for rank, status in statuses.items()}
+    if settings["layout"] == "data-parallel":
+        donor = max(generator_ages, key=lambda rank: generator_ages[rank])
+        ages = {rank: status.discriminator_age for rank, status in statuses.items()}
+        if ages[donor] == _UNTRAINED < max(ages.values()):  # the donor was a G-Node without data
+            _send_most_trained(group, ages, [donor], discriminators, "discriminator")
+        newest_age = generator_ages[donor]
+        receivers = [rank for rank, age in generator_ages.items() if age < newest_age]
+        _send_most_trained(group, generator_ages, receivers, generators + discriminators, "networks")
+        return
+    if generator_ages.get(MAIN_RANK) == _UNTRAINED:
+        _check_generator_exists(statuses)
+        _send_most_trained(group, generator_ages, [MAIN_RANK], generators, "generator")
+    sites = [rank for rank in statuses if rank != MAIN_RANK or settings["main_has_data"]]
+    discriminator_ages = {site: statuses[site].discriminator_age for site in sites}
+    if sites and discriminator_ages[sites[0]] == _UNTRAINED:
+        _send_most_trained(group, discriminator_ages, sites[:1], discriminators, "discriminator")
+
+
+def _warn_about_loaded_weights(rank: int, statuses: Mapping[int, Status]) -> None:
+    """Warns if this ``rank`` seems to have loaded generator weights that those of rank 0 will replace.
+
+    Without an optimizer's state, the only hint is that they were written more often, which is too weak to act
+    on.
+    """
+    if MAIN_RANK not in statuses or any(status.generator_age != _UNTRAINED for status in statuses.values()):
+        return
+    if statuses[rank].g_writes > statuses[MAIN_RANK].g_writes:
+        LOG.warning(
+            f"dance.gan: rank {rank} seems to have loaded weights that rank 0 has not, but the run starts "
+            "from those of rank 0. To resume from them, stop now, and load them there too"
+        )
+
+
+def _check_generator_exists(statuses: Mapping[int, Status]) -> None:
+    """Raises ValueError if a site has a checkpoint, given that the generator of rank 0 is untrained."""
+    step = max(status.position.step for status in statuses.values())
+    if step:
+        raise ValueError(
+            f"attach: the sites have checkpoints of step {step}, but rank 0 has none, and only it "
+            "saves the generator; give rank 0 its folder, or give all ranks empty ones to start anew"
+        )
+
+
+def _send_most_trained(
+    group: Group, ages: Mapping[int, _Age], receivers: list[int], models: ModelSet, name: str
+) -> None:
+    """Copies ``models``, with the optimizers, from the most trained rank in ``ages`` to ``receivers``.
+
+    All ranks of ``group`` call it. ``name`` describes the networks in the log.
+    """
+    donor = max(ages, key=lambda rank: ages[rank])
+    donors = {rank: donor for rank in receivers if rank != donor}
+    max_nbytes = _STATE_OVERHEAD_NBYTES
+    for tensor in models.tensors():
+        max_nbytes += _MAX_STATE_FACTOR * tensor.nbytes + _TENSOR_OVERHEAD_NBYTES
+    state: ModelState | None = transfer(
+        group.message_group, group.nodes, donors, models.state_dict, max_nbytes
+    )
+    if state is None:  # this rank is no receiver
+        return
+    for optimizer_state, optimizer in zip(state["optimizers"], models.optimizers, strict=True):
+        # The hyperparameters belong to the local schedulers.
+        optimizer_state["param_groups"] = optimizer.state_dict()["param_groups"]
+    models.load_state_dict(state)
+    receiver = group.nodes[group.message_group.rank()]
+    LOG.warning(
+        f"dance.gan: rank {receiver} takes the {name} of rank {donor}, which resumed from a later step"
+    )

@@ -1,0 +1,195 @@
+"""Warns once if a discriminator compares the samples of a batch, and the sites' samples differ.
+
+Under "synchronous" a site's real batch has only its own data, but its generated batch has those of all sites.
+A discriminator with minibatch deviation or packing then tells the two apart by their variety.
+
+Each site records the calls of its discriminators in an early step, and probes copies with them. Only if one
+compares samples do the moments of its inputs ride along with the gradients, for a limited number of steps.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+import torch
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+from dance.gan.attached.base.role import LOG
+from dance.gan.attached.diagnostics.comparison_probe import RecordedCall, find_comparison
+from dance.gan.attached.diagnostics.sample_moments import SampleMoments, do_sites_differ
+from dance.step_hooks import WeakHook
+
+_PROBED_STEP = 2  # until then, weights that start at zero may hide a comparison
+_MEASURED_STEPS = 200
+_REMEDY = (
+    "Give each sample a group of its own, as mbstd_group_size=1 does in StyleGAN2 and StyleGAN3, and pac=1 "
+    "in CTGAN"
+)
+
+
+class _EagerHook(WeakHook):
+    """Does nothing within `torch.compile`, whose graph it would break."""
+
+    def __call__(self, *args: object) -> None:
+        if not torch.compiler.is_compiling():
+            super().__call__(*args)
+
+
+class ComparisonWatch:
+    """A `Rider`, whose summary begins with 1 while this site has found a comparison and has no verdict."""
+
+    def __init__(self, discriminators: Sequence[nn.Module], speaks: Callable[[], bool]) -> None:
+        self._networks = [network for network in discriminators if _has_weights(network)]
+        self._speaks = speaks
+        self._num_steps = 0
+        self._last_step: int | None = None  # that is measured
+        self._in_step = False
+        self._is_over = False
+        self._sends_moments = False  # equal at all sites
+        self._place: str | None = None  # of the comparison
+        self._batch: Tensor | None = None
+        self._calls: dict[nn.Module, RecordedCall] = {}  # the first of each outermost module, until the probe
+        self._inputs: list[Tensor] = []  # of the module that compares, in this step
+        self._moments = SampleMoments()
+        self._handles: dict[nn.Module, RemovableHandle] = {}
+
+    def begin_step(self, batch: Tensor | None) -> None:
+        self._in_step = True
+        if self._is_over or self._num_steps < _PROBED_STEP:
+            return
+        self._batch = batch if batch is not None and batch.dim() > 0 else None
+        if self._num_steps == _PROBED_STEP:  # a script may call only the parts of a network
+            for network in self._networks:
+                for module in filter(_has_weights, network.modules()):
+                    self._add_hook(module, self._record_call)
+
+    def end_step(self) -> None:
+        self._in_step = False
+        if self._is_over:
+            return
+        if self._last_step is not None:
+            self._measure()
+        elif self._calls or self._num_steps == _PROBED_STEP:
+            self._probe()
+        self._batch = None
+        if self._num_steps == self._last_step:
+            self.close()
+        self._num_steps += 1
+
+    def close(self) -> None:
+        self._is_over = True
+        self._inputs = []
+        self._remove_hooks(list(self._handles))
+
+    def _add_hook(self, module: nn.Module, method: Callable[..., None]) -> None:
+        if module not in self._handles and not isinstance(module, torch.jit.ScriptModule):
+            self._handles[module] = module.register_forward_pre_hook(
+                _EagerHook(method), prepend=True, with_kwargs=True
+            )
+
+    def _remove_hooks(self, modules: Sequence[nn.Module]) -> None:
+        for module in modules:
+            if module in self._handles:
+                self._handles.pop(module).remove()
+
+    def _record_call(self, module: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        if self._in_step and torch.is_grad_enabled():
+            self._remove_hooks(list(module.modules()))
+            self._calls[module] = RecordedCall(args, kwargs).copy()
+
+    def _record_input(self, _module: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        samples = RecordedCall(args, kwargs).find_samples()
+        if samples is not None and self._in_step and torch.is_grad_enabled():
+            self._inputs.append(samples.detach().clone())
+
+    def _probe(self) -> None:
+        """Looks for a comparison. If the script has not called a discriminator yet, the hooks stay."""
+        calls = self._calls
+        self._calls = {}
+        hooked = list(self._handles)
+        self._remove_hooks(hooked)
+        for module, call in calls.items():
+            if self._probe_recorded(module, call):
+                self._begin_measuring(module)
+                return
+        if any(self._probe_unseen(network, calls) for network in self._networks if network not in calls):
+            self._begin_measuring(next(iter(calls), None))
+        elif calls:
+            self.close()
+        else:
+            for module in hooked:
+                self._add_hook(module, self._record_call)
+
+    def _probe_recorded(self, module: nn.Module, call: RecordedCall) -> bool:
+        try:
+            self._place = find_comparison(module, call, self._batch)
+        except Exception as error:  # the network is the script's
+            if self._speaks():
+                LOG.warning(
+                    f"dance.gan: could not check whether {type(module).__name__} compares samples, since "
+                    f"a copy of it fails with {error!r}. If it does and the sites' data differ, the "
+                    f"generator collapses. {_REMEDY}"
+                )
+        return self._place is not None
+
+    def _probe_unseen(self, network: nn.Module, calls: dict[nn.Module, RecordedCall]) -> bool:
+        """Tries the input of its first layer, or the batch, on a network whose own call has run no hook."""
+        parts = set(network.modules())
+        candidates = [call for module, call in calls.items() if module in parts][:1]
+        if self._batch is not None:
+            device = next(network.parameters()).device
+            candidates.append(RecordedCall((self._batch.to(device),), {}))
+        for call in candidates:
+            with suppress(Exception):  # these need not be its arguments
+                self._place = self._place or find_comparison(network, call, self._batch)
+        return self._place is not None
+
+    def _begin_measuring(self, module: nn.Module | None) -> None:
+        self._last_step = self._num_steps + _MEASURED_STEPS
+        if module is not None:
+            self._add_hook(module, self._record_input)
+
+    def _measure(self) -> None:
+        for source, samples in enumerate([self._batch, *self._inputs]):
+            if samples is not None and samples.numel() > 0:
+                self._moments.add(source, samples)
+        self._inputs = []
+
+    # ------------------------------------------------------------------------------------------------- rider
+
+    @property
+    def numel(self) -> int:
+        return 1 + self._sends_moments * SampleMoments.NUMEL
+
+    def summarize(self) -> Tensor:
+        is_open = self._place is not None and not self._is_over
+        flag = torch.tensor([is_open], dtype=torch.float32, device="cpu")
+        return torch.cat([flag, self._moments.summarize()]) if self._sends_moments else flag
+
+    def update(self, mean: Tensor) -> None:
+        has_difference = self._sends_moments and do_sites_differ(mean[1:])
+        self._sends_moments = bool(mean[0] > 0) and not has_difference
+        if not has_difference or self._is_over:
+            return
+        self.close()
+        if self._speaks():
+            warnings.warn(
+                f"attach: the discriminator compares samples, {self._place or 'at other sites'}, as "
+                "minibatch deviation and packing do, and the sites' data differ. A real batch has one "
+                "site's data, so the discriminator will punish variety, and the generator will collapse "
+                f"to the data of one site. {_REMEDY}",
+                stacklevel=2,
+            )
+
+    def shared_state(self) -> bool:
+        return self._sends_moments
+
+    def load_shared_state(self, sends_moments: bool) -> None:
+        self._sends_moments = sends_moments
+
+
+def _has_weights(module: nn.Module) -> bool:
+    return any(param.is_floating_point() for param in module.parameters())

@@ -1,0 +1,136 @@
+"""Ends a collective inside the loop over batches that another rank will never join.
+
+A rank without data never runs the loop's body. A rank that has left the loop, perhaps by an exception, waits
+for the last round of the data parallel layout before it goes on.
+
+Torch counts the operations of the default process group, so a count that has grown during the body shows that
+the script has begun a collective.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+
+import torch.distributed as dist
+
+from dance.distributed.members import Group, interrupt, without_store_logging
+from dance.distributed.torch_internals import count_collectives, default_group, get_store
+from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG
+
+LIMIT_S = 15.0
+_POLL_S = 0.5
+_SKIPPED_BATCHES = (
+    "with extra_steps a slow site skips batches. Move it after the loop, or leave out extra_steps"
+)
+_STOP_S = 5.0  # the thread may wait for a store that is cut off
+_LEFT_KEY = "dance/gan/left"  # the operations of the default group at a rank that has left its loop
+
+
+@dataclass
+class _Body:
+    """One execution of the loop's body."""
+
+    group: dist.ProcessGroup | None  # the default one, which a regrouping replaces
+    first_count: int  # of its operations
+    collective_since_s: float | None = None
+
+    def has_used_group(self) -> bool:
+        return self.group is dist.group.WORLD and _count_operations() != self.first_count
+
+
+class CollectiveWatch:
+    """A thread at a rank with data that turns such a deadlock into an error with an explanation."""
+
+    def __init__(self, *, main_has_data: bool, skips_steps: bool) -> None:
+        self._skips_steps = skips_steps
+        self._lacks_main = not main_has_data
+        self._has_seen_collective = False
+        self._body: _Body | None = None
+        self._stop_event = threading.Event()
+        self._thread = threading.Thread(target=self._poll, name="dance-gan-collectives", daemon=True)
+        self._thread.start()
+
+    def enter_body(self) -> None:
+        """Starts to watch one execution of the body."""
+        if self._skips_steps and self._has_seen_collective:
+            raise RuntimeError(f"attach: the loop over gan.batches has a collective, but {_SKIPPED_BATCHES}")
+        self._body = _Body(dist.group.WORLD, _count_operations())
+
+    def leave_body(self) -> None:
+        """Stops watching until the next batch."""
+        if self._body is not None and self._body.has_used_group():
+            self._lacks_main = False  # the operations complete without rank 0, as send and recv do
+            self._has_seen_collective = True
+        self._body = None
+
+    @contextmanager
+    def announce_leaving(self) -> Iterator[None]:
+        """Tells the other ranks that this one joins no collective of the script within a block."""
+        _publish_exit_count(str(_count_operations()))
+        try:
+            yield
+        finally:
+            _publish_exit_count("")
+
+    def stop(self) -> None:
+        self._stop_event.set()
+        self._thread.join(_STOP_S)
+
+    def _poll(self) -> None:
+        """Looks for a deadlock whenever a body still runs `LIMIT_S` after it has begun a collective."""
+        while not self._stop_event.wait(_POLL_S):
+            body = self._body
+            if body is None or not body.has_used_group():
+                continue
+            if body.collective_since_s is None:
+                body.collective_since_s = time.monotonic()
+            elif time.monotonic() > body.collective_since_s + LIMIT_S:
+                with suppress(ValueError, RuntimeError):  # the group or its store is gone
+                    self._interrupt_if_deadlocked()
+
+    def _interrupt_if_deadlocked(self) -> None:
+        """Logs the cause and makes the pending collective fail, if some rank is known never to join it."""
+        if self._lacks_main:
+            cause = f"rank 0 has no data and never runs it. Move it after the loop, or {GIVE_MAIN_DATA}"
+        elif self._skips_steps:
+            cause = _SKIPPED_BATCHES
+        elif _has_peer_left():
+            cause = "another rank has left the loop before it. See that rank's error, or break at all ranks"
+        else:
+            return
+        LOG.error(f"dance.gan: this rank waits in a collective inside the loop over gan.batches, but {cause}")
+        self._stop_event.set()
+        interrupt(default_group())
+
+
+def refuse_collectives(group: Group) -> None:
+    """Makes the script's collectives fail at the other ranks, as they would if this process had ended."""
+    if group.second_group is not None and dist.is_initialized() and dist.get_backend() == "gloo":
+        interrupt(group.process_group)
+
+
+def _has_peer_left() -> bool:
+    """Returns whether a rank has left its loop before the collective that this rank has begun."""
+    store = get_store()
+    if not store.check([_LEFT_KEY]):
+        return False
+    peer_count = store.get(_LEFT_KEY)
+    return peer_count != b"" and int(peer_count) < _count_operations()
+
+
+def _publish_exit_count(text: str) -> None:
+    """Stores the count of operations at which this rank has left, or "" to withdraw it."""
+    with suppress(ValueError, RuntimeError), without_store_logging():
+        get_store().set(_LEFT_KEY, text)
+
+
+def _count_operations() -> int:
+    """Returns the number of operations that this rank has begun in the default group."""
+    try:
+        return count_collectives()
+    except ValueError:  # the script has destroyed the group
+        return 0

@@ -1,0 +1,80 @@
+"""A thread that answers the sites while the script of rank 0 is elsewhere, for example in a collective.
+
+Normally the script's own thread runs the generator for the sites. But a site may call the generator for
+validation while rank 0 already waits for that site in a barrier, which would be a deadlock without this
+thread.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from dance.errors import PeerError
+from dance.gan.attached.base.role import LOG
+
+_GRACE_S = 0.5  # a script that returns sooner serves the requests itself, in their fixed order
+_POLL_S = 0.01
+
+
+class Standby:
+    """Calls ``serve`` repeatedly while no thread is inside `pause`.
+
+    ``serve`` must not wait for a message. During a long pause, ``check_stall`` is called instead.
+    """
+
+    def __init__(self, serve: Callable[[], None], check_stall: Callable[[], None]) -> None:
+        self._check_stall = check_stall
+        self._serve = serve
+        self._lock = threading.RLock()
+        self._serve_from_s = math.inf  # infinite before the first pause, and after an error
+        self._stop_event = threading.Event()
+        self._thread = threading.Thread(target=self._poll, name="dance-gan-standby", daemon=True)
+        self._thread.start()
+
+    @contextmanager
+    def pause(self) -> Iterator[None]:
+        """Keeps the thread from serving during a block and shortly after it, so that the caller can serve."""
+        with self._lock:
+            try:
+                yield
+            finally:
+                self._serve_from_s = time.monotonic() + _GRACE_S
+
+    def stop(self) -> None:
+        self._stop_event.set()
+        self._thread.join()
+
+    def _poll(self) -> None:
+        """Runs the thread until `stop`: it serves when that is due, and checks for a stall during a pause."""
+        wait_s = _GRACE_S
+        while not self._stop_event.wait(wait_s):
+            if not self._lock.acquire(timeout=_GRACE_S):
+                self._check_stall()
+                continue
+            try:
+                if time.monotonic() >= self._serve_from_s:
+                    self._serve_once()
+                remaining_s = self._serve_from_s - time.monotonic()
+                wait_s = min(_GRACE_S, max(_POLL_S, remaining_s))
+            finally:
+                self._lock.release()
+
+    def _serve_once(self) -> None:
+        """Calls ``serve``.
+
+        After an error it leaves the requests to the script's thread, which recovers or raises.
+        """
+        try:
+            self._serve()
+        except PeerError:
+            self._serve_from_s = math.inf
+        except Exception as error:
+            self._serve_from_s = math.inf
+            LOG.warning(
+                f"dance.gan: rank 0 could not run a copy of the generator for a site ({error!r:.200}). The "
+                "site waits until rank 0 trains again; if a collective comes first, validate at rank 0 only"
+            )

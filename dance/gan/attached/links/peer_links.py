@@ -1,0 +1,330 @@
+"""Sends and receives the messages of the model parallel layout, compressed to suit the speed of each link.
+
+Requests and replies pass between the sites and the G-Node, and the gossip of discriminators between sites.
+Both share one link if rank 0 is also a site.
+
+The last part of each message says whether it is gossip, and has a report: a new estimate of the opposite
+direction's speed, which only its receiver can measure, or None.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from statistics import median
+from typing import cast
+
+import torch
+from torch.distributed import ProcessGroup
+
+from dance.codecs import Codec
+from dance.codecs.packet import derive_seed
+from dance.distributed.exchange import Channels, Meters, Traffic
+from dance.errors import PeerError
+from dance.gan.attached.base import trees
+from dance.gan.attached.base.codecs import Codecs
+from dance.gan.attached.base.role import Progress
+from dance.gan.attached.base.stats import LinkStats, RankStats
+from dance.gan.attached.links import tensors, wire
+from dance.gan.attached.links.link_report import LinkReport
+from dance.gan.attached.links.tensor_batches import Leaf, decode_in_core, encode_all
+
+_MAX_UNREAD = 8
+_TIMED_STEPS = 9  # the duration of a step is the median of so many
+_CHOICE_STEPS = 64  # a codec is chosen anew after so many steps, or when a receiver reports on its link
+_LastPart = tuple[bool, list[float] | None]
+
+
+@dataclass(frozen=True)
+class Part:
+    """A nested ``value`` whose tensors are of one ``kind``; those of kind "" travel exactly."""
+
+    value: object
+    kind: str = ""
+
+
+@dataclass(slots=True)
+class _Draft:
+    """A message whose tensors are not yet encoded."""
+
+    outlines: list[wire.Outline]
+    leaves: list[Leaf]
+
+
+class Links:
+    """The links of ``node`` to its peers, with their meters and counts, which outlast a process group.
+
+    Tensors arrive on ``device``, that of the generator, unless the sender kept them off its accelerator.
+    """
+
+    def __init__(
+        self, node: int, codecs: Codecs, progress: Progress, device: torch.device | str = "cpu"
+    ) -> None:
+        self._device = torch.device(device)
+        self.node = node
+        self.codecs = codecs
+        self.traffic = Traffic()  # counts by node and kind; all messages here count under the kind ""
+        self.wait_s = 0.0
+        self.awaited_peer: int | None = None
+        """The peer for whose message a thread is waiting."""
+        self._progress = progress
+        self._meters = Meters()
+        self._reports: dict[int, LinkReport] = {}  # of outgoing links, by their receivers
+        self._last_codecs: dict[int, dict[str, Codec]] = defaultdict(dict)
+        self._codec_by_kind: dict[str, Codec] = {}  # the last one, to any peer
+        self._choices: dict[int, dict[tuple[str, int], Codec]] = defaultdict(dict)  # by peer, kind and size
+        self._reported_counts: dict[int, int] = {}  # of each meter's observations, at its last report
+        self._channels: Channels | None = None
+        self._step_times_s: deque[float] = deque(maxlen=_TIMED_STEPS)
+        self._step = -1  # the step that is being timed; -1 before the first
+        self._step_began_s = 0.0
+        self._wires: dict[int, wire.Wire] = defaultdict(wire.Wire)
+        # Decoded messages that wait for `receive`, by peer.
+        self._inbox: dict[int, deque[list[object]]] = defaultdict(deque)
+        self._gossip_inbox: dict[int, deque[list[object]]] = defaultdict(deque)
+
+    def connect(self, group: ProcessGroup, nodes: Sequence[int], peers: Iterable[int]) -> None:
+        """Opens channels to ``peers`` in a new ``group``, whose members have the original ranks ``nodes``."""
+        self._channels = Channels(group, nodes, peers, self._meters)
+        self._wires.clear()
+        self._reported_counts.clear()
+        self._inbox.clear()
+        self._gossip_inbox.clear()
+
+    def close(self) -> None:
+        if self._channels is not None:
+            self._channels.close()
+            self._channels = None
+
+    def _require_channels(self) -> Channels:
+        if self._channels is None:
+            raise PeerError("attach: this rank has left the run, so it cannot reach the G-Node or its peers")
+        return self._channels
+
+    def choose_codec(self, kind: str, numel: int, peers: Sequence[int]) -> Codec:
+        """Returns the codec for ``numel`` elements of ``kind`` that go to all of ``peers``."""
+        self._time_step()
+        step_s = median(self._step_times_s) if self._step_times_s else None
+        estimates = {peer: self._reports[peer].assume() if peer in self._reports else None for peer in peers}
+        codec = self.codecs.choose(kind, numel, estimates, self._step, step_s)
+        self.record_codec(kind, codec, peers)
+        return codec
+
+    def record_codec(self, kind: str, codec: Codec, peers: Iterable[int]) -> None:
+        """Notes for the statistics that ``kind`` travels to ``peers`` in ``codec``."""
+        for peer in peers:
+            self._last_codecs[peer][kind] = codec
+        self._codec_by_kind[kind] = codec
+
+    def forget_codec(self, kind: str) -> None:
+        """Notes for the statistics that ``kind`` no longer travels."""
+        for codecs in (self._codec_by_kind, *self._last_codecs.values()):
+            codecs.pop(kind, None)
+
+    def _time_step(self) -> None:
+        """Records the duration of a step, if a new one has begun."""
+        step = self._progress.step
+        if step == self._step:
+            return
+        now_s = time.monotonic()
+        if step > self._step >= 0:
+            self._step_times_s.append((now_s - self._step_began_s) / (step - self._step))
+        if step // _CHOICE_STEPS != self._step // _CHOICE_STEPS:
+            self._choices.clear()
+        self._step = step
+        self._step_began_s = now_s
+
+    def send(
+        self, messages: Mapping[int, Sequence[Part]], *, saved_nbytes: int = 0, is_gossip: bool = False
+    ) -> None:
+        """Starts to send a message to each peer.
+
+        ``saved_nbytes`` is for the statistics: the bytes that the caller's own compression has saved per
+        message.
+        """
+        channels = self._require_channels()
+        if not messages:
+            return
+        self._time_step()
+        drafts = {}
+        for peer, parts in messages.items():
+            last_part = Part([is_gossip, self._make_report(peer)])
+            drafts[peer] = self._draft(peer, [*parts, last_part])
+        encodings = encode_all([leaf for draft in drafts.values() for leaf in draft.leaves])
+        if self._device.type == "cpu" and not is_gossip:
+            # "on_cpu" keeps a tensor off the receiver's accelerator. This rank has all its tensors on the
+            # CPU, so their place says nothing about where the script wants them.
+            for header, _ in encodings:
+                header["on_cpu"] = False
+        remaining_encodings = iter(encodings)
+        contents = {}
+        for peer, draft in drafts.items():
+            peer_encodings = list(islice(remaining_encodings, len(draft.leaves)))
+            description = wire.describe(draft.outlines, peer_encodings)
+            contents[peer] = (description, [data for _, data in peer_encodings])
+        packed_messages = {}
+        for peer, (description, payloads) in contents.items():  # no message can be refused from here on
+            message = self._wires[peer].pack(description, payloads)
+            tensors_nbytes = sum(leaf.tensor.nbytes for leaf in drafts[peer].leaves)
+            raw_nbytes = len(message) - sum(map(len, payloads)) + tensors_nbytes + saved_nbytes
+            self.traffic.sent(self.node, "", len(message), raw_nbytes)
+            packed_messages[peer] = message
+        channels.send(packed_messages)
+
+    def receive(self, peer: int, *, is_gossip: bool = False) -> list[object]:
+        """Returns the values of the next message of ``peer``. Raises PeerError if it is lost or invalid."""
+        inbox = self._gossip_inbox[peer] if is_gossip else self._inbox[peer]
+        while not inbox:
+            self._read_messages([peer])
+        return inbox.popleft()
+
+    def wait_for_all(self, peers: Iterable[int]) -> None:
+        """Waits for a message other than gossip from each of ``peers``, and decodes them together.
+
+        Equal parts without tensors become one object, which the caller must not change.
+        """
+        while peers := [peer for peer in peers if not self._inbox[peer]]:
+            self._read_messages(peers)
+
+    def wait_for_any(self, peers: Iterable[int], deadline_s: float = math.inf) -> list[int]:
+        """Returns those of ``peers`` that have a message other than gossip, as soon as there is one.
+
+        The result is empty if `time.monotonic` passes ``deadline_s`` first.
+        """
+        peers = list(peers)
+        while silent_peers := [peer for peer in peers if not self._inbox[peer]]:
+            if len(silent_peers) < len(peers):
+                deadline_s = 0.0
+            start_s = time.monotonic()
+            senders = self._require_channels().wait_for_any(silent_peers, deadline_s)
+            if deadline_s > start_s:
+                self.wait_s += time.monotonic() - start_s
+            if not senders:
+                break
+            self._read_messages(senders)
+        return [peer for peer in peers if self._inbox[peer]]
+
+    def poll(self, peer: int, deadline_s: float = 0.0) -> bool:
+        """Returns whether a message other than gossip has arrived from ``peer`` by ``deadline_s``."""
+        return bool(self.wait_for_any([peer], deadline_s))
+
+    def _read_messages(self, peers: Sequence[int]) -> None:
+        """Waits for the next message of each peer, and puts it into the matching inbox."""
+        channels = self._require_channels()
+        messages = {}
+        start_s = time.monotonic()
+        try:
+            for peer in peers:
+                self.awaited_peer = peer
+                messages[peer] = channels.receive(peer)
+        finally:  # a lost peer or Ctrl-C must not discard the messages of the others
+            self.awaited_peer = None
+            self.wait_s += time.monotonic() - start_s
+            self._decode_messages(messages)
+
+    def _decode_messages(self, messages: Mapping[int, memoryview]) -> None:
+        """Delivers the valid messages, and then raises PeerError if there is another."""
+        errors: dict[int, Exception] = {}
+        parsed_messages = {}
+        known_parts = wire.ParsedParts()
+        arrivals = []
+        for peer, data in messages.items():
+            self.traffic.received(self.node, "", len(data), len(data))
+            try:
+                parsed_messages[peer] = self._wires[peer].parse(data, self._device, known_parts)
+                arrivals.extend(parsed_messages[peer].arrivals)
+            except wire.DECODING_ERRORS as error:
+                errors[peer] = error
+        successes = iter(decode_in_core(arrivals))
+        for peer, message in parsed_messages.items():
+            are_filled = list(islice(successes, len(message.arrivals)))
+            try:
+                self._deliver(peer, message, are_filled)
+            except wire.DECODING_ERRORS as error:
+                errors[peer] = error
+        if errors:
+            peer = min(errors)
+            raise PeerError(f"node {peer} sent an invalid message: {errors[peer]!r:.200}") from errors[peer]
+
+    def _deliver(self, peer: int, message: wire.ParsedMessage, are_filled: Sequence[bool]) -> None:
+        values = message.build_values(are_filled)
+        is_gossip, report = cast(_LastPart, values.pop())  # anything else raises a decoding error
+        inbox = self._gossip_inbox[peer] if is_gossip else self._inbox[peer]
+        if len(inbox) >= _MAX_UNREAD:
+            raise ValueError(f"it follows {_MAX_UNREAD} messages that were not expected")
+        if report is not None:
+            self._read_report(peer, report)
+        inbox.append(values)
+
+    def stats(self, nodes: tuple[int, ...]) -> RankStats:
+        """Returns this rank's traffic and codecs, together with ``nodes``, the ranks that take part."""
+        traffic = self.traffic.of()  # the sum of all counts
+        links = {}
+        for peer, codecs in sorted(self._last_codecs.items()):
+            report = self._reports.get(peer)
+            links[peer] = LinkStats(
+                mbps=None if report is None else report.estimate.rate_mbps,
+                is_lower_bound=report is None or report.is_lower_bound,
+                codecs={kind: str(codec) for kind, codec in codecs.items()},
+            )
+        return {
+            "bytes_sent": traffic.sent_bytes,
+            "bytes_received": traffic.received_bytes,
+            "raw_bytes": traffic.raw_sent_bytes,
+            "messages_sent": traffic.sent_messages,
+            "wait_s": self.wait_s,
+            "codecs": {kind: str(codec) for kind, codec in self._codec_by_kind.items()},
+            "links": links,
+            "nodes": nodes,
+        }
+
+    def _draft(self, peer: int, parts: Sequence[Part]) -> _Draft:
+        """Splits a message into its structure and its tensors, and chooses one codec per kind."""
+        outlines = []
+        tensors_with_kinds = []
+        numels: dict[str, int] = defaultdict(int)
+        for part in parts:
+            structure, part_tensors = trees.split(part.value)
+            outlines.append(wire.Outline(structure, len(part_tensors)))
+            for tensor in part_tensors:
+                kind = tensors.refine_kind(tensor, part.kind)
+                tensors_with_kinds.append((tensor, kind))
+                numels[kind] += tensor.numel()
+        if sum(numels.values()) > wire.MAX_NUMEL:
+            raise ValueError(f"attach: a message has {sum(numels.values()):,} elements, the limit is 2^28")
+        leaves = []
+        for index, (tensor, kind) in enumerate(tensors_with_kinds):
+            codec = self._recall_codec(peer, kind, numels[kind]) if kind else None
+            seed = derive_seed(0, step=self._step, sender=self.node, key=f"{peer} {index}", phase=kind)
+            leaves.append(Leaf(tensor, kind, codec, seed))
+        return _Draft(outlines, leaves)
+
+    def _recall_codec(self, peer: int, kind: str, numel: int) -> Codec:
+        """Returns a recent result of `choose_codec`, which takes longer than encoding a small tensor."""
+        choices = self._choices[peer]
+        if (kind, numel) not in choices:
+            choices[kind, numel] = self.choose_codec(kind, numel, [peer])
+        return choices[kind, numel]
+
+    def _make_report(self, peer: int) -> list[float] | None:
+        """Returns a `LinkReport` on the link from ``peer`` as numbers, if its meter has news."""
+        meter = self._meters.get((peer, self.node))
+        if meter is None or meter.is_provisional or meter.num_observations == self._reported_counts.get(peer):
+            return None
+        self._reported_counts[peer] = meter.num_observations
+        estimate = meter.estimate()
+        if estimate is None:
+            return None
+        speedup = self._require_channels().get_speedup(peer)
+        return LinkReport(estimate, meter.is_lower_bound, speedup).to_numbers()
+
+    def _read_report(self, peer: int, numbers: Sequence[float]) -> None:
+        """Keeps the report on the link to ``peer``, if it is plausible."""
+        report = LinkReport.from_numbers(numbers)
+        if report.is_plausible:
+            self._reports[peer] = report
+            self._choices[peer].clear()

@@ -1,0 +1,4 @@
+"""The methods of `attach`.
+
+One file or folder each.
+"""

@@ -1,0 +1,4 @@
+"""The checkpoints of ``attach(checkpoints=FOLDER)``.
+
+`checkpoints` saves and resumes one rank. `resumption` keeps the settings that the script has since changed.
+"""

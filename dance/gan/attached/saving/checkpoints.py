@@ -1,0 +1,341 @@
+"""Saves and resumes one rank, for ``attach(checkpoints=FOLDER)``.
+
+Between two epochs a rank saves the whole state of its role. Such a checkpoint is exact if all ranks have it.
+At other times a rank saves only its networks and optimizers, so it needs no message from a peer. Both kinds
+include the offsets of BatchNorm, and the script's state: hyperparameters, random generators, and registered
+objects such as schedulers.
+
+A checkpoint is loaded in four stages, as the things to load come to exist: the constructor of `Checkpoints`,
+`load_role`, `register` and `begin_training`.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+import warnings
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+
+from torch.optim.lr_scheduler import LRScheduler
+
+from dance.base.packing import pack
+from dance.distributed.optimizer_states import save_state
+from dance.errors import DanceError
+from dance.gan.attached.base.arguments import LATER_SETTINGS, unwrap_optimizer
+from dance.gan.attached.base.loaders import BatchCounts
+from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.base.modes import read_hyperparameters
+from dance.gan.attached.base.rng import get_random_state, set_random_state
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Role
+from dance.gan.attached.cluster.groups import Cluster
+from dance.gan.attached.diagnostics.advice import log_method_change
+from dance.gan.attached.saving.checkpoint_files import Checkpoint, CheckpointFiles
+from dance.gan.attached.saving.lr_schedulers import advance_scheduler, find_schedulers
+from dance.gan.attached.saving.resumption import Resumption, Stateful
+from dance.gan.attached.saving.script_settings import list_settings, read_script_settings, reset_rates
+from dance.local_sgd.learning_rate import restore_rates
+
+__all__ = ["Checkpoints", "Stateful"]
+
+INTERVAL_S = 300.0  # between two saves within an epoch
+
+
+class Checkpoints:
+    """The checkpoints of one rank. The constructor loads the newest one into ``models``.
+
+    Args:
+        files: The folder.
+        models: The networks that this rank trains.
+        all_models: All networks and optimizers of the script, whose settings are saved.
+        settings: The options of `attach` and the shapes of the tensors, by name.
+        cluster: The group, unless this process runs alone.
+    """
+
+    def __init__(
+        self,
+        files: CheckpointFiles,
+        models: ModelSet,
+        all_models: ModelSet,
+        settings: Mapping[str, object],
+        cluster: Cluster | None,
+    ) -> None:
+        self._cluster = cluster
+        self._files = files
+        self._models = models
+        self._optimizers = all_models.optimizers
+        self._script = read_script_settings(all_models)
+        self._settings = dict(settings)
+        self._objects: dict[str, Stateful] = {}
+        self._schedule_units: dict[str, str] = {}
+        self._resumption: Resumption | None = None  # until training begins
+        self._has_begun_training = False
+        self._pid = os.getpid()
+        self._is_saving = False
+        self._is_terminated = False
+        self._has_failed = False  # in the latest attempt to save
+        self._last_save_s = time.monotonic()
+        self._save_now: Callable[[], None] = lambda: None
+        self.batch_counts = BatchCounts()
+        self.position = Position()
+        """The position of the newest checkpoint."""
+        self.exact_nodes: list[int] = []
+        """The ranks with which the loaded checkpoint resumes bit for bit; empty if it does not."""
+        checkpoint = files.read_newest()
+        if checkpoint is not None:
+            self._load_networks(checkpoint)
+
+    def _load_networks(self, checkpoint: Checkpoint) -> None:
+        """Loads networks, optimizers and position. Raises ValueError if the layout or a shape has changed."""
+        for name, value in self._settings.items():
+            must_match = name in ("layout", "main_has_data") or "tensor" in name
+            if must_match and checkpoint.settings.get(name) != value:
+                raise ValueError(
+                    f"attach: the checkpoints in {self._files.root} have {name} "
+                    f"{checkpoint.settings.get(name)}, but this run has {value}; pass another folder"
+                )
+        self._resumption = Resumption(checkpoint, self._optimizers, self._script)
+        self._resumption.load_networks(self._models)
+        self._record_position(checkpoint.position)
+        self._schedule_units = checkpoint.schedule_units
+        saved_settings = {**LATER_SETTINGS, **checkpoint.settings}
+        # A rank with `nn.DataParallel` may have saved "auto" as "local".
+        change = (saved_settings["method"], saved_settings["batch_norm"], self._settings["batch_norm"])
+        if change == ("auto", "local", "auto"):
+            saved_settings["batch_norm"] = "auto"
+        if saved_settings == self._settings:
+            self.exact_nodes = checkpoint.exact_nodes
+
+    def _record_position(self, position: Position) -> None:
+        """Notes the newest checkpoint, and tells the other ranks if it has the generator."""
+        self.position = position
+        cluster = self._cluster
+        if cluster is not None and (cluster.node == MAIN_RANK or self._settings["layout"] == "data-parallel"):
+            cluster.record_checkpoint(position.step)
+
+    def load_role(self, role: Role, *, is_exact: bool) -> None:
+        """Loads the hyperparameters, and the whole state of ``role`` if all ranks can resume exactly."""
+        if self._resumption is None:
+            return
+        checkpoint = self._resumption.checkpoint
+        role.sectors.load_usage(checkpoint.sectors)
+        if is_exact:
+            role.sectors.load_state_dict(checkpoint.sectors)
+            role.load_state_dict(checkpoint.role)
+        elif checkpoint.offsets is not None and role.norm.layers:
+            role.norm.load_offsets(checkpoint.offsets)
+        self._resumption.load_hyperparameters()
+        contents = ", ".join(["networks", "optimizers", *checkpoint.objects])
+        LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}")
+        log_method_change(checkpoint.method, role.choice)
+
+    def register(self, objects: Mapping[str, Stateful]) -> None:
+        """Adds ``objects`` to future checkpoints, and loads their states if the run has resumed."""
+        if self._has_begun_training:
+            raise ValueError("attach: call gan.register_for_checkpointing before the first epoch")
+        for name, target in objects.items():
+            # Serialize the state on trial, so that one that cannot be saved raises now, not after an epoch.
+            state = target.state_dict()
+            pack(state, f"attach: the state of {name}")
+            self._script.objects[name] = {"type": type(target).__name__, **list_settings(state)}
+        for scheduler in find_schedulers(objects).values():
+            optimizer = unwrap_optimizer(scheduler.optimizer)
+            if optimizer in self._optimizers:
+                index = self._optimizers.index(optimizer)
+                groups = reset_rates(read_hyperparameters(optimizer))
+                self._script.scheduled_groups.setdefault(index, list_settings(groups))
+        self._objects.update(objects)
+        if self._resumption is not None:
+            self._resumption.load_objects(objects)
+
+    def begin_training(self, position: Position) -> None:
+        """Restores the random state, which the script may have reset since `attach`, and moves the schedules.
+
+        ``position`` is where the run continues. Only the first call has an effect.
+        """
+        if self._has_begun_training:
+            return
+        self._has_begun_training = True
+        self._warn_about_unregistered_schedulers()
+        if self._resumption is not None:
+            set_random_state(self._resumption.checkpoint.random, self._models.device)
+            # Not earlier, so that a schedule is built from the same epoch length as in the first run.
+            self.batch_counts.load_state_dict(self._resumption.checkpoint.batch_counts)
+            self._resumption.restore_scheduled_rates()
+            self._resumption = None
+            self._advance_schedules(position)
+        elif position.step > 0 and self._objects:
+            LOG.warning(
+                f"dance.gan: the run is at step {position.step}, but this rank has no checkpoint, so "
+                f"these start anew: {', '.join(self._objects)}"
+            )
+
+    def _warn_about_unregistered_schedulers(self) -> None:
+        """Warns if no scheduler is registered, although one has left its "initial_lr" in an optimizer."""
+        if find_schedulers(self._objects):
+            return
+        if any("initial_lr" in optimizer.param_groups[0] for optimizer in self._optimizers):
+            warnings.warn(
+                "attach: the checkpoints lack the learning rate schedulers, which would start anew after a "
+                "resume; call gan.register_for_checkpointing(g_scheduler=..., d_scheduler=...)",
+                stacklevel=5,
+            )
+
+    def _advance_schedules(self, position: Position) -> None:
+        """Advances the schedulers to the ``position`` of the run."""
+        for name, scheduler in find_schedulers(self._objects).items():
+            unit = self._schedule_units.get(name)
+            if unit == "step":
+                advance_scheduler(scheduler, position.step)
+            elif unit == "epoch":
+                advance_scheduler(scheduler, position.epoch)
+
+    def skip_to(self, step: int) -> None:
+        """Advances the schedulers that count steps, after this rank has missed some."""
+        for name, scheduler in find_schedulers(self._objects).items():
+            if self._schedule_units.get(name) == "step":
+                advance_scheduler(scheduler, step)
+
+    def is_due(self) -> bool:
+        """Returns whether it is time for a periodic save within an epoch."""
+        return time.monotonic() >= self._last_save_s + INTERVAL_S
+
+    def save(self, role: Role, position: Position, *, is_exact: bool) -> None:
+        """Saves the networks and the script's state, and with ``is_exact`` the whole state of ``role``."""
+        self._write(position, partial(self._make_checkpoint, role, position, is_exact))
+
+    def update_script_state(self, position: Position) -> None:
+        """Saves the networks of the newest checkpoint again, with the current state of the script.
+
+        It does nothing if there is no checkpoint, or if the networks have been trained since.
+        """
+        # A loop that the script has left was saved before its last batch was counted.
+        if self.position.step > 0 and position.step <= self.position.started_steps:
+            self._write(position, self._read_back)
+
+    def _read_back(self) -> Checkpoint:
+        """Returns the checkpoint that was saved last. Raises DanceError if it is no longer on disk."""
+        checkpoint = self._files.read_newest()
+        if checkpoint is None or checkpoint.position != self.position:
+            raise DanceError("the newest checkpoint has been removed")
+        return checkpoint
+
+    def _write(self, position: Position, make_checkpoint: Callable[[], Checkpoint]) -> None:
+        """Writes the result of ``make_checkpoint`` with the script's state.
+
+        A failure, such as a full disk, does not end the run, and is logged unless the last save has failed
+        too. A SIGTERM that arrives meanwhile takes effect afterwards.
+        """
+        if self._cluster is not None and self._cluster.has_missed_end:
+            return
+        self._is_saving = True
+        restore_rates(self._optimizers)
+        try:
+            self._files.write(self._add_script_state(make_checkpoint(), position))
+        except (DanceError, ValueError) as error:
+            if not self._has_failed:
+                self._warn_about_failure(position, error)
+            self._has_failed = True
+        else:
+            if self._has_failed:
+                LOG.warning(f"dance.gan: checkpoints are saved again, from step {position.step}")
+            self._has_failed = False
+            self._record_position(position)
+        finally:
+            self._is_saving = False
+            self._last_save_s = time.monotonic()
+            self._exit_if_terminated()
+
+    def _warn_about_failure(self, position: Position, error: Exception) -> None:
+        fallback = "there is none yet"
+        if self.position.step > 0:
+            fallback = f"that of step {self.position.step} stays"
+        LOG.warning(f"dance.gan: no checkpoints from step {position.step} on: {error}; {fallback}")
+
+    def _make_checkpoint(self, role: Role, position: Position, is_exact: bool) -> Checkpoint:
+        """Returns a checkpoint without the script's state.
+
+        It refuses NaN, so that good ones are not replaced.
+        """
+        if any(parameter.isnan().any() for parameter in self._models.trained_parameters()):
+            raise DanceError("the weights have NaN")
+        return Checkpoint(
+            position=position,
+            settings=self._settings,
+            exact_nodes=list(role.stats()["nodes"]) if is_exact else [],
+            role=role.state_dict() if is_exact else self._models.state_dict(),
+            sectors=role.sectors.state_dict(),
+            method=role.method.to_dict(),
+            offsets=role.norm.state_dict() if role.norm.layers else None,
+        )
+
+    def _add_script_state(self, checkpoint: Checkpoint, position: Position) -> Checkpoint:
+        """Returns ``checkpoint`` with the current hyperparameters, random state and registered objects."""
+        for name, scheduler in find_schedulers(self._objects).items():
+            self._infer_schedule_unit(name, scheduler, position)
+        return replace(
+            checkpoint,
+            position=position,
+            param_groups=[read_hyperparameters(optimizer) for optimizer in self._optimizers],
+            random=get_random_state(self._models.device),
+            objects={name: save_state(target) for name, target in self._objects.items()},
+            schedule_units=self._schedule_units,
+            script=self._script,
+            batch_counts=self.batch_counts.state_dict(),
+        )
+
+    def _infer_schedule_unit(self, name: str, scheduler: LRScheduler, position: Position) -> None:
+        """Records whether the script steps ``scheduler`` per step or per epoch, judging by its count.
+
+        Right after an epoch, the script may not have stepped it yet. If neither unit fits between two epochs,
+        the unit is forgotten, and a resume does not advance that scheduler.
+        """
+        count = getattr(scheduler, "last_epoch", 0)
+        is_between_epochs = position.batch == 0
+        if count in (position.step, position.started_steps):
+            self._schedule_units[name] = "step"
+        elif count == position.epoch or (is_between_epochs and count == position.epoch - 1):
+            self._schedule_units[name] = "epoch"
+        elif is_between_epochs:
+            self._schedule_units.pop(name, None)
+
+    def save_on_sigterm(self, save_now: Callable[[], None]) -> None:
+        """Arranges for ``save_now`` to run on SIGTERM, unless the script has its own handler.
+
+        Launchers send that signal when another rank has failed.
+        """
+        self._save_now = save_now
+        if _is_main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+            signal.signal(signal.SIGTERM, self._handle_sigterm)
+
+    def close(self) -> None:
+        """Removes the handler of `save_on_sigterm`, and explains a resumed run without an epoch."""
+        if self._resumption is not None:
+            LOG.warning(
+                f"dance.gan: this run has trained nothing; the checkpoints in {self._files.root} have "
+                f"{self.position.epoch} epochs already. Ask for more, or pass another folder to start anew"
+            )
+        if _is_main_thread() and signal.getsignal(signal.SIGTERM) == self._handle_sigterm:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    def _handle_sigterm(self, *_: object) -> None:
+        """Saves and ends the process. If a save is under way, `_write` ends the process after it."""
+        self._is_terminated = True
+        if self._is_saving:
+            return
+        if os.getpid() == self._pid:  # a forked worker inherits the handler
+            self._save_now()
+        self._exit_if_terminated()
+
+    def _exit_if_terminated(self) -> None:
+        """Ends the process by the default action of SIGTERM, if that signal has arrived."""
+        if self._is_terminated:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTERM)
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()

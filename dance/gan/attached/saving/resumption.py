@@ -1,0 +1,204 @@
+"""Loads the optimizers and registered objects of a checkpoint, and keeps the settings that have changed."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from typing import Any, Protocol, cast, runtime_checkable
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from dance.distributed.optimizer_states import load_state
+from dance.gan.attached.base.arguments import unwrap_optimizer
+from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.base.modes import Hyperparameters, read_hyperparameters, set_hyperparameters
+from dance.gan.attached.base.role import LOG
+from dance.gan.attached.saving.checkpoint_files import Checkpoint
+from dance.gan.attached.saving.lr_schedulers import (
+    find_schedulers,
+    has_new_function,
+    replay_scheduler,
+    restart_schedulers,
+)
+from dance.gan.attached.saving.script_settings import (
+    ScriptSettings,
+    describe_changes,
+    list_settings,
+    merge_hyperparameters,
+    needs_new_state,
+    reset_rates,
+    warn_about_replaced,
+)
+
+_SCHEDULERS_WITH_RATES = {"OneCycleLR", "CyclicLR"}  # they replace the rate of the optimizer
+
+
+@runtime_checkable
+class Stateful(Protocol):
+    """An object that a script can register for checkpointing. Its state may have any type."""
+
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, /) -> object: ...
+
+
+class Resumption:
+    """A ``checkpoint`` from `attach` until the first epoch. ``script`` has the present script's settings."""
+
+    def __init__(
+        self, checkpoint: Checkpoint, optimizers: Sequence[Optimizer], script: ScriptSettings
+    ) -> None:
+        self.checkpoint = checkpoint
+        self._optimizers = optimizers
+        self._script = script
+        self._old_script = checkpoint.script or script  # without a record, nothing counts as changed
+        saved_counts = [len(groups) for groups in checkpoint.param_groups]
+        counts = [len(groups) for groups in script.param_groups]
+        if saved_counts != counts:
+            raise ValueError(
+                f"attach: the checkpoint's optimizers have {saved_counts} parameter groups, but this run's "
+                f"have {counts}; build them as before, or pass another folder"
+            )
+        self._param_groups = [self._choose_hyperparameters(index) for index in range(len(optimizers))]
+
+    def _name_optimizer(self, index: int) -> str:
+        if len(self._optimizers) == 2:
+            return ("g_optimizer", "d_optimizer")[index]
+        return f"optimizer #{index}"
+
+    def _has_new_type(self, index: int) -> bool:
+        return self._script.optimizer_types[index] != self._old_script.optimizer_types[index]
+
+    def _choose_hyperparameters(self, index: int) -> Hyperparameters:
+        """Returns the values with which an optimizer continues, and logs those that have changed."""
+        name = self._name_optimizer(index)
+        saved_groups = self.checkpoint.param_groups[index]
+        old_groups = self._old_script.param_groups[index]
+        new_groups = self._script.param_groups[index]
+        if self._has_new_type(index):
+            return deepcopy(new_groups)
+        if self.checkpoint.script is None:
+            saved_settings = list_settings(reset_rates(saved_groups))
+            new_settings = saved_settings | list_settings(reset_rates(new_groups))
+            warn_about_replaced(name, saved_settings, new_settings, "attach")
+        elif changes := describe_changes(list_settings(old_groups), list_settings(new_groups)):
+            LOG.warning(f"dance.gan: the run follows the script, which changes {changes} in {name}")
+        return merge_hyperparameters(saved_groups, old_groups, new_groups)
+
+    def load_networks(self, models: ModelSet) -> None:
+        """Adapts the saved optimizers to the script's, and loads ``models``, which this rank trains."""
+        for optimizer, state in zip(models.optimizers, self.checkpoint.role["optimizers"], strict=True):
+            index = self._optimizers.index(optimizer)
+            if self._has_new_type(index) or needs_new_state(optimizer, self._old_script.param_groups[index]):
+                state.update(optimizer.state_dict())
+                LOG.warning(
+                    f"dance.gan: {self._name_optimizer(index)} starts anew, because the state of the saved "
+                    f"{self._old_script.optimizer_types[index]} does not suit this {type(optimizer).__name__}"
+                )
+            for group, values in zip(state["param_groups"], self._list_initial_groups(index), strict=True):
+                group.update(values)
+        models.load_state_dict(self.checkpoint.role)
+        warn_about_replaced("its buffers", self._old_script.buffers, self._script.buffers, "attach")
+
+    def _list_initial_groups(self, index: int) -> Hyperparameters:
+        """Returns the hyperparameters that an optimizer has right after `attach`.
+
+        One with a saved scheduler keeps the script's, so that the scheduler is built as in the first run.
+        It also has the saved "initial_lr", which a scheduler with a ``last_epoch`` needs, and which includes
+        what the script does to the rate before it builds the scheduler.
+        """
+        if index not in self._old_script.scheduled_groups:
+            return deepcopy(self._param_groups[index])
+        groups = deepcopy(self._script.param_groups[index])
+        for group, resumed_group in zip(groups, deepcopy(self._param_groups[index]), strict=True):
+            group.update(resumed_group | group)
+            if self._has_new_type(index):
+                group.setdefault("initial_lr", deepcopy(group["lr"]))
+        return groups
+
+    def load_hyperparameters(self) -> None:
+        for index, optimizer in enumerate(self._optimizers):
+            set_hyperparameters(optimizer, self._list_initial_groups(index))
+
+    def restore_scheduled_rates(self) -> None:
+        """Undoes changes since a scheduler was registered, as the saved rates include them already."""
+        for index in self._script.scheduled_groups:
+            optimizer = self._optimizers[index]
+            groups = self._param_groups[index]
+            settings = list_settings(read_hyperparameters(optimizer))
+            set_hyperparameters(optimizer, groups)
+            if changes := describe_changes(settings, settings | list_settings(groups)):
+                LOG.warning(
+                    f"dance.gan: the saved schedule changes {changes} in {self._name_optimizer(index)}; "
+                    "to use other values, set them before attach"
+                )
+
+    def load_objects(self, objects: Mapping[str, Stateful]) -> None:
+        """Loads newly registered ``objects``, whose settings have been added to those of the script."""
+        replayed_names: set[str] = set()
+        for index, optimizer in enumerate(self._optimizers):
+            schedulers = {
+                name: scheduler
+                for name, scheduler in find_schedulers(objects).items()
+                if unwrap_optimizer(scheduler.optimizer) is optimizer
+            }
+            if not schedulers:
+                continue
+            if changes := self._describe_schedule_changes(index, schedulers):
+                LOG.warning(
+                    f"dance.gan: the run follows the new schedule of {self._name_optimizer(index)}: {changes}"
+                )
+                self._replay_schedule(index, schedulers)
+                replayed_names.update(schedulers)
+            set_hyperparameters(optimizer, deepcopy(self._param_groups[index]))
+        for name, target in objects.items():
+            if name not in self.checkpoint.objects:
+                warnings.warn(f"attach: the checkpoint has no {name!r}, which starts anew", stacklevel=4)
+            elif name not in replayed_names:
+                load_state(target, self.checkpoint.objects[name])
+                old_settings = self._old_script.objects[name]
+                warn_about_replaced(name, old_settings, self._script.objects[name], "registering it")
+
+    def _describe_schedule_changes(self, index: int, schedulers: Mapping[str, LRScheduler]) -> str:
+        if index not in self._old_script.scheduled_groups:
+            return ", ".join(schedulers)
+        old_groups = self._old_script.scheduled_groups[index]
+        if any(getattr(scheduler, "cycle_momentum", False) for scheduler in schedulers.values()):
+            old_groups = {
+                path: text
+                for path, text in old_groups.items()
+                if not f".{path}".endswith((".momentum", ".betas.0"))
+            }
+        # Loading may have added keys to the groups.
+        new_groups = {
+            path: text for path, text in self._script.scheduled_groups[index].items() if path in old_groups
+        }
+        changes = [describe_changes(old_groups, new_groups)]
+        for name, scheduler in schedulers.items():
+            if has_new_function(scheduler, self._get_scheduler_state(name)):
+                changes.append(f"the function of {name}")
+            old_settings = self._old_script.objects.get(name, {})
+            changes.append(describe_changes(old_settings, self._script.objects[name]))
+        return ", ".join(filter(None, changes))
+
+    def _get_scheduler_state(self, name: str) -> Mapping[str, Any]:
+        return cast(Mapping[str, Any], self.checkpoint.objects.get(name, {}))
+
+    def _replay_schedule(self, index: int, schedulers: Mapping[str, LRScheduler]) -> None:
+        """Moves the changed schedulers of an optimizer to their saved counts, and adopts their rates."""
+        optimizer = self._optimizers[index]
+        old_types = {self._old_script.objects.get(name, {}).get("type") for name in schedulers}
+        new_types = {type(scheduler).__name__ for scheduler in schedulers.values()}
+        if old_types & _SCHEDULERS_WITH_RATES and not new_types & _SCHEDULERS_WITH_RATES:
+            script_groups = reset_rates(self._script.param_groups[index])
+            set_hyperparameters(optimizer, [{"initial_lr": group["lr"]} for group in script_groups])
+            restart_schedulers(optimizer, schedulers.values())
+        elif any(getattr(scheduler, "last_epoch", 0) > 0 for scheduler in schedulers.values()):
+            restart_schedulers(optimizer, schedulers.values())  # its rate lacks the steps that it has skipped
+        for name, scheduler in schedulers.items():
+            replay_scheduler(scheduler, self._get_scheduler_state(name))
+        # Reductions on a plateau cannot be computed again.
+        if not any(isinstance(scheduler, ReduceLROnPlateau) for scheduler in schedulers.values()):
+            self._param_groups[index] = read_hyperparameters(optimizer)

@@ -1,0 +1,18 @@
+"""`dance train` and `dance.gan.run`: complete programs that train the built-in networks and algorithms.
+
+Users import these packages without the word "builtin", as in `dance.gan.models`.
+
+G is a generator and D a discriminator. ``theta`` is the flat vector of a network's weights, and ``w`` that of
+a generator.
+
+Terms:
+
+- *Worker* is another word for a D-Node, used in MD-GAN and where each one trains a whole GAN.
+- An *explicit* setting is one that the user has named, or that differs from its default. Nested settings have
+  dotted names, such as "acgan.period".
+- A *custom* network is one that the user has written.
+- *Block Adam* is an Adam with one second moment per tensor, which nodes can share cheaply.
+- Each evaluation adds a *line* to metrics.jsonl.
+- A *session* is one launch of a run. All of its processes share its id.
+- An *offline* run exchanges files instead of messages.
+"""

@@ -1,0 +1,154 @@
+"""FL-GAN: every worker trains a whole GAN on its own images; every E epochs a server averages them (FedAvg).
+
+MD-GAN's baseline in Hardy et al. 2019. The average is weighted by the workers' numbers of images and goes
+back to all; the states of the optimizers stay at the workers. The server's generator is evaluated. Settings:
+    participation   the share of workers that trains, resampled every E epochs (McMahan et al. 2017)
+    weights         "images", or "fegan": exp(share of the images * KL(own labels || all labels)), as in the
+                    authors' code of FeGAN (Guerraoui et al. 2020). Only then do workers send the server their
+                    numbers of images per class, once, before the first round
+    deltas          models travel as in AC-GAN's data-parallel phase: as differences to the last average, with
+                    error feedback both ways, which tolerate coarse codecs (acgan/average.py)
+
+``period`` counts the rounds between two averages.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from dance.codecs.packet import derive_seed
+from dance.distributed.exchange import Exchange
+from dance.gan.builtin.algorithms.acgan.average import ModelAverage
+from dance.gan.builtin.algorithms.base import Algorithm, epoch_rounds
+from dance.gan.builtin.algorithms.standalone import local_round
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.simulation import WHOLE
+from dance.gan.builtin.nodes.network import HUB
+from dance.gan.builtin.nodes.node import build_discriminator_net, build_generator
+from dance.gan.builtin.nodes.node_data import NodeData
+
+
+def participants(seed: int, period: int, workers: Sequence[int], share: float) -> list[int]:
+    """Returns the workers that train in a period, in order: a share of them, at least one."""
+    count = max(1, round(share * len(workers)))
+    rng = random.Random(derive_seed(seed, period, HUB, "participants", "model"))
+    return sorted(rng.sample(list(workers), count))
+
+
+class Flgan(Algorithm):
+    """The server is node 0, worker n is node 1 + n.
+
+    Worker n uses the noise of G-Node n, so a single worker equals a standalone GAN, bit for bit.
+    """
+
+    def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:
+        super().__init__(config, exchange, parts)
+        settings = config.flgan
+        workers = self.network.all_d_ids
+        self.period = settings.epochs * epoch_rounds(config, parts)
+        self.discriminators = self._build_discriminators(parts)
+        self.generators = {
+            node: build_generator(config, self.shape, max(0, node - 1))
+            for node in sorted(self.network.local_nodes)
+        }
+        num_images = sum(map(len, parts))
+        # The weight of each worker in the average.
+        self.shares = {node: len(part) / num_images for node, part in zip(workers, parts, strict=True)}
+        # With weights "fegan": how many images of each class the workers of this process hold.
+        self.histograms: dict[int, Tensor] = {}
+        self.num_classes = 0
+        if settings.weights == "fegan":
+            self._count_classes(parts)
+        self._warn_if_untrained(self.period)
+
+        w = next(iter(self.generators.values())).net.theta  # all generators start equal
+        theta = build_discriminator_net(config, self.shape).theta
+        if settings.deltas:
+            self.average = ModelAverage(
+                self.network, w, theta, kind="delta", reply_kind="step", every=self.period
+            )
+            self.averages["deltas"] = self.average
+        else:
+            self.average = ModelAverage(
+                self.network, w, theta, kind="model", reply_kind="average", deltas=False, every=self.period
+            )
+
+    def _count_classes(self, parts: Sequence[NodeData]) -> None:
+        """Sets `num_classes`, and the `histograms` of this process's workers."""
+        worker_labels = [part.labels for part in parts if part.labels is not None]
+        self.num_classes = 1 + max(int(labels.max()) for labels in worker_labels)
+        for node, labels in zip(self.network.all_d_ids, worker_labels, strict=True):
+            if node in self.discriminators:
+                self.histograms[node] = torch.bincount(labels.long(), minlength=self.num_classes).float()
+
+    def round(self, round_index: int) -> None:
+        if round_index == 0 and self.num_classes:
+            self._send_histograms()
+        period_index = round_index // self.period
+        workers = self._participants(period_index)
+        for node, discriminator in self.discriminators.items():
+            if node in workers:
+                with self.network.charge_time(node, share=WHOLE):
+                    local_round(self.generators[node], discriminator, round_index)
+        if (round_index + 1) % self.period == 0:
+            total_share = sum(self.shares[node] for node in workers)
+            weights = {node: self.shares[node] / total_share for node in workers}
+            next_workers = self._participants(period_index + 1)
+            self.average.exchange(
+                self.generators, self.discriminators, round_index, weights=weights, receivers=next_workers
+            )
+            self._set_server_generators(self.average.w, self.period)
+
+    def communicates(self, round_index: int) -> bool:
+        sends_histograms = round_index == 0 and self.num_classes > 0
+        ends_period = (round_index + 1) % self.period == 0
+        return self.needs_sketches(round_index) or sends_histograms or ends_period
+
+    def _participants(self, period: int) -> list[int]:
+        """Returns the workers that train in a period, without those that are lost."""
+        network = self.network
+        workers = participants(self.config.seed, period, network.all_d_ids, self.config.flgan.participation)
+        live_workers = [node for node in workers if node in network.d_ids]
+        if not live_workers:  # at least one worker must train
+            return network.d_ids[:1]
+        return live_workers
+
+    def admit(self, nodes: Collection[int]) -> None:
+        super().admit(nodes)
+        if self.config.flgan.deltas:
+            self.average.copy_to_workers(self.generators, self.discriminators, nodes)
+
+    def _send_histograms(self) -> None:
+        """Sends the server the workers' numbers of images per class, which determine their weights."""
+        histograms = self.network.to_hub("histogram", self.histograms, (self.num_classes,))
+        if histograms:  # only at the server
+            weights = fegan_weights(torch.stack(list(histograms.values())))
+            self.shares |= dict(zip(self.network.d_ids, weights.tolist(), strict=True))
+
+    def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        tensors, meta = super().state(node)
+        if node == HUB:
+            tensors["weights"] = torch.tensor(list(self.shares.values()), dtype=torch.float64)
+        return tensors, meta
+
+    def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
+        super().restore(node, tensors, meta)
+        if node == HUB:
+            self.shares = dict(zip(self.network.all_d_ids, tensors["weights"].tolist(), strict=True))
+
+
+def fegan_weights(histograms: Tensor) -> Tensor:
+    """Returns exp(share of the images * KL(own labels || all labels)) for each row of counts, normalized.
+
+    histograms: (nodes, classes); returns float64.
+    """
+    counts = histograms.double()
+    node_probs = counts / counts.sum(1, keepdim=True)
+    global_probs = counts.sum(0) / counts.sum()
+    divergence = torch.where(node_probs > 0, node_probs * (node_probs / global_probs).log(), 0.0).sum(1)
+    return torch.softmax(counts.sum(1) / counts.sum() * divergence, 0)

@@ -1,0 +1,158 @@
+"""Gaussians as files: a node fits and writes them without a plan, and the hub merges several.
+
+A node divides its images into clusters, and fits a low-rank Gaussian to each. The result is a dict of tensors
+with one row per cluster. The tensor "clusters" has two columns: the number of images, which is 0 in an unused
+row, and the label. The file has a packet for each tensor, in the codec that `CODECS` gives.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import chain
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+import dance
+from dance.base.threads import use_torch_threads
+from dance.base.write_text import escape_invisible
+from dance.data import ImageData
+from dance.data.images import describe_dataset
+from dance.errors import DanceError
+from dance.gan.builtin.algorithms.gaussians import RANK, Hub, fit_node
+from dance.gan.builtin.by_hand.container import File, prepare_output, write
+from dance.gan.builtin.by_hand.fields import (
+    check_name,
+    describe_images,
+    list_classes,
+    list_nonempty_classes,
+    read_shape,
+)
+from dance.gan.builtin.by_hand.node import load_unprotected_images
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.models.gaussians import CODECS, MIN_CLUSTER_IMAGES, Layout
+from dance.gan.builtin.models.torch_defaults import plain_torch
+from dance.gan.builtin.nodes.network import decode_packet
+from dance.gan.builtin.nodes.node_data import NodeData, check_labels
+from dance.gan.builtin.output.progress import say
+
+KIND = "gaussians"
+
+_LABEL_COLUMN = 1
+
+
+@plain_torch()
+def gaussians(
+    data: str | Path | ImageData, name: str, out: str | Path, config: RunConfig | None = None
+) -> Path:
+    """Writes a mixture of low-rank Gaussians of a node's images, for `join`.
+
+    Args:
+        data: The images: a path, the name of a dataset, or loaded ones.
+        name: The name of the node.
+        out: The file to write.
+        config: `conditional`, `mirror`, `megabytes`, `seed`, and how images are converted (`image_size`).
+
+    Returns:
+        The path of the file.
+
+    Raises:
+        ValueError: The name or a setting is invalid, or the images are too few.
+        DanceError: The images cannot be read or have a privacy limit, or `out` cannot be written.
+
+    Example::
+
+        gaussians("photos", "clinic-a", "clinic-a.gaussians", RunConfig(conditional=True))
+    """
+    check_name(name)
+    out = prepare_output(out)
+    if config is None:
+        config = RunConfig()
+    validate(config, world_size=False)
+    if config.epsilon is not None:
+        raise ValueError("--epsilon: Gaussians add no noise; use `dance by-hand private`")
+    images = load_unprotected_images(data, config)
+    say(f"{escape_invisible(name)}: {describe_dataset(images)}")
+    check_labels(images)
+    classes = list(list_classes(images)) if config.conditional else []
+    with use_torch_threads(1):
+        node_data = NodeData(images=images.images, labels=images.labels)
+        fit = fit_node(replace(config, num_classes=images.num_classes), node_data, 1)
+    if classes:
+        fitted_classes = set(_name_clusters(fit, classes))
+        small_classes = [label for label in list_nonempty_classes(images) if label not in fitted_classes]
+        if small_classes:
+            say(
+                f"left out, with fewer than {MIN_CLUSTER_IMAGES} images: "
+                f"{escape_invisible(', '.join(small_classes))}"
+            )
+    num_clusters, rank, _ = fit["directions"].shape
+    metadata = {
+        "name": name,
+        **describe_images(images, config),
+        "classes": classes,
+        "clusters": num_clusters,
+        "rank": rank,
+    }
+    write(out, KIND, metadata, [dance.encode(fit[key], codec) for key, codec in CODECS.items()])
+    return out
+
+
+def merge_gaussians(files: Sequence[File]) -> tuple[Hub, tuple[str, ...]]:
+    """Merges files of one image shape. Returns the generator, and the names of the classes with images."""
+    shape = read_shape(files[0])
+    fits = []
+    cluster_names_by_file = []
+    listed_classes: list[str] = []
+    for file in files:
+        fit, file_classes = _read_fit(file, shape)
+        if bool(file_classes) != bool(files[0].metadata["classes"]):
+            raise DanceError(
+                f"only one of {escape_invisible(files[0].path)} and {escape_invisible(file.path)} has "
+                f"labels; make all files with --conditional, or all without"
+            )
+        fits.append(fit)
+        cluster_names_by_file.append(_name_clusters(fit, file_classes))
+        listed_classes.extend(file_classes)
+    nonempty_classes = set(chain.from_iterable(cluster_names_by_file))
+    classes = tuple(name for name in dict.fromkeys(listed_classes) if name in nonempty_classes)
+
+    config = RunConfig(algorithm="gaussians", d_nodes=len(files), rounds=1, partition="folders")
+    hub = Hub(replace(config, conditional=bool(classes), num_classes=len(classes)), shape)
+    for node, (fit, cluster_names) in enumerate(zip(fits, cluster_names_by_file, strict=True), start=1):
+        if cluster_names:  # Nodes may number their classes differently.
+            fit["clusters"][:, _LABEL_COLUMN] = torch.tensor([classes.index(name) for name in cluster_names])
+        hub.fits[node] = fit
+    hub.check()
+    return hub, classes
+
+
+def _read_fit(file: File, shape: tuple[int, int, int]) -> tuple[dict[str, Tensor], list[str]]:
+    """Returns a file's fit, without unused rows, and its class names. Raises DanceError if it is invalid."""
+    max_clusters = len(file.raw) // math.prod(shape)  # A cluster's mean takes one byte per element.
+    layout = Layout(
+        shape=shape,
+        clusters=file.read_field("clusters", int, minimum=1, maximum=max_clusters),
+        rank=file.read_field("rank", int, minimum=1, maximum=RANK),
+    )
+    fit = {}
+    for index, (key, tensor_shape) in enumerate(layout.shapes.items()):
+        fit[key] = decode_packet(file.read_packet(index, CODECS[key], tensor_shape))
+    classes = file.read_field("classes", list)
+    counts, labels = fit["clusters"].T
+    valid_labels = {0, *range(len(classes))}  # Without classes all labels are 0.
+    if not valid_labels.issuperset(labels.tolist()) or not all(isinstance(name, str) for name in classes):
+        raise file.make_error("its clusters have unknown classes")
+    return {key: tensor[counts > 0] for key, tensor in fit.items()}, classes
+
+
+def _name_clusters(fit: Mapping[str, Tensor], classes: Sequence[str]) -> list[str]:
+    """Returns the class name of each cluster that has images. Without classes the list is empty."""
+    if not classes:
+        return []
+    counts, labels = fit["clusters"].T
+    return [classes[int(label)] for label in labels[counts > 0]]

@@ -1,0 +1,182 @@
+"""The plan that the hub writes for a node of an offline run, and the checks with which it is read.
+
+The file of a node's expert repeats the plan. `OFFLINE_PLAN_FIELDS` names the settings that a plan holds.
+Files come from other sites, so readers raise DanceError for invalid content.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from dance.base.write_text import escape_invisible
+from dance.codecs import Codec
+from dance.data.images import format_shape
+from dance.errors import DanceError
+from dance.gan.builtin.by_hand.container import File
+from dance.gan.builtin.by_hand.fields import parse_name, read_classes, read_name, read_range, read_shape
+from dance.gan.builtin.config import MODELS, RunConfig
+from dance.gan.builtin.config.model_specs import model_of
+from dance.gan.builtin.config.settings import OFFLINE_PLAN_FIELDS
+from dance.gan.builtin.config.validation import validate
+from dance.gan.builtin.models.build import count_parameters, discriminator, generator, net_shape
+from dance.gan.builtin.models.gaussians import CODECS
+from dance.gan.builtin.models.painter import Fit, layout
+from dance.gan.builtin.nodes.network import decode_packet, parse_image_codec
+
+_MAX_NODES = 10_000
+_MAX_PARAMETERS = 1 << 27
+# The errors that arbitrary JSON values can cause when they are used as settings.
+_SETTING_ERRORS = (TypeError, ValueError, AttributeError, RuntimeError, OverflowError, MemoryError)
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodePlan:
+    """The plan of one node.
+
+    Attributes:
+        run: An id that is equal in the plans of all nodes.
+        names: The names of all nodes.
+        number: The position of this node among them, from 1.
+        share: The fraction of all images that its generator represents.
+        shape: The channels, height and width of the images.
+        value_range: The values of black and white in images of more than 8 bits.
+        config: The settings of the run.
+        classes: The class names of all nodes. It is empty without labels.
+    """
+
+    run: str
+    names: tuple[str, ...]
+    number: int
+    share: float
+    shape: tuple[int, int, int]
+    value_range: tuple[float, float] | None
+    config: RunConfig
+    classes: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        return self.names[self.number - 1]
+
+    @property
+    def codec(self) -> Codec:
+        """The codec of generators."""
+        return parse_image_codec(self.config.codec_of("expert"), math.prod(self.shape))
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the plan as the metadata of a file."""
+        settings = self.config.to_json()
+        metadata: dict[str, Any] = {
+            "run": self.run,
+            "name": self.name,
+            "number": self.number,
+            "names": list(self.names),
+            "share": self.share,
+            "shape": list(self.shape),
+            "range": None if self.value_range is None else list(self.value_range),
+            "settings": {name: settings[name] for name in OFFLINE_PLAN_FIELDS},
+        }
+        if self.classes:
+            metadata["classes"] = list(self.classes)
+        return metadata
+
+
+def read_plan(file: File) -> NodePlan:
+    """Returns the plan in a plan file or a generator file."""
+    names = tuple(parse_name(file, value) for value in file.read_field("names", list))
+    if not 2 <= len(names) <= _MAX_NODES or len(set(names)) < len(names):
+        raise file.make_error(f"names are {names!r}")
+    shape = read_shape(file)
+    classes = read_classes(file)
+    settings = file.read_field("settings", dict)
+    if set(settings) != set(OFFLINE_PLAN_FIELDS):
+        raise file.make_error(f"settings that differ are {sorted(set(settings) ^ set(OFFLINE_PLAN_FIELDS))}")
+    try:
+        config = RunConfig.from_json({**settings, "algorithm": "experts", "d_nodes": len(names)})
+        config = replace(config, conditional=bool(classes), num_classes=len(classes))
+        _check_setting_types(config)
+        check_offline_config(config, shape)
+    except _SETTING_ERRORS as error:
+        raise file.make_error(str(error)) from None
+    return NodePlan(
+        run=file.read_field("run", str),
+        names=names,
+        number=file.read_field("number", int, minimum=1, maximum=len(names)),
+        share=file.read_field("share", float, minimum=0, maximum=1),
+        shape=shape,
+        value_range=read_range(file, "range"),
+        config=config,
+        classes=classes,
+    )
+
+
+def _check_setting_types(config: RunConfig) -> None:
+    """Raises ValueError if a setting has another type than its default. An int may stand for a float."""
+    defaults = RunConfig()
+    for name in OFFLINE_PLAN_FIELDS:
+        value = getattr(config, name)
+        default = getattr(defaults, name)
+        is_int_for_float = type(default) is float and type(value) is int
+        if default is not None and type(value) is not type(default) and not is_int_for_float:
+            raise ValueError(f"{name} is {value!r}")
+
+
+def check_offline_config(config: RunConfig, shape: Sequence[int]) -> None:
+    """Raises ValueError for settings that offline runs do not support, and for custom or huge networks."""
+    validate(replace(config, simulate=True), world_size=False)
+    for name in ("generator", "discriminator"):
+        if getattr(config, name) not in (None, *MODELS):
+            raise ValueError(
+                f"--{name}: {getattr(config, name)} is a function of your own, which a file cannot bring "
+                f"along; choose from {', '.join(MODELS)}"
+            )
+    if config.codec is not None or set(config.codecs) - {"model"}:
+        raise ValueError("--codec: summaries are always int8; name that of generators: --codecs model=int8")
+    if config.codec_of("expert") == "auto":
+        raise ValueError("--codecs: there is no link that auto could measure; use model=int4 or int8")
+    num_parameters = max(count_parameters(builder, config, shape) for builder in (generator, discriminator))
+    if num_parameters > _MAX_PARAMETERS:
+        raise ValueError(
+            f"a network for images of {format_shape(shape)} has {num_parameters:,} parameters, and "
+            f"{_MAX_PARAMETERS:,} are the most; make the summaries again with --image-size 32, or take "
+            "smaller networks"
+        )
+
+
+def read_sketches(file: File, plan: NodePlan) -> Fit:
+    """Returns the Gaussians from which a generator of `--model painter` draws its inputs, the sketches.
+
+    Their packets follow that of the weights in a generator file. Other models have none.
+    """
+    if not model_of(plan.config).sketches:
+        return {}
+    shapes = layout(net_shape(plan.config, plan.shape)).shapes
+    tensors = {}
+    for index, (name, shape) in enumerate(shapes.items(), start=1):
+        tensors[name] = decode_packet(file.read_packet(index, CODECS[name], shape))
+    counts, labels = tensors["clusters"].T
+    if tensors["clusters"].min() < 0 or not counts.any():
+        raise file.make_error("its sketches count no images")
+    valid_labels = {0, *range(len(plan.classes))}  # Without classes all labels are 0.
+    if not valid_labels.issuperset(labels.tolist()):
+        raise file.make_error("its sketches have unknown classes")
+    return tensors
+
+
+def index_by_name(files: Sequence[File]) -> dict[str, File]:
+    """Returns the files by the names of their nodes, sorted by name. Copies of a file count once."""
+    files_by_name: dict[str, File] = {}
+    for file in files:
+        name = read_plan(file).name if file.kind == "generator" else read_name(file)
+        first_file = files_by_name.setdefault(name, file)
+        if first_file.digest != file.digest:
+            remedy = (
+                "give each node a --name of its own" if file.kind == "summary" else "join into another --out"
+            )
+            raise DanceError(
+                f"{escape_invisible(first_file.path)} and {escape_invisible(file.path)} are both the "
+                f"{file.noun} of {escape_invisible(name)}, and differ; leave out the older one, or {remedy}"
+            )
+    return {name: files_by_name[name] for name in sorted(files_by_name)}

@@ -1,0 +1,453 @@
+"""RunConfig: the settings of a training run as one frozen value. Its fields are the flags of `dance train`.
+
+The docstring of each field is the help text of its flag. Nested configs such as `acgan` form groups of flags.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from operator import attrgetter
+from pathlib import Path
+from typing import Any, Literal, get_args
+
+from dance.gan.builtin.config.model_specs import MODEL_SPECS
+from dance.gan.builtin.config.model_specs import PAINTER as PAINTER
+from dance.gan.builtin.config.settings import (
+    MESSAGE_NAMES,
+    AcganConfig,
+    AlgorithmSettings,
+    ExpertsConfig,
+    FlganConfig,
+    GossipganConfig,
+    MdganConfig,
+    check_choice,
+    choices_of,
+)
+from dance.gan.builtin.config.specs import ALIASES, SPECS, Algorithm, AlgorithmSpec, Optimizer
+
+Layout = Literal["model-parallel", "data-parallel", "adaptive"]
+Loss = Literal["non-saturating", "minimax", "lsgan", "hinge", "wgan-gp", "d2gan"]
+Norm = Literal["none", "spectral", "layer"]
+Stack = Literal["off", "on", "auto"]
+Augmentation = Literal["colour", "shift", "cutout"]
+
+ALGORITHMS = choices_of(Algorithm)
+LOSSES = get_args(Loss)
+# The models whose generators and discriminators can be combined.
+MODELS = tuple(name for name, spec in MODEL_SPECS.items() if not spec.sketches)
+
+AUTO = "auto"  # the value of `resume` that resumes `out` if it has a checkpoint
+_PATH_FIELDS = ("data", "out", "resume", "table")
+# Images of so few elements are points in the plane, for which the 16 levels of int4 are too few.
+POINT_NUMEL = 2
+# The fields that ExpertsConfig had before `spread`. Runs that saved just these resume with unscaled noise.
+_EXPERTS_FIELDS_BEFORE_SPREAD = {"plan", "least_images", "batches", "distil", "previews"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunConfig:
+    """Settings of one training run. In a round every node makes `local_steps` D steps and one G step.
+
+    Each field is also a flag of `dance train`. Values are checked by `run`.
+
+    Example::
+
+        config = RunConfig(algorithm="experts", data="photos", image_size=32, model="dcgan", d_nodes=4)
+    """
+
+    algorithm: Algorithm = "ac-gan"
+    """Training algorithm: gaussians (no networks; takes seconds), experts (a generator per node), moments or
+    private (differentially private), ac-gan, the baselines md-gan, fl-gan and gossip-gan, or standalone (all
+    data in one place). By default `dance train` uses gaussians for small grey images and otherwise experts;
+    Python uses ac-gan. Passing a flag whose default is "for networks" or for an algorithm selects that."""
+    d_nodes: int = 4
+    """Number of discriminator nodes (D-Nodes), each with private data. For standalone it multiplies the batch
+    size."""
+    rounds: int = 2000
+    """Rounds to train. Without --algorithm, it selects networks instead of gaussians."""
+
+    data: str = "digits"
+    """Name of a dataset (dance data list), a folder of images, or a file of arrays (docs/train/data.md)."""
+    partition: str = "iid"
+    """Split of the images over the D-Nodes: iid, classes:2 (two classes per node), dirichlet:0.2 (skewed),
+    or folders (each D-Node reads DATA/node-1, DATA/node-2, ... itself; FID compares with DATA/test)."""
+    image_size: int | None = None
+    """Resize and centre-crop images to this many pixels per side. Without it, all must have one size."""
+    image_fit: Literal["crop", "pad"] = "crop"
+    """How --image-size makes images square: crop their centre, or pad them with their border's colour."""
+    image_channels: int | None = None
+    """Convert the images of a folder to 1 (grey) or 3 (colour) channels. By default they stay grey if all of
+    them are grey."""
+    image_range: tuple[float, float] | None = None
+    """Values of black and white in arrays, masks and images of more than 8 bits, for example 0 4095 for 12
+    bits or -160 240 for a window of a CT scan. By default they are inferred; if that fails, the error shows
+    the range of the data."""
+    augment: tuple[Augmentation, ...] = ()
+    """Differentiable augmentation of the discriminator's inputs, against overfitting on few images: colour,
+    shift, cutout or several. It does not leak into samples."""
+    mirror: bool = False
+    """Flip half of the real images horizontally. Samples are then flipped too, so do not use it for text.
+    `dance train` turns it on for the painter with colour images, unless --no-mirror is given."""
+    conditional: bool = False
+    """Give class labels to the generator and the discriminator. The data must be labelled."""
+    num_classes: int = 0
+    """Number of classes in a conditional run; 0 takes it from the data."""
+    label_shares: tuple[float, ...] = ()
+    """Shares of the classes among the generated images of a conditional run. By default they are equal."""
+
+    epsilon: float | None = None
+    """Privacy budget per image: a node's messages are (epsilon, delta)-differentially private. 1 is strong
+    and 10 is weak (docs/train/privacy.md). It selects --algorithm moments, where it defaults to 1. Other
+    algorithms give no guarantee."""
+    delta: float = 1e-5
+    """Additive term of the guarantee of --epsilon. Keep it well below 1 / (images per node)."""
+    secure_sums: bool = False
+    """With --epsilon, use secure aggregation: the hub sees only the total, which needs less noise. All nodes
+    must stay until the end, and a privacy ledger is charged more than epsilon."""
+    public_test: bool = False
+    """With --epsilon, declare the test images (DATA/test or val) public, for evaluation and pictures."""
+
+    model: str = "mlp"
+    """Network architecture: mlp, dcgan (from 8 x 8 pixels), sngan (residual, made for 32 x 32) or painter (28
+    to 128 pixels; it needs a pretrained ResNet-18). By default, photographs get the painter."""
+    generator: str | None = None
+    """Replace the model's generator: mlp, dcgan, sngan, or yours as module:name (docs/train/tutorial.md)."""
+    discriminator: str | None = None
+    """Replace the model's discriminator: mlp, dcgan, sngan, or yours as module:name."""
+    d_norm: Norm | None = None
+    """Normalization in the discriminator: none, spectral or layer. By default sngan uses spectral, and mlp
+    and dcgan use none."""
+    latent: int = 64
+    """Length of the generator's noise vector."""
+    g_widths: tuple[int, ...] = (256, 256)
+    """Hidden widths of an mlp generator."""
+    d_widths: tuple[int, ...] = (256, 128)
+    """Hidden widths of an mlp discriminator."""
+    channels: int = 32
+    """Channels of dcgan (at its largest feature map) and of sngan."""
+    attention: bool = False
+    """Add a self-attention block to dcgan and sngan, at half the image's size or 32 pixels."""
+    grow_rounds: int = 0
+    """Rounds of progressive growing of sngan, from 4 to 7 pixels per side to the full size; 0 turns it off.
+    It saves time with images of 64 pixels and more."""
+    mixture: int = 1
+    """Number of generators that share all layers but the first (MGAN). The discriminator also classifies
+    which one made a sample, which drives them to different modes."""
+    mixture_weight: float = 0.1
+    """Weight of the classification term in the generators' loss under --mixture."""
+
+    seed: int = 0
+    """Seed of the run: it determines weights, data order, noise and packets."""
+    batch_size: int = 16
+    """Images per batch at each node."""
+    local_steps: int = 1
+    """Discriminator steps per round (L)."""
+    d_optimizer: Optimizer | None = None
+    """Optimizer of the discriminators. block-adam shares its second moment between nodes. It is the default
+    for standalone, and for ac-gan unless that averages gradients (--acgan.aggregation). Otherwise the default
+    is adam."""
+    g_optimizer: Literal["block-adam", "adam", "sgd", "muon"] = "adam"
+    """Optimizer of the generators. muon orthogonalises the steps of large weights; the painter uses it."""
+    d_learning_rate: float | None = None
+    """Learning rate of the discriminators. The default is 1e-3 for mlp and for new runs of experts with
+    dcgan, 2e-3 for the painter, and otherwise 2e-4."""
+    g_learning_rate: float | None = None
+    """Learning rate of the generators. It has the same default as --d-learning-rate."""
+    d_decay_rounds: int = 0
+    """Rounds over which the discriminators' learning rate falls linearly to zero; 0 keeps it constant."""
+    g_decay_rounds: int = 0
+    """Rounds over which the generators' learning rate falls linearly to zero; 0 keeps it constant."""
+    beta1: float = 0.0
+    """First-moment decay of adam and block-adam, or the momentum of sgd."""
+    beta2: float = 0.999
+    """Second-moment decay of adam and block-adam."""
+    loss: Loss = "non-saturating"
+    """Loss of G and D: non-saturating, minimax, lsgan, hinge, wgan-gp (whose penalty replaces R1) or d2gan
+    (two discriminators, one of which rewards generated images)."""
+    gradient_penalty: float = 10.0
+    """Weight of wgan-gp's penalty (|gradient of D between real and generated| - 1)^2."""
+    r1: float = 0.5
+    """Weight of the R1 penalty r1 / 2 * |gradient of D at a real image|^2; 0 turns it off."""
+    r1_every: int = 4
+    """Apply R1 every N rounds, scaled by N (lazy regularisation)."""
+    ema: float = 0.995
+    """Decay per round of the generator's moving average, which is evaluated; 0 evaluates the raw weights."""
+    timeout: float = 1800.0
+    """Seconds that a node waits for a message from a live peer, and for node 0 to return."""
+    threads: int = 1
+    """Number of PyTorch threads per node."""
+    device: str = "cpu"
+    """Device of the nodes: cpu, cuda (several processes take the machine's GPUs in turn), cuda:1 (that GPU)
+    or auto (cuda, if there is one)."""
+
+    codec: str | None = None
+    """Codec of all messages, such as none, int8 or auto (chosen by link speed); it overrides --codecs."""
+    codecs: Mapping[str, str] = field(default_factory=dict)
+    """Codec for each kind of message, for example image=int4 feedback=auto. ac-gan sends image, feedback,
+    gossip, model, gradient and factor (for low-rank). md-gan sends image, feedback and model. fl-gan sends
+    model (to the server) and average (back). gossip-gan sends model, and experts send model and centre.
+    Naming a codec for gossip makes the adaptive layout use gossip."""
+    round_ms: float | None = None
+    """Milliseconds that the messages of a round may take with the codec auto. Without it, ac-gan's gossip
+    through the hub uses the codecs and the period that are expected to reach a target quality first, and
+    other runs use 100."""
+    table: str | None = None
+    """File from `dance calibrate gan` in which the hub looks up codecs and gossip period for the measured
+    links. It applies to ac-gan through the hub, with --layout model-parallel --codec auto. Without it, they
+    are chosen by a forecast."""
+    megabytes: float | None = None
+    """Stop early, once the average D-Node has sent and received this many MB (1 MB = 1,000,000 bytes). With
+    --algorithm gaussians it limits the size of each node's message instead, and defaults to 0.248."""
+
+    outlier: float | None = None
+    """Reject a D-Node's message if its norm exceeds the others' median by this factor, such as 1000; the node
+    then copies a peer's model. It decodes every message once more, and does not work with --simulate."""
+
+    simulate: bool = False
+    """Run all nodes in this process, with bit-identical results."""
+    links: str | None = None
+    """Simulated links: 10mbit,5ms (rate, delay), 10mbit/50mbit (up, down), a trace's file, or a synthetic
+    trace such as steps:100,10@30s or markov:100,10@10s,seed={node} in Mbit/s. Groups of nodes may differ:
+    "50mbit,5ms; 0: 1gbit; 3-5: slow.trace", or @FILE with such clauses (needs --simulate)."""
+    compute: str | None = None
+    """Virtual time that a node trains per round, such as 20ms or 20ms,spread=0.5,jitter=0.1 (lognormal
+    variation between nodes and between rounds). Groups of nodes may differ, as in --links. By default the
+    time is measured on this machine (needs --simulate)."""
+    stragglers: str | None = None
+    """Probability of a slow round and its factor on --compute, such as 0.1x5. Groups of nodes may differ, as
+    in --links."""
+    lose: tuple[str, ...] = ()
+    """D-Nodes that a simulated run loses, and after how many rounds: 3@200 (node 3, for good), 5@300-400
+    (node 5 is back after 100 rounds), 2,6-9@50 (several)."""
+    virtual_seconds: float | None = None
+    """Stop early, after this many seconds of the virtual clock (needs --simulate)."""
+    stack: Stack = "off"
+    """Batch the discriminators of simulated nodes: off (bit-identical to real nodes), on (equal up to
+    rounding) or auto (on for mlp without labels)."""
+
+    out: str | None = None
+    """Output folder; by default runs/ALGORITHM-DATA."""
+    resume: str | None = None
+    """Resume the run in this folder from its last checkpoint. auto resumes --out if it has a checkpoint, and
+    otherwise starts a new run."""
+    evaluate_every: int = 500
+    """Rounds between two evaluations; 0 evaluates only at the end."""
+    evaluate_at: tuple[int, ...] = ()
+    """Further rounds after which to evaluate."""
+    evaluate_megabytes: tuple[float, ...] = ()
+    """Also evaluate when a D-Node has sent and received this many MB (needs --simulate)."""
+    evaluate_images: int = 10_000
+    """Images to generate for an evaluation."""
+    evaluate_accuracy: Literal["auto", "on", "off"] = "auto"
+    """At the end, measure the test accuracy of a classifier trained on samples: on, off or auto (on from
+    1,000 rounds). It takes some seconds, and needs labels."""
+    checkpoint_every: int = 500
+    """Rounds between two checkpoints; 0 saves only at the end."""
+    tensorboard: bool = False
+    """Also write metrics and pictures for TensorBoard, into the subfolder tensorboard of the run."""
+
+    layout: Layout = "adaptive"
+    """Where G and D train: model-parallel (on different nodes), data-parallel (both at every worker) or
+    adaptive (data parallel, then model parallel after --acgan.switch-after rounds if the data is skewed)."""
+    topology: str = "hub"
+    """Graph over which D-Nodes gossip: hub (relayed by G-Node 0), ring, complete or another name of
+    dance.topology."""
+    g_nodes: int = 1
+    """Number of generator nodes (G-Nodes). Only model parallel ac-gan can have several, and only the first
+    one is evaluated."""
+    acgan: AcganConfig = field(default_factory=AcganConfig)
+    """Settings of ac-gan."""
+    mdgan: MdganConfig = field(default_factory=MdganConfig)
+    """Settings of md-gan."""
+    flgan: FlganConfig = field(default_factory=FlganConfig)
+    """Settings of fl-gan."""
+    gossipgan: GossipganConfig = field(default_factory=GossipganConfig)
+    """Settings of gossip-gan."""
+    experts: ExpertsConfig = field(default_factory=ExpertsConfig)
+    """Settings of experts."""
+
+    gossip_codec: str | None = None
+    """Earlier name of --codecs gossip=CODEC."""
+    image_codec: str | None = None
+    """Earlier name of --codecs image=CODEC, for ac-gan."""
+    feedback_codec: str = SPECS["ac-gan"].codecs["feedback"]
+    """Earlier name of --codecs feedback=CODEC, for ac-gan."""
+
+    def __post_init__(self) -> None:
+        if self.algorithm == "private":
+            object.__setattr__(self, "algorithm", ALIASES[self.algorithm])
+        for name in _PATH_FIELDS:  # paths from a file or from Python were not expanded by a shell
+            path = getattr(self, name)
+            if isinstance(path, (str, Path)):
+                object.__setattr__(self, name, os.path.expanduser(path))
+
+    @property
+    def spec(self) -> AlgorithmSpec:
+        """The `AlgorithmSpec` of the run's algorithm. Raises ValueError for an unknown one."""
+        check_choice("algorithm", self.algorithm, ALGORITHMS)
+        return SPECS[self.algorithm]
+
+    def codec_of(self, kind: str, image_numel: int = 64) -> str:
+        """Returns the codec of one kind of message as text, or "auto"; `image_blocks` fills in `block=image`.
+
+        Args:
+            kind: The kind of message, for example "image" or "d-gradient".
+            image_numel: The elements per image. Images of two elements, which are points in the plane,
+                default to int8.
+        """
+        if kind == "g-gradient" and self.acgan.g_sync == "exact":
+            return "none"
+        name = MESSAGE_NAMES.get(kind, kind)  # the kind as `codecs` names it
+        default = "int8" if name == "image" and image_numel <= POINT_NUMEL else self.spec.codecs[name]
+        if self.codec:
+            return self.codec
+        if self.codecs.get(name):
+            return self.codecs[name]
+        legacy_setting = self.spec.earlier_codecs.get(name)  # such as "acgan.sync_codec"
+        if legacy_setting is not None:
+            legacy_codec: str | None = attrgetter(legacy_setting)(self)
+            if legacy_codec:
+                return legacy_codec
+        return default
+
+    def choose_d_optimizer(self, *, averages: bool = False) -> Optimizer:
+        """Returns the discriminators' optimizer. With `averages`, all step along one averaged gradient."""
+        if self.d_optimizer:
+            return self.d_optimizer
+        legacy_optimizer = _legacy_d_optimizer(self, self.spec)
+        if legacy_optimizer is not None:
+            return legacy_optimizer
+        return "adam" if averages else self.spec.d_optimizer
+
+    @property
+    def aggregation(self) -> str:
+        """Quantity that D-Nodes average where they exchange no models: `acgan.aggregation` or its default."""
+        if self.acgan.aggregation is not None:
+            return self.acgan.aggregation
+        gossips = self.topology != "hub" or "gossip" in self.codecs or self.gossip_codec is not None
+        return "low-rank" if self.layout == "adaptive" and not gossips else "parameters"
+
+    @property
+    def follows_recipes(self) -> bool:
+        """True if the hub chooses a recipe for all nodes: the codecs and the gossip period together."""
+        gossips_through_hub = (
+            "table" in self.spec.settings  # only ac-gan
+            and self.topology == "hub"
+            and self.layout != "data-parallel"
+            and not self.acgan.sectors
+            and self.aggregation == "parameters"
+        )
+        if not gossips_through_hub or self.codec_of("gossip") != "auto":
+            return False
+        if self.table is not None:
+            return True
+        return self.round_ms is None and self.d_nodes > 1  # the recipe then comes from a forecast
+
+    @property
+    def drawn_shares(self) -> tuple[float, ...]:
+        """Shares of the generator's labels: classes, or indices in a mixture; empty without labels."""
+        if self.mixture > 1:
+            return (1.0,) * self.mixture
+        if not self.conditional:
+            return ()
+        if self.label_shares:
+            return self.label_shares
+        return (1.0,) * self.num_classes
+
+    @property
+    def num_nodes(self) -> int:
+        """Number of nodes, which are processes unless the run is simulated; standalone is one node."""
+        if self.spec.pooled:
+            return 1
+        if self.has_hub:
+            return self.g_nodes + self.d_nodes
+        return self.d_nodes
+
+    @property
+    def has_hub(self) -> bool:
+        """True if node 0 is not a D-Node. Workers that send everything to each other need no hub."""
+        return self.spec.has_hub(self)
+
+    @property
+    def folder(self) -> Path:
+        """Folder that the run writes to."""
+        if self.out:
+            return Path(self.out)
+        if self.resume and self.resume != AUTO:
+            return Path(self.resume)
+        return Path(f"runs/{self.algorithm}-{Path(self.data).name}")
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the settings as plain JSON values, nested groups as nested objects."""
+        values = dataclasses.asdict(self)
+        for name, value in values.items():
+            if isinstance(value, tuple):
+                values[name] = list(value)
+        return values
+
+    @classmethod
+    def from_json(cls, values: Mapping[str, Any]) -> RunConfig:
+        """Returns the config for the output of `to_json`, of this version or an earlier one.
+
+        Raises ValueError for an unknown field or a value of the wrong type.
+        """
+        field_names = {config_field.name for config_field in dataclasses.fields(cls)}
+        unknown_names = set(values) - field_names
+        if unknown_names:
+            raise ValueError(
+                f"config: unknown field {min(unknown_names)!r}; written by another version of dance?"
+            )
+        defaults = cls()
+        kwargs = _upgrade_json(values, defaults)
+        for name, value in kwargs.items():
+            kwargs[name] = _field_from_json(name, value, getattr(defaults, name))
+        return cls(**kwargs)
+
+
+def _legacy_d_optimizer(config: RunConfig, spec: AlgorithmSpec) -> Optimizer | None:
+    """Returns the `d_optimizer` in the algorithm's group, such as `mdgan`, or None if it has none."""
+    if spec.group is None:
+        return None
+    return getattr(getattr(config, spec.group), "d_optimizer", None)
+
+
+def _upgrade_json(values: Mapping[str, Any], defaults: RunConfig) -> dict[str, Any]:
+    """Returns a copy of saved settings in which those of earlier versions keep their meaning."""
+    settings = dict(values)
+    # Before dance 0.2, which added `codecs`, an algorithm with a d_optimizer in its group read only that one.
+    spec = SPECS.get(settings.get("algorithm", defaults.algorithm))
+    if "codecs" not in settings and spec is not None and _legacy_d_optimizer(defaults, spec) is not None:
+        settings["d_optimizer"] = None
+    experts = settings.get("experts")
+    if isinstance(experts, Mapping) and experts.keys() == _EXPERTS_FIELDS_BEFORE_SPREAD:
+        settings["experts"] = {**experts, "spread": 1.0}
+    return settings
+
+
+def _field_from_json(name: str, value: Any, default: object) -> object:
+    """Converts a JSON value to the type of its field's default: objects to groups, and lists to tuples."""
+    if isinstance(default, AlgorithmSettings):
+        group_class = type(default)
+        try:
+            return group_class(**value)
+        except TypeError as error:
+            raise ValueError(f"config: bad group {name!r}: {error}") from None
+    if name == "image_range" and value is not None:  # a tuple whose default is None
+        if not isinstance(value, (list, tuple)) or len(value) != 2:
+            raise ValueError(f"config: {name} is {value!r}; expected two numbers")
+        return tuple(value)
+    if isinstance(default, tuple):
+        if not isinstance(value, (list, tuple)):
+            raise ValueError(f"config: {name} is {value!r}; expected a list of numbers")
+        return tuple(value)
+    if isinstance(default, Mapping) and not isinstance(value, Mapping):
+        raise ValueError(f"config: {name} is {value!r}; expected an object")
+    return value
+
+
+def under_torchrun() -> bool:
+    """Returns whether torchrun, or another launcher that sets its variables, started this process."""
+    return "RANK" in os.environ and "WORLD_SIZE" in os.environ

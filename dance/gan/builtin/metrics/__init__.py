@@ -1,0 +1,9 @@
+"""Scores of generated images, by one small seeded network for each dataset."""
+
+from dance.errors import needed_by
+
+with needed_by("dance.gan.metrics"):
+    from dance.gan.builtin.metrics.evaluator import NOT_MEASURED, Evaluation, Evaluator
+    from dance.gan.builtin.metrics.usefulness import Usefulness, usefulness
+
+__all__ = ["NOT_MEASURED", "Evaluation", "Evaluator", "Usefulness", "usefulness"]

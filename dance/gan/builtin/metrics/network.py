@@ -1,0 +1,357 @@
+"""The networks whose features and classes evaluate images: one per dataset, trained from a seed.
+
+Those of digits, MNIST, Fashion-MNIST and CIFAR-10 come with the package, in networks/, because training on
+another CPU rounds differently and moves every FID by up to a tenth. `benchmarks.generators.networks` trains
+them. Networks of other data are trained here, once, and cached.
+
+filelock and safetensors are optional, and are imported where they are needed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+import torch.nn.functional as F  # noqa: N812 - its usual name
+from torch import Tensor, nn
+
+from dance.base.files import write_atomic
+from dance.base.threads import use_torch_threads
+from dance.data import ImageData, cache_dir
+from dance.errors import DanceError
+from dance.gan.builtin.models.torch_defaults import plain_torch
+
+# Part of the cache key: increase it whenever network or training change, and retrain the shipped networks.
+_VERSION = 1
+SHIPPED = Path(__file__).parent / "networks"
+BATCH = 1000
+# Used by `photograph_network`. Checkpoints hold its features, so keep this file when retraining the others.
+_PHOTOGRAPH_NETWORK_KEY = "cifar10-a6683a13351059c772a1a83c"
+# A batch of this size stays in cache; with channels_last, too, features take a fifth of the time.
+_FEATURE_BATCH_SIZE = 100
+_LOCK_TIMEOUT_S = 1800
+_MAX_NAME_LENGTH = 40  # characters of a dataset's name in a file name
+_LARGE_DATASET = 10_000  # images
+_DECODER_WIDTH = 256
+_MAX_SHIFT = 4  # pixels
+
+
+@dataclass(frozen=True)
+class _TrainingResult:
+    """The outcome of training a network, which is saved with its weights."""
+
+    accuracy: float | None  # None for data without labels
+
+
+class FeatureNetwork(nn.Module):
+    """A small convolutional network for grey and tiny images."""
+
+    num_features = 64
+
+    def __init__(self, shape: tuple[int, int, int], num_outputs: int) -> None:
+        super().__init__()
+        channels, height, width = shape
+        self.shrink = 2 if min(height, width) >= 16 else 1
+        self.conv1 = nn.Conv2d(channels, 16, 3, padding=1)
+        self.norm1 = nn.BatchNorm2d(16)
+        self.conv2 = nn.Conv2d(16, 32, 3, padding=1)
+        self.norm2 = nn.BatchNorm2d(32)
+        map_numel = 32 * (height // self.shrink // 2) * (width // self.shrink // 2)
+        self.hidden = nn.Linear(map_numel, self.num_features)
+        self.output = nn.Linear(self.num_features, num_outputs)
+
+    def features(self, images: Tensor) -> Tensor:
+        """Returns the penultimate layer, (n, 64), for images (n, c, h, w) in [-1, 1]."""
+        x = self.conv1(images)
+        if self.shrink > 1:
+            x = F.max_pool2d(x, self.shrink)
+        x = F.relu(self.norm1(x))
+        x = F.relu(self.norm2(F.max_pool2d(self.conv2(x), 2)))
+        return F.relu(self.hidden(x.flatten(1)))
+
+    def forward(self, images: Tensor) -> Tensor:
+        """Returns the logits of the classes; in training with dropout on the features."""
+        logits: Tensor = self.output(F.dropout(self.features(images), 0.3, self.training))
+        return logits
+
+
+class ColourNetwork(FeatureNetwork):
+    """A larger network, of four convolutions, for colour images from 24 x 24 pixels."""
+
+    def __init__(self, shape: tuple[int, int, int], num_outputs: int) -> None:
+        nn.Module.__init__(self)  # it inherits `forward`, but none of the layers
+        layers: list[nn.Module] = []
+        channels = shape[0]
+        for out_channels, halve in ((32, True), (64, True), (128, False), (128, True)):
+            layers.append(nn.Conv2d(channels, out_channels, 3, padding=1, bias=False))
+            layers.append(nn.BatchNorm2d(out_channels))
+            layers.append(nn.ReLU())
+            if halve:
+                layers.append(nn.MaxPool2d(2))
+            channels = out_channels
+        self.layers = nn.Sequential(*layers)
+        self.hidden = nn.Linear(channels, self.num_features)
+        self.output = nn.Linear(self.num_features, num_outputs)
+
+    def features(self, images: Tensor) -> Tensor:
+        return F.relu(self.hidden(self.layers(images).mean((2, 3))))
+
+
+def features_of(network: FeatureNetwork, images: Tensor) -> Tensor:
+    """Returns (n, 64) features of images (n, c, h, w) in [-1, 1] by a network of `cached_network`."""
+    features = []
+    for batch in torch.split(images, _FEATURE_BATCH_SIZE):
+        batch = batch.contiguous(memory_format=torch.channels_last)
+        features.append(network.features(batch))
+    return torch.cat(features)
+
+
+def is_colour(data: ImageData) -> bool:
+    """Returns whether the data has labelled colour images that are not tiny."""
+    channels, height, width = data.shape
+    return channels == 3 and min(height, width) >= 24 and data.labels is not None
+
+
+def photograph_network() -> ColourNetwork:
+    """Returns the network that learned from the photographs of CIFAR-10. It is always the same one."""
+    network = ColourNetwork((3, 32, 32), 10)
+    path = SHIPPED / f"{_PHOTOGRAPH_NETWORK_KEY}.safetensors"
+    if _load(path, network) is None:
+        raise DanceError(f"{path} is missing or damaged; install dance again")
+    return network
+
+
+@contextmanager
+def reproducible(seed: int) -> Iterator[None]:
+    """Runs the block on one thread, without gradients and with a seed for torchmetrics' shuffle."""
+    with use_torch_threads(1), plain_torch(), torch.random.fork_rng(devices=[]), torch.no_grad():
+        torch.default_generator.manual_seed(seed)  # torch.manual_seed would also reseed the GPUs
+        yield
+
+
+def cached_network(
+    data: ImageData, seed: int, folder: Path | None, on_training: Callable[[str], None] | None
+) -> tuple[FeatureNetwork, float | None]:
+    """Returns a dataset's network in eval mode, and its test accuracy, which is None without labels.
+
+    If neither the package nor the cache `folder` has it, it is trained, and `on_training` gets progress
+    lines.
+    """
+    network_class = ColourNetwork if is_colour(data) else FeatureNetwork
+    network = network_class(data.shape, 1 if data.labels is None else data.num_classes)
+    if not folder:
+        folder = cache_dir() / "classifiers"
+    accuracy = _load_or_train(network, data, seed, folder, on_training)
+    network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # torch's stub forgets it
+    return network, accuracy
+
+
+def _load_or_train(
+    network: FeatureNetwork,
+    data: ImageData,
+    seed: int,
+    folder: Path,
+    on_training: Callable[[str], None] | None,
+) -> float | None:
+    """Loads the weights of `network`, or trains it if no file has them, and returns its accuracy."""
+    from filelock import FileLock, Timeout
+
+    name = f"{_cache_key(data, seed)}.safetensors"
+    path = folder / name
+    for candidate in (SHIPPED / name, path):
+        result = _load(candidate, network)
+        if result is not None:
+            return result.accuracy
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with FileLock(path.with_suffix(".lock")).acquire(timeout=_LOCK_TIMEOUT_S):
+            result = _load(path, network)  # another process may have trained it meanwhile
+            if result is None:
+                result = _train(network, data, seed, on_training)
+                _save(path, network, result.accuracy)
+    except (OSError, DanceError, Timeout) as error:
+        warnings.warn(
+            f"the classifier cannot be cached ({error}); set DANCE_CACHE to a writable folder", stacklevel=5
+        )
+    if result is None:  # the cache failed before training
+        result = _train(network, data, seed, on_training)
+    return result.accuracy
+
+
+def _cache_key(data: ImageData, seed: int) -> str:
+    """Returns the stem of a network's file: the dataset's name, and a digest of all that training uses."""
+    digest = hashlib.sha256(f"{_VERSION} {seed} {data.num_classes} {tuple(data.images.shape)}".encode())
+    if is_colour(data):
+        digest.update(b"colour")
+    for tensor in (data.images, data.labels, data.test_images, data.test_labels):
+        if tensor is not None:
+            digest.update(tensor.contiguous().numpy().data)
+    name = re.sub(r"[^\w-]", "_", data.name)
+    return f"{name[:_MAX_NAME_LENGTH]}-{digest.hexdigest()[:24]}"
+
+
+def _load(path: Path, network: FeatureNetwork) -> _TrainingResult | None:
+    """Loads weights into `network`, and freezes it. Returns None if the file is missing or damaged."""
+    from safetensors import SafetensorError, safe_open
+
+    try:
+        with safe_open(path, "pt") as file:
+            metadata = file.metadata()
+            names = file.keys()
+            tensors = {name: file.get_tensor(name) for name in names}
+        if metadata["sha256"] != _digest(tensors):
+            return None
+        network.load_state_dict(tensors)
+        network.eval().requires_grad_(False)
+        accuracy = None if metadata["accuracy"] == "" else float(metadata["accuracy"])
+        return _TrainingResult(accuracy)
+    except (OSError, SafetensorError, ValueError, KeyError, TypeError, RuntimeError):
+        return None
+
+
+def _save(path: Path, network: FeatureNetwork, accuracy: float | None) -> None:
+    """Writes the weights as safetensors, with the accuracy and a checksum as metadata."""
+    from safetensors.torch import save
+
+    tensors = {name: tensor.contiguous() for name, tensor in network.state_dict().items()}
+    metadata = {"accuracy": "" if accuracy is None else repr(accuracy), "sha256": _digest(tensors)}
+    write_atomic(path, save(tensors, metadata=metadata))
+
+
+def _digest(tensors: dict[str, Tensor]) -> str:
+    digest = hashlib.sha256()
+    for name in sorted(tensors):
+        digest.update(name.encode())
+        digest.update(tensors[name].contiguous().numpy().tobytes())
+    return digest.hexdigest()
+
+
+def _train(
+    network: FeatureNetwork, data: ImageData, seed: int, on_training: Callable[[str], None] | None
+) -> _TrainingResult:
+    """Initializes the network from `seed` and trains it; reproducible on the same torch and CPU."""
+
+    def report(line: str) -> None:
+        if on_training is not None:
+            on_training(line)
+
+    with reproducible(seed):
+        rng = torch.Generator().manual_seed(seed)
+        images = data.images
+        labels = data.labels
+        test_images = data.test_images
+        test_labels = data.test_labels
+        if test_images is images:  # the data has no test split
+            train_indices, test_indices = hold_out_fifth(torch.randperm(len(images), generator=rng))
+            test_images = images[test_indices]
+            images = images[train_indices]
+            if labels is not None:
+                test_labels = labels[test_indices]
+                labels = labels[train_indices]
+
+        torch.default_generator.manual_seed(seed)
+        for module in network.modules():
+            if isinstance(module, (nn.Conv2d, nn.Linear, nn.BatchNorm2d)):
+                module.reset_parameters()
+
+        if labels is None or test_labels is None:
+            report(f"training a feature network for {data.name} (once; it is cached)")
+            _fit_autoencoder(network, images, rng)
+            return _TrainingResult(accuracy=None)
+        report(f"training the classifier of {data.name} that scores the images (once; it is cached)")
+        _fit_classifier(network, images, labels, rng)
+        accuracy = measure_accuracy(network, test_images, test_labels)
+        report(f"the classifier is right on {accuracy:.2%} of {len(test_images)} images it has not seen")
+        return _TrainingResult(accuracy)
+
+
+def hold_out_fifth(indices: Tensor) -> tuple[Tensor, Tensor]:
+    """Splits shuffled indices into those for training and, a fifth of them, those for testing."""
+    num_test = len(indices) // 5
+    return indices[num_test:], indices[:num_test]
+
+
+class _Batches:
+    """The shuffled, full batches of all epochs, each as its images and their indices."""
+
+    def __init__(self, images: Tensor, batch_size: int, rng: torch.Generator, *, augment: bool) -> None:
+        self._images = images
+        self._batch_size = min(batch_size, len(images))
+        self._rng = rng
+        self._augment = augment
+        # Small sets need many epochs, large ones few: about 450 steps on digits, 1,900 on 60,000 images.
+        epochs = 20 if len(images) < _LARGE_DATASET else 4
+        self._epochs = 3 * epochs // 2 if augment else epochs
+        self._steps_per_epoch = len(images) // self._batch_size
+
+    def __len__(self) -> int:
+        return self._epochs * self._steps_per_epoch
+
+    def __iter__(self) -> Iterator[tuple[Tensor, Tensor]]:
+        for _ in range(self._epochs):
+            order = torch.randperm(len(self._images), generator=self._rng)
+            for indices in torch.split(order, self._batch_size)[: self._steps_per_epoch]:
+                batch = self._images[indices]
+                if self._augment:
+                    batch = _flip_and_shift(batch, self._rng)
+                yield batch, indices
+
+
+def _fit_classifier(network: FeatureNetwork, images: Tensor, labels: Tensor, rng: torch.Generator) -> None:
+    """Trains the network to predict the labels."""
+    batch_size = 64 if len(images) < _LARGE_DATASET else 128
+    batches = _Batches(images, batch_size, rng, augment=isinstance(network, ColourNetwork))
+    losses = (F.cross_entropy(network(batch), labels[indices]) for batch, indices in batches)
+    fit(network, losses, len(batches), learning_rate=0.01)
+
+
+def _fit_autoencoder(network: FeatureNetwork, images: Tensor, rng: torch.Generator) -> None:
+    """Trains the network's features as the code of an autoencoder, whose decoder is then discarded."""
+    decoder = nn.Sequential(
+        nn.Linear(network.num_features, _DECODER_WIDTH),
+        nn.ReLU(),
+        nn.Linear(_DECODER_WIDTH, images[0].numel()),
+        nn.Tanh(),
+    )
+    batches = _Batches(images, batch_size=64, rng=rng, augment=isinstance(network, ColourNetwork))
+    losses = (F.mse_loss(decoder(network.features(batch)), batch.flatten(1)) for batch, _ in batches)
+    fit(nn.ModuleList([network, decoder]), losses, len(batches), learning_rate=0.01)
+
+
+def _flip_and_shift(images: Tensor, rng: torch.Generator) -> Tensor:
+    """Returns a batch mirrored half of the time, and moved by a few pixels over a grey background."""
+    if torch.rand(1, generator=rng) < 0.5:
+        images = images.flip(3)
+    top, left = torch.randint(0, 2 * _MAX_SHIFT + 1, (2,), generator=rng).tolist()
+    height, width = images.shape[2:]
+    canvas = F.pad(images, (_MAX_SHIFT, _MAX_SHIFT, _MAX_SHIFT, _MAX_SHIFT))
+    return canvas[:, :, top : top + height, left : left + width]
+
+
+def fit(network: nn.Module, losses: Iterator[Tensor], steps: int, learning_rate: float) -> None:
+    """Takes an Adam step, with a one-cycle schedule, for each loss; leaves the network frozen in eval mode.
+
+    `losses` must be lazy, so that each of its `steps` losses is computed after the previous step.
+    """
+    network.train().requires_grad_(True)
+    optimizer = torch.optim.Adam(network.parameters(), learning_rate)
+    schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, learning_rate, total_steps=steps)
+    with torch.enable_grad():
+        for loss in losses:
+            optimizer.zero_grad()
+            torch.autograd.backward(loss)
+            optimizer.step()
+            schedule.step()
+    network.eval().requires_grad_(False)
+
+
+def measure_accuracy(network: FeatureNetwork, images: Tensor, labels: Tensor) -> float:
+    predictions = torch.cat([network(batch).argmax(1) for batch in torch.split(images, BATCH)])
+    num_correct = int((predictions == labels).sum())
+    return num_correct / max(1, len(labels))

@@ -1,0 +1,303 @@
+"""`evaluate`: runs, exported generators and sets of images, scored by DINOv2 beside real images.
+
+A *source* is anything that gives generated images. With the partition "folders" every node has a folder
+node-N of its own, and the hub may have only the test images.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+from torch import Tensor
+
+from dance.data import Fit, ImageData, load
+from dance.data.folder_layout import find_test_folder
+from dance.data.images import format_shape
+from dance.data.reading import reading
+from dance.data.sources import BUILT_IN, list_dataset_names
+from dance.data.value_range import UnclearRangeError
+from dance.errors import DanceError
+from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.config.process import check_device
+from dance.gan.builtin.metrics.judge import Judge, Judgement
+from dance.gan.builtin.models.pretrained import DINOV2
+from dance.gan.builtin.models.torch_defaults import plain_torch
+from dance.gan.builtin.nodes.node_data import FOLDERS, is_private
+from dance.gan.builtin.output import checkpoint
+from dance.gan.builtin.output.pictures import are_points, rows_png
+from dance.gan.builtin.output.trained import ABOUT, PROGRAM, TrainedGenerator, load_generator
+
+Source = str | Path | TrainedGenerator | Tensor
+_NUM_PREVIEWS = 16  # images of each row in the sheet
+
+
+@dataclass(frozen=True, kw_only=True)
+class Judged:
+    """The outcome of `evaluate`.
+
+    Attributes:
+        rows: The scores of each source, by its name.
+        real: Those of real images: the best to expect.
+        notes: Caveats about the scores.
+        settings: The data, network, count, side and seed; scores are comparable only if these are equal.
+        private: Whether a source is a private run, whose guarantee does not cover these scores.
+        images: Uncurated samples of each source.
+    """
+
+    rows: Mapping[str, Judgement]
+    real: Judgement
+    notes: tuple[str, ...]
+    settings: Mapping[str, Any]
+    private: bool
+    images: Mapping[str, Tensor] = field(repr=False, compare=False)
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the scores, settings and notes as JSON values."""
+        rows = {name: asdict(row) for name, row in self.rows.items()}
+        return {**self.settings, "real": asdict(self.real), "rows": rows, "notes": list(self.notes)}
+
+    def sheet(self) -> bytes:
+        """Returns a PNG with a row of uncurated samples for each source. It shows no real image."""
+        return rows_png({f"{name}: KID {row.kid:.2f}": self.images[name] for name, row in self.rows.items()})
+
+
+@plain_torch()
+def evaluate(
+    sources: Source | Sequence[Source] | Mapping[str, Source],
+    data: str | Path | ImageData | None = None,
+    *,
+    count: int = 1000,
+    side: int | None = None,
+    seed: int = 0,
+    image_size: int | None = None,
+    image_fit: Literal["crop", "pad"] | None = None,
+    image_range: tuple[float, float] | None = None,
+    data_range: tuple[float, float] | None = None,
+    network: str | Path = DINOV2,
+    device: str = "cpu",
+) -> Judged:
+    """Scores generators by KID, coverage and recall in DINOv2's features, and tests them for copies.
+
+    Args:
+        sources: A source, or a list or dict of them: the folder of a run or of a checkpoint, an exported
+            generator.pt2, a folder or array file of generated images, a `TrainedGenerator`, or images
+            (n, c, h, w) in [-1, 1].
+        data: The training images, with held-out ones as their test split; None: those of the first run.
+            Files are resized to the generator's images.
+        count: The maximum number of images per set.
+        side: DINOv2's input size in pixels, a multiple of 14; None: about the images' size.
+        seed: The seed of the generators' noise.
+        image_size: Resize and crop generated images in files to this many pixels per side.
+        image_fit: Crop or pad images in files that are resized; None: crop, real ones as the first run.
+        image_range: The (black, white) values in all files of generated images; others are clipped.
+        data_range: Those in the files of `data`; None: as in the first run, or inferred.
+        network: The DINOv2 model, by its name on huggingface.co or as a folder.
+        device: The model's device: cpu, cuda or auto.
+
+    Returns:
+        The scores of each source and of real images.
+
+    Raises:
+        ValueError: The data is not named or too small, or the sources' images differ in shape.
+        DanceError: A source or the data cannot be read, or the network is unavailable.
+
+    Example::
+
+        judged = evaluate(["runs/first", "runs/second"], "photos")
+        print(judged.rows["runs/first"].kid, judged.real.kid)
+    """
+    check_device(device)
+    _check_range("--image-range", image_range)
+    _check_range("--data-range", data_range)
+    if image_fit not in (None, "crop", "pad"):
+        raise ValueError(f"--image-fit: expected crop or pad, got {image_fit!r}")
+    if device == "auto":
+        device = "cuda" if torch.cuda.is_available() else "cpu"
+
+    fit = Fit(size=image_size, value_range=image_range, pad=image_fit == "pad")
+    candidates = {}
+    configs = []
+    for name, source in _name_sources(sources).items():
+        candidates[name], run_config = _open_source(source, fit)
+        if run_config is not None:
+            configs.append(run_config)
+    first_source = _check_shapes(candidates)
+
+    if data is None:
+        data = _find_run_data(configs)
+    config = configs[0] if configs else RunConfig()
+    try:
+        train_images, test_images = _load_real_images(
+            data, first_source, config, value_range=data_range, image_fit=image_fit
+        )
+    except UnclearRangeError as error:
+        raise _with_option(error, "data_range") from None
+    judge = Judge(train_images, test_images, count=count, side=side, network=network, device=device)
+
+    rows = {}
+    previews = {}
+    notes = list(judge.notes)
+    for name, source in candidates.items():
+        images = source if isinstance(source, Tensor) else source.sample(judge.num_images, seed=seed)
+        try:
+            rows[name] = judge.evaluate(images)
+        except ValueError as error:
+            raise type(error)(f"{name}: {error}") from error
+        order = torch.randperm(len(images), generator=torch.Generator().manual_seed(0))
+        previews[name] = images[order[:_NUM_PREVIEWS]]
+        if rows[name].num_images < judge.count:
+            notes.append(f"{name} has only {len(images)} images, which changes its coverage and recall")
+    has_private_run = any(map(is_private, configs))
+    if has_private_run:
+        notes.append("these figures come from real images, and the privacy guarantee does not cover them")
+    settings = {"data": data.name if isinstance(data, ImageData) else str(data), "network": str(network)}
+    return Judged(
+        rows=rows,
+        real=judge.evaluate_real(),
+        notes=tuple(notes),
+        settings={**settings, "count": judge.count, "side": judge.side, "seed": seed},
+        private=has_private_run,
+        images=previews,
+    )
+
+
+def _name_sources(sources: Source | Sequence[Source] | Mapping[str, Source]) -> Mapping[str, Source]:
+    """Returns the sources by name. Paths name themselves, and objects are named by their position."""
+    if isinstance(sources, Mapping):
+        return sources
+    if isinstance(sources, (str, Path, TrainedGenerator, Tensor)):
+        sources = [sources]
+    sources_by_name = {}
+    for index, source in enumerate(sources):
+        name = str(source) if isinstance(source, (str, Path)) else f"source {index}"
+        sources_by_name[name] = source
+    return sources_by_name
+
+
+def _find_run_data(configs: Sequence[RunConfig]) -> str:
+    """Returns the name or path of the first run's data. Raises ValueError if it is not available."""
+    if not configs:
+        raise ValueError("only the folder of a run names its real images; add --data FOLDER")
+    data = configs[0].data
+    if data not in list_dataset_names() and not Path(data).exists():
+        raise ValueError(f"the run's images, {data}, are not here; name them with --data FOLDER")
+    return data
+
+
+def _check_range(flag: str, value_range: tuple[float, float] | None) -> None:
+    if value_range is None:
+        return
+    black, white = value_range
+    if not -math.inf < black < white < math.inf:
+        raise ValueError(f"{flag}: expected finite values, black below white, got {black:g} {white:g}")
+
+
+def _with_option(error: UnclearRangeError, option: str) -> UnclearRangeError:
+    """Returns a reader's error with a remedy that names this option of `evaluate`."""
+    flag = "--" + option.replace("_", "-")
+    message = str(error).replace("--image-range", flag)
+    return UnclearRangeError(message.replace("Fit(value_range=(low, high))", f"{option}=(low, high)"))
+
+
+def _open_source(source: Source, fit: Fit) -> tuple[TrainedGenerator | Tensor, RunConfig | None]:
+    """Returns a generator or images, and the settings of a run."""
+    if isinstance(source, (TrainedGenerator, Tensor)):
+        return source, None
+    path = Path(source).expanduser()
+    if not path.exists():
+        raise DanceError(f"{path} does not exist; give a run's folder, a {PROGRAM}, or generated images")
+    round_folder = checkpoint.latest(path, 0) if path.is_dir() else None
+    if round_folder is not None:
+        generator = load_generator(path)
+        return generator, checkpoint.config_of(round_folder, checkpoint.load(round_folder, 0))
+    program = path / PROGRAM if path.is_dir() else path.with_suffix(".pt2")
+    if program.is_file() and (path.is_dir() or path.suffix in (".pt2", ".safetensors")):
+        return _load_exported(program), None
+    if (path / "config.json").exists() or (path / "checkpoints").exists():
+        return load_generator(path), None  # which says why the run has no generator
+    try:
+        return load(path, fit).images, None
+    except UnclearRangeError as error:
+        raise _with_option(error, "image_range") from None
+
+
+def _load_exported(file: Path) -> TrainedGenerator:
+    """Loads a generator.pt2 with the description that is embedded in it."""
+    extra_files = {ABOUT: ""}
+    with reading(file, "export it again with `dance sample RUN --out FILE.pt2`"), warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # torch warns about its own internals
+        module: Any = torch.export.load(file, extra_files=extra_files).module()
+        description = json.loads(extra_files[ABOUT])
+    module.noise_size = description["noise_size"]
+    value_range = tuple(description["value_range"]) if description["value_range"] else None
+    return TrainedGenerator(
+        module, description["image_shape"], class_names=description["class_names"], value_range=value_range
+    )
+
+
+def _image_shape(source: TrainedGenerator | Tensor) -> tuple[int, ...]:
+    return tuple(source.shape[1:] if isinstance(source, Tensor) else source.image_shape)
+
+
+def _check_shapes(sources: Mapping[str, TrainedGenerator | Tensor]) -> TrainedGenerator | Tensor:
+    """Returns the first source. Raises ValueError unless all give images of one shape."""
+    if not sources:
+        raise ValueError("nothing to evaluate; give the folder of a run")
+    first_name, first_source = next(iter(sources.items()))
+    first_shape = _image_shape(first_source)
+    for name, source in sources.items():
+        shape = _image_shape(source)
+        if len(shape) != 3 or are_points(shape):
+            raise ValueError(f"{name}: expected images (channels, height, width), got {shape}")
+        if shape != first_shape:
+            raise ValueError(
+                f"{name} has images of {format_shape(shape)}, {first_name} of {format_shape(first_shape)}; "
+                "their figures do not compare, so evaluate them one at a time"
+            )
+    return first_source
+
+
+def _load_real_images(
+    data: str | Path | ImageData,
+    source: TrainedGenerator | Tensor,
+    config: RunConfig,
+    *,
+    value_range: tuple[float, float] | None,
+    image_fit: str | None,
+) -> tuple[Tensor | None, Tensor | None]:
+    """Returns the training and the held-out images, converted as the run did; None: there are none here."""
+    if isinstance(data, ImageData):
+        return data.images, data.test_images
+    channels, height, width = _image_shape(source)
+    root = Path(data).expanduser()
+    if value_range is None:
+        value_range = config.image_range
+    if value_range is None and isinstance(source, TrainedGenerator):
+        value_range = source.value_range
+    fit = Fit(
+        size=height if height == width else None,
+        channels=channels,
+        value_range=value_range,
+        pad=(image_fit or config.image_fit) == "pad",
+    )
+    if str(data) not in list_dataset_names() and root.is_dir():
+        node_folders = sorted(path for path in root.glob("node-*") if path.is_dir())
+        test_path = find_test_folder(root)
+        is_hub = False
+        if config.partition == FOLDERS:
+            subfolders = [path for path in root.iterdir() if path.is_dir()]
+            is_hub = subfolders == [test_path]
+        if node_folders or is_hub:
+            node_images = [load(folder, fit).images for folder in node_folders]
+            train_images = torch.cat(node_images) if node_images else None
+            test_images = None if test_path is None else load(test_path, fit).images
+            return train_images, test_images
+    dataset = load(data, None if str(data) in BUILT_IN else fit)
+    return dataset.images, dataset.test_images

@@ -1,0 +1,207 @@
+"""Images of a trained generator as files: a folder of PNG files, one picture of all, or an array.
+
+A folder can be read by `dance train --data` again: labelled images get a subfolder per class.
+"""
+
+from __future__ import annotations
+
+import io
+import math
+import os
+import re
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from dance.base.files import explain_write_errors
+from dance.base.write_text import make_file_name
+from dance.errors import DanceError
+from dance.gan.builtin.output.pictures import are_points, column_names, columns_for, png_of, samples_png
+from dance.gan.builtin.output.report import write_file
+from dance.gan.builtin.output.trained import BLOCK, TrainedGenerator, export
+
+_PROGRAM = ".pt2"
+# Endings that ask for a file, not for a folder of that name.
+_FILE_SUFFIXES = re.compile(
+    r"\.(png|jpe?g|webp|gif|tiff?|np[yz]|zip|pt[2h]?|onnx|safetensors)", re.IGNORECASE
+)
+_UINT16_MAX = 65_535
+_Blocks = Iterable[tuple[torch.Tensor, torch.Tensor | None]]  # batches of up to `BLOCK` images, with labels
+
+
+@dataclass(frozen=True, kw_only=True)
+class SampleResult:
+    """The result of `write_sample`; after Ctrl-C, `count` is less than requested."""
+
+    count: int
+    stopped: bool
+
+
+def write_sample(
+    generator: TrainedGenerator,
+    out: Path,
+    num_images: int,
+    *,
+    seed: int = 0,
+    classes: Sequence[int] = (),
+    progress: Callable[[int], None] = lambda _: None,
+) -> SampleResult:
+    """Samples images from `seed`, and writes them in the format that `out` names.
+
+    out: a folder that is new or empty, FILE.npz (`images`, `labels`, `class_names`), FILE.png (all of them
+    side by side), or FILE.pt2 (the generator, without any image). progress: called with the images so far.
+    Ctrl-C ends it early: the images so far are written. Raises DanceError if `out` is in use,
+    the disk is full, or points in the plane would become PNG files.
+    """
+    check_free(out)
+    if out.suffix == _PROGRAM:
+        export(generator, out.parent, out.name)
+        return SampleResult(count=0, stopped=False)
+    blocks = generator.blocks(num_images, seed=seed, classes=classes)
+    if out.suffix in (".npz", ".png"):
+        return _write_one_file(generator, blocks, out, progress)
+    if are_points(generator.image_shape):
+        raise DanceError(f"{out}: the generator draws points in the plane, no pictures; use --out FILE.npz")
+    digits = max(4, len(str(num_images - 1)))
+    return _write_folder(generator, blocks, out, digits, progress)
+
+
+def _write_folder(
+    generator: TrainedGenerator, blocks: _Blocks, out: Path, digits: int, progress: Callable[[int], None]
+) -> SampleResult:
+    """Writes a PNG per image, named by its index with `digits` digits, until the end or Ctrl-C."""
+    folders = _class_folders(out, generator.class_names)
+    count = 0
+    try:
+        for images, labels in blocks:
+            arrays = to_pixel_values(images, generator.value_range)
+            for array, label in zip(arrays, _list_labels(images, labels), strict=True):
+                _write_image(folders[label] / f"{count:0{digits}d}.png", png(array, generator.value_range))
+                count += 1
+            progress(count)
+    except KeyboardInterrupt:
+        return SampleResult(count=count, stopped=True)
+    return SampleResult(count=count, stopped=False)
+
+
+def _write_one_file(
+    generator: TrainedGenerator, blocks: _Blocks, out: Path, progress: Callable[[int], None]
+) -> SampleResult:
+    """Collects images until the end or Ctrl-C, and writes them as one picture or one .npz."""
+    is_picture = out.suffix == ".png"
+    tensors = []
+    arrays = []
+    all_labels: list[int] = []
+    stopped = False
+    try:
+        for images, labels in blocks:
+            if is_picture:
+                tensors.append(images)
+            else:
+                arrays.append(to_pixel_values(images, generator.value_range))
+            all_labels += _list_labels(images, labels)
+            progress(len(all_labels))
+    except KeyboardInterrupt:
+        stopped = True
+    if all_labels:
+        num_blocks = math.ceil(len(all_labels) / BLOCK)  # Ctrl-C may have left a block without its labels
+        if is_picture:
+            data = _encode_grid(torch.cat(tensors[:num_blocks]), all_labels, generator.class_names)
+        else:
+            data = _encode_npz(arrays[:num_blocks], all_labels, generator.class_names)
+        write_file(out, data)
+    return SampleResult(count=len(all_labels), stopped=stopped)
+
+
+def _list_labels(images: torch.Tensor, labels: torch.Tensor | None) -> list[int]:
+    """Returns a label per image; without classes all are 0."""
+    return [0] * len(images) if labels is None else labels.tolist()
+
+
+def check_free(out: Path) -> None:
+    """Raises DanceError if files would replace or mix with others at `out`, or for an unknown format."""
+    if out.is_dir() and out.suffix not in (".npz", ".png", _PROGRAM):
+        with explain_write_errors(out):
+            if next(out.iterdir(), None) is None:
+                return
+        raise DanceError(f"{out} has files in it; choose another --out, or empty it first")
+    files = [out]
+    if out.suffix == _PROGRAM:
+        files.append(out.with_suffix(".safetensors"))
+    for file in files:
+        if file.exists():
+            raise DanceError(f"{file} exists; choose another --out, or remove it first")
+    if out.suffix not in (".npz", ".png", _PROGRAM) and _FILE_SUFFIXES.fullmatch(out.suffix):
+        raise DanceError(f"{out}: cannot write {out.suffix}; give a folder, FILE.png, FILE.npz or FILE.pt2")
+
+
+def to_pixel_values(images: torch.Tensor, value_range: tuple[float, float] | None) -> NDArray[Any]:
+    """Returns images (n, c, h, w) in [-1, 1] as (n, h, w) or (n, h, w, 3), with values as in the run's data.
+
+    uint8 for data of 8 bits, uint16 for whole numbers of up to 16 bits, float32 for all others.
+    """
+    low, high = value_range or (0.0, 255.0)
+    values = low + (images.double().clamp(-1, 1).numpy() + 1) * ((high - low) / 2)
+    values = values[:, 0] if values.shape[1] == 1 else values.transpose(0, 2, 3, 1)
+    if value_range is None:
+        return np.rint(values).astype(np.uint8)
+    if float(low).is_integer() and float(high).is_integer() and low >= 0 and 255 < high <= _UINT16_MAX:
+        return np.rint(values).astype(np.uint16)
+    return values.astype(np.float32)
+
+
+def png(image: NDArray[Any], value_range: tuple[float, float] | None) -> bytes:
+    """Returns the PNG of one image of `to_pixel_values`.
+
+    Grey floats are scaled to 16 bits. Colour images of more than 8 bits are reduced to 8, the most that
+    pillow writes.
+    """
+    from PIL import Image
+
+    low, high = value_range or (0.0, 255.0)
+    if image.ndim == 3 and image.dtype != np.uint8:
+        image = np.rint((image.astype(np.float64) - low) / (high - low) * 255).astype(np.uint8)
+    elif image.dtype == np.float32:
+        image = np.rint((image.astype(np.float64) - low) / (high - low) * _UINT16_MAX).astype(np.uint16)
+    return png_of(Image.fromarray(image))
+
+
+def _class_folders(out: Path, class_names: Sequence[str]) -> list[Path]:
+    """Returns the folder of each label; names get a number if they would collide as file names."""
+    if not class_names:
+        return [out]
+    names = [make_file_name(name, fallback="class") for name in class_names]
+    if len(set(names)) < len(names):
+        names = [f"{number}-{name}" for number, name in enumerate(names)]
+    return [out / name for name in names]
+
+
+def _write_image(path: Path, data: bytes) -> None:
+    """Writes a whole file or none. Unlike `write_atomic` it does not wait for the disk, as there are many."""
+    temporary_path = path.with_suffix(".tmp")
+    with explain_write_errors(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            temporary_path.write_bytes(data)
+            os.replace(temporary_path, path)
+        finally:
+            temporary_path.unlink(missing_ok=True)
+
+
+def _encode_npz(blocks: Sequence[NDArray[Any]], labels: Sequence[int], names: Sequence[str]) -> bytes:
+    arrays: dict[str, Any] = {"labels": np.array(labels), "class_names": np.array(names)} if names else {}
+    buffer = io.BytesIO()
+    np.savez_compressed(buffer, images=np.concatenate(blocks), **arrays)
+    return buffer.getvalue()
+
+
+def _encode_grid(images: torch.Tensor, labels: Sequence[int], names: Sequence[str]) -> bytes:
+    """Returns the PNG of a nearly square grid, with the sampled classes as column headings."""
+    headings = [names[number] for number in dict.fromkeys(labels)] if names else []
+    columns = columns_for(len(headings), about=math.ceil(math.sqrt(len(images))))
+    return samples_png(images, min(columns, len(images)), column_names(headings))

@@ -1,9 +1,0 @@
-"""Scores of generated images, by one small seeded network for each dataset."""
-
-from dance.errors import needed_by
-
-with needed_by(__name__):
-    from dance.gan.metrics.evaluator import NOT_MEASURED, Evaluation, Evaluator
-    from dance.gan.metrics.usefulness import Usefulness, usefulness
-
-__all__ = ["NOT_MEASURED", "Evaluation", "Evaluator", "Usefulness", "usefulness"]
