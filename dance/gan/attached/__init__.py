@@ -31,7 +31,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from typing import Literal
+from typing import Literal, get_args
 
 from torch import nn
 from torch.optim import Optimizer
@@ -43,13 +43,14 @@ from dance.gan.attached import stages
 from dance.gan.attached.base import arguments
 from dance.gan.attached.base.codecs import Setting
 from dance.gan.attached.base.role import MAIN_RANK
-from dance.gan.attached.base.rules import BatchNormSetting, Choice, Layout, MethodName, Rule
+from dance.gan.attached.base.rules import BatchNormSetting, Choice, Layout, Rule, resolve_unshared
 from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.attached.batches import LoaderLengths
 from dance.gan.attached.builder import RoleBuilder
 from dance.gan.attached.cluster.groups import runs_alone
 from dance.gan.attached.gan import AttachedGan
 from dance.gan.attached.launchers import connect_from_environment
+from dance.gan.attached.methods import MethodName, make_spec
 
 __all__ = ["AttachedGan", "attach"]
 
@@ -140,35 +141,39 @@ def attach(
     """
     generators = arguments.make_model_set("generator", generator, g_optimizer)
     discriminators = arguments.make_model_set("discriminator", discriminator, d_optimizer)
-    layout = arguments.choose_layout(method, layout)
-    arguments.check_no_sync_batch_norm("generator", generators, method)
-    arguments.check_no_sync_batch_norm("discriminator", discriminators, method)
+    spec = make_spec(method)
+    layout = spec.choose_layout(layout)
+    arguments.check_no_sync_batch_norm("generator", generators, spec.sync_batch_norm_remedy)
+    arguments.check_no_sync_batch_norm("discriminator", discriminators, spec.sync_batch_norm_remedy)
     min_sites = choose_min_nodes(min_nodes, "min_sites", min_sites)
     arguments.check_arguments(every, weight, min_sites)
     arguments.check_extra_steps(extra_steps)
     arguments.check_sectors(sectors)
-    codecs, gradient_codec = arguments.parse_codec(codec, method)
+    codecs, gradient_codec = spec.parse_codec(codec)
     choice = Choice(
         name=method,
         layout=layout,
+        resolve=spec.resolve,
         every=every,
         has_extra_steps=extra_steps > 0,
         batch_norm="all-sites" if batch_norm == "all-nodes" else batch_norm,
         without=arguments.parse_rules(without),
         coarse_codec=arguments.find_coarse_codec(codecs),
     )
-    choice = arguments.add_batch_norms(choice, generators, discriminators)
+    choice = spec.adapt(arguments.add_batch_norms(choice, generators, discriminators))
     options = arguments.Options(
         choice=choice,
         codecs=codecs,
         gradient_codec=gradient_codec,
+        codec_text=str(gradient_codec if spec.averages_gradients else codecs),
         noise_only=noise_only,
         main_has_data=bool(main_has_data) or layout == "data-parallel",
         extra_steps=extra_steps,
         min_sites=min_sites,
         sectors=sectors,
     )
-    arguments.check_method(options)
+    arguments.check_one_of("batch_norm", choice.batch_norm, get_args(BatchNormSetting))
+    spec.check(options)
     if layout == "model-parallel":
         arguments.check_one_generator(generators, discriminators)
 
@@ -178,12 +183,12 @@ def attach(
         members = connect_from_environment(checkpoints)
     is_alone = runs_alone(members)
     if is_alone:
-        options = replace(options, choice=replace(choice, is_alone=True), main_has_data=True)
+        options = replace(options, choice=replace(choice, resolve=resolve_unshared), main_has_data=True)
     else:
         arguments.check_optimizers_take_hooks(generators + discriminators)
-        arguments.check_scripted_networks(choice, generators, discriminators)
+        arguments.check_scripted_generator(choice, generators)
 
-    builder = RoleBuilder(generators, discriminators, options, members)
+    builder = RoleBuilder(spec, generators, discriminators, options, members)
     with builder.leave_on_error(), arguments.name_tensors_in_errors(generators, discriminators):
         if checkpoints is not None:
             builder.load_checkpoint(checkpoints)
@@ -202,6 +207,7 @@ def attach(
         builder.rank,
         layout,
         weight,
+        spec=spec,
         watch=builder.make_watch(role),
         lengths=lengths,
         checkpoints=builder.checkpoints,

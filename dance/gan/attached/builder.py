@@ -1,8 +1,6 @@
 """Builds the role of this rank for `attach`, and moves it to the point at which the run continues.
 
-In the model parallel layout, rank 0 is the `GNode`, which runs the generator, and every other rank is a
-`DNode` with data and a discriminator; a `MainSite` is a rank 0 that is both. In the data parallel layout
-every rank is a `Worker`. A process that runs alone has the plain `Role`.
+The method says which role that is. A process that runs alone has the plain `Role`.
 
 In a fault-tolerant run a restarted rank can join a run in progress.
 """
@@ -13,7 +11,6 @@ import os
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakSet
 
@@ -27,18 +24,13 @@ from dance.gan.attached.base.role import LOG, MAIN_RANK, Position, Progress, Rol
 from dance.gan.attached.base.sector_marks import mark_optimizers, take_mark
 from dance.gan.attached.cluster.groups import Cluster, get_rank, runs_alone
 from dance.gan.attached.cluster.start import Start, Status, agree_on_start
-from dance.gan.attached.d_node.node import DNode
-from dance.gan.attached.diagnostics.advice import estimate_averaging_nbytes, log_replicas
+from dance.gan.attached.diagnostics.advice import log_replicas
 from dance.gan.attached.diagnostics.habits import InputWatch, ParameterWatch
 from dance.gan.attached.diagnostics.watch import ScriptWatch
-from dance.gan.attached.g_node.node import GNode
-from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.main_site.node import MainSite
+from dance.gan.attached.methods.spec import MethodSpec, RankSetup
 from dance.gan.attached.saving.checkpoint_files import CheckpointFiles
-from dance.gan.attached.sharing.mean import MeanHub
 
 if TYPE_CHECKING:
-    from dance.gan.attached.methods.synchronous.site import SynchronousSite
     from dance.gan.attached.saving.checkpoints import Checkpoints
 
 # The discriminators that a role of this process has trained. A later `attach` may come with new optimizers.
@@ -49,7 +41,12 @@ class RoleBuilder:
     """Call `load_checkpoint` if there is a folder, then `agree_with_peers`, `make_role` and `resume`."""
 
     def __init__(
-        self, generators: ModelSet, discriminators: ModelSet, options: Options, members: Members | None
+        self,
+        spec: MethodSpec,
+        generators: ModelSet,
+        discriminators: ModelSet,
+        options: Options,
+        members: Members | None,
     ) -> None:
         self.is_alone = runs_alone(members)
         self.rank = MAIN_RANK if self.is_alone else get_rank(members)
@@ -62,7 +59,7 @@ class RoleBuilder:
         self._sectors = options.sectors or marked_sectors
         self._settings = describe_settings(options, self._all_models)
         self._discriminator_backup: ModelState | None = None
-        self._synchronous_site: SynchronousSite | None = None
+        self._spec = spec
         self._progress = Progress()
         self._cluster = None if self.is_alone else Cluster(members, self._settings, options, self._progress)
         self.attendance = None if self._cluster is None else self._cluster.attendance
@@ -83,7 +80,9 @@ class RoleBuilder:
 
         files = CheckpointFiles(folder, self.rank)
         models = self._select_trained_models()
-        self.checkpoints = Checkpoints(files, models, self._all_models, self._settings, self._cluster)
+        self.checkpoints = Checkpoints(
+            files, models, self._all_models, self._settings, self._cluster, self._spec.are_same_settings
+        )
 
     def _select_trained_models(self) -> ModelSet:
         """Returns the networks that this rank trains, and therefore saves."""
@@ -102,8 +101,7 @@ class RoleBuilder:
         if self._cluster is None:
             start = Start(status.position, is_exact=False)
         else:
-            if self._options.method.name == "synchronous":
-                self._synchronous_site = self._prepare_synchronous_site(self._cluster, has_trained)
+            self._spec.prepare(self._make_setup(self._cluster), has_trained=has_trained)
             start = agree_on_start(
                 status, self._generators, self._discriminators, self._settings, self._cluster
             )
@@ -113,19 +111,14 @@ class RoleBuilder:
             self._discriminator_backup = self._discriminators.state_dict()
         return start
 
-    def _prepare_synchronous_site(self, cluster: Cluster, has_trained: bool) -> SynchronousSite:
-        from dance.gan.attached.methods.synchronous.site import SynchronousSite  # it loads lowrank
-
-        site = SynchronousSite(
-            self._generators,
-            self._discriminators,
-            self._progress,
-            cluster,
-            self._options,
-            has_trained=has_trained,
+    def _make_setup(self, cluster: Cluster) -> RankSetup:
+        return RankSetup(
+            generators=self._generators,
+            discriminators=self._discriminators,
+            options=self._options,
+            progress=self._progress,
+            cluster=cluster,
         )
-        site.catch_up()
-        return site
 
     def _make_status(self) -> Status:
         """Returns the evidence of how far this rank's networks have been trained before `attach`."""
@@ -154,62 +147,11 @@ class RoleBuilder:
         # Sites cannot see or clear the gradients that earlier training has left at a rank without data.
         for optimizer in self._generators.optimizers:
             optimizer.zero_grad()
-        if self._options.is_model_parallel:
-            return self._make_model_parallel_role(self._cluster)
-        if self._synchronous_site is not None:
-            self._synchronous_site.connect()
-            return self._synchronous_site
-        from dance.gan.attached.methods.local_sgd.worker import Worker  # it loads local SGD
-
-        return Worker(self._generators, self._discriminators, self._progress, self._cluster, self._options)
-
-    def _make_model_parallel_role(self, cluster: Cluster) -> Role:
-        """Returns a connected `DNode`, or at rank 0 a `GNode` or a `MainSite`."""
-        generators = self._generators
-        discriminators = self._discriminators
-        options = self._options
-        progress = self._progress
-        device = next(generators.modules[0].parameters()).device
-        links = Links(self.rank, options.codecs, progress, device)
-        if self.rank != MAIN_RANK:
-            site = DNode(generators, discriminators, progress, cluster, links, options=options)
-            cluster.start(site)
-            return site
-
-        estimate_nbytes = partial(estimate_averaging_nbytes, self._all_models, options.codecs)
-        mean_hub = MeanHub(
-            discriminators, main_has_data=options.main_has_data, extra_steps=options.extra_steps
-        )
-        role: GNode | MainSite
-        if options.main_has_data:
-            g_node = GNode(
-                generators,
-                Progress(),
-                cluster,
-                links,
-                estimate_nbytes,
-                extra_steps=options.extra_steps,
-                mean_hub=mean_hub,
-            )
-            role = MainSite(
-                generators, discriminators, progress, cluster, links, options=options, g_node=g_node
-            )
-        else:
-            g_node = GNode(
-                generators,
-                progress,
-                cluster,
-                links,
-                estimate_nbytes,
-                extra_steps=options.extra_steps,
-                mean_hub=mean_hub,
-            )
-            role = g_node
-            for module in discriminators.modules:
+        role = self._spec.make_role(self._make_setup(self._cluster))
+        if not role.takes_data:
+            for module in self._discriminators.modules:
                 if not isinstance(module, RecursiveScriptModule):  # which takes no hooks
                     module.register_state_dict_pre_hook(_warn_untrained)  # type: ignore[no-untyped-call]
-        with g_node.standby.pause():  # its background thread must not use the links while they are set up
-            cluster.start(role)
         return role
 
     def resume(self, role: Role, start: Start) -> None:
@@ -230,10 +172,11 @@ class RoleBuilder:
             if role.has_joined:
                 self._check_not_ahead(role, saved_step)
                 role.progress.epoch = role.run_epoch
-            _warn_if_generator_is_behind(role, saved_step)
+            if self._options.is_model_parallel and self.rank == MAIN_RANK:
+                _warn_if_generator_is_behind(role, saved_step)
             self.checkpoints.load_role(role, is_exact=is_exact)
-        if isinstance(role, DNode) and not is_exact:  # an exact resume has loaded the discriminator
-            self._restore_discriminator(role)
+        if self._discriminator_backup is not None and not is_exact:  # an exact resume has loaded it
+            role.restore_discriminator(self._discriminator_backup)
         if role.takes_data and role.choice.has_replicas and not self.is_alone:
             log_replicas(self.rank)
         if role.takes_data:
@@ -248,28 +191,20 @@ class RoleBuilder:
                 f"began without it and are at step {role.progress.step}; stop them, and start all together"
             )
 
-    def _restore_discriminator(self, site: DNode) -> None:
-        """Gives a site back the trained discriminator that it had before it connected, if that is better."""
-        if self._discriminator_backup is None:
-            return
-        # A shared discriminator of a run in progress is newer than the backup.
-        if site.has_joined and not site.sharing.needs_saved_weights:
-            return
-        site.restore_discriminator(self._discriminator_backup)
-
     def make_watch(self, role: Role) -> ScriptWatch:
         """Returns the observer that warns about mistakes in the script's loop."""
         input_watch = None
         if self._options.is_model_parallel and self.rank != MAIN_RANK:
             # It warns if the site's data would reach rank 0 as an input of the generator.
             input_watch = InputWatch(self._generators.modules[0])
-        parameter_watch = ParameterWatch(self._discriminators) if isinstance(role, DNode) else None
+        is_d_node = self._options.is_model_parallel and role.takes_data and not self.is_alone
+        parameter_watch = ParameterWatch(self._discriminators) if is_d_node else None
         return ScriptWatch(role, input_watch, parameter_watch, owns_default_group=not self.is_alone)
 
 
 def _warn_if_generator_is_behind(role: Role, saved_step: int) -> None:
     """Warns if the only checkpoint of the generator, that of rank 0, is older than those of the sites."""
-    if isinstance(role, (GNode, MainSite)) and saved_step < role.progress.step - 1:
+    if saved_step < role.progress.step - 1:
         LOG.warning(
             f"dance.gan: the generator was last saved at step {saved_step}; the run continues "
             f"at step {role.progress.step}, which the sites had reached"
@@ -277,7 +212,10 @@ def _warn_if_generator_is_behind(role: Role, saved_step: int) -> None:
 
 
 def _warn_untrained(discriminator: nn.Module, *_: object) -> None:
-    """Warns when the script calls ``state_dict`` on the unused discriminator of the G-Node."""
+    """Warns when the script calls ``state_dict`` on the unused discriminator of the G-Node.
+
+    Pickled discriminators name this function, so it must stay in this module.
+    """
     if discriminator in _TRAINED_DISCRIMINATORS:
         return
     warnings.warn(

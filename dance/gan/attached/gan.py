@@ -37,6 +37,8 @@ from dance.gan.attached.diagnostics.habits import (
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.diagnostics.watch import ScriptWatch
 from dance.gan.attached.loop import Loop
+from dance.gan.attached.methods import check_can_continue, make_spec
+from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.saving.resumption import Stateful
 from dance.gan.noise.sectors import SectorState
 
@@ -79,6 +81,7 @@ class AttachedGan:
         layout: str,
         weight: float | str,
         *,
+        spec: MethodSpec | None = None,
         watch: ScriptWatch | None = None,
         lengths: LoaderLengths | None = None,
         checkpoints: Checkpoints | None = None,
@@ -89,6 +92,7 @@ class AttachedGan:
         self.rank = rank
         role.sectors.rank = rank
         self._role = role
+        self._spec = spec or make_spec(role.choice.name)
         self._progress = role.progress
         self._layout = layout
         self._weight = weight
@@ -303,8 +307,12 @@ class AttachedGan:
             torch.nn.utils.clip_grad_norm_(discriminator.parameters(), 1.0)
             d_optimizer.step()
         """
-        role = self._role
-        role.average_gradients(find_averaged_optimizer(optimizer, role.models, role.choice))
+        if not self._spec.averages_gradients:
+            raise ValueError(
+                f'attach: method="{self._spec.name}" does not average gradients; pass method="synchronous", '
+                "or leave out gan.average_gradients"
+            )
+        self._role.average_gradients(find_averaged_optimizer(optimizer, self._role.models))
 
     def register_for_checkpointing(self, **objects: Stateful) -> None:
         """Adds objects to the ``checkpoints`` of `attach`, and loads them if the run has resumed.
@@ -372,13 +380,7 @@ class AttachedGan:
                     "gan.state_dict() returned at this rank, with the same layout"
                 )
         saved_method = state.get("method", {})
-        if (
-            saved_method.get("name") == "synchronous" != self._role.choice.name
-        ):  # local SGD would lack its state
-            raise ValueError(
-                'attach: the state has the method "synchronous"; pass that method, or load only the networks '
-                "and optimizers, before attach"
-            )
+        check_can_continue(self._spec, saved_method.get("name"))
         log_method_change(saved_method, self._role.choice)
         self._load_state(cast(_GanState, state))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -14,20 +14,16 @@ from torch import nn
 from torch.jit._script import RecursiveScriptModule
 from torch.optim import Optimizer
 
-from dance.batch_norm.finding import warn_about_scripted_norms
 from dance.codecs import Like
-from dance.gan.attached.base.codecs import Codecs, Setting
+from dance.gan.attached.base.codecs import Codecs
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.attached.base.rules import (
     MEAN_CODEC,
-    BatchNormSetting,
     Choice,
     Layout,
     Method,
-    MethodName,
     Rule,
-    may_spare_discriminators,
     resolve_method,
 )
 from dance.gan.attached.base.sector_marks import SectorKind
@@ -46,6 +42,7 @@ class Options:
     choice: Choice
     codecs: Codecs
     gradient_codec: Like = "auto"  # the argument ``codec`` of the synchronous method, unparsed
+    codec_text: str  # by which ranks compare that argument
     noise_only: bool
     main_has_data: bool  # always True in the data parallel layout, and in a process that runs alone
     extra_steps: int
@@ -94,7 +91,7 @@ def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
         "batch_norm": choice.batch_norm,
         "without": " ".join(sorted(choice.without)),
         "main_has_data": options.main_has_data,
-        "codec": str(options.gradient_codec if choice.name == "synchronous" else options.codecs),
+        "codec": options.codec_text,
         "every": options.steps_per_round,
         "extra_steps": options.extra_steps,
         "number of tensors": len(models.tensors()),
@@ -173,27 +170,21 @@ def _check_models(name: str, models: ModelSet) -> None:
         raise ValueError(f"attach: the {name} is wrapped in DistributedDataParallel; leave the wrapper out")
 
 
-def check_no_sync_batch_norm(name: str, models: ModelSet, method: MethodName) -> None:
+def check_no_sync_batch_norm(name: str, models: ModelSet, remedy: str) -> None:
     """Raises ValueError if the networks have a layer that communicates by itself."""
     if not any(isinstance(layer, nn.SyncBatchNorm) for layer in models.layers()):
         return
-    remedy = "keep BatchNorm"
-    if method == "synchronous":
-        remedy += ', and pass batch_norm="exact" for the same statistics'
     raise ValueError(f"attach: the {name} has SyncBatchNorm, which waits for all ranks; {remedy}")
 
 
-def check_scripted_networks(choice: Choice, generators: ModelSet, discriminators: ModelSet) -> None:
-    """Refuses or reports what the method cannot do to TorchScript."""
+def check_scripted_generator(choice: Choice, generators: ModelSet) -> None:
+    """Raises ValueError if the G-Node would have to serve TorchScript."""
     is_remote = choice.layout == "model-parallel"
     if is_remote and isinstance(generators.modules[0], RecursiveScriptModule):  # a traced one takes hooks
         raise ValueError(
             "attach: the generator is TorchScript, whose calls cannot be sent to rank 0; wrap it in "
             f"nn.Sequential, or {USE_DATA_PARALLEL}"
         )
-    if choice.batch_norm != "local" and choice.name != "ac-gan":
-        models = generators if may_spare_discriminators(choice) else generators + discriminators
-        warn_about_scripted_norms(models.layers())
 
 
 def _to_list(value: _T | Sequence[_T]) -> list[_T]:
@@ -232,13 +223,8 @@ def check_optimizers_take_hooks(models: ModelSet) -> None:
             )
 
 
-def find_averaged_optimizer(optimizer: Optimizer, models: ModelSet, choice: Choice) -> Optimizer:
+def find_averaged_optimizer(optimizer: Optimizer, models: ModelSet) -> Optimizer:
     """Checks the argument of `AttachedGan.average_gradients`, and returns it without wrappers."""
-    if choice.name != "synchronous":
-        raise ValueError(
-            f'attach: method="{choice.name}" does not average gradients; pass method="synchronous", or '
-            "leave out gan.average_gradients"
-        )
     optimizer = unwrap_optimizer(optimizer)
     if optimizer not in models.optimizers:
         raise ValueError(
@@ -248,22 +234,7 @@ def find_averaged_optimizer(optimizer: Optimizer, models: ModelSet, choice: Choi
     return optimizer
 
 
-def choose_layout(method: MethodName, layout: Layout | None) -> Layout:
-    """Returns the layout that the arguments of `attach` imply. Raises ValueError if they contradict."""
-    _check_one_of("method", method, get_args(MethodName))
-    if layout not in (None, *get_args(Layout)):
-        raise ValueError(f'attach: expected layout "model-parallel" or "data-parallel", got {layout!r}')
-    if method == "auto":
-        return layout or "model-parallel"
-    own_layout: Layout = "model-parallel" if method == "ac-gan" else "data-parallel"
-    if layout not in (None, own_layout):
-        raise ValueError(
-            f'attach: method="{method}" has the layout "{own_layout}", got {layout!r}; leave out the layout'
-        )
-    return own_layout
-
-
-def _check_one_of(name: str, value: object, values: Sequence[str]) -> None:
+def check_one_of(name: str, value: object, values: Sequence[str]) -> None:
     if value not in values:
         listing = ", ".join(f'"{allowed}"' for allowed in values)
         raise ValueError(f"attach: expected {name} to be one of {listing}, got {value!r}")
@@ -273,20 +244,8 @@ def parse_rules(without: Rule | Collection[Rule]) -> frozenset[Rule]:
     """Returns the rules that the argument ``without`` names. Raises ValueError for an unknown one."""
     rules = list(without) if isinstance(without, Collection) and not isinstance(without, str) else [without]
     for rule in rules:
-        _check_one_of("each rule in `without`", rule, get_args(Rule))
+        check_one_of("each rule in `without`", rule, get_args(Rule))
     return frozenset(rules)
-
-
-def parse_codec(codec: Setting, method: MethodName) -> tuple[Codecs, Like]:
-    """Returns the codecs for the kinds of tensors, and that for the gradients of the synchronous method."""
-    if method != "synchronous":
-        return Codecs(codec), "auto"
-    if isinstance(codec, Mapping):
-        raise ValueError(
-            f'attach: method="synchronous" sends only gradients, got codec={codec!r}; pass one codec, such '
-            'as "auto", "lowrank:bits=1" or "none"'
-        )
-    return Codecs("auto"), codec
 
 
 def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelSet) -> Choice:
@@ -303,7 +262,7 @@ def add_batch_norms(choice: Choice, generators: ModelSet, discriminators: ModelS
         has_generator_norms=not is_model_parallel and bool(generators.list_batch_norms()),
         has_head_norms=bool(head_norms),
         has_only_head_norms=len(head_norms) == len(norms),
-        has_replicas=bool(norms) and has_replicas and choice.name == choice.batch_norm == "auto",
+        has_replicas=bool(norms) and has_replicas,
     )
 
 
@@ -312,29 +271,6 @@ def find_coarse_codec(codecs: Codecs) -> str | None:
     codec = codecs.fixed_codecs.get("discriminator", MEAN_CODEC)
     is_coarse = codec.packet_nbytes(_COMPARISON_NUMEL) < MEAN_CODEC.packet_nbytes(_COMPARISON_NUMEL)
     return str(codec) if is_coarse else None
-
-
-def check_method(options: Options) -> None:
-    """Raises ValueError if an option contradicts the method."""
-    choice = options.choice
-    _check_one_of("batch_norm", choice.batch_norm, get_args(BatchNormSetting))
-    if choice.batch_norm == "exact" and choice.name != "synchronous":
-        raise ValueError(
-            'attach: batch_norm="exact" needs sites that step together; pass method="synchronous", or leave '
-            "out batch_norm"
-        )
-    if choice.name != "auto" and options.extra_steps:
-        _refuse(choice, "waits for all sites in every step", f"extra_steps={options.extra_steps}")
-    if choice.name == "ac-gan" and choice.batch_norm == "all-sites":
-        _refuse(choice, "leaves the networks as they are", 'batch_norm="all-sites"')
-    if choice.name == "synchronous" and choice.every not in (None, 1):
-        _refuse(choice, "averages the gradients of every step", f"every={choice.every}")
-    if choice.name == "synchronous" and options.noise_only:
-        _refuse(choice, "has a generator at every site, and fetches no samples", "noise_only=True")
-
-
-def _refuse(choice: Choice, reason: str, argument: str) -> None:
-    raise ValueError(f'attach: method="{choice.name}" {reason}; leave out {argument}, or pass method="auto"')
 
 
 def check_arguments(every: int | None, weight: float | str, min_sites: int) -> None:

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from dance.batch_norm import AllSitesNorm
 from dance.gan.attached.base.model_set import ModelSet, ModelState
-from dance.gan.attached.base.rules import Choice, Method, resolve_method
+from dance.gan.attached.base.rules import Choice, Method, resolve_method, resolve_unshared
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.noise.sectors import Sectors
 
@@ -76,7 +76,7 @@ class Role:
     """Whether slow ranks get fewer batches than the others."""
     must_follow = False
     """Whether this rank's last request has failed, and the other sites cannot go on if it leaves."""
-    choice = Choice(name="auto", layout="model-parallel", is_alone=True)
+    choice = Choice(name="auto", layout="model-parallel", resolve=resolve_unshared)
     """The arguments that select the method. The builder sets them."""
 
     def __init__(self, models: ModelSet, progress: Progress) -> None:
@@ -175,6 +175,9 @@ class Role:
 
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
         """Reacts, once, to an optimizer that `attach` has not got, but that steps others in the loop."""
+
+    def restore_discriminator(self, state: ModelState) -> None:
+        """Takes back a trained discriminator, if that is better than the one that a peer has sent."""
 
     def state_dict(self) -> ModelState:
         """Returns the state of the networks. Subclasses add the state of their communication."""

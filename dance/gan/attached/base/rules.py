@@ -3,17 +3,11 @@
 A `Choice` holds the script's arguments, and `resolve_method` turns it into a `Method`. The only other things
 that count are the noise, which the first batch shows, and the offsets of BatchNorm with which a run has
 resumed. So all ranks get the same result without a message of its own.
-
-    name           layout           noise         the sites share
-    "auto"         model parallel   plain         discriminators, by gossip
-                                    `gan.randn`   discriminators, by a mean through the G-Node
-    "auto"         data parallel    any           both networks, by local SGD
-    "ac-gan"       model parallel   any           discriminators, by gossip before the generator's feedback
-    "synchronous"  data parallel    any           the gradients of every step
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Literal, TypeAlias
 
@@ -21,7 +15,6 @@ from dance.codecs import Eden
 from dance.gan.attached.base.sector_marks import SectorKind
 from dance.gan.noise.sectors import Sectors
 
-MethodName: TypeAlias = Literal["auto", "ac-gan", "synchronous"]
 Layout: TypeAlias = Literal["model-parallel", "data-parallel"]
 BatchNormSetting: TypeAlias = Literal["auto", "all-sites", "exact", "local"]
 BatchNormRule: TypeAlias = Literal["all-sites", "exact", "local", "none"]
@@ -32,13 +25,6 @@ AVERAGE_EVERY = 10  # steps between two means, or two rounds of local SGD, by de
 MOMENT_ROUNDS = 5  # between two means of the second moments, which change slowly
 # The default for changes, since one bit delivers them too late. No mean is coarser: it has no residual.
 MEAN_CODEC = Eden(bits=3)
-_SHARING_PHRASES = {
-    "gossip": "the discriminators gossip on a ring every {steps}",
-    "mean": "the discriminators are averaged every {steps}",
-    "none": "the discriminators are not shared",
-    "local-sgd": "both networks are averaged every {steps}",
-    "gradients": "each optimizer steps on the mean gradient of all sites",
-}
 _BATCH_NORM_PHRASES = {
     "all-sites": "the batches of all sites, by offsets",
     "exact": "the batches of all sites, by exact statistics that cost round trips",
@@ -50,19 +36,30 @@ _BATCH_NORM_PHRASES = {
 class Choice:
     """The checked arguments of `attach` that select the method, and what it has found in the networks."""
 
-    name: MethodName
+    name: str
     layout: Layout
+    resolve: Callable[[Choice, History], Method]  # `MethodSpec.resolve`
+    advises_noise: bool = False  # whether to recommend `gan.randn`
     every: int | None = None
     has_extra_steps: bool = False
     batch_norm: BatchNormSetting = "auto"
     without: frozenset[Rule] = frozenset()
-    is_alone: bool = False
     has_batch_norm: bool = False  # in a network that runs at the sites
     has_generator_norms: bool = False  # whether some of those layers are a generator's
     has_head_norms: bool = False  # whether some of them would need blending
     has_only_head_norms: bool = False
     has_replicas: bool = False  # `nn.DataParallel` copies those layers to GPUs; only this may differ by rank
     coarse_codec: str | None = None  # that the script has set for discriminators, if no mean may have it
+
+
+@dataclass(frozen=True, kw_only=True)
+class History:
+    """What the batches and checkpoints of a run have shown so far."""
+
+    sectors: SectorKind | None = None  # None while the noise is plain
+    follows_labels: bool = False
+    is_old: bool = False  # a run of version 0.5 continues as it began
+    has_offsets: bool = False  # discriminators that have been trained with offsets keep them
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,8 +71,9 @@ class Method:
         layout: Where the generator is.
         sectors: How `AttachedGan.randn` divides the noise; None if the script does not use it.
         label_groups: Whether only sites with alike labels divide the noise between them.
-        sharing: How the sites combine what they learn; see the table above.
+        sharing: How the sites combine what they learn.
         every: The steps between two rounds of that.
+        summary: The first phrase of the line in the log, which says both.
         moments: Whether Adam's second moments of the discriminators are averaged.
         batch_norm: Whose batches a BatchNorm at a site sees: those of "all-sites" by offsets, the same by
             "exact" statistics, or only the "local" ones. It is "none" if there is no such layer.
@@ -87,12 +85,13 @@ class Method:
         details: Further phrases for the log, such as those of `Role.complete_method`.
     """
 
-    name: MethodName
+    name: str
     layout: Layout
     sectors: SectorKind | None
     label_groups: bool = False
     sharing: SharingKind
     every: int
+    summary: str
     moments: bool = False
     batch_norm: BatchNormRule = "none"
     spares_discriminators: bool = False
@@ -104,15 +103,13 @@ class Method:
 
     def to_dict(self) -> dict[str, object]:
         """Returns the fields as JSON values."""
-        return {**asdict(self), "details": list(self.details)}
+        fields = asdict(self)
+        del fields["summary"]
+        return {**fields, "details": list(self.details)}
 
     def __str__(self) -> str:
         """Returns the method's line in the log."""
-        steps = "step" if self.every == 1 else f"{self.every} steps"
-        phrases = [_SHARING_PHRASES[self.sharing].format(steps=steps)]
-        if self.sharing == "gossip":
-            is_fresh = self.name == "ac-gan"
-            phrases[0] += ", before they give feedback" if is_fresh else ", and mix it in one round later"
+        phrases = [self.summary]
         if self.moments:
             phrases.append(f"so are Adam's second moments, every {MOMENT_ROUNDS * self.every}")
         if self.sectors is not None:
@@ -134,90 +131,53 @@ class Method:
 
 
 def resolve_method(choice: Choice, sectors: Sectors | None = None, *, has_offsets: bool = False) -> Method:
-    """Returns the method of a run whose noise has been drawn from ``sectors``, or else is plain.
+    """Returns the method of a run whose noise has been drawn from ``sectors``, or else is plain."""
+    if sectors is None:
+        return choice.resolve(choice, History(has_offsets=has_offsets))
+    kind: SectorKind = "halves" if sectors.is_halved else "directions"
+    history = History(
+        sectors=kind if sectors.is_used else None,
+        follows_labels=sectors.follows_labels,
+        is_old=sectors.is_halved,
+        has_offsets=has_offsets,
+    )
+    return choice.resolve(choice, history)
 
-    Discriminators that have been trained with offsets (``has_offsets``) keep them.
-    """
-    is_old = sectors is not None and sectors.is_halved  # a run of version 0.5 continues as it began
-    kind: SectorKind | None = None
-    if sectors is not None and sectors.is_used and choice.name != "synchronous":
-        kind = "halves" if is_old else "directions"
-    sharing = _choose_sharing(choice, kind)
-    has_directions = kind == "directions" and choice.layout == "model-parallel"
-    follows_labels = sectors is not None and sectors.follows_labels
-    corrects_steps = sharing == "local-sgd" and choice.every is None and not is_old
-    batch_norm = _choose_batch_norm(choice, sharing, is_old=is_old)
-    spares_discriminators = batch_norm == "all-sites" and may_spare_discriminators(choice) and not has_offsets
-    if spares_discriminators and not choice.has_generator_norms:
-        batch_norm = "local"
-    details = []
-    if batch_norm == "all-sites" and may_spare_discriminators(choice) and has_offsets:
-        details.append("discriminators keep the offsets with which they were saved")
-    if sharing == "mean" and choice.coarse_codec is not None:
-        details.append(f"the changes travel as {choice.coarse_codec}, but their mean as {MEAN_CODEC}")
+
+def resolve_unshared(choice: Choice, history: History) -> Method:
+    """Returns the method of sites that share nothing, from which all others start."""
+    has_directions = history.sectors == "directions" and choice.layout == "model-parallel"
     return Method(
         name=choice.name,
         layout=choice.layout,
-        sectors=kind,
-        label_groups=has_directions and follows_labels and "label_groups" not in choice.without,
-        sharing=sharing,
-        every=choice.every or (1 if sharing in ("gossip", "gradients") else AVERAGE_EVERY),
-        moments=sharing == "mean" and "moments" not in choice.without,
-        batch_norm=batch_norm,
-        spares_discriminators=spares_discriminators,
-        blending=has_directions and may_blend(choice),
-        drift=corrects_steps and "drift" not in choice.without,
-        scaled_rates=corrects_steps and "scaled_rates" not in choice.without,
-        untrained=sharing == "local-sgd" and "untrained" not in choice.without,
-        details=tuple(details),
+        sectors=history.sectors,
+        label_groups=has_directions and history.follows_labels and "label_groups" not in choice.without,
+        sharing="none",
+        every=choice.every or AVERAGE_EVERY,
+        summary="the discriminators are not shared",
+        batch_norm="local" if choice.has_batch_norm else "none",
     )
 
 
-def may_spare_discriminators(choice: Choice) -> bool:
-    """Returns whether the BatchNorm layers of a new run's discriminators get no offsets, as in AC-GAN.
-
-    Real and generated batches have different offsets. A discriminator that steps by itself learns to tell the
-    two apart by these constants, instead of by the samples. On the mean gradient of all sites they cancel.
-    """
-    return choice.name != "synchronous" and choice.batch_norm == "auto"
+def describe_interval(steps: int) -> str:
+    return "every step" if steps == 1 else f"every {steps} steps"
 
 
 def may_blend(choice: Choice) -> bool:
     """Returns whether the layers before a head blend once there are sectors."""
-    is_auto = choice.name == "auto" and choice.batch_norm == "auto"
-    return is_auto and choice.has_head_norms and "blending" not in choice.without
+    return _foresee(choice).blending
 
 
 def may_average(choice: Choice) -> bool:
     """Returns whether the discriminators are averaged with some kind of noise."""
-    return _choose_sharing(choice, "directions") == "mean"
+    return _foresee(choice).sharing == "mean"
 
 
 def may_use_offsets(choice: Choice) -> bool:
     """Returns whether BatchNorm sees all sites with some kind of noise, in a new run or a resumed one."""
-    return _choose_batch_norm(choice, _choose_sharing(choice, "directions"), is_old=False) == "all-sites"
+    return _foresee(choice).batch_norm == "all-sites"
 
 
-def _choose_sharing(choice: Choice, sectors: SectorKind | None) -> SharingKind:
-    if choice.is_alone:
-        return "none"
-    if choice.name == "synchronous":
-        return "gradients"
-    if choice.name == "ac-gan":
-        return "gossip"
-    if choice.layout == "data-parallel":
-        return "local-sgd"
-    if sectors is not None and choice.every is None:
-        return "none" if sectors == "halves" else "mean"
-    # A ring would wait for its slowest site, and has no message that all sites get.
-    return "mean" if choice.has_extra_steps or choice.batch_norm == "all-sites" else "gossip"
-
-
-def _choose_batch_norm(choice: Choice, sharing: SharingKind, *, is_old: bool) -> BatchNormRule:
-    if not choice.has_batch_norm:
-        return "none"
-    if sharing in ("gossip", "none"):
-        return "local"
-    if choice.batch_norm != "auto":
-        return choice.batch_norm
-    return "local" if is_old or (choice.has_only_head_norms and may_blend(choice)) else "all-sites"
+def _foresee(choice: Choice) -> Method:
+    """Returns the method with the most rules that the first batch and a checkpoint can lead to."""
+    return choice.resolve(choice, History(sectors="directions", has_offsets=True))

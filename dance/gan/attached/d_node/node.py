@@ -19,6 +19,7 @@ from weakref import WeakSet
 
 import torch
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from dance.batch_norm import NormState
 from dance.distributed.recovery import Roster
@@ -79,6 +80,19 @@ class DNodeState(ModelState):
     generator: _GeneratorState
 
 
+class Aggregation:
+    """Decides when the discriminator of ``d_node`` mixes with the others. Each method has a subclass."""
+
+    def __init__(self, d_node: DNode) -> None:
+        self.d_node = d_node
+
+    def before_batch(self) -> None:
+        """Runs at all D-Nodes before each batch, and again if a lost site interrupts it."""
+
+    def follow_without_batch(self) -> None:
+        """Takes the place of the script's step at a D-Node that has no batch."""
+
+
 class DNode(Role):
     """The role of a rank with data. It is also the `RequestQueue` of its remote generator."""
 
@@ -93,6 +107,7 @@ class DNode(Role):
         links: Links,
         *,
         options: Options,
+        aggregation: type[Aggregation],
     ) -> None:
         super().__init__(discriminator, progress)
         self._discriminator = discriminator
@@ -105,10 +120,7 @@ class DNode(Role):
         self.sharing = SharedDiscriminator(discriminator, links, options, self.sectors)
         self.norm = self.sharing.norms.offsets
         self._labels = LabelReporter(self.sectors)
-        self._step_hooks = []
-        if options.method.name == "ac-gan":
-            for optimizer in discriminator.optimizers:
-                self._step_hooks.append(optimizer.register_step_post_hook(self._aggregate_after_step))
+        self._step_hooks: list[RemovableHandle] = []
         self._weight = 0.0
         self._is_idle = False  # whether the script gets no more batches in this epoch
         self._queue: list[Envelope] = []
@@ -125,6 +137,7 @@ class DNode(Role):
         self._next_step = 0
         self._is_excused = False  # from the batches that it has left when the faster sites are done
         self.skips_steps = options.extra_steps > 0
+        self._aggregation = aggregation(self)
 
     @property
     def is_exact(self) -> bool:
@@ -148,7 +161,7 @@ class DNode(Role):
         """Queues a step of the generator's optimizer, and sends it at once if rank 0 is a site too."""
         self.enqueue(request)
         if self._main_has_data:  # the script of rank 0 waits in its own step
-            self._run_with_retries(self._exchange)
+            self.run_with_retries(self._exchange)
         self.raise_failure()
 
     def raise_failure(self) -> None:
@@ -164,7 +177,7 @@ class DNode(Role):
             LOG.warning(f"dance.gan: rank {self._links.node} has failed, and stays until the other sites end")
             refuse_collectives(self._cluster.group)
 
-    def _run_with_retries(self, work: Callable[[], _T]) -> _T:
+    def run_with_retries(self, work: Callable[[], _T]) -> _T:
         """Returns the result of ``work``, which is repeated in a new group if the ranks change meanwhile."""
         return self._cluster.run(work)
 
@@ -178,7 +191,7 @@ class DNode(Role):
         call = requests[0]
         if isinstance(call, Call) and call.modes.is_grad_enabled and self.method.label_groups:
             self._labels.count(trees.list_tensors(call.inputs))
-        answers = self._run_with_retries(partial(self._exchange, *requests))
+        answers = self.run_with_retries(partial(self._exchange, *requests))
         self.raise_failure()
         if isinstance(call, Call):
             self.must_follow = False
@@ -230,21 +243,20 @@ class DNode(Role):
         # Gossip scales what this site learns by its weight, relative to the largest one.
         self.sharing.gossip.change_scale = self._weight / division.max_weight if division.max_weight else 1.0
 
-    def _aggregate_after_step(self, *_: object) -> None:
-        """Gossips right after a discriminator's step, so that the generator's feedback has the result."""
-        if self._is_in_batch and self.sharing.gossip.is_due(self.progress.step):
-            self._run_with_retries(self._aggregate)
+    def call_after_discriminator_step(self, function: Callable[[], None]) -> None:
+        """Runs ``function`` whenever the script has stepped a discriminator within a batch."""
 
-    def _aggregate(self) -> bool:
-        """Runs a round of AC-GAN's gossip if the G-Node has seen all sites ask for it; returns whether so.
+        def hook(*_: object) -> None:
+            if self._is_in_batch:
+                function()
 
-        Otherwise a site that has skipped its step would wait for the G-Node, and all others for that site.
-        """
+        for optimizer in self._discriminator.optimizers:
+            self._step_hooks.append(optimizer.register_step_post_hook(hook))
+
+    def meet_all(self) -> bool:
+        """Asks the G-Node whether all D-Nodes have reached this point of their batch."""
         [answer] = self._exchange(Aggregate(self._is_idle))
-        has_all_sites = decode_answer(bool, answer)
-        if has_all_sites:
-            self.sharing.gossip.run_round()
-        return has_all_sites
+        return decode_answer(bool, answer)
 
     def _deliver(self, header: Header, envelopes: Sequence[Envelope]) -> list[object]:
         """Sends one message to the G-Node, and returns its reply.
@@ -294,7 +306,7 @@ class DNode(Role):
         """
         self._weight = weight
         self._is_idle = weight == 0
-        plan = self._run_with_retries(partial(self._ask_for_plan, length, weight))
+        plan = self.run_with_retries(partial(self._ask_for_plan, length, weight))
         if plan is None:
             return None
         if plan.resume_at is not None:  # the ranks have resumed from different checkpoints
@@ -330,16 +342,10 @@ class DNode(Role):
         """Prepares the next batch, and returns whether the epoch is over because all sites are done."""
         _SITES_IN_LOOP.add(self)
         self._is_in_batch = False
-        is_over = self._run_with_retries(partial(self._prepare_batch, is_done))
+        is_over = self.run_with_retries(partial(self._prepare_batch, is_done))
         self._is_in_batch = not is_over
-        if (
-            self._is_idle
-            and self._step_hooks
-            and not is_over
-            and self.sharing.gossip.is_due(self.progress.step)
-        ):
-            while self._run_with_retries(self._aggregate):
-                pass
+        if self._is_idle and not is_over:
+            self._aggregation.follow_without_batch()
         return is_over
 
     def count_step(self) -> None:
@@ -368,6 +374,8 @@ class DNode(Role):
             self.sharing.end_epoch()
             self._end_loop()
         else:
+            self.sharing.gossip.adopt_loaded_weights()
+            self._aggregation.before_batch()
             self.sharing.step(self.progress.step)
             self._generator.start_batch()  # drops the unused samples that it has fetched in advance
         self._has_answer_in_batch = False
@@ -442,7 +450,9 @@ class DNode(Role):
         self._links.connect(roster.group.message_group, roster.nodes, {MAIN_RANK, *neighbours})
 
     def restore_discriminator(self, state: ModelState) -> None:
-        """Takes back a trained discriminator, in place of the one that a peer has sent at the start."""
+        # A shared discriminator of a run in progress is newer than the backup.
+        if self.has_joined and not self.sharing.needs_saved_weights:
+            return
         self._discriminator.load_state_dict(state)
         self.sharing.load_states(None, None)
 

@@ -115,7 +115,7 @@ class ScriptWatch:
         sites = set(sectors.weights)
         if self._input_watch is None or sectors.is_used or len(sites) < 2:
             return
-        if self._role.choice.name != "auto":  # the script has chosen its method
+        if not self._role.choice.advises_noise:
             return
         if sectors.rank != min(sites - {MAIN_RANK}):  # one site warns for all
             return

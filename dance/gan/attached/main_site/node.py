@@ -16,7 +16,7 @@ from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.role import Progress
 from dance.gan.attached.cluster.groups import Cluster, MainStatus
-from dance.gan.attached.d_node.node import DNode, DNodeState
+from dance.gan.attached.d_node.node import Aggregation, DNode, DNodeState
 from dance.gan.attached.g_node.node import GNode, GNodeState
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.main_site.hosted import HostedGenerator
@@ -44,19 +44,22 @@ class MainSite(DNode):
         links: Links,
         *,
         options: Options,
+        aggregation: type[Aggregation],
         g_node: GNode,
     ) -> None:
-        super().__init__(generator, discriminator, progress, cluster, links, options=options)
+        super().__init__(
+            generator, discriminator, progress, cluster, links, options=options, aggregation=aggregation
+        )
         self.models = generator + discriminator
         self.site_waits = g_node.site_waits
         self.site_steps = g_node.site_steps
         self._g_node = g_node
         g_node.sectors = self.sectors  # which a stored run is loaded into
 
-    def _run_with_retries(self, work: Callable[[], _T]) -> _T:
+    def run_with_retries(self, work: Callable[[], _T]) -> _T:
         """Runs ``work`` as any site does, while the standby thread keeps off the connections."""
         with self._g_node.standby.pause():
-            return super()._run_with_retries(work)
+            return super().run_with_retries(work)
 
     def _deliver(self, header: Header, envelopes: Sequence[Envelope]) -> list[object]:
         """Hands requests to the local G-Node instead of sending them, and returns its answers."""

@@ -53,6 +53,7 @@ class Checkpoints:
         all_models: All networks and optimizers of the script, whose settings are saved.
         settings: The options of `attach` and the shapes of the tensors, by name.
         cluster: The group, unless this process runs alone.
+        are_same_settings: Compares the saved settings with the present ones.
     """
 
     def __init__(
@@ -62,7 +63,9 @@ class Checkpoints:
         all_models: ModelSet,
         settings: Mapping[str, object],
         cluster: Cluster | None,
+        are_same_settings: Callable[[Mapping[str, object], Mapping[str, object]], bool],
     ) -> None:
+        self._are_same_settings = are_same_settings
         self._cluster = cluster
         self._files = files
         self._models = models
@@ -102,11 +105,7 @@ class Checkpoints:
         self._record_position(checkpoint.position)
         self._schedule_units = checkpoint.schedule_units
         saved_settings = {**LATER_SETTINGS, **checkpoint.settings}
-        # A rank with `nn.DataParallel` may have saved "auto" as "local".
-        change = (saved_settings["method"], saved_settings["batch_norm"], self._settings["batch_norm"])
-        if change == ("auto", "local", "auto"):
-            saved_settings["batch_norm"] = "auto"
-        if saved_settings == self._settings:
+        if self._are_same_settings(saved_settings, self._settings):
             self.exact_nodes = checkpoint.exact_nodes
 
     def _record_position(self, position: Position) -> None:

@@ -106,14 +106,20 @@ class DiscriminatorGossip:
             self._send_packet(self._node)
             self.finish_round()
 
-    def step(self, step: int, method: Method) -> None:
-        """Finishes the last round and starts the next one, if one is due before the batch of ``step``."""
+    def adopt_loaded_weights(self) -> None:
+        """Before the first batch, takes the weights that the script has loaded since `attach`."""
         if self._node is not None and not self._has_trained:
             change = weights.compute_change(self._models.trained_parameters(), self._node.theta)
             if are_finite([change]):
                 self._node.theta.add_(change)
         self._has_trained = True
-        if self._node is None or not self.is_due(step) or method.name == "ac-gan":
+
+    def start_round(self, step: int, method: Method) -> None:
+        """Finishes the last round and starts the next one, if one is due before the batch of ``step``.
+
+        Without gossip it still replaces weights that are not finite.
+        """
+        if self._node is None or not self.is_due(step):
             return
         if method.sharing != "gossip":
             self._has_stopped = True

@@ -40,14 +40,14 @@ class SharedDiscriminator:
             )
 
     @property
-    def _method(self) -> Method:
+    def method(self) -> Method:
         has_offsets = self.norms.offsets.has_offsets(self._models.modules)
         return resolve_method(self._choice, self._sectors, has_offsets=has_offsets)
 
     @property
     def needs_saved_weights(self) -> bool:
         """Whether no peer has had a discriminator for this returning site, or none that suits its data."""
-        return self._sectors.is_used and not (self._method.sharing == "mean" and self._has_donor)
+        return self._sectors.is_used and not (self.method.sharing == "mean" and self._has_donor)
 
     def restart(self, roster: Roster, sites: Sequence[int], first_step: int) -> Sequence[int]:
         """Continues with the ``sites`` of a new group at ``first_step``; returns the neighbours on the ring.
@@ -79,9 +79,8 @@ class SharedDiscriminator:
             self.mean.forget_shared()
 
     def step(self, step: int) -> None:
-        """Finishes the last round and starts the next one, if one is due before the batch of ``step``."""
-        method = self._method
-        self.gossip.step(step, method)  # which also replaces weights that are not finite
+        """Finishes the last mean and starts the next one, if one is due before the batch of ``step``."""
+        method = self.method
         self.norms.start_batch(method, has_peers=len(self._sectors.weights) > 1)
         if self.mean is not None:
             self.mean.finish_round()

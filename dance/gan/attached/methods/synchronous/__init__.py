@@ -1,4 +1,77 @@
-"""The method "synchronous".
+"""The method "synchronous", which is to a GAN what DDP is to one network.
 
-Each optimizer steps on the mean gradient of all sites.
+`site` averages the gradients, and `copied_objects` gives the schedulers to a site that joins.
 """
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from dance.batch_norm.finding import warn_about_scripted_norms
+from dance.codecs import Like
+from dance.gan.attached.base.arguments import Options
+from dance.gan.attached.base.codecs import Codecs, Setting
+from dance.gan.attached.base.role import Role
+from dance.gan.attached.base.rules import BatchNormRule, Choice, History, Method
+from dance.gan.attached.methods.spec import MethodSpec, RankSetup
+
+
+class Synchronous(MethodSpec):
+    name = "synchronous"
+    layouts = ("data-parallel",)
+    averages_gradients = True
+    has_portable_state = False  # local SGD would lack its own
+    sync_batch_norm_remedy = 'keep BatchNorm, and pass batch_norm="exact" for the same statistics'
+
+    def parse_codec(self, codec: Setting) -> tuple[Codecs, Like]:
+        if isinstance(codec, Mapping):
+            raise ValueError(
+                f'attach: method="synchronous" sends only gradients, got codec={codec!r}; pass one codec, '
+                'such as "auto", "lowrank:bits=1" or "none"'
+            )
+        return Codecs("auto"), codec
+
+    def check(self, options: Options) -> None:
+        self.refuse_extra_steps(options)
+        if options.every not in (None, 1):
+            self.refuse("averages the gradients of every step", f"every={options.every}")
+        if options.noise_only:
+            self.refuse("has a generator at every site, and fetches no samples", "noise_only=True")
+
+    def resolve(self, choice: Choice, history: History) -> Method:
+        return Method(
+            name=self.name,
+            layout=choice.layout,
+            sectors=None,
+            sharing="gradients",
+            every=1,
+            summary="each optimizer steps on the mean gradient of all sites",
+            batch_norm=_choose_batch_norm(choice, history),
+        )
+
+    def prepare(self, setup: RankSetup, *, has_trained: bool) -> None:
+        from dance.gan.attached.methods.synchronous.site import SynchronousSite  # it loads lowrank
+
+        if setup.options.choice.batch_norm != "local":
+            warn_about_scripted_norms((setup.generators + setup.discriminators).layers())
+        self._site = SynchronousSite(
+            setup.generators,
+            setup.discriminators,
+            setup.progress,
+            setup.cluster,
+            setup.options,
+            has_trained=has_trained,
+        )
+        self._site.catch_up()
+
+    def make_role(self, setup: RankSetup) -> Role:
+        self._site.connect()
+        return self._site
+
+
+def _choose_batch_norm(choice: Choice, history: History) -> BatchNormRule:
+    if not choice.has_batch_norm:
+        return "none"
+    if choice.batch_norm != "auto":
+        return choice.batch_norm
+    return "local" if history.is_old else "all-sites"

@@ -1,0 +1,63 @@
+"""Builds the G-Node and the D-Nodes of the methods whose sites wait for each call of the generator."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from dance.gan.attached.base.role import MAIN_RANK, Progress, Role
+from dance.gan.attached.d_node.node import Aggregation, DNode
+from dance.gan.attached.diagnostics.advice import estimate_averaging_nbytes
+from dance.gan.attached.g_node.node import GNode
+from dance.gan.attached.links.peer_links import Links
+from dance.gan.attached.main_site.node import MainSite
+from dance.gan.attached.methods.spec import RankSetup
+from dance.gan.attached.sharing.mean import MeanHub
+
+
+def make_node(setup: RankSetup, aggregation: type[Aggregation]) -> Role:
+    """Returns a connected `DNode`, or at rank 0 a `GNode` or a `MainSite`."""
+    generators = setup.generators
+    discriminators = setup.discriminators
+    options = setup.options
+    cluster = setup.cluster
+    device = next(generators.modules[0].parameters()).device
+    links = Links(cluster.node, options.codecs, setup.progress, device)
+    if cluster.node != MAIN_RANK:
+        d_node = DNode(
+            generators,
+            discriminators,
+            setup.progress,
+            cluster,
+            links,
+            options=options,
+            aggregation=aggregation,
+        )
+        cluster.start(d_node)
+        return d_node
+
+    g_node = GNode(
+        generators,
+        Progress() if options.main_has_data else setup.progress,
+        cluster,
+        links,
+        partial(estimate_averaging_nbytes, generators + discriminators, options.codecs),
+        extra_steps=options.extra_steps,
+        mean_hub=MeanHub(
+            discriminators, main_has_data=options.main_has_data, extra_steps=options.extra_steps
+        ),
+    )
+    role: GNode | MainSite = g_node
+    if options.main_has_data:
+        role = MainSite(
+            generators,
+            discriminators,
+            setup.progress,
+            cluster,
+            links,
+            options=options,
+            aggregation=aggregation,
+            g_node=g_node,
+        )
+    with g_node.standby.pause():  # its background thread must not use the links while they are set up
+        cluster.start(role)
+    return role
