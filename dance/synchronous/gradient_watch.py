@@ -129,11 +129,24 @@ class GradientWatch:
             self._placeholders.pop(param, None)
 
     def drop_placeholders(self, params: Collection[Tensor]) -> None:
-        """Lets an optimizer skip those of ``params`` that no rank has used, and that still have zeros."""
+        """Takes their zeros from those of ``params`` that still have them."""
         for param in self._placeholders.keys() & params:
             del self._placeholders[param]
             if param.grad is not None and not param.grad.any():
                 param.grad = None
+
+    def skip_unused(self, params: Collection[Tensor]) -> bool:
+        """Lets an optimizer skip those of ``params`` that no rank has used in the round that has just ended.
+
+        A script that decays or normalizes all gradients that are not None has changed their zeros too.
+        Returns whether it has.
+        """
+        has_changed = False
+        for param in self._placeholders.keys() & params:
+            del self._placeholders[param]
+            has_changed = has_changed or (param.grad is not None and bool(param.grad.any()))
+            param.grad = None
+        return has_changed
 
     def has_missed_change(self) -> bool:
         """Returns whether unread gradients were changed by code that subclasses of Tensor cannot see."""

@@ -143,7 +143,12 @@ class WatchedLockstep(Lockstep):
             self._average_late(name, subject)
         if watch.is_left_over:
             self._waiting_groups.add(name)
-        watch.drop_placeholders(self._params[index])
+        if watch.skip_unused(self._params[index]):
+            self._report(
+                f"the script has changed the zeros that stood in for missing gradients of {name}. No rank "
+                "has used those parameters, so the optimizer skips them; to step them too, call "
+                "zero_grad(set_to_none=False)"
+            )
         self._rounds_at_step[index, name] = self.num_rounds[name]
 
     def _average_late(self, name: str, subject: str) -> None:

@@ -1,0 +1,48 @@
+"""A parameter that no rank uses in a step stays as it is, whatever the script does to its gradients."""
+
+import pytest
+import torch
+from processes import run_ranks
+from torch import nn
+
+import dance.gan
+
+EDITS = {
+    "decay in place": lambda param: param.grad.add_(param.detach(), alpha=0.1),
+    "normalization": lambda param: param.grad / param.grad.norm(),
+}
+
+
+def train(edit, rank, *, set_to_none):
+    """Trains two heads in turn: on the rows of ``rank``, or with None on all rows and without dance."""
+    torch.manual_seed(0)
+    generator = nn.Linear(1, 1)
+    heads = nn.ModuleList(nn.Linear(3, 2) for _ in range(2))
+    g_sgd, sgd = (torch.optim.SGD(each.parameters(), 0.1, momentum=0.9) for each in (generator, heads))
+    batches = torch.randn(6, 2, 4, 3)
+    if rank is not None:
+        gan = dance.gan.attach(generator, heads, g_sgd, sgd, method="synchronous", codec="none")
+        torch.manual_seed(rank)
+        batches = gan.batches(batches[:, rank])
+    for step, rows in enumerate(batches):
+        sgd.zero_grad(set_to_none)
+        heads[step % 2](rows).square().mean().backward()
+        nn.utils.clip_grad_norm_(heads.parameters(), 0.5)
+        for param in heads.parameters():
+            if param.grad is not None:
+                param.grad = EDITS[edit](param)
+        sgd.step()
+    if rank is not None:
+        gan.close()
+    return heads.state_dict()
+
+
+def compare_with_plain_training(rank):
+    for edit, set_to_none in [("decay in place", True), ("normalization", True), ("decay in place", False)]:
+        expected = train(edit, None, set_to_none=set_to_none)
+        torch.testing.assert_close(train(edit, rank, set_to_none=set_to_none), expected)
+
+
+@pytest.mark.processes
+def test_edited_gradients_give_the_weights_of_plain_training():
+    run_ranks(compare_with_plain_training, 2)
