@@ -6,10 +6,14 @@ parameter: CUDA's raise otherwise, and the CPU's mix up the elements.
 
 So a loaded tensor takes the dtype and the layout of its parameter, unless the saved state notes that it had
 its own. The usual state needs no such note, and is just the result of ``state_dict``.
+
+Up to version 0.7 all tensors were stored contiguous, and without notes. Only torch's own optimizers and fused
+ones are known to follow the parameter's layout, so for others such a tensor stays contiguous.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -18,6 +22,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import Optimizer
 
+_LOG = logging.getLogger("dance.distributed")
 # The keys of the notes, which list paths. They are tuples, which no checkpoint library flattens.
 _OWN_DTYPES = "dance_own_dtypes"
 _OWN_LAYOUTS = "dance_own_layouts"
@@ -54,7 +59,7 @@ def save_state(target: Any) -> Any:
             own_layouts.append(slot.path)
     if own_dtypes:
         state = {**state, _OWN_DTYPES: tuple(own_dtypes)}
-    if own_layouts:
+    if own_layouts or _has_unknown_layouts(target):
         state = {**state, _OWN_LAYOUTS: tuple(own_layouts)}
     return state
 
@@ -68,8 +73,10 @@ def load_state(target: Any, state: Any) -> None:
     own_layouts = set(state.get(_OWN_LAYOUTS, ()))
     plain_state = {key: value for key, value in state.items() if key not in (_OWN_DTYPES, _OWN_LAYOUTS)}
     uncast = {slot.path: slot.tensor for _, slot in _iterate_saved(target, state) if slot.path in own_dtypes}
+    if _OWN_LAYOUTS not in state and _has_unknown_layouts(target):
+        own_layouts = _keep_contiguous(target, state)
     target.load_state_dict(plain_state)
-    if any(group.get("fused") for group in target.param_groups):
+    if _is_fused(target):
         own_layouts.clear()
     for position, param in enumerate(_list_params(target.param_groups)):
         for slot in _iterate_slots(target.state.get(param), str(position)):
@@ -78,6 +85,33 @@ def load_state(target: Any, state: Any) -> None:
             if slot.path not in own_layouts and _has_other_strides(slot.tensor, param):
                 like_param = torch.empty_like(param, dtype=slot.tensor.dtype, device=slot.tensor.device)
                 slot.replace(like_param.copy_(slot.tensor))
+
+
+def _is_fused(optimizer: Optimizer) -> bool:
+    return any(group.get("fused") for group in optimizer.param_groups)
+
+
+def _has_unknown_layouts(optimizer: Optimizer) -> bool:
+    """Returns whether only a note can tell if the state is contiguous, or laid out as the parameters are."""
+    if _is_fused(optimizer) or type(optimizer).step.__module__.startswith("torch."):
+        return False
+    params = _list_params(optimizer.param_groups)
+    return any(param.layout == torch.strided and not param.is_contiguous() for param in params)
+
+
+def _keep_contiguous(optimizer: Optimizer, state: Mapping[str, object]) -> set[str]:
+    """Returns the paths of the tensors that are contiguous unlike their parameters, and tells the user."""
+    paths = set()
+    for param, slot in _iterate_saved(optimizer, state):
+        if _has_other_strides(slot.tensor, param) and slot.tensor.is_contiguous():
+            paths.add(slot.path)
+    if paths:
+        _LOG.warning(
+            "dance: the state of %s stays contiguous, as it was stored, although its parameters are not. If "
+            'its kernels need their layout, set optimizer.param_groups[0]["fused"] = True before the resume',
+            type(optimizer).__name__,
+        )
+    return paths
 
 
 def _is_optimizer(target: object) -> bool:

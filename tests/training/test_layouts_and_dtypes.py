@@ -13,7 +13,7 @@ from torch import nn
 
 import dance.gan
 from dance.base.packing import pack, unpack
-from dance.distributed.optimizer_states import load_state
+from dance.distributed.optimizer_states import load_state, save_state
 from dance.distributed.pieces import Pieces
 from dance.elastic import Checkpoints
 from dance.local_sgd import LocalSGD
@@ -96,6 +96,24 @@ def test_a_state_that_was_stored_contiguous_takes_the_layout_of_the_weights():
     train(*source, range(2))
     load_state(target[1], map_tensors(source[1].state_dict(), lambda _, tensor: tensor.contiguous()))
     assert_same_state(target[1], source[1])
+
+
+def test_a_state_without_notes_stays_contiguous_for_an_optimizer_of_the_script():
+    source, target = build("master weights"), build("master weights")
+    train(*source, range(2))
+    load_state(target[1], source[1].state_dict())
+    assert target[1].state[target[0][0].weight]["master"].is_contiguous()
+
+
+@pytest.mark.parametrize("evidence", ["note", "fused"])
+def test_an_optimizer_of_the_script_can_get_the_layout_of_the_weights(evidence):
+    model, optimizer = build("master weights")
+    weight = model[0].weight
+    optimizer.state[weight]["master"] = torch.zeros_like(weight)
+    state = save_state(optimizer) if evidence == "note" else optimizer.state_dict()
+    optimizer.param_groups[0]["fused"] = evidence == "fused"
+    load_state(optimizer, map_tensors(state, lambda _, tensor: tensor.contiguous()))
+    assert optimizer.state[weight]["master"].stride() == weight.stride()
 
 
 def test_the_usual_state_follows_a_model_of_another_dtype(tmp_path):
