@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -12,6 +13,7 @@ import torch.distributed as dist
 
 import dance.distributed as dd
 from dance.base.patching import PatchSet
+from dance.base.say import say
 from dance.base.snapshot import (
     HasRankState,
     check_snapshot_rank,
@@ -61,7 +63,14 @@ class Compression(HasRankState):
     `codec` may be set between steps. ``bytes_sent``, headers included, and ``raw_bytes``, of the same
     messages uncompressed, count "gradients" and "parameters" (all-gather with a codec); where there are
     sites, those that this rank sent to other sites.
+
+    Attributes:
+        whole_residuals: Set it to True to give the residuals in `state_dict` the shapes of the parameters
+            under HSDP too. With False they are shards; with None also, and rank 0 says so once.
     """
+
+    whole_residuals: bool | None = None
+    _has_announced_shards = False
 
     def __init__(
         self,
@@ -317,7 +326,7 @@ class Compression(HasRankState):
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot of this rank: residuals by parameter, on the CPU.
 
-        Under HSDP they are this rank's shards, with FSDP's padding; otherwise they are unsharded.
+        Under HSDP they are this rank's shards, with FSDP's padding, unless ``whole_residuals`` is set.
         Any sharding can load it. For another number of ranks save `full_state_dict`, or load the result of
         `dance.codecs.feedback.reshard` for the snapshots of all ranks.
         """
@@ -344,11 +353,24 @@ class Compression(HasRankState):
                 places.update(shard_places)
             else:
                 residuals.update(message.split(residual))
-        if places:  # torch.distributed.checkpoint demands every key of a new process from the checkpoint
+        if self.whole_residuals:
+            residuals = {name: widen_shard(shard, places.get(name)) for name, shard in residuals.items()}
+        elif places:  # torch.distributed.checkpoint demands every key of a new process from the checkpoint
             state["places"] = places
+            self._announce_shards()
         state |= self._save_shards()
         # "owed" lists the residuals, so that loading notices if a checkpoint format has dropped any.
         return wrap_snapshot({**state, "residuals": residuals, "steps": steps, "owed": tuple(residuals)})
+
+    def _announce_shards(self) -> None:
+        if self.whole_residuals is None and not self._has_announced_shards and rank_and_world()[0] == 0:
+            self._has_announced_shards = True
+            say(
+                logging.getLogger("dance.fsdp"),
+                "under HSDP, state_dict() has this rank's shards of the residuals. For the shapes of the "
+                "parameters, as in checkpoints of version 0.7, set whole_residuals = True on the result of "
+                "attach; False hides this line",
+            )
 
     def _save_shards(self) -> dict[str, Any]:
         """Returns the state that belongs to this rank's shard, in a tuple, which no library flattens."""

@@ -96,6 +96,13 @@ def save_and_load(folder: Path, rank: int) -> None:
         dcp.load({"compression": target}, checkpoint_id=folder)
         torch.testing.assert_close(target.state_dict()["residuals"], state["residuals"], rtol=0, atol=0)
 
+    compression.whole_residuals = True
+    whole_state = compression.state_dict()
+    assert "places" not in whole_state  # dcp.load would demand them from a checkpoint of version 0.7
+    for name, param in model.named_parameters():
+        assert whole_state["residuals"][name].shape == param.shape
+    torch.testing.assert_close(drain((2, 2), whole_state), owed)
+
     state["residuals"]["1.weight"] = torch.zeros(3, 32)
     with pytest.raises(ValueError, match=r"a shard of a tensor of shape \(6, 33\)"):
         compression.load_state_dict(state)
