@@ -41,18 +41,19 @@ class Agreement:
                 )
 
     def _check_count(self, index: int, calls: Mapping[CallName, float], step: int) -> None:
-        """Suspends the offsets of a layer whose calls the sites count differently."""
+        """Makes a layer match its calls by their lines for as long as the sites count them differently."""
         shares = [share for call, share in calls.items() if call.is_main]
         if not shares or min(shares) >= _ALL_SITES * max(shares):
             self._apart_since.pop(index, None)
+            self._layers[index].match_by_order()
             return
         if step - self._apart_since.setdefault(index, step) < _MAX_STEPS_APART:
             return
-        for offset in self._layers[index].offsets.values():
-            offset.suspend()
+        self._layers[index].match_by_lines()
         self._warn(
             f"some sites train a network by {len(shares)} calls in a step and others by fewer, so its "
-            "BatchNorm sees only each site's own batch; let all sites make the same calls in the same order"
+            "BatchNorm matches calls by the text of their lines, and one that no other site has sees only "
+            "its own batch; run the same script at all sites, or make the same calls in the same order"
         )
 
     def _check_turns(self, layer: SharedLayer, calls: Mapping[CallName, float]) -> None:

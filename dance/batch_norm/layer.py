@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -17,7 +17,7 @@ from dance.batch_norm import migration
 from dance.batch_norm.finding import count_batches, count_channels, is_own_call
 from dance.batch_norm.function import Vectors, count_values, get_ones, normalize
 from dance.batch_norm.loss_scale import LOSS_SCALE
-from dance.batch_norm.names import is_moments, name_sums
+from dance.batch_norm.names import is_moments, name_by_lines, name_sums
 from dance.batch_norm.offset import Offset
 from dance.batch_norm.order import CallOrder, OrderState
 from dance.batch_norm.places import Places
@@ -33,6 +33,7 @@ class LayerState(TypedDict):
     order: OrderState
     old_calls: list[int]
     has_had_batch: bool
+    matches_lines: bool  # missing in version 0.8.0
 
 
 @dataclass
@@ -85,6 +86,8 @@ class SharedLayer:
         self.spares_own_statistics = False
         """Whether it stays plain if it would normalize by its own batch at test time too."""
         self._places = places
+        self._matches_lines = False
+        self._line_repeats: Counter[int] = Counter()  # in this step
         self._add_up = add_up
         self._calls: deque[_Call] = deque(maxlen=_MAX_RECOMPUTED_CALLS)
         self._old_calls: list[int] = []  # of version 0.7.0, until new ones inherit their offsets
@@ -117,6 +120,18 @@ class SharedLayer:
         for offset in self.offsets.values():
             offset.restart_average()
 
+    def match_by_lines(self) -> None:
+        """Shares each call with the sites that make it from the same lines, until `match_by_order`."""
+        self._matches_lines = True
+
+    def match_by_order(self) -> None:
+        if self._matches_lines:
+            self._matches_lines = False
+            for name, offset in self.offsets.items():
+                if not is_moments(name):  # the sums of the counted calls are out of date
+                    offset.restart_average()
+                    offset.suspend()
+
     def notice_plain_calls(self) -> None:
         """Counts the running statistics as changed if torch has moved them, as in a full graph."""
         counted_batches = count_batches(self.module)
@@ -127,6 +142,7 @@ class SharedLayer:
     def end_step(self) -> None:
         self.order.end_step()
         self._calls.clear()
+        self._line_repeats.clear()
         if self.idle_steps is not None:
             self.idle_steps += 1
         for offset in set(self.offsets.values()):  # an inherited one has two names
@@ -224,10 +240,19 @@ class SharedLayer:
         else:
             if self._old_calls and name not in self.offsets:
                 migration.inherit(call_name, self._old_calls, self.offsets)
+            if self._matches_lines:
+                self.find_offset(name).record(own, is_single=count == 1)  # the sites go on comparing counts
+                name = self._name_by_lines()
             offset = self.find_offset(name)
             offset.record(own, is_single=count == 1)
             *moments, unbiased_variance = offset.join_moments(own, count)
         return _Call(self, place, name, own, moments, unbiased_variance, is_exact, count == 1)
+
+    def _name_by_lines(self) -> int:
+        lines = self._places.hash_lines()
+        repeat = self._line_repeats[lines]
+        self._line_repeats[lines] += 1
+        return name_by_lines(lines, repeat)
 
     def _join_exactly(self, own: Vectors, count: int) -> Vectors:
         own_mean, own_variance = torch.stack([*own]).double()
@@ -251,6 +276,7 @@ class SharedLayer:
             "order": self.order.state_dict(),
             "old_calls": list(self._old_calls),
             "has_had_batch": self._has_had_batch,
+            "matches_lines": self._matches_lines,
         }
 
     def load_state_dict(self, state: LayerState | None) -> None:
@@ -263,6 +289,7 @@ class SharedLayer:
         self.order.load_state_dict(state["order"])
         self._old_calls = list(state["old_calls"])
         self._has_had_batch = state["has_had_batch"]
+        self._matches_lines = state.get("matches_lines", False)
 
 
 def _compute_moments(batch: Tensor, dtype: torch.dtype) -> Vectors:

@@ -50,6 +50,11 @@ def decode_call(name: int) -> CallName | None:
     return CallName(name >> _INDEX_SHIFT, name >> 5 & 7, bool(name & 4), bool(name & 8), bool(name & 16))
 
 
+def name_by_lines(lines: int, repeat: int) -> int:
+    """Returns the name of a call's moments from the hash of its ``lines``. No `CallName` has that name."""
+    return zlib.crc32(bytes([repeat % MAX_REPEATS]), lines) | _NAMES | 1
+
+
 def name_sums(moments: int, stage: str) -> int:
     """Returns the name of the sums in a backward pass of the call whose ``moments`` have that name."""
     return zlib.crc32(stage.encode(), moments) & ~1

@@ -218,6 +218,20 @@ def test_sites_with_other_calls_are_warned_and_use_their_own_batches() -> None:
     torch.testing.assert_close(sites[0].layer(batch), F.batch_norm(batch, None, None, training=True))
 
 
+def test_a_further_call_at_one_site_leaves_the_others_their_offsets() -> None:
+    text = '\nif site == 1: train("other", is_judged=False)' + PLAIN
+    sites = make_sites(text, text)
+    with pytest.warns(UserWarning, match="by the text of their lines"):
+        run(sites, 40)
+    assert run(sites, 3) < 1e-4
+    sites = resume(sites, text, text)
+    assert run(sites, 3) < 1e-4
+
+    sites = resume(sites, PLAIN, EDITED)  # with equal counts, the text no longer matters
+    run(sites, 70)
+    assert run(sites, 3) < 0.02
+
+
 def rename_as_in_0_7(state: Any, lines: Sequence[tuple[bytes, int]]) -> Any:
     """Returns the state of two calls as version 0.7.0 wrote it, given the line and the repeat of each."""
     names = {1: 1}
