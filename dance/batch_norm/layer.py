@@ -202,7 +202,9 @@ class SharedLayer:
             self._was_spared = True
             warnings.warn(
                 "dance: a generator's BatchNorm that gets single images or has no running statistics sees "
-                'only its own batch, as at test time; pass batch_norm="all-sites" or "local" to choose',
+                "only its own batch, as at test time. That suits pix2pix, but a conditional generator then "
+                'ignores its class if each site has its own. Pass batch_norm="all-sites" for that, as in '
+                'version 0.7, or "local"',
                 stacklevel=1,
             )
         return is_spared
