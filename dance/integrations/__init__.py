@@ -69,7 +69,8 @@ def attach(
             or, for a model under FSDP2, of `dance.fsdp.attach`. And ``own_data``: whether each rank reads all
             of its dataset; by default ranks divide their datasets if these have the same examples. With
             ``members`` and without ``every``, those of `dance.synchronous.attach`: the run then sends
-            "lowrank" gradients by default, and survives lost nodes.
+            "lowrank" gradients by default, and survives lost nodes. There ``equal_buffers=False`` averages
+            the buffers that change in every tenth step, instead of in all.
 
     Returns:
         The attachment, which has the figures of the run and can average the ranks' models on demand. Its

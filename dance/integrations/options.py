@@ -59,7 +59,9 @@ def _check_names(names: Iterable[str], *, is_local: bool) -> None:
             continue
         if name == "optimizer":
             remedy = "the trainer's optimizers are found by themselves, and look_ahead='auto' uses them"
-        elif name in ("min_nodes", "min_ranks", "wait_s", "save") and name not in local_names:
+        elif (
+            name in ("min_nodes", "min_ranks", "wait_s", "save", "equal_buffers") and name not in local_names
+        ):
             remedy = "it needs members=Members.from_env(), and no every"
         elif name in local_names:
             remedy = "it needs every=..."

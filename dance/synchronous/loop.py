@@ -140,6 +140,7 @@ class Loop:
         layout = [(name, list(param.shape), str(param.dtype)) for name, param in state.params.items()]
         return {
             "codec": str(averager.compression.settings),
+            "equal_buffers": bool(state.changing.kept_names),
             "look_ahead": state.look_ahead.length,
             "min_ranks": self._quorum.min_ranks,
             "model": _hash(layout),

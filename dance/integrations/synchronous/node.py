@@ -25,7 +25,7 @@ from dance.synchronous.compression import parse_gradient_codec
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """The options of `attach`: ``own_data``, and those of `dance.synchronous.attach`."""
+    """The options of `attach`: ``own_data``, ``equal_buffers``, and those of `dance.synchronous.attach`."""
 
     members: Members
     codec: Like = "lowrank"
@@ -35,6 +35,7 @@ class Options:
     wait_s: float = 600.0
     save: Callable[[int], object] | None = None
     own_data: bool | None = None
+    equal_buffers: bool | None = None
 
     @classmethod
     def parse(cls, codec: Like | None, options: Mapping[str, Any]) -> Options:
@@ -53,6 +54,10 @@ class Options:
             raise ValueError(f"attach: expected members such as Members.from_env(), got {parsed.members!r}")
         if parsed.own_data not in (None, True, False):
             raise ValueError(f"attach: expected own_data to be True, False or None, got {parsed.own_data!r}")
+        if parsed.equal_buffers not in (None, True, False):
+            raise ValueError(
+                f"attach: expected equal_buffers to be True, False or None, got {parsed.equal_buffers!r}"
+            )
         return parsed
 
 
