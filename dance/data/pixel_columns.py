@@ -244,12 +244,22 @@ def _outweighs_first(values: NDArray[np.float64], position: int) -> bool:
     num_classes = len(np.unique(first_column[np.isfinite(first_column)]))
     if num_classes < 2 or not _has_class_values(first_column, max_share=1.0):
         return True
+    if _is_first_like_second(values):  # brightness would explain more of the images than any classes do
+        return True
     images = np.nan_to_num(np.delete(values, [0, position], axis=1), posinf=0, neginf=0)
     first_share = _compute_explained_share(first_column, images)
     other_share = _compute_explained_share(values[:, position], images)
     if first_share == other_share:
         return not _find_conspicuous(values)[0]
     return other_share > first_share
+
+
+def _is_first_like_second(values: NDArray[np.float64]) -> bool:
+    """Returns whether the first two columns are like adjacent pixels, in their range or row by row."""
+    first, second = np.nan_to_num(values[:, :2], posinf=0, neginf=0).T
+    if _has_class_values(first) and not _find_conspicuous(values)[0] and not _differ(first, second):
+        return True
+    return bool(np.abs(first - second).sum() < np.abs(first - np.median(first)).sum())
 
 
 def _compute_explained_share(column: NDArray[np.float64], images: NDArray[np.float64]) -> float:

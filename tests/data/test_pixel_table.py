@@ -237,6 +237,18 @@ def test_rare_noise_in_a_corner_is_no_class(tmp_path):
     check(data.load(tmp_path / "a.csv"), list(map(str, digits)), pixels)
 
 
+@pytest.mark.parametrize("brightest", [1.0, 1.4])
+def test_the_brightness_of_the_paper_is_no_class(tmp_path, brightest):
+    """Above 1 most corners are white, and look like a class that dominates."""
+    ink, digits = load_digits()
+    light = np.random.default_rng(0).uniform(0.9, brightest, (len(ink), 1))
+    pixels = np.rint((255 - ink / 16) * light.clip(max=1))
+    np.savetxt(tmp_path / "a.csv", np.c_[pixels, digits], "%d", ",")
+    found = data.load(tmp_path / "a.csv")
+    check(found, list(map(str, digits)), pixels)
+    assert re.search("column 65 .* name the right column label", found.left_out[0])
+
+
 def test_a_run_that_had_no_labels_resumes_without_doubtful_ones(tmp_path):
     load(tmp_path, make_lines("fold,P"))
     for path in (tmp_path, tmp_path / "a.csv"):
