@@ -20,7 +20,7 @@ _MAX_RECORDS = 256  # that wait on the device
 # Batches alternate if so many in a row are so much nearer to the last but one than to the last.
 _ALTERNATING_BATCHES = 12
 _ALTERNATING_RATIO = 3.0
-_LEAST_TURN = 0.05  # of the deviation within a batch; above all roundings
+_LEAST_SWING = 0.05  # of the deviation within a batch; above all roundings
 
 
 class OffsetState(TypedDict):
@@ -46,7 +46,7 @@ class Offset:
         self.alternates = False  # whether two kinds of batches have taken turns
         self._is_moments = is_moments
         self._last_means: deque[Pair] = deque(maxlen=2)
-        self._turns = 0
+        self._swings = 0  # in a row
         self._records: deque[_Record] = deque(maxlen=_MAX_RECORDS)
         self._count = 0
         self._has_offset = False
@@ -101,14 +101,15 @@ class Offset:
                     self._add(pair, lacks_variance=record.lacks_variance)
         return self._recent if self._count else None
 
-    def _count_turn(self, pair: Pair) -> None:
-        mean, variance = pair
-        if len(self._last_means) == 2:
-            to_last_but_one, to_last = (np.linalg.norm(mean - other) for other in self._last_means)
-            is_turn = to_last > _ALTERNATING_RATIO * to_last_but_one + _LEAST_TURN * np.sqrt(variance.sum())
-            self._turns = self._turns + 1 if is_turn else 0
-            self.alternates |= self._turns >= _ALTERNATING_BATCHES
-        self._last_means.append(mean)
+    def _detect_alternation(self, moments: Pair) -> None:
+        """Sets ``alternates`` once the batches have followed the pattern A, B, A, B for long enough."""
+        if len(self._last_means) == 2 and _swings_back(moments, *self._last_means):
+            self._swings += 1
+        else:
+            self._swings = 0
+        if self._swings >= _ALTERNATING_BATCHES:
+            self.alternates = True
+        self._last_means.append(moments[0])
 
     def restart_average(self) -> None:
         """Forgets the recent pairs, and keeps the offset."""
@@ -121,7 +122,7 @@ class Offset:
 
     def _add(self, pair: Pair, *, lacks_variance: bool) -> None:
         if self._is_moments:
-            self._count_turn(pair)
+            self._detect_alternation(pair)
         if lacks_variance and self._count:
             pair[1] = np.square(pair[0] - self._recent[0])
         self._count += 1
@@ -157,3 +158,16 @@ class Offset:
         self.idle_steps = state["idle_steps"]
         self._records.clear()
         self._device_terms = ()
+
+
+def _swings_back(moments: Pair, earlier_mean: NDArray[np.float64], last_mean: NDArray[np.float64]) -> bool:
+    """Returns whether a batch is much nearer to the last but one than to the last.
+
+    Batches of one kind are about equally far from both. If they are all equal, both distances are rounding
+    errors of any ratio; the margin rules that out.
+    """
+    mean, variance = moments
+    distance_to_earlier = np.linalg.norm(mean - earlier_mean)
+    distance_to_last = np.linalg.norm(mean - last_mean)
+    margin = _LEAST_SWING * np.sqrt(variance.sum())
+    return bool(distance_to_last > _ALTERNATING_RATIO * distance_to_earlier + margin)

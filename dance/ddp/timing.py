@@ -22,11 +22,19 @@ def begin_stall(state: CompressionState, device: torch.device, *, is_first: bool
     if not state.pace.reports and not may_be_late(state.codec):
         return None
     if is_first:
-        if state.pace.clock.totals.steps == 0:  # the second time, a collective has found the machines
-            state.pace.team = _find_team(state)
-        state.pace.is_late = state.low_rank.rate.follows_link and state.low_rank.rate.wait < 1.0
-        state.pace.begin_step()
+        _begin_step(state)
     return state.pace.clock.begin_stall(device)
+
+
+def _begin_step(state: CompressionState) -> None:
+    pace = state.pace
+    # The clock counts a step only when the next one begins, so this holds in the first two steps. The second
+    # must look again, because the collectives of the first find out which ranks share a machine.
+    is_starting = pace.clock.totals.steps == 0
+    team = _find_team(state) if is_starting else pace.team
+    rate = state.low_rank.rate
+    pace.observe(team, is_late=rate.follows_link and rate.wait < 1.0)
+    pace.begin_step()
 
 
 def end_stall(stall: Stopwatch | None, future: Future[torch.Tensor], *, is_last: bool) -> None:

@@ -71,6 +71,11 @@ class Pace:
         self._team_size = 1.0  # in the latest step
         self._before_team = Times()  # the steps before the team had that size
 
+    def observe(self, team: Team | None, *, is_late: bool) -> None:
+        """Notes who trains now, and whether a part of each gradient arrives late."""
+        self.team = team
+        self.is_late = is_late
+
     def begin_step(self) -> None:
         self._follow_team()
         self.clock.begin_step()

@@ -120,12 +120,14 @@ class Loop:
     def equalize(self, total: float) -> bool:
         """Ends a loop of ``total`` steps, just after `meet`. Returns False if this node must meet again."""
         state = self._state
-        team = self.lockstep.team
-        if state.step > total or state.shared_step == state.step:  # it has ended before a node joined
+        is_past_loop = state.step > total
+        has_equal_buffers = state.shared_step == state.step
+        if is_past_loop or has_equal_buffers:  # as at a node that has joined after the others left the loop
             return True
-        team.is_between_steps = False  # a new node would end the loop again
+        team = self.lockstep.team
+        team.defer_joins()  # a new node would begin these rounds again, alone
         self.lockstep.share_all()
-        return not (team.is_away or team.needs_repair)
+        return team.has_common_state
 
     def end_step(self) -> None:
         """Ends the step of `begin_step`. It sends nothing."""

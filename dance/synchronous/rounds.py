@@ -166,21 +166,19 @@ class LiveRound(Round):
             values.copy_(total)
 
     def _conclude(self, request: Request | None, *, has_factors: bool) -> None:
+        """Ends the round, and keeps its sums for the `outcome` if it is recorded."""
         self._group = None
-        if len(self.nodes) == 1 and request is not None:
+        if len(self.nodes) == 1 and request is not None:  # no all-reduce has checked the values
             self.stats.nonfinite = not all(tensor.isfinite().all() for tensor in request.input_tensors())
         tensors = self._take_tensors(request)
         if not self._is_recorded:
             return
-        rounded_keys = set()
+        factor_keys = set()
         if request is not None and has_factors:
-            rounded_keys = {bundle.keys[0] for bundle in request.inputs if not bundle.uncompressed}
+            factor_keys = {bundle.keys[0] for bundle in request.inputs if not bundle.uncompressed}
         for key, values in tensors.items():
-            if key in rounded_keys:
-                self._packets[key] = encode(
-                    values.to(coding_device(values.device)), _FACTOR_SUM_CODEC, nonfinite="zero"
-                )
-                _decode_into(values, self._packets[key])
+            if key in factor_keys:
+                self._packets[key] = _quantize_in_place(values)
             else:
                 self._sums[key] = values.clone()
 
@@ -252,6 +250,17 @@ def make_table(row: Tensor, rank: int, world: int) -> Tensor:
 def read_table(table: Tensor, world: int) -> Tensor:
     """Returns the rows that a sum of results of `make_table` has."""
     return table.to(torch.int16).view(torch.float64).view(world, -1)
+
+
+def _quantize_in_place(values: Tensor) -> Packet:
+    """Returns a packet of a sum of factors, and replaces ``values`` by what it decodes to.
+
+    A node that has missed the round gets only the packet. All nodes must step on the same bits, so those
+    that have the exact sum give it up.
+    """
+    packet = encode(values.to(coding_device(values.device)), _FACTOR_SUM_CODEC, nonfinite="zero")
+    _decode_into(values, packet)
+    return packet
 
 
 def _decode_into(values: Tensor, packet: Packet) -> None:

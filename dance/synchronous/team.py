@@ -107,6 +107,11 @@ class Team:
         return self._is_dropped or self._has_unloaded_state
 
     @property
+    def has_common_state(self) -> bool:
+        """Whether this node is in the group, and no node's weights are known to differ."""
+        return not (self.is_away or self.needs_repair)
+
+    @property
     def may_pause(self) -> bool:
         """Whether no other node has begun the next step before the group last changed; equal at all nodes."""
         return self._state.rounds > self._open_rounds
@@ -245,8 +250,12 @@ class Team:
         self.arrived = None
         return replaced
 
-    def begin_step(self) -> None:
+    def defer_joins(self) -> None:
+        """Makes new nodes wait for the next `meet`."""
         self.is_between_steps = False
+
+    def begin_step(self) -> None:
+        self.defer_joins()
         self.arrived = None
         self.has_just_joined = False
 

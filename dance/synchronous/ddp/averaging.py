@@ -10,7 +10,8 @@ import torch
 from torch import Tensor
 
 from dance.distributed.members import Machine
-from dance.pace.report import Pace, Share, Team
+from dance.pace.report import Pace, Share
+from dance.pace.report import Team as Participants
 from dance.synchronous.lockstep import Lockstep
 from dance.synchronous.rounds import Round
 from dance.synchronous.training_state import TrainingState
@@ -125,8 +126,8 @@ class Averaging:
         if round_ is None:
             positions = [position for position, grad in enumerate(grads) if grad is not None]
             return _Result(reports={}, bits=None, is_finite=True, positions=positions, buffers=[])
-        self.pace.team = self._describe_team(lockstep, round_)
-        self.pace.is_late = round_.setting is not None and round_.setting.is_late
+        participants = self._describe_participants(round_, _parse_reports(lockstep.rows), lockstep.team.node)
+        self.pace.observe(participants, is_late=round_.setting is not None and round_.setting.is_late)
         names = averager.averaged_params
         return _Result(
             reports=lockstep.rows,
@@ -136,11 +137,15 @@ class Averaging:
             buffers=list(self._state.changing.names) if self._state.shared_step == self._state.step else [],
         )
 
-    def _describe_team(self, lockstep: Lockstep, round_: Round) -> Team | None:
-        if round_.link is None:
-            return self.pace.team if len(round_.nodes) > 1 else None
-        reports = _parse_reports(lockstep.rows)
-        return Team(
+    def _describe_participants(
+        self, round_: Round, reports: Mapping[int, Report], own_node: int
+    ) -> Participants | None:
+        """Returns what the line about the pace says of the machines of a round; None for a single one."""
+        if len(round_.nodes) == 1:
+            return None
+        if round_.link is None:  # a recorded round has measured nothing
+            return self.pace.team
+        return Participants(
             size=len(reports),
             member="machine",
             numel=sum(param.numel() for param in self._state.list_active().values()),
@@ -149,7 +154,7 @@ class Averaging:
             shares={
                 node: Share(examples=each.weight, compute_s=each.compute_s) for node, each in reports.items()
             },
-            node=lockstep.team.node,
+            node=own_node,
         )
 
     def _share(self, result: _Result, params: Sequence[Tensor]) -> None:

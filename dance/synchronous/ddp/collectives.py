@@ -97,7 +97,7 @@ class ScriptCollectives:
         """Returns the sum over the nodes; None except at a delegate that is not alone."""
         if self._lockstep is None or not self.has_started or self._lockstep.team.has_just_joined:
             return None
-        self._lockstep.team.is_between_steps = False  # a node that joined here would not know of this call
+        self._lockstep.team.defer_joins()  # a node that joined here would not know of this call
         stall = self._clock.begin_stall(_CPU)
         total = self._lockstep.add_up(name, offer)
         stall.lap()
