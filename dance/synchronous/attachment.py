@@ -91,9 +91,9 @@ def make_state(
         look_ahead = "auto" if isinstance(settings, LowRankCodec) else 0
     params = dict.fromkeys(param for each in optimizers for param in list_params(each))
     groups = {"the model": params}
-    state = TrainingState(model, optimizers, groups, codec=settings, look_ahead=LookAhead(look_ahead))
-    state.advice = _ADVICE
-    return state
+    return TrainingState(
+        model, optimizers, groups, codec=settings, look_ahead=LookAhead(look_ahead), advice=_ADVICE
+    )
 
 
 def check_arguments(model: nn.Module, optimizers: Sequence[object], members: object) -> None:

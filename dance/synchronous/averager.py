@@ -77,7 +77,9 @@ class GradientAverager:
         self.loss_scale = loss_scale
 
     @torch.no_grad()
-    def average(self, grads: Sequence[Tensor | None], weight: float, round_: Round) -> None:
+    def average(
+        self, grads: Sequence[Tensor | None], weight: float, round_: Round, *, compute_s: float = 0.0
+    ) -> None:
         """Sends this rank's ``grads``, one for each parameter, and gives the parameters their mean.
 
         It works in place where it can. A parameter that no rank has used is left alone.
@@ -95,7 +97,7 @@ class GradientAverager:
             grads_by_name = dict(zip(self.params, grads, strict=True))
             for name in vector.shapes:
                 means[name] = _flatten(name, grads_by_name[name], self.params[name], vector.device)
-            self._send(list(means.values()), vector, weight / self._total_weight, round_)
+            self._send(list(means.values()), vector, weight / self._total_weight, round_, compute_s)
 
         total_weight, *counts = tally.tolist()
         if total_weight not in (0.0, self._total_weight):  # a node was lost or has come, or weights vary
@@ -108,14 +110,16 @@ class GradientAverager:
         for name, param in self.averaged_params.items():
             _write_gradient(param, means.pop(name))
 
-    def _send(self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round) -> None:
+    def _send(
+        self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round, compute_s: float
+    ) -> None:
         """A gradient that is zero at all ranks stays so, whatever the codec and the residuals add to it."""
         if isinstance(self.compression.settings, Uncompressed):
-            self.compression.send(grads, vector, share, round_)
+            self.compression.send(grads, vector, share, round_, compute_s)
             return
         counts = _find_nonzero(grads)
         round_.carry("nonzero", counts)
-        self.compression.send(grads, vector, share, round_)
+        self.compression.send(grads, vector, share, round_, compute_s)
         for grad, count in zip(grads, counts.tolist(), strict=True):
             if count == 0:
                 grad.zero_()

@@ -235,6 +235,9 @@ class Feeder:
     def forget(self, node: int) -> None:
         self._replace_feed(node, None)
 
+    def take_charge(self) -> None:
+        self.is_in_charge = True
+
     def resign(self) -> None:
         self.is_in_charge = False
         for node in self._feeds:

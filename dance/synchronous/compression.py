@@ -101,15 +101,13 @@ class Compression:
     """The state of the codec for one group of parameters.
 
     Attributes:
-        compute_s: The time of a recent step without communication; 0 if it is not known.
         is_interrupted: Whether the latest round has failed. It has fitted the bases to its setting, so all
             nodes must repeat it at that setting.
     """
 
     def __init__(self, settings: GradientCodec) -> None:
         self.settings = settings
-        self.follows_muon = False
-        self.compute_s = 0.0
+        self._follows_muon = False
         self.is_interrupted = False
         self._reducer = Reducer()
         self._restart_setting: Setting | None = None
@@ -137,6 +135,10 @@ class Compression:
         """Measures the link anew from the next live round, at ``setting``. All nodes call it."""
         self._restart_setting = setting
 
+    def follow_muon(self) -> None:
+        """Chooses only settings that suit an optimizer which orthogonalizes its updates."""
+        self._follows_muon = True
+
     def rescale(self, factor: float) -> None:
         """Expects gradients that are ``factor`` times as large; the caller scales the residuals."""
         self._reducer.rescale(factor)
@@ -155,13 +157,18 @@ class Compression:
         """Makes all nodes drop the late directions of ``names``; call it before you clear their residuals."""
         self._reducer.drop_late(names)
 
-    def send(self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round) -> None:
-        """Replaces the flat ``grads`` by the sum of ``share`` times them. If that raises, nothing changes."""
+    def send(
+        self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round, compute_s: float
+    ) -> None:
+        """Replaces the flat ``grads`` by the sum of ``share`` times them. If that raises, nothing changes.
+
+        ``compute_s`` is the time of a recent step without communication; 0 if it is not known.
+        """
         if not isinstance(self.settings, LowRankCodec):
             _send_plain(grads, vector, share, self.settings, round_)
             return
         try:
-            self._send_low_rank(grads, vector, share, self.settings, round_)
+            self._send_low_rank(grads, vector, share, round_, compute_s)
         except BaseException:
             self._reducer.abandon_step()
             self.is_interrupted = True
@@ -169,8 +176,10 @@ class Compression:
         self.is_interrupted = False
 
     def _send_low_rank(
-        self, grads: Sequence[Tensor], vector: Vector, share: float, settings: LowRankCodec, round_: Round
+        self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round, compute_s: float
     ) -> None:
+        settings = self.settings
+        assert isinstance(settings, LowRankCodec)
         reducer = self._reducer
         if round_.setting is not None:  # a recorded round
             settings = LowRankCodec(bits=round_.setting.bits, wait=round_.setting.wait)
@@ -181,9 +190,9 @@ class Compression:
             Peers, world=len(round_.nodes), link=round_.link, hierarchical=False, seed=0, count=_count_nothing
         )
         outlook = Outlook(
-            floor_bits=vector.budget.choose_floor_bits(under_muon=self.follows_muon),
-            compute_s=self.compute_s,
-            allows_late=not self.follows_muon,
+            floor_bits=vector.budget.choose_floor_bits(under_muon=self._follows_muon),
+            compute_s=compute_s,
+            allows_late=not self._follows_muon,
         )
         reducer.begin_step(settings, outlook, make_peers(submit=partial(_carry_vote, round_)), vector.device)
         round_.setting = Setting(reducer.rate.bits, reducer.rate.wait)

@@ -81,15 +81,13 @@ class GradientWatch:
 
     Attributes:
         has_new_gradients: Whether a backward pass has added to them since `settle`.
-        is_left_over: Whether another optimizer has stepped since that pass. The owner sets it.
-        expected_params: Those that may have a gradient at other ranks. They get zeros if they have none here,
-            since scripts list the gradients before they read any.
+        is_left_over: Whether another optimizer has stepped since that pass.
     """
 
     def __init__(self, params: Iterable[Tensor], on_read: Callable[[], None]) -> None:
         self.has_new_gradients = False
         self.is_left_over = False
-        self.expected_params: Collection[Tensor] = ()
+        self._expected_params: Collection[Tensor] = ()
         self._params = list(params)
         self._on_read = on_read
         self._is_armed = False
@@ -109,13 +107,22 @@ class GradientWatch:
             self._handles.append(param.register_post_accumulate_grad_hook(accumulation_hook))  # type: ignore[no-untyped-call]
             param.requires_grad_(requires_grad)
 
-    def arm(self) -> None:
+    def arm(self, expected_params: Collection[Tensor]) -> None:
+        """Begins to watch. ``expected_params`` may have a gradient at other ranks.
+
+        They get zeros if they have none here, since scripts list the gradients before they read any.
+        """
+        self._expected_params = expected_params
         self._is_armed = True
 
     def disarm(self) -> None:
         """Lets the script read its local gradients, as moving or saving a model does."""
         self._is_armed = False
         self.release()
+
+    def note_other_step(self) -> None:
+        """Notes that another optimizer steps while these gradients are unread."""
+        self.is_left_over = True
 
     def settle(self) -> list[Tensor | None]:
         """Returns this rank's gradients as plain tensors, with None for those that no pass has reached."""
@@ -192,7 +199,7 @@ class GradientWatch:
             self._versions = {param: (weakref.ref(grad), grad._version) for param, grad in grads.items()}
 
     def _mark_all(self) -> None:
-        for param in self.expected_params:
+        for param in self._expected_params:
             if param.grad is None and param.requires_grad:
                 zeros = torch.zeros_like(param)  # fused optimizers need the parameter's layout
                 self._placeholders[param] = zeros

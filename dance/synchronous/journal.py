@@ -199,10 +199,6 @@ def _replay_step(state: TrainingState, entry: StepEntry) -> None:
         grads = [param.grad for param in params if param.grad is not None]
         if grads and factor != 1.0:
             torch._foreach_mul_(grads, factor)
-    state.is_replaying = True
-    try:
-        optimizer.step()
-    finally:
-        state.is_replaying = False
+    state.replay_step(optimizer)
     for param in own_params:
         param.grad = None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import TypedDict
 
@@ -44,13 +45,26 @@ class LockstepState(TypedDict):
     residuals: dict[str, Tensor]
 
 
+@dataclass(frozen=True, kw_only=True)
+class Contribution:
+    """What a node brings to a round besides its gradients.
+
+    Attributes:
+        weight: Its share in the mean, relative to those of the others.
+        row: Numbers that it tells the other nodes; all nodes have equally many.
+        compute_s: The time of a recent step without communication; 0 if it is not known.
+    """
+
+    weight: float
+    row: Sequence[float] = ()
+    compute_s: float = 0.0
+
+
 class Lockstep:
     """Averages gradients and buffers, and keeps the journal for nodes that catch up.
 
     Attributes:
-        weight: This rank's share in the mean, relative to those of the others.
-        make_row: If set, returns some numbers that each round of gradients tells the other nodes.
-        rows: Those of the last such round, by node; none at a dropped node.
+        rows: Those of the contributions to the last round of gradients, by node; none at a dropped node.
         in_step: Whether gradients are averaged now.
         has_averaged: Whether the script has had its gradients in this step; a dropped node gets its own.
         step_nodes: The nodes whose gradients this step has used so far; none at a dropped node.
@@ -58,8 +72,7 @@ class Lockstep:
 
     def __init__(self, state: TrainingState) -> None:
         self.state = state
-        self.weight = 1.0
-        self.make_row: Callable[[], Sequence[float]] | None = None
+        self._weight = 1.0  # the latest, by which the riders are averaged too
         self.rows: dict[int, list[float]] = {}
         self.in_step = False
         self.has_averaged = False
@@ -92,7 +105,7 @@ class Lockstep:
 
     def keep_buffers_equal(self) -> None:
         """Averages the buffers that change in every round of gradients, and not only in every tenth step."""
-        self.state.changing.kept_names = set(self.state.list_names()) - self.state.params.keys()
+        self.state.changing.keep(set(self.state.list_names()) - self.state.params.keys())
 
     def meet(self) -> None:
         """Lets nodes leave and join. ``state.step`` moves on if this node has been away."""
@@ -154,7 +167,7 @@ class Lockstep:
         state = self.state
         weight = torch.ones(1, dtype=torch.float32, device="cpu")
         summaries = [rider.summarize().cpu().nan_to_num(0.0, 0.0, 0.0) for rider in state.riders]
-        sums = torch.cat([weight, *summaries]).mul_(self.weight or _LEAST_WEIGHT)
+        sums = torch.cat([weight, *summaries]).mul_(self._weight or _LEAST_WEIGHT)
         rank = round_.nodes.index(self.team.node)
         fingerprints = make_fingerprint_table(state.list_active().values(), rank, len(round_.nodes))
         untrained_before = state.changing.names
@@ -191,17 +204,18 @@ class Lockstep:
         _LOG.warning("dance: %s. They now take the state of another rank", cause)
         self.team.request_repair(is_deviant=is_deviant)
 
-    def average(self, name: str, grads: Sequence[Tensor | None]) -> Round | None:
+    def average(self, name: str, grads: Sequence[Tensor | None], contribution: Contribution) -> Round | None:
         """Gives the parameters of a group the mean of ``grads``. Returns None at a dropped node."""
         state = self.state
         averager = state.averagers[name]
+        self._weight = contribution.weight
         self.team.finish_late()
         self._drop_residuals(self._rollback.begin_pass())
         averager.follow_loss_scale(state.read_loss_scale())
         is_routine = name not in self._averaged_groups
         self._averaged_groups.add(name)
         while True:
-            send = partial(self._send_gradients, averager, grads)
+            send = partial(self._send_gradients, averager, grads, contribution)
             round_ = self._run(
                 f"the gradients of {name}", send, shares=self._are_riders_due(), is_routine=is_routine
             )
@@ -232,15 +246,19 @@ class Lockstep:
         return is_due and state.shared_step != state.step
 
     def _send_gradients(
-        self, averager: GradientAverager, grads: Sequence[Tensor | None], round_: Round
+        self,
+        averager: GradientAverager,
+        grads: Sequence[Tensor | None],
+        contribution: Contribution,
+        round_: Round,
     ) -> None:
-        if self.make_row is None:
-            averager.average(grads, self.weight, round_)
+        if not contribution.row:
+            averager.average(grads, contribution.weight, round_, compute_s=contribution.compute_s)
             return
-        row = torch.tensor(self.make_row(), dtype=torch.float64, device="cpu")
+        row = torch.tensor(contribution.row, dtype=torch.float64, device="cpu")
         table = make_table(row, round_.nodes.index(self.team.node), len(round_.nodes))
         round_.carry("rows", table)
-        averager.average(grads, self.weight, round_)
+        averager.average(grads, contribution.weight, round_, compute_s=contribution.compute_s)
         self.rows = dict(zip(round_.nodes, read_table(table, len(round_.nodes)).tolist(), strict=True))
 
     def _drop_residuals(self, names: set[str]) -> None:

@@ -99,6 +99,10 @@ class ChangingTensors:
     def _list_sizes(self) -> list[int]:
         return [2 * len(self._all_names), *(self._shapes[name].numel() for name in self._names)]
 
+    def keep(self, names: Collection[str]) -> None:
+        """Makes these tensors travel in every summary, once they have changed."""
+        self.kept_names = names
+
     def reset(self) -> None:
         """Takes the present values for those of all ranks."""
         self._checksums = self._measure()

@@ -71,7 +71,7 @@ class SynchronousRun:
     def weight(self, weight: float) -> None:
         if not 0.0 < weight < math.inf:
             raise ValueError(f"attach: expected a finite weight above 0, got {weight!r}")
-        self._lockstep.weight = weight
+        self._lockstep.set_weight(weight)
 
     @property
     def nodes(self) -> tuple[int, ...]:

@@ -294,7 +294,7 @@ class Team:
         if self.feeder is None:
             self.feeder = Feeder(self._recovery.members, self._state)
         if repair.feeder == self.node:
-            self.feeder.is_in_charge = True
+            self.feeder.take_charge()
         else:
             self.feeder.resign()
 
@@ -318,14 +318,11 @@ class Team:
                 raise error
             self._repair(self._gather_statuses(), self.nodes)
             return
-        recovery.rejoins = False  # it would make the others wait for the whole state
         try:
-            recovery.recover(error)
+            recovery.recover_unless_dropped(error)  # a return would make the others wait for the whole state
         except DroppedError:
             self._is_dropped = True
             self.nodes = (self.node,)
-        finally:
-            recovery.rejoins = True
 
     def _return(self) -> None:
         recovery = self._recovery

@@ -97,6 +97,7 @@ class TrainingState:
         *,
         codec: GradientCodec,
         look_ahead: LookAhead,
+        advice: str = "",
     ) -> None:
         self.model = model
         self.optimizers = optimizers
@@ -110,7 +111,7 @@ class TrainingState:
         self.is_replaying = False
         self.step = 0
         self.epoch = 0
-        self.advice = ""
+        self.advice = advice
         self.rounds = 0
         self.shared_step = -1
         self.rates_text = ""
@@ -123,8 +124,17 @@ class TrainingState:
     def start_look_ahead(self) -> None:
         self.look_ahead.add_optimizers(list(self.optimizers))
         self.look_ahead.bind(self.params)
-        for averager in self.averagers.values():
-            averager.compression.follows_muon = self.look_ahead.follows_muon
+        if self.look_ahead.follows_muon:
+            for averager in self.averagers.values():
+                averager.compression.follow_muon()
+
+    def replay_step(self, optimizer: Optimizer) -> None:
+        """Steps ``optimizer`` for dance, so that hooks do not take it for a step of the script."""
+        self.is_replaying = True
+        try:
+            optimizer.step()
+        finally:
+            self.is_replaying = False
 
     def list_active(self) -> dict[str, Tensor]:
         """Returns the parameters whose gradients travel."""

@@ -8,12 +8,13 @@ from __future__ import annotations
 import logging
 import warnings
 from collections import Counter
+from collections.abc import Sequence
 from functools import partial
 
 import torch
 
 from dance.synchronous.gradient_watch import GradientWatch
-from dance.synchronous.lockstep import Lockstep
+from dance.synchronous.lockstep import Contribution, Lockstep
 from dance.synchronous.training_state import TrainingState, list_params
 
 _LOG = logging.getLogger("dance.synchronous")
@@ -38,6 +39,7 @@ class WatchedLockstep(Lockstep):
         self._num_steps: Counter[str] = Counter()  # that have used a new round
         self._rounds_at_step: dict[tuple[int, str], int] = {}  # by optimizer and group
         self._reported_habits: set[str] = set()
+        self._row: Sequence[float] = ()
         self._is_watching = True
         self._averaged_optimizers: set[int] = set()  # by `average_now`, until they step
         self._stepped_groups: set[str] = set()  # in this step
@@ -49,11 +51,22 @@ class WatchedLockstep(Lockstep):
             for params in self._params
         ]
 
+    @property
+    def weight(self) -> float:
+        return self._weight
+
+    def set_weight(self, weight: float) -> None:
+        """Sets this node's share in later rounds. The script's reads begin those, and cannot pass it."""
+        self._weight = weight
+
+    def tell(self, row: Sequence[float]) -> None:
+        """Makes later rounds of gradients tell the other nodes these numbers."""
+        self._row = row
+
     def begin_step(self) -> None:
         super().begin_step()
         for name, watch in self._watches.items():
-            watch.expected_params = self.state.averagers[name].active_params.values()
-            watch.arm()
+            watch.arm(self.state.averagers[name].active_params.values())
 
     def end_step(self) -> None:
         super().end_step()
@@ -80,7 +93,7 @@ class WatchedLockstep(Lockstep):
             self._report("TorchScript or an extension has changed gradients before they were averaged")
         if torch.compiler.is_compiling():
             self._report("a function that reads the gradients first is compiled anew in every step")
-        round_ = self.average(name, watch.settle())
+        round_ = self.average(name, watch.settle(), Contribution(weight=self._weight, row=self._row))
         if round_ is None:
             return
         self._spoiled_groups.discard(name)
@@ -162,7 +175,7 @@ class WatchedLockstep(Lockstep):
         unread = {name: watch for name, watch in self._watches.items() if watch.has_new_gradients}
         is_spent = unread.keys() <= self._stepped_groups - self._waiting_groups
         for watch in unread.values():
-            watch.is_left_over = True
+            watch.note_other_step()
             if is_spent:
                 watch.release()
 

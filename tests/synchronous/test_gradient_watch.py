@@ -15,8 +15,7 @@ def test_a_placeholder_has_the_layout_of_its_parameter(layout: torch.memory_form
     transposed = nn.Parameter(torch.randn(3, 5).T)
     params = [*heads.parameters(), transposed]
     watch = GradientWatch(params, lambda: None)
-    watch.expected_params = params
-    watch.arm()
+    watch.arm(params)
 
     heads[0](torch.randn(2, 4, 6, 6)).sum().backward()
     watch.disarm()

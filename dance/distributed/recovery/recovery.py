@@ -188,6 +188,14 @@ class Recovery:
             if (error := self._try_rebuild()) is None:
                 return
 
+    def recover_unless_dropped(self, error: Exception | None) -> None:
+        """Like `recover`, but raises DroppedError if the others have gone on without this node."""
+        self.rejoins = False
+        try:
+            self.recover(error)
+        finally:
+            self.rejoins = True
+
     def _meet(self, error: Exception | None, min_nodes: int) -> Roster:
         """Regroups until all nodes of a group have exchanged their statuses."""
         while True:

@@ -32,6 +32,7 @@ class ElasticNode(Node):
         self._worker = make_worker(model, plain_optimizers, options.members, options.codec, look_ahead)
         self.run = ElasticRun(self._worker)
         self._slot_length = slot_length
+        self._reader: QueueReader | None = None
 
     @property
     def last_nodes(self) -> tuple[int, ...]:
@@ -46,14 +47,14 @@ class ElasticNode(Node):
         return self._worker.division.progress
 
     def open_data(self, loader: Iterable[Any], seed: int) -> None:
-        self._worker.reader = QueueReader(loader, self._worker.machine, self._number, seed)
+        self._reader = QueueReader(loader, self._worker.machine, self._number, seed)
 
     def begin_step(self, total: int) -> bool:
         self._end_epoch_if_over()
-        return self._worker.begin_step(total)
+        return self._worker.begin_step(total, self._reader)
 
     def read_batches(self) -> list[Any]:
-        reader = self._worker.reader
+        reader = self._reader
         assert reader is not None
         batches = []
         num_examples = 0
@@ -64,7 +65,7 @@ class ElasticNode(Node):
         return batches
 
     def tell_tokens(self, num_tokens: int) -> None:
-        self._worker.num_tokens = num_tokens
+        self._worker.tell_tokens(num_tokens)
 
     def count_tokens(self) -> int:
         return self._worker.total_tokens
@@ -80,7 +81,7 @@ class ElasticNode(Node):
         self._end_epoch_if_over()
 
     def _end_epoch_if_over(self) -> None:
-        reader = self._worker.reader
+        reader = self._reader
         division = self._worker.division
         if reader is not None and division.is_over(drops_last=reader.drops_last):
             division.go_to_epoch(division.epoch + 1)
@@ -105,5 +106,5 @@ class ElasticNode(Node):
         self.go_to(state["step"], float(Fraction(*state["schedule"]["epoch"])))
 
     def close(self) -> None:
-        self._worker.reader = None  # ends its workers
+        self._reader = None  # ends its workers
         super().close()

@@ -123,7 +123,7 @@ class ScheduledNode(Node):
                     return
 
     def tell_tokens(self, num_tokens: int) -> None:
-        self._lockstep.make_row = lambda: [num_tokens]
+        self._lockstep.tell([num_tokens])
 
     def count_tokens(self) -> int:
         return round(sum(num_tokens for (num_tokens,) in self._lockstep.rows.values()))

@@ -12,7 +12,7 @@ from torch import Tensor
 from dance.distributed.members import Machine
 from dance.pace.report import Pace, Share
 from dance.pace.report import Team as Participants
-from dance.synchronous.lockstep import Lockstep
+from dance.synchronous.lockstep import Contribution, Lockstep
 from dance.synchronous.rounds import Round
 from dance.synchronous.training_state import TrainingState
 
@@ -116,13 +116,12 @@ class Averaging:
     def _run_round(
         self, lockstep: Lockstep, name: str, grads: Sequence[Tensor | None], report: Report
     ) -> _Result:
+        """Averages with the other machines. A node that they have dropped keeps its own gradients."""
         averager = self._state.averagers[name]
         clock = self.pace.clock
         report = replace(report, compute_s=clock.totals.compute_s / max(clock.totals.steps, 1))
-        averager.compression.compute_s = clock.compute_s
-        lockstep.weight = report.weight
-        lockstep.make_row = lambda: astuple(report)
-        round_ = lockstep.average(name, grads)
+        contribution = Contribution(weight=report.weight, row=astuple(report), compute_s=clock.compute_s)
+        round_ = lockstep.average(name, grads, contribution)
         if round_ is None:
             positions = [position for position, grad in enumerate(grads) if grad is not None]
             return _Result(reports={}, bits=None, is_finite=True, positions=positions, buffers=[])

@@ -189,9 +189,8 @@ class ElasticRun:
 
     def _read_step(self, reader: QueueReader) -> Iterator[Any]:
         worker = self._worker
-        worker.reader = reader
         try:
-            worker.open_step()
+            worker.open_step(reader)
             while not worker.has_used_gradients:
                 if reader.has_read_epoch:
                     raise ValueError(
@@ -201,7 +200,6 @@ class ElasticRun:
                 yield reader.read()
         finally:
             worker.end_step()
-            worker.reader = None
 
     def steps(self, total: int) -> Iterator[int]:
         """Yields the run's steps below ``total``, for a script that chooses its own data.

@@ -50,10 +50,8 @@ class Worker:
 
     Attributes:
         weight: This rank's share in the mean; None counts the examples from the reader.
-        reader: The one whose batches the present step uses.
         nodes: Those that train now.
         last_nodes: Those whose gradients the last step has used; none if the others took it without this one.
-        num_tokens: Those of this rank in the present step, if its owner counts them.
     """
 
     def __init__(
@@ -68,15 +66,16 @@ class Worker:
         self.models = models
         self.machine = members.machine
         self.weight: float | None = None
-        self.reader: QueueReader | None = None
+        self._reader: QueueReader | None = None  # of the present step
         self.nodes: tuple[int, ...] = (members.node,)
         self.last_nodes: tuple[int, ...] = ()
-        self.num_tokens = 0
+        self._num_tokens = 0
         self.division = Division()
         groups = models.params if self.machine.is_delegate else {}
-        self.state = ModelState(models.root, optimizers, groups, codec=codec, look_ahead=look_ahead)
+        self.state = ModelState(
+            models.root, optimizers, groups, codec=codec, look_ahead=look_ahead, advice=_ADVICE
+        )
         self.state.objects["dance_data"] = self.division
-        self.state.advice = _ADVICE
         self._patches = PatchSet()
         self._step: _Step | None = None
         self._needs_state = True  # whether the delegate must give its state to its ranks
@@ -126,7 +125,7 @@ class Worker:
 
     @property
     def total_tokens(self) -> int:
-        """The sum of ``num_tokens`` over the ranks of the last round."""
+        """The sum of the tokens that the ranks of the last round have told."""
         return round(sum(report.num_tokens for report in self._averaging.reports.values()))
 
     @property
@@ -161,14 +160,14 @@ class Worker:
         self.collectives.has_started = True
         self._follow_delegate(gives_state=gives_state)
 
-    def begin_step(self, total: float) -> bool:
+    def begin_step(self, total: float, reader: QueueReader | None = None) -> bool:
         """Begins the run's step, if that is below ``total``. If not, all ranks end with equal tensors."""
         self.meet()
         while self.state.step >= total:
             if self.equalize(total):
                 return False
             self.meet()
-        self.open_step()
+        self.open_step(reader)
         return True
 
     def equalize(self, total: float) -> bool:
@@ -178,13 +177,18 @@ class Worker:
             self._follow_delegate(gives_state=True)
         return is_done
 
-    def open_step(self) -> None:
-        """Begins a step, just after `meet`."""
-        if self.reader is not None:
-            self.reader.begin_step(self.division, self.nodes)
+    def open_step(self, reader: QueueReader | None) -> None:
+        """Begins a step, just after `meet`. With a ``reader`` it uses that one's batches."""
+        self._reader = reader
+        if self._reader is not None:
+            self._reader.begin_step(self.division, self.nodes)
         if self._loop is not None:
             self._loop.lockstep.begin_step()
         self._step = _Step()
+
+    def tell_tokens(self, num_tokens: int) -> None:
+        """Makes the rounds of this step tell the others how many tokens this rank has."""
+        self._num_tokens = num_tokens
 
     def catch_skipped_step(self) -> None:
         """Takes part in the rounds of a step that the script has left without any backward pass."""
@@ -205,6 +209,8 @@ class Worker:
         """It sends nothing."""
         step = self._step
         self._step = None
+        has_reader = self._reader is not None
+        self._reader = None
         if step is None:
             return
         reports = self._averaging.reports if step.averaged_groups else {}
@@ -213,7 +219,7 @@ class Worker:
             self.state.step += 1
         else:
             self._loop.end_step()
-        if self.reader is not None and reports:
+        if has_reader and reports:
             self._check_data(reports)
             _advance(self.division, reports)
 
@@ -273,8 +279,8 @@ class Worker:
             return
         step = self._require_step("a backward pass")
         step.passed_groups.update(is_synced_by_group)
-        if self.reader is not None:
-            step.count_batch(self.reader.reading.num_read, self.reader.num_examples)
+        if self._reader is not None:
+            step.count_batch(self._reader.reading.num_read, self._reader.num_examples)
         for name, is_synced in is_synced_by_group.items():
             if is_synced:
                 self._average(step, name)
@@ -320,8 +326,8 @@ class Worker:
                 if has_grad:
                     param.grad = None
             has_grads = [False] * len(params)
-        reading = Reading() if self.reader is None else self.reader.reading
-        report = Report(weight, *reading, num_missed=is_missed, num_tokens=self.num_tokens)
+        reading = Reading() if self._reader is None else self._reader.reading
+        report = Report(weight, *reading, num_missed=is_missed, num_tokens=self._num_tokens)
         self._averaging.average(name, params, has_grads, report)
         step.averaged_groups.add(name)
         self._read_reports(self._averaging.reports)
@@ -348,7 +354,7 @@ class Worker:
     def state_dict(self) -> WorkerState:
         """Returns the state after `steps_done`."""
         division = copy.deepcopy(self.division)
-        if self.reader is not None and self.steps_done > self.state.step and self._averaging.reports:
+        if self._reader is not None and self.steps_done > self.state.step and self._averaging.reports:
             _advance(division, self._averaging.reports)
         lockstep = None if self._loop is None else self._loop.snapshot()
         return WorkerState(node=self.members.node, data=division.state_dict(), lockstep=lockstep)
@@ -377,6 +383,7 @@ class Worker:
         self._averaging.pace.end()
 
     def close(self) -> None:
+        self._reader = None
         self._patches.undo()
         if self._loop is not None:
             self._loop.close(finished=sys.exc_info()[1] is None)

@@ -118,9 +118,9 @@ class SynchronousSite(Role):
             _group_params(generators, discriminators),
             codec=self._codec,
             look_ahead=_PlayersLookAhead("auto") if isinstance(self._codec, LowRankCodec) else LookAhead(0),
+            advice=_ADVICE,
         )
         self._state.objects["the epoch"] = self._epoch
-        self._state.advice = _ADVICE
         self._lockstep = WatchedLockstep(self._state)
         self._unseen_steps = UnseenSteps(self._state)
         self._exact_layers = _choose_exact_layers(self.models, discriminators, options)
@@ -207,7 +207,7 @@ class SynchronousSite(Role):
                 "loader, or start only the sites"
             )
         self.sectors.weights.clear()  # those of a state that another method has saved
-        self._lockstep.weight = weight
+        self._lockstep.set_weight(weight)
         self.norm.set_share(weight)
         self._has_left = False
         while not self.is_behind_run:
@@ -271,7 +271,7 @@ class SynchronousSite(Role):
             return None
         if num_busy > 0:
             return False
-        self._lockstep.team.is_between_steps = False  # a new site would ask again
+        self._lockstep.team.defer_joins()  # a new site would ask again
         self._lockstep.share_all()
         if self._lockstep.team.is_away:
             return None
