@@ -181,16 +181,26 @@ def test_lowrank_is_timed_eagerly_because_it_pins_memory():
 
 
 def test_an_error_in_a_row_or_in_the_llama_loses_no_other_result():
-    table, report, (count, different) = observed()["errors"]
+    table, report, _ = observed()["errors"]
     *_, row, _, last_line = table.splitlines()
     assert row.startswith("int8")
     assert last_line.startswith("Missing rows: 1 failed")
     assert [row["codec"] for row in report["results"]] == ["int8:block=256"]
     assert [row["reason"] for row in report["failed"]] == ["a wrong flag"]
     assert report["llama"] == {"failed": "CUDA error"}
-    assert all(each.startswith("ValueError('a wrong flag'), `sign") for each in different)
-    num_cases = 3 * sum(len(kind.examples) for kind in dance.codecs.CODECS)
-    assert 0 < len(different) == count - 6 * (num_cases - len(different))
+
+
+def test_a_codec_that_raises_is_listed_and_the_others_are_still_compared():
+    *_, (num_comparisons, failures) = observed()["errors"]
+    names = [dance.codec(example).name for kind in dance.codecs.CODECS for example in kind.examples]
+    num_dtypes = 3
+    num_broken_cases = num_dtypes * names.count("sign")
+    num_working_cases = num_dtypes * len(names) - num_broken_cases
+    outputs_per_case = 6  # those of `gpu_report.outputs`; a broken case counts once
+
+    assert len(failures) == num_broken_cases
+    assert all(each.startswith("ValueError('a wrong flag'), `sign") for each in failures)
+    assert num_comparisons == outputs_per_case * num_working_cases + num_broken_cases
 
 
 @pytest.mark.parametrize("operation", bench.OPERATIONS)

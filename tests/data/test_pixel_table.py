@@ -250,10 +250,17 @@ def test_the_brightness_of_the_paper_is_no_class(tmp_path, brightest):
 
 
 def test_a_run_that_had_no_labels_resumes_without_doubtful_ones(tmp_path):
-    load(tmp_path, make_lines("fold,P"))
-    for path in (tmp_path, tmp_path / "a.csv"):
-        check(load_path(path, data.Fit(), had_labels=False), None)
-        check(load_path(path, data.Fit(), had_labels=True))
+    """A column named "fold" may have classes or splits, so a resumed run reads it as it did before."""
+    folds = [0, 1, 2] * 8
+    table = tmp_path / "a.csv"
+    np.savetxt(table, np.c_[folds, PIXELS], "%d", ",", header=",".join(["fold", *HEADINGS]), comments="")
+    for path in (table, table.parent):
+        unlabelled = load_path(path, data.Fit(), had_labels=False)
+        labelled = load_path(path, data.Fit(), had_labels=True)
+        assert unlabelled.labels is None
+        assert labelled.labels.tolist() == folds
+        for found in (unlabelled, labelled):
+            np.testing.assert_allclose(found.images.flatten(1), PIXELS / 127.5 - 1, atol=2e-6)
 
 
 def test_a_header_of_coordinates(tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from itertools import groupby
 
 import numpy as np
@@ -44,8 +45,16 @@ def test_a_collapse_is_followed_at_once_and_a_faster_one_after_eight_steps():
 
 
 def test_a_small_excess_must_last_until_it_has_cost_half_of_a_step():
-    assert follow(([100] + [10] * 13) * 50) == [(0, "none")]
-    assert follow([100] + [10] * 20) == [(0, "none"), (14, "int8")]  # 1.19 budgets too many in each step
+    slow_mbps = 10
+    budget_nbytes = 750 * slow_mbps
+    uncompressed_nbytes = 4 * NUMEL + 64  # with the header
+    excess_budgets = uncompressed_nbytes / budget_nbytes - 1  # in each slow step
+    tolerated_budgets = 16  # of 3 % of a step each
+    steps_to_change = math.ceil(tolerated_budgets / excess_budgets)
+
+    brief_dip = [100] + [slow_mbps] * (steps_to_change - 1)
+    assert follow(brief_dip * 50) == [(0, "none")]
+    assert follow(brief_dip + [slow_mbps] * 7) == [(0, "none"), (steps_to_change, "int8")]
 
 
 def test_brief_overestimates_change_nothing():
