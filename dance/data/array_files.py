@@ -53,7 +53,7 @@ _UNSUPPORTED_FORMATS = {
 _PAIR_NAMES = {"arr_0": "", "arr_1": "labels"}
 
 
-def open_arrays(path: Path) -> dict[str, StoredArray]:
+def open_arrays(path: Path, *, takes_runner_up: bool = False) -> dict[str, StoredArray]:
     """Returns the arrays of a file, or of such files in a folder, by their names.
 
     A file that holds a tuple or list of arrays, or a single one, has them as arr_0, arr_1, ..., like
@@ -61,7 +61,7 @@ def open_arrays(path: Path) -> dict[str, StoredArray]:
     """
     if not path.is_dir():
         with reading(path):
-            return _open_file(path)
+            return _open_file(path, takes_runner_up)
     files = sorted(file for file in path.iterdir() if file.is_file() and _has_arrays(file))
     if len(files) > _MAX_FILES:
         raise DanceError(
@@ -69,14 +69,21 @@ def open_arrays(path: Path) -> dict[str, StoredArray]:
             "read, join them: numpy.save('images.npy', numpy.stack([numpy.load(file) for file in files]))"
         )
     if len(files) == 1:
-        return open_arrays(files[0])
+        return open_arrays(files[0], takes_runner_up=takes_runner_up)
     # With several files, such as X_train.npy or train.npz, a file's name is part of its arrays' names.
     arrays = {}
     for file in files:
-        for key, array in open_arrays(file).items():
+        for key, array in open_arrays(file, takes_runner_up=takes_runner_up).items():
             name = f"{file.stem} {_PAIR_NAMES.get(key, key)}".strip()
             arrays[name] = array
     return arrays
+
+
+def has_pixel_table(path: Path) -> bool:
+    """Returns whether a file is a table, or a folder has one that is wide enough for pixels."""
+    if path.is_dir():
+        return any(has_pixel_table(file) and _has_arrays(file) for file in path.iterdir() if file.is_file())
+    return path.name.lower().endswith(_TABLE_SUFFIXES + _PACKED_TABLE_SUFFIXES)
 
 
 def _has_arrays(file: Path) -> bool:
@@ -88,7 +95,7 @@ def _has_arrays(file: Path) -> bool:
     return has_rows(file)
 
 
-def _open_file(path: Path) -> dict[str, StoredArray]:
+def _open_file(path: Path, takes_runner_up: bool) -> dict[str, StoredArray]:
     """Chooses the reader by the file's first bytes or its extension, and returns the arrays by name."""
     suffix = path.suffix.lower()
     with open(path, "rb") as file:
@@ -100,7 +107,7 @@ def _open_file(path: Path) -> dict[str, StoredArray]:
     if suffix == ".safetensors":
         return _open_safetensors(path)
     if path.name.lower().endswith(_PACKED_TABLE_SUFFIXES):
-        return read_pixel_table(path)
+        return read_pixel_table(path, takes_runner_up=takes_runner_up)
     if magic.startswith(_ZIP_MAGIC):
         return _open_zip(path)
     if suffix in (".pt", ".pth"):
@@ -108,7 +115,7 @@ def _open_file(path: Path) -> dict[str, StoredArray]:
     if magic.startswith(_GZIP_MAGIC):
         return collect_arrays(str(path), _load_gzip(path))
     if suffix in _TABLE_SUFFIXES:
-        return read_pixel_table(path)
+        return read_pixel_table(path, takes_runner_up=takes_runner_up)
     if magic.startswith(_PICKLE_MAGIC) or suffix in (".pkl", ".pickle"):
         return collect_arrays(str(path), load_pickled(path, path.read_bytes()))
     for prefix, description in _UNSUPPORTED_FORMATS.items():

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from dance.data import cifar, idx
-from dance.data.array_files import open_arrays
+from dance.data.array_files import has_pixel_table, open_arrays
 from dance.data.arrays import from_arrays
 from dance.data.folder_layout import list_image_files
 from dance.data.folder_tree import Folder, scan_folder
@@ -80,6 +80,15 @@ def load_path(path: Path, fit: Fit, had_labels: bool | None = None) -> ImageData
         source = idx.find_related_files(path).images
     data = _load_directory(path, fit, had_labels) if path.is_dir() else _load_file(path, fit, had_labels)
     return replace(data, source=source.absolute())
+
+
+def load_runner_up(data: ImageData, fit: Fit) -> ImageData | None:
+    """Reads a pixel table again, with the second likeliest column as labels. Returns None for other data."""
+    path = data.source
+    if path is None or not has_pixel_table(path):
+        return None
+    arrays = open_arrays(path, takes_runner_up=True)
+    return replace(from_arrays(data.name, str(path), arrays, fit), source=path)
 
 
 def _load_file(path: Path, fit: Fit, had_labels: bool | None) -> ImageData:

@@ -62,12 +62,16 @@ class Roles:
     doubtful_pixel: int | None = None
 
 
-def find_roles(cells: Cells) -> Roles:
-    """Raises TableError if the pixels are no square number, or if several columns could be the labels."""
+def find_roles(cells: Cells, *, takes_runner_up: bool = False) -> Roles:
+    """Raises TableError if the pixels are no square number, or if several columns could be the labels.
+
+    Where only values tell the labels from the pixels, earlier versions may have chosen another column. With
+    ``takes_runner_up`` that one has the labels.
+    """
     columns = [column for column in range(cells.values.shape[1]) if not _is_blank(cells, column)]
     roles = Roles(pixels=_find_pixels_by_headings(cells))
     if not roles.pixels:
-        roles = _find_pixels_by_values(cells, columns)
+        roles = _find_pixels_by_values(cells, columns, takes_runner_up)
     extra_columns = sorted(set(columns).difference(roles.pixels, roles.unused))
     _choose_labels(cells, extra_columns, roles)
     if not roles.labels and set(columns).difference(roles.pixels) == {0} and _may_have_classes(cells, 0):
@@ -145,7 +149,7 @@ def _mask_numbers(heading: str) -> str:
     return re.sub(r"\d+", "0", heading)
 
 
-def _find_pixels_by_values(cells: Cells, columns: Sequence[int]) -> Roles:
+def _find_pixels_by_values(cells: Cells, columns: Sequence[int], takes_runner_up: bool) -> Roles:
     """Removes named labels, text, an index and unnamed labels from the columns, until an image remains."""
     pixels = [column for column in columns if not has_names(cells, column)]
     named_columns = [column for column in pixels if _is_headed_as_labels(cells, column)]
@@ -158,8 +162,8 @@ def _find_pixels_by_values(cells: Cells, columns: Sequence[int]) -> Roles:
             pixels.remove(column)
             roles.unused[column] = _TELLS_ROWS_APART
     if _count_surplus(len(pixels)) == 1 and len(pixels) > MIN_PIXELS and not has_labels:
-        position, roles.is_guess = _locate_labels(_sample_rows(cells, pixels))
-        del pixels[position]
+        positions, roles.is_guess = _locate_labels(_sample_rows(cells, pixels))
+        del pixels[positions[-1] if takes_runner_up else positions[0]]
     elif len(pixels) == len(columns) and _is_image_size(len(pixels)):
         sample = _sample_rows(cells, pixels)
         is_conspicuous = _find_conspicuous(sample)
@@ -208,30 +212,34 @@ def _counts_rows(cells: Cells, columns: Sequence[int], column: int) -> bool:
     return _differ(values, cells.values[:, middle_column])
 
 
-def _locate_labels(values: NDArray[np.float64]) -> tuple[int, bool]:
-    """Returns the position of the one column that is no pixel, and whether that is a guess.
+def _locate_labels(values: NDArray[np.float64]) -> tuple[list[int], bool]:
+    """Returns where the one column that is no pixel may be, likeliest first, and whether that is a guess.
 
     The first column is the usual place, so another needs evidence: values like classes, and unlike those of
     the neighbouring columns.
     """
     last = values.shape[1] - 1
     if _looks_like_classes(values, 0):
-        return 0, _looks_like_classes(values, last)
+        return [0], _looks_like_classes(values, last)
     finite_values = values[np.isfinite(values)]
     if not len(finite_values):
-        return 0, True
+        return [0], True
     is_conspicuous = _find_conspicuous(values)
     is_background = np.isin(values[:, 0], (finite_values.min(), finite_values.max()))
     may_be_labels = _has_class_values(values[:, 0]) or _differ(values[:, 0], values[:, 1])
     first_is_pixel = is_background.mean() > _MAX_CLASS_SHARE or not may_be_labels
     if _looks_like_classes(values, last) and (is_conspicuous[last] or first_is_pixel):
-        return (last if _outweighs_first(values, last) else 0), True
+        return _rank_with_first(values, last), True
     positions = [int(position) for position in np.flatnonzero(is_conspicuous)]
     positions = [position for position in positions if _looks_like_classes(values, position)]
-    if len(positions) == 1 and first_is_pixel and _outweighs_first(values, positions[0]):
-        return positions[0], True
+    if len(positions) == 1 and first_is_pixel:
+        return _rank_with_first(values, positions[0]), True
     only_last_has_integers = _are_integers(values[:, last]) and not _are_integers(values[:, 0])
-    return (last if only_last_has_integers else 0), True
+    return ([last, 0] if only_last_has_integers else [0]), True
+
+
+def _rank_with_first(values: NDArray[np.float64], position: int) -> list[int]:
+    return [position, 0] if _outweighs_first(values, position) else [0, position]
 
 
 def _outweighs_first(values: NDArray[np.float64], position: int) -> bool:

@@ -30,23 +30,23 @@ _MAX_COLUMN_NOTES = 3
 _UNDECODED_BYTE = re.compile("[\udc80-\udcff]")  # as errors="surrogateescape" leaves it
 
 
-def read_pixel_table(path: Path) -> dict[str, StoredArray]:
-    """Returns "images", (n, pixels), and "labels" if the table has any.
+def read_pixel_table(path: Path, *, takes_runner_up: bool = False) -> dict[str, StoredArray]:
+    """Returns "images", (n, pixels), and "labels" if the table has any. `find_roles` explains the option.
 
     Raises DanceError with the line, the cause and the remedy.
     """
     try:
-        return _read_table(path)
+        return _read_table(path, takes_runner_up)
     except TableError as error:
         raise DanceError(f"{path}, {error}") from None
     except ValueError as error:  # It begins with the path.
         raise DanceError(str(error)) from None
 
 
-def _read_table(path: Path) -> dict[str, StoredArray]:
+def _read_table(path: Path, takes_runner_up: bool) -> dict[str, StoredArray]:
     head, lines = read_head(path, iterate_lines(path))
     cells = read_cells(head, lines)
-    roles = find_roles(cells)
+    roles = find_roles(cells, takes_runner_up=takes_runner_up)
     pixels = _read_pixels(cells, roles.pixels)
     _reject_summary(cells, pixels)
     left_out = [*head.left_out, *_describe_columns(path, cells, roles)]

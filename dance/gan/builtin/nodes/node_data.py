@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +41,7 @@ from dance.gan.builtin.nodes.folder_info import (
     describe_skipped_files,
     gather_class_names,
 )
+from dance.gan.builtin.nodes.label_history import NEW_RUN, LabelHistory
 
 FOLDERS = "folders"  # the partition in which each D-Node brings its own images
 
@@ -112,29 +114,34 @@ def run_data(
     data: ImageData | Folders | None = None,
     gather: Gather | None = None,
     *,
-    had_labels: bool | None = None,
+    history: LabelHistory = NEW_RUN,
 ) -> RunData:
     """Reads and divides the data of a run: `data` if given, else the data that `config.data` names.
 
     `gather` all-gathers int64 vectors if each node is a process. It is None if all nodes are in this one.
-    `had_labels` is known for a resumed run, and decides whether a doubtful table has classes or splits.
+    The `history` of a resumed run decides whether an ambiguous table has labels, and in which column.
     Raises ValueError or DanceError that names the problem and the remedy.
     """
     if config.partition == FOLDERS:
         assert not isinstance(data, ImageData)
         name = config.data
         if config.spec.pooled:
-            result = _pool_parts(_load_folders(config, None, data, had_labels))
+            result = _pool_parts(_load_folders(config, None, data, history))
         else:
-            result = _load_folders(config, gather, data, had_labels)
+            result = _load_folders(config, gather, data, history)
     else:
         assert not isinstance(data, Folders)
         if data is None:
-            data = load_as_before(config.data, make_image_fit(config), had_labels)
+            data = load_as_before(config.data, make_image_fit(config), history.had_labels)
+            data = history.restore_column(data, make_image_fit(config), partial(_divide_labels, config))
         name = data.name
         result = _divide_dataset(config, data, is_rank=gather is not None)
     _check_data_fits(config, result, name)
     return result
+
+
+def _divide_labels(config: RunConfig, data: ImageData) -> list[Tensor | None]:
+    return [part.labels for part in divide_into_parts(config, data, local_nodes=())]
 
 
 def _divide_dataset(config: RunConfig, data: ImageData, *, is_rank: bool) -> RunData:
@@ -266,7 +273,7 @@ def _check_sizes(config: RunConfig, batch_size: int, counts: Sequence[int], data
 
 
 def _load_folders(
-    config: RunConfig, gather: Gather | None, folders: Folders | None, had_labels: bool | None
+    config: RunConfig, gather: Gather | None, folders: Folders | None, history: LabelHistory
 ) -> RunData:
     """Reads the folders of this process's nodes, unless they are given, and learns the others' sizes."""
     root = Path(config.data).expanduser()
@@ -274,7 +281,7 @@ def _load_folders(
     local_nodes = list(range(first_id + config.d_nodes)) if gather is None else [int(os.environ["RANK"])]
     read_error = None
     if folders is None:
-        folders, read_error = _read_folders(config, root, local_nodes, had_labels)
+        folders, read_error = _read_folders(config, root, local_nodes, history)
     classes: tuple[str, ...] = ()
     if config.conditional and not config.spec.private:
         folders, classes = _unify_classes(folders, gather)
@@ -390,7 +397,7 @@ def _unify_classes(folders: Folders, gather: Gather | None) -> tuple[Folders, tu
 
 
 def _read_folders(
-    config: RunConfig, root: Path, local_nodes: Container[int], had_labels: bool | None
+    config: RunConfig, root: Path, local_nodes: Container[int], history: LabelHistory
 ) -> tuple[Folders, DanceError | None]:
     """Reads the folders of this process's nodes. Returns those that it could read, and the error if any."""
     nodes = {}
@@ -402,7 +409,7 @@ def _read_folders(
                 continue
             folder = node_folder(root, number, alone=_is_only_d_node_on_machine(config))
             try:
-                nodes[number] = _read_folder(config, folder, had_labels)
+                nodes[number] = _read_folder(config, folder, history)
             except UnclearRangeError as error:
                 # Read on: the range of the other nodes' images is the remedy.
                 if read_error is None:
@@ -411,14 +418,17 @@ def _read_folders(
             # These are public images for evaluation at node 0; without them nothing is measured.
             test_path = find_test_folder(root)
             if test_path is not None:
-                test_data = _read_folder(config, test_path, had_labels)
+                test_data = _read_folder(config, test_path, history)
     except DanceError as error:
         read_error = error
     return Folders(nodes=nodes, public=test_data), read_error
 
 
-def _read_folder(config: RunConfig, folder: Path, had_labels: bool | None) -> ImageData:
-    return hide_private_metadata(config, load_path(folder, make_image_fit(config), had_labels))
+def _read_folder(config: RunConfig, folder: Path, history: LabelHistory) -> ImageData:
+    fit = make_image_fit(config)
+    data = load_path(folder, fit, history.had_labels)
+    data = history.restore_column(data, fit, lambda reading: [reading.labels])
+    return hide_private_metadata(config, data)
 
 
 def _pool_parts(data: RunData) -> RunData:

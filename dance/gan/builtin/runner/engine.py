@@ -178,7 +178,7 @@ def _train(
         with lock_folder(config.folder, session, say):
             with reword_errors_for_resume(config):
                 if images is None:
-                    images = run_data(config, user_data, had_labels=recall_labels(config))
+                    images = run_data(config, user_data, history=recall_labels(config))
                 config = fit_config_to_data(config, images)
             if config.simulate or config.num_nodes == 1:
                 return _train_in_this_process(config, images, session, on_evaluation)

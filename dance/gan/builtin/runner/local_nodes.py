@@ -16,6 +16,7 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan.builtin.algorithms.base import Algorithm
 from dance.gan.builtin.config import RunConfig
 from dance.gan.builtin.config.simulation import parse_lost_nodes
+from dance.gan.builtin.nodes.label_history import hash_labels
 from dance.gan.builtin.nodes.node_data import RunData
 from dance.gan.builtin.output import checkpoint
 from dance.gan.builtin.output.progress import say
@@ -23,7 +24,6 @@ from dance.gan.builtin.output.trained import RELATIVE, describe_images
 from dance.gan.builtin.runner.ending import describe_nonfinite, make_divergence_error
 from dance.gan.builtin.runner.regrouping import State, rebuild_algorithm
 from dance.gan.builtin.runner.resuming import Start, load_own_state
-from dance.gan.builtin.runner.stored_labels import hash_labels
 
 
 class LocalNodes:

@@ -137,7 +137,7 @@ class Rank:
         elif not rendezvous.is_late:  # The run that a late node would join may have been stopped.
             self.stop.join(session, node, config.num_nodes, rendezvous.notes)
         with lock_folder(config.folder, session, say), reword_errors_for_resume(config):
-            data = run_data(config, self.data, gather, had_labels=recall_labels(config, gather))
+            data = run_data(config, self.data, gather, history=recall_labels(config, gather))
             if data.real is not None and config.partition != FOLDERS:
                 check_data(data.real, gather, private=is_private(config))
         config = fit_config_to_data(config, data)

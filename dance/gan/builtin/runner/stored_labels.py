@@ -3,38 +3,35 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import torch
-from torch import Tensor
 
-from dance.base.store import hash_bytes
 from dance.distributed.settings_check import Gather
 from dance.errors import DanceError
 from dance.gan.builtin.config import RunConfig
+from dance.gan.builtin.nodes.label_history import LabelHistory, hash_labels, shorten_digest
 from dance.gan.builtin.output import checkpoint
 
 
-def hash_labels(class_names: Sequence[str], labels: Tensor | None) -> str:
-    values = None if labels is None else labels.tolist()
-    return hash_bytes(repr((class_names, values)).encode())
-
-
-def recall_labels(config: RunConfig, gather: Gather | None = None) -> bool | None:
-    """Returns whether the images of a resumed run had labels; None for a new run, or if it is not known.
+def recall_labels(config: RunConfig, gather: Gather | None = None) -> LabelHistory:
+    """Returns what the checkpoint of a resumed run says of its labels.
 
     If each node is a process, all must call it with `gather`, because only D-Nodes store a digest.
     """
     digests = _read_digests(config, None if gather is None else int(os.environ["RANK"]))
     no_labels = hash_labels((), None)
     has_labels = config.resume is not None and config.conditional
-    findings = torch.tensor([has_labels or bool(digests - {no_labels}), no_labels in digests]).long()
+    findings = [has_labels or bool(digests - {no_labels}), no_labels in digests]
+    short_digests = {shorten_digest(digest) for digest in digests - {no_labels}}
     if gather is not None:
-        findings = gather(findings).sum(0)
-    some_had_labels, some_had_none = findings.bool().tolist()
-    return None if some_had_labels == some_had_none else bool(some_had_labels)
+        rows = gather(torch.tensor([*findings, max(short_digests, default=0)], dtype=torch.int64))
+        findings = rows[:, :-1].any(0).tolist()
+        short_digests = set(rows[:, -1].tolist()) - {0}
+    some_had_labels, some_had_none = findings
+    had_labels = None if some_had_labels == some_had_none else some_had_labels
+    return LabelHistory(had_labels, frozenset(short_digests))
 
 
 def _read_digests(config: RunConfig, rank: int | None) -> set[str]:

@@ -1,0 +1,62 @@
+"""What a resumed run knows of its labels, so that it reads an ambiguous table as it did before."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from dance.base.store import hash_bytes
+from dance.data import Fit, ImageData
+from dance.data.load import load_runner_up
+from dance.errors import DanceError
+
+
+def hash_labels(class_names: Sequence[str], labels: Tensor | None) -> str:
+    values = None if labels is None else labels.tolist()
+    return hash_bytes(repr((class_names, values)).encode())
+
+
+def shorten_digest(digest: str) -> int:
+    """Returns as much of a result of `hash_labels` as fits into an int64."""
+    return int(digest[:15], 16)
+
+
+@dataclass(frozen=True)
+class LabelHistory:
+    """The labels in a checkpoint.
+
+    Attributes:
+        had_labels: None for a new run, or if it is not known.
+        digests: The shortened ones of the D-Nodes' labels.
+    """
+
+    had_labels: bool | None = None
+    digests: frozenset[int] = frozenset()
+
+    def restore_column(
+        self, data: ImageData, fit: Fit, divide: Callable[[ImageData], Iterable[Tensor | None]]
+    ) -> ImageData:
+        """Returns ``data``, or its table with another column as labels if the run has trained on that.
+
+        ``divide`` returns the labels of each D-Node.
+        """
+
+        def is_known(reading: ImageData) -> bool:
+            with suppress(ValueError):  # the run's partition does not suit these labels
+                digests = [hash_labels(reading.class_names, labels) for labels in divide(reading)]
+                return not self.digests.isdisjoint(map(shorten_digest, digests))
+            return False
+
+        if not self.digests or is_known(data):
+            return data
+        with suppress(DanceError):  # the other column cannot be labels
+            runner_up = load_runner_up(data, fit)
+            if runner_up is not None and is_known(runner_up):
+                return runner_up
+        return data
+
+
+NEW_RUN = LabelHistory()
