@@ -137,7 +137,9 @@ def make_model_set(
 ) -> ModelSet:
     """Checks and bundles the arguments for the "generator" or the "discriminator", as ``name`` says."""
     plain_optimizers = [unwrap_optimizer(optimizer) for optimizer in _to_list(optimizers)]
-    models = ModelSet(_to_list(modules), plain_optimizers)
+    pairs = zip(plain_optimizers, _to_list(optimizers), strict=True)
+    wrappers = {inner: outer for inner, outer in pairs if inner is not outer}
+    models = ModelSet(_to_list(modules), plain_optimizers, wrappers)
     _check_types(name, models.modules, nn.Module)
     _check_types(name, models.optimizers, Optimizer)
     _check_models(name, models)

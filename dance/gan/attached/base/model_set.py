@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import TypedDict, TypeVar
 
 import torch
@@ -14,6 +14,7 @@ from dance.batch_norm import AllSitesNorm, find_layers_before_head
 from dance.batch_norm.finding import is_batch_norm
 from dance.distributed.optimizer_states import load_state, save_state
 from dance.gan.attached.base.sector_marks import drop_mark
+from dance.gan.attached.base.wrappers import drop_wrapper, load_wrapper, save_wrapper
 
 _T = TypeVar("_T")
 
@@ -31,9 +32,14 @@ class ModelSet:
 
     modules: Sequence[nn.Module]
     optimizers: Sequence[Optimizer]
+    wrappers: Mapping[Optimizer, Optimizer] = field(default_factory=dict)  # by the optimizer inside
 
     def __add__(self, other: ModelSet) -> ModelSet:
-        return ModelSet([*self.modules, *other.modules], [*self.optimizers, *other.optimizers])
+        return ModelSet(
+            [*self.modules, *other.modules],
+            [*self.optimizers, *other.optimizers],
+            {**self.wrappers, **other.wrappers},
+        )
 
     @property
     def device(self) -> torch.device:
@@ -87,8 +93,12 @@ class ModelSet:
         """Returns copies of the parameters and buffers, and the states of the optimizers."""
         return {
             "tensors": [tensor.detach().clone() for tensor in self.tensors()],
-            "optimizers": [drop_mark(save_state(optimizer)) for optimizer in self.optimizers],
+            "optimizers": [self._save_optimizer(optimizer) for optimizer in self.optimizers],
         }
+
+    def _save_optimizer(self, optimizer: Optimizer) -> StateDict:
+        state = drop_mark(save_state(optimizer))
+        return state | save_wrapper(self.wrappers[optimizer]) if optimizer in self.wrappers else state
 
     def load_state_dict(self, state: ModelState, *, load_weights: bool = True) -> None:
         """Loads the optimizers, and with ``load_weights`` also the parameters and buffers."""
@@ -99,7 +109,9 @@ class ModelSet:
             for tensor, saved_tensor in zip(self.tensors(), state["tensors"], strict=True):
                 tensor.data.copy_(saved_tensor)
         for optimizer, optimizer_state in zip(self.optimizers, state["optimizers"], strict=True):
-            load_state(optimizer, optimizer_state)
+            if optimizer in self.wrappers:
+                load_wrapper(self.wrappers[optimizer], optimizer_state)
+            load_state(optimizer, drop_wrapper(optimizer_state))
 
 
 def list_head_norms(discriminators: ModelSet) -> list[nn.BatchNorm1d]:

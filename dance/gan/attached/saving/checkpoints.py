@@ -69,6 +69,7 @@ class Checkpoints:
         self._cluster = cluster
         self._files = files
         self._models = models
+        self._all_models = all_models
         self._optimizers = all_models.optimizers
         self._script = read_script_settings(all_models)
         self._settings = dict(settings)
@@ -100,7 +101,7 @@ class Checkpoints:
                     f"attach: the checkpoints in {self._files.root} have {name} "
                     f"{checkpoint.settings.get(name)}, but this run has {value}; pass another folder"
                 )
-        self._resumption = Resumption(checkpoint, self._optimizers, self._script)
+        self._resumption = Resumption(checkpoint, self._all_models, self._script)
         self._resumption.load_networks(self._models)
         self._record_position(checkpoint.position)
         self._schedule_units = checkpoint.schedule_units

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from copy import deepcopy
 from typing import Any, Protocol, cast, runtime_checkable
 
-from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from dance.distributed.optimizer_states import load_state
@@ -47,11 +46,10 @@ class Stateful(Protocol):
 class Resumption:
     """A ``checkpoint`` from `attach` until the first epoch. ``script`` has the present script's settings."""
 
-    def __init__(
-        self, checkpoint: Checkpoint, optimizers: Sequence[Optimizer], script: ScriptSettings
-    ) -> None:
+    def __init__(self, checkpoint: Checkpoint, all_models: ModelSet, script: ScriptSettings) -> None:
         self.checkpoint = checkpoint
-        self._optimizers = optimizers
+        self._optimizers = all_models.optimizers
+        self._wrappers = all_models.wrappers
         self._script = script
         self._old_script = checkpoint.script or script  # without a record, nothing counts as changed
         saved_counts = [len(groups) for groups in checkpoint.param_groups]
@@ -61,7 +59,7 @@ class Resumption:
                 f"attach: the checkpoint's optimizers have {saved_counts} parameter groups, but this run's "
                 f"have {counts}; build them as before, or pass another folder"
             )
-        self._param_groups = [self._choose_hyperparameters(index) for index in range(len(optimizers))]
+        self._param_groups = [self._choose_hyperparameters(index) for index in range(len(self._optimizers))]
 
     def _name_optimizer(self, index: int) -> str:
         if len(self._optimizers) == 2:
@@ -69,7 +67,10 @@ class Resumption:
         return f"optimizer #{index}"
 
     def _has_new_type(self, index: int) -> bool:
-        return self._script.optimizer_types[index] != self._old_script.optimizer_types[index]
+        optimizer = self._optimizers[index]
+        outermost = self._wrappers.get(optimizer, optimizer)  # version 0.7 has stored its type
+        names = (self._script.optimizer_types[index], type(outermost).__name__)
+        return self._old_script.optimizer_types[index] not in names
 
     def _choose_hyperparameters(self, index: int) -> Hyperparameters:
         """Returns the values with which an optimizer continues, and logs those that have changed."""
@@ -92,6 +93,7 @@ class Resumption:
         for optimizer, state in zip(models.optimizers, self.checkpoint.role["optimizers"], strict=True):
             index = self._optimizers.index(optimizer)
             if self._has_new_type(index) or needs_new_state(optimizer, self._old_script.param_groups[index]):
+                state.clear()
                 state.update(optimizer.state_dict())
                 LOG.warning(
                     f"dance.gan: {self._name_optimizer(index)} starts anew, because the state of the saved "
