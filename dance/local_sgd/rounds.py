@@ -43,8 +43,11 @@ class Rounds:
 
     Attributes:
         pending: The delayed message that is not applied yet.
+        before_average: Is called before all parameters are sent without a delay.
         after_round: Is called when the last message of a round was applied.
     """
+
+    before_average: Callable[[], None] | None = None
 
     def __init__(self, schedule: Schedule, shared: SharedModel, checks: Checks) -> None:
         self.schedule = schedule
@@ -126,6 +129,8 @@ class Rounds:
     def average(self, codec: Codec | None = None) -> None:
         """Sends the whole model, with ``codec`` if one is given, waits for it and ends the round."""
         self.receive()
+        if self.before_average is not None:
+            self.before_average()
         shared = self.shared
         with shared.model.inference_mode():
             message = self.send(shared.spans(), buffers=True, codec=codec)

@@ -75,6 +75,33 @@ def test_frozen_weights_in_an_optimizer_stay_where_they_are():
     run_ranks(check_frozen_weights, 2)
 
 
+def freeze_by_epoch(rank):
+    """Returns the first layer before and after each epoch. Its tensors share blocks with trained ones."""
+    torch.manual_seed(rank)
+    generator, discriminator = mlp(4, 6), mlp(6, 20, 20, 1)
+    g_adam, d_adam = adams(generator, discriminator)
+    gan = attach(generator, discriminator, g_adam, d_adam, layout="data-parallel", codec="eden:bits=3")
+    layer = discriminator[0]
+    history = [layer.weight.detach().clone()]
+    for training_ranks in ((), (0, 1), (), (1,)):
+        for _ in gan.batches(range(12)):
+            layer.requires_grad_(rank in training_ranks)
+            fake = generator(gan.randn(8, 4))
+            descend(d_adam, d_loss(discriminator(torch.randn(8, 6) + rank), discriminator(fake.detach())))
+            layer.requires_grad_(False)
+            descend(g_adam, -discriminator(fake).mean())
+        history.append(layer.weight.detach().clone())
+    gan.close()
+    return torch.stack(history)
+
+
+@pytest.mark.processes
+def test_local_sgd_moves_a_layer_only_while_some_site_trains_it():
+    first, second = run_ranks(freeze_by_epoch, 2)
+    assert torch.equal(first, second)
+    assert [bool(change.any()) for change in first.diff(dim=0)] == [False, True, False, True]
+
+
 def check_codebook(rank):
     torch.manual_seed(rank)
     for lists_all in (False, True):

@@ -55,6 +55,19 @@ class _ClusterSGD(LocalSGD):
         group = cluster.group.message_group if members is None else None
         super().__init__(shared_state, every=1, codec=codec, group=group, members=members, hierarchical=False)
         self._rounds.swaps.close()  # no optimizer steps the shared state
+        self._frozen = shared_state.frozen
+        self._record_round = self._rounds.after_round
+        # Both happen within the round, since a returning rank may copy the weights just before or after it.
+        self._rounds.before_average = self._remember_frozen
+        self._rounds.after_round = self._restore_frozen
+
+    def _remember_frozen(self) -> None:
+        self._frozen.remember(self._rounds.shared.tensors)
+
+    def _restore_frozen(self) -> None:
+        self._frozen.restore(self._rounds.shared.tensors)
+        if self._record_round is not None:
+            self._record_round()
 
     def _enter(self, *args: object, **kwargs: object) -> Recovery:
         assert self._recovery is not None
@@ -158,6 +171,7 @@ class Averager:
         self.shared_state.vector.add_(weight_change, alpha=scale)
         self.shared_state.statistics.add_(statistics_change, alpha=scale)
         self.shared_state.parts.include_moving(weight_change)
+        self.shared_state.frozen.write_flags(self.models.trained_parameters(), weight_change)
         self.shared_state.untrained.add_local_change(scale, len(self.nodes))
         return weight_change
 

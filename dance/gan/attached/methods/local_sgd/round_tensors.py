@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from dance.batch_norm import AllSitesNorm
 from dance.gan.attached.base import weights
 from dance.gan.attached.diagnostics.skew_meter import SkewMeter
+from dance.gan.attached.methods.local_sgd.frozen_spans import FrozenSpans
 from dance.gan.attached.methods.local_sgd.summary_table import SummaryTable
 from dance.gan.attached.methods.local_sgd.untrained import UntrainedParameters
 from dance.gan.attached.methods.local_sgd.weight_parts import WeightParts
@@ -86,7 +87,9 @@ class RoundTensors(nn.Module):
     ) -> None:
         super().__init__()
         self.vector = weights.flatten(parameters)
-        self.parts = WeightParts(self, self.vector, [parameter.numel() for parameter in parameters])
+        sizes = [parameter.numel() for parameter in parameters]
+        self.parts = WeightParts(self, self.vector, sizes)
+        self.frozen = FrozenSpans(self, sizes)
         self.register_buffer("statistics", weights.flatten(statistics, self.vector.device))
         row_length = _FIRST_FIELD + _FIELDS
         self.register_buffer("rows", self.vector.new_zeros(world_size, row_length, _DIGITS, device="cpu"))
