@@ -121,6 +121,25 @@ def test_the_probe_changes_nothing():
     assert all(layer.training for layer in network.modules())
 
 
+def test_the_probe_reaches_no_variable_and_no_open_file_of_the_script(tmp_path):
+    features = []
+    with (tmp_path / "log").open("w") as log:
+
+        def tap(rows):
+            features.append(rows)
+            print("called", file=log, flush=True)
+            return append_spread(rows)
+
+        assert probe(Critic(tap, 9), torch.randn(16, 2)) is not None
+    assert features == []
+    assert (tmp_path / "log").read_text() == ""
+
+
+def test_the_probe_reports_the_error_of_a_copy():
+    with pytest.raises(ChildProcessError, match="shapes cannot be multiplied"):
+        probe(Critic(), torch.randn(16, 3))
+
+
 CALLS = {
     "call": lambda d: d,
     "forward": lambda d: d.forward,
@@ -128,12 +147,12 @@ CALLS = {
 }
 
 
-def train(rank, make_critic, distance=3.0, how="call"):
+def train(rank, make_critic, distance=3.0, how="call", without=()):
     """Returns the warnings about comparisons."""
     torch.manual_seed(0)
     g, d = mlp(4, 8, 2), make_critic()
     g_adam, d_adam = (torch.optim.Adam(each.parameters()) for each in (g, d))
-    gan = attach(g, d, g_adam, d_adam, method="synchronous", codec="none")
+    gan = attach(g, d, g_adam, d_adam, method="synchronous", codec="none", without=without)
     torch.manual_seed(rank)
     score = CALLS[how](d)
     with warnings.catch_warnings(record=True) as caught:
@@ -142,8 +161,8 @@ def train(rank, make_critic, distance=3.0, how="call"):
             fake = g(torch.randn(16, 4))
             descend(d_adam, d_loss(score(batch), score(fake.detach())))
             descend(g_adam, -score(fake).mean())
+            assert not any(layer._forward_pre_hooks or layer._forward_hooks for layer in d.modules())
     gan.close()
-    assert not any(layer._forward_pre_hooks for layer in d.modules())
     return [str(each.message) for each in caught if "compares samples" in str(each.message)]
 
 
@@ -152,6 +171,7 @@ def train_all(rank, _world):
     results["forward"] = train(rank, COMPARING["inline"], how="forward")
     results["equal data"] = train(rank, COMPARING["layer"], distance=0.0)
     results["groups of one"] = train(rank, SEPARATE["groups of one"])
+    results["turned off"] = train(rank, COMPARING["layer"], without="probe")
     return results
 
 
@@ -166,8 +186,8 @@ def test_one_site_says_once_what_will_happen_and_what_helps(name):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", ["equal data", "groups of one"])
-def test_nothing_is_said_where_nothing_collapses(name):
+@pytest.mark.parametrize("name", ["equal data", "groups of one", "turned off"])
+def test_nothing_is_said_without_a_collapse_or_a_probe(name):
     assert [results[name] for results in run_once(train_all, 2)] == [[], []]
 
 

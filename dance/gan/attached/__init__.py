@@ -119,7 +119,7 @@ def attach(
             only. "local": the layer stays as it is. "auto" is "all-nodes", but "local" in discriminators
             unless they are synchronous.
         without: The rules to turn off: "moments", "blending", "label_groups", "drift", "scaled_rates" and
-            "untrained".
+            "untrained"; and "probe", the check whether a synchronous discriminator compares samples.
         min_nodes: The run saves and raises an error once fewer nodes with data than this are left.
         min_sites: An alias of ``min_nodes``.
 

@@ -19,7 +19,9 @@ Layout: TypeAlias = Literal["model-parallel", "data-parallel"]
 BatchNormSetting: TypeAlias = Literal["auto", "all-sites", "exact", "local"]
 BatchNormRule: TypeAlias = Literal["all-sites", "exact", "local", "none"]
 SharingKind: TypeAlias = Literal["gossip", "mean", "none", "local-sgd", "gradients"]
-Rule: TypeAlias = Literal["moments", "blending", "label_groups", "drift", "scaled_rates", "untrained"]
+Rule: TypeAlias = Literal[
+    "moments", "blending", "label_groups", "drift", "scaled_rates", "untrained", "probe"
+]
 
 AVERAGE_EVERY = 10  # steps between two means, or two rounds of local SGD, by default
 MOMENT_ROUNDS = 5  # between two means of the second moments, which change slowly

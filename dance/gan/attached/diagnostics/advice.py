@@ -11,11 +11,13 @@ from contextlib import suppress
 import torch
 from torch import Tensor, nn
 
+from dance.base.patching import PatchSet
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.codecs import MODEL, Codecs
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import LOG, EpochAndStep
 from dance.gan.attached.base.rules import AVERAGE_EVERY, MEAN_CODEC, Choice
+from dance.gan.attached.diagnostics.module_hooks import add_global_forward_hook
 from dance.gan.attached.links import tensors
 from dance.plan import plan
 
@@ -134,14 +136,13 @@ class ModelParallelTrafficMeter:
         self._gossip_nbytes = self._compute_packet_nbytes("discriminator", numel)
         self._mean_nbytes = 2 * codecs.fixed_codecs.get("discriminator", MEAN_CODEC).packet_nbytes(numel)
         self._last_inputs: list[Tensor] = []
+        self._patches = PatchSet()
         # A hook on the generator itself would be copied and pickled with it.
-        self._hook = nn.modules.module.register_module_forward_hook(self._count_call, with_kwargs=True)
+        add_global_forward_hook(self._patches, self._count_call)
 
     def close(self) -> None:
         """Stops counting."""
-        self._hook.remove()
-        # torch leaves this entry behind, and `torch.compile` would take it for a global hook.
-        nn.modules.module._global_forward_hooks_with_kwargs.pop(self._hook.id, None)
+        self._patches.undo()
 
     def has_seen_conditions(self) -> bool:
         """Returns whether the last call had labels or images among its inputs, instead of only noise."""

@@ -3,6 +3,8 @@
 It replaces the first sample, the other samples, and both. Unless the network compares them, the effects of
 the first two changes add up to that of the third. That also holds for a network that returns a mean score.
 BatchNorm does not count, since dance lets it see all sites.
+
+A copy still has the script's ``forward``, which may write to any global. So it runs in a process of its own.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from dance.batch_norm.finding import BatchNorm, is_batch_norm
 from dance.gan.attached.base.rng import get_random_state, set_random_state
 from dance.gan.attached.diagnostics.habits import find_tensors
+from dance.gan.attached.diagnostics.isolation import run_isolated
 
 _ROUNDING_ULPS = 16  # of the largest output
 _NOISE_MARGIN = 8  # times the difference between two equal calls
@@ -39,6 +42,9 @@ class RecordedCall:
         tensors = [leaf for leaf in leaves if isinstance(leaf, Tensor) and leaf.is_floating_point()]
         return max((tensor for tensor in tensors if tensor.dim() > 0), key=Tensor.numel, default=None)
 
+    def detach(self) -> RecordedCall:
+        return RecordedCall(*tree_map_only(Tensor, Tensor.detach, (self.args, self.kwargs)))
+
     def copy(self, replaced: Tensor | None = None, replacement: Tensor | None = None) -> RecordedCall:
         """Returns a call with copies of the tensors, which a network may change in place."""
 
@@ -56,10 +62,17 @@ class _Result:
 
 
 def find_comparison(network: nn.Module, call: RecordedCall, batch: Tensor | None) -> str | None:
-    """Describes where ``network`` compares samples; None if it does not. It raises what a copy raises.
+    """Describes where ``network`` compares samples; None if it does not. Raises if a copy fails.
 
     ``batch`` is that of the loader, which shows if the script has packed several samples into each row.
     """
+    if not all(param.is_cpu for param in network.parameters()):  # a forked process cannot use a GPU
+        network = _copy_network(network).cpu()
+    host_call = RecordedCall(*tree_map_only(Tensor, Tensor.cpu, (call.args, call.kwargs)))
+    return run_isolated(partial(_search, network, host_call, batch))
+
+
+def _search(network: nn.Module, call: RecordedCall, batch: Tensor | None) -> str | None:
     samples = call.find_samples()
     if samples is None or samples.numel() == 0:
         return None
@@ -97,7 +110,7 @@ def _has_interaction(plain: Tensor, repeated: Tensor, first: Tensor, rest: Tenso
 
 
 def _run_copy(network: nn.Module, call: RecordedCall, samples: Tensor, variant: Tensor) -> _Result:
-    """Each copy starts from the same buffers and random state, and the script keeps its own."""
+    """Each copy starts from the same buffers and random state."""
     first_rows: list[tuple[str, Tensor]] = []
 
     def note_output(name: str, _layer: nn.Module, _args: object, output: object) -> None:

@@ -15,10 +15,11 @@ from contextlib import suppress
 
 import torch
 from torch import Tensor, nn
-from torch.utils.hooks import RemovableHandle
 
+from dance.base.patching import PatchSet
 from dance.gan.attached.base.role import LOG
 from dance.gan.attached.diagnostics.comparison_probe import RecordedCall, find_comparison
+from dance.gan.attached.diagnostics.module_hooks import add_global_forward_hook
 from dance.gan.attached.diagnostics.sample_moments import SampleMoments, do_sites_differ
 from dance.step_hooks import WeakHook
 
@@ -26,7 +27,7 @@ _PROBED_STEP = 2  # until then, weights that start at zero may hide a comparison
 _MEASURED_STEPS = 200
 _REMEDY = (
     "Give each sample a group of its own, as mbstd_group_size=1 does in StyleGAN2 and StyleGAN3, and pac=1 "
-    "in CTGAN"
+    'in CTGAN. without=["probe"] turns this check off'
 )
 
 
@@ -47,14 +48,15 @@ class ComparisonWatch:
         self._num_steps = 0
         self._last_step: int | None = None  # that is measured
         self._in_step = False
-        self._is_over = False
+        self._is_over = not self._networks
         self._sends_moments = False  # equal at all sites
         self._place: str | None = None  # of the comparison
         self._batch: Tensor | None = None
         self._calls: dict[nn.Module, RecordedCall] = {}  # the first of each outermost module, until the probe
         self._inputs: list[Tensor] = []  # of the module that compares, in this step
         self._moments = SampleMoments()
-        self._handles: dict[nn.Module, RemovableHandle] = {}
+        self._watched: set[int] = set()  # the ids of modules; the hook also sees unhashable ones
+        self._patches = PatchSet()
 
     def begin_step(self, batch: Tensor | None) -> None:
         self._in_step = True
@@ -63,8 +65,8 @@ class ComparisonWatch:
         self._batch = batch if batch is not None and batch.dim() > 0 else None
         if self._num_steps == _PROBED_STEP:  # a script may call only the parts of a network
             for network in self._networks:
-                for module in filter(_has_weights, network.modules()):
-                    self._add_hook(module, self._record_call)
+                self._watched.update(id(part) for part in network.modules() if _has_weights(part))
+            self._add_hook()
 
     def end_step(self) -> None:
         self._in_step = False
@@ -82,35 +84,36 @@ class ComparisonWatch:
     def close(self) -> None:
         self._is_over = True
         self._inputs = []
-        self._remove_hooks(list(self._handles))
+        self._calls = {}
+        self._patches.undo()
 
-    def _add_hook(self, module: nn.Module, method: Callable[..., None]) -> None:
-        if module not in self._handles and not isinstance(module, torch.jit.ScriptModule):
-            self._handles[module] = module.register_forward_pre_hook(
-                _EagerHook(method), prepend=True, with_kwargs=True
-            )
+    def _add_hook(self) -> None:
+        """A hook on the networks themselves would be copied, pickled and scripted with them."""
+        add_global_forward_hook(self._patches, _EagerHook(self._after_call))
+        self._patches.ignore_warnings(r"Using `torch\.compile\(module\)` when there are global hooks")
 
-    def _remove_hooks(self, modules: Sequence[nn.Module]) -> None:
-        for module in modules:
-            if module in self._handles:
-                self._handles.pop(module).remove()
+    def _after_call(
+        self, module: nn.Module, args: tuple[object, ...], kwargs: dict[str, object], _output: object
+    ) -> None:
+        if not (self._in_step and torch.is_grad_enabled() and id(module) in self._watched):
+            return
+        call = RecordedCall(args, kwargs).detach()
+        if self._last_step is None:
+            self._record_call(module, call)
+        elif (samples := call.find_samples()) is not None:
+            self._inputs.append(samples.clone())
 
-    def _record_call(self, module: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-        if self._in_step and torch.is_grad_enabled():
-            self._remove_hooks(list(module.modules()))
-            self._calls[module] = RecordedCall(args, kwargs).copy()
-
-    def _record_input(self, _module: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-        samples = RecordedCall(args, kwargs).find_samples()
-        if samples is not None and self._in_step and torch.is_grad_enabled():
-            self._inputs.append(samples.detach().clone())
+    def _record_call(self, module: nn.Module, call: RecordedCall) -> None:
+        """Replaces the calls of the module's parts, which have ended before its own."""
+        for part in module.modules():
+            self._watched.discard(id(part))
+            self._calls.pop(part, None)
+        self._calls[module] = call
 
     def _probe(self) -> None:
-        """Looks for a comparison. If the script has not called a discriminator yet, the hooks stay."""
+        """Looks for a comparison. If the script has not called a discriminator yet, the hook stays."""
         calls = self._calls
         self._calls = {}
-        hooked = list(self._handles)
-        self._remove_hooks(hooked)
         for module, call in calls.items():
             if self._probe_recorded(module, call):
                 self._begin_measuring(module)
@@ -119,9 +122,6 @@ class ComparisonWatch:
             self._begin_measuring(next(iter(calls), None))
         elif calls:
             self.close()
-        else:
-            for module in hooked:
-                self._add_hook(module, self._record_call)
 
     def _probe_recorded(self, module: nn.Module, call: RecordedCall) -> bool:
         try:
@@ -149,8 +149,7 @@ class ComparisonWatch:
 
     def _begin_measuring(self, module: nn.Module | None) -> None:
         self._last_step = self._num_steps + _MEASURED_STEPS
-        if module is not None:
-            self._add_hook(module, self._record_input)
+        self._watched = set() if module is None else {id(module)}
 
     def _measure(self) -> None:
         for source, samples in enumerate([self._batch, *self._inputs]):

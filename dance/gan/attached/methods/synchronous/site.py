@@ -131,7 +131,8 @@ class SynchronousSite(Role):
             self.norm.spare_own_statistics(generators.modules)
         self._state.riders.append(self.norm)
         self._state.kept_equal = self.norm.tracked_layers
-        self._comparisons = ComparisonWatch(discriminators.modules, self._is_first_site)
+        probed_modules = () if "probe" in options.choice.without else discriminators.modules
+        self._comparisons = ComparisonWatch(probed_modules, self._is_first_site)
         self._state.riders.append(self._comparisons)
         self._handles = [each.register_step_pre_hook(self._before_step) for each in self.models.optimizers]
 
