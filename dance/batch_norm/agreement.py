@@ -47,6 +47,7 @@ class Agreement:
             self._apart_since.pop(index, None)
             self._layers[index].match_by_order()
             return
+        self._layers[index].prepare_lines()
         if step - self._apart_since.setdefault(index, step) < _MAX_STEPS_APART:
             return
         self._layers[index].match_by_lines()

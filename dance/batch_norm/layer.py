@@ -43,6 +43,7 @@ class _Call:
     layer: SharedLayer
     place: int
     name: int
+    spare_name: int | None  # by the other way of matching, whose offsets are kept up to date
     own_moments: Vectors
     moments: Vectors
     unbiased_variance: Tensor
@@ -68,6 +69,8 @@ class _Call:
         if self.is_exact:
             sums = torch.stack([*sums])
             return self.layer.average(sums)[0].to(sums.dtype) - sums
+        if self.spare_name is not None:
+            self.layer.find_offset(name_sums(self.spare_name, stage)).record(sums, is_single=self.is_single)
         offset = self.layer.find_offset(name_sums(self.name, stage))
         offset.record(sums, is_single=self.is_single)
         return offset.find_difference(sums, is_single=self.is_single)
@@ -86,6 +89,7 @@ class SharedLayer:
         self.spares_own_statistics = False
         """Whether it stays plain if it would normalize by its own batch at test time too."""
         self._places = places
+        self._records_lines = False
         self._matches_lines = False
         self._line_repeats: Counter[int] = Counter()  # in this step
         self._add_up = add_up
@@ -124,13 +128,13 @@ class SharedLayer:
         """Shares each call with the sites that make it from the same lines, until `match_by_order`."""
         self._matches_lines = True
 
+    def prepare_lines(self) -> None:
+        """Records each call by its lines too, so that `match_by_lines` finds offsets at once."""
+        self._records_lines = True
+
     def match_by_order(self) -> None:
-        if self._matches_lines:
-            self._matches_lines = False
-            for name, offset in self.offsets.items():
-                if not is_moments(name):  # the sums of the counted calls are out of date
-                    offset.restart_average()
-                    offset.suspend()
+        self._records_lines = False
+        self._matches_lines = False
 
     def notice_plain_calls(self) -> None:
         """Counts the running statistics as changed if torch has moved them, as in a full graph."""
@@ -235,6 +239,7 @@ class SharedLayer:
         place = self._places.find()
         call_name = self.order.name_call(place, has_graph=_expects_backward())
         name = call_name.encode()
+        spare_name = None
         # A call without gradients may be one site's alone, as for samples, and so waits for nobody.
         is_exact = self._add_up is not None and _expects_backward()
         if is_exact:
@@ -243,12 +248,16 @@ class SharedLayer:
             if self._old_calls and name not in self.offsets:
                 migration.inherit(call_name, self._old_calls, self.offsets)
             if self._matches_lines:
-                self.find_offset(name).record(own, is_single=count == 1)  # the sites go on comparing counts
+                spare_name = name
                 name = self._name_by_lines()
+            elif self._records_lines:
+                spare_name = self._name_by_lines()
+            if spare_name is not None:
+                self.find_offset(spare_name).record(own, is_single=count == 1)
             offset = self.find_offset(name)
             offset.record(own, is_single=count == 1)
             *moments, unbiased_variance = offset.join_moments(own, count)
-        return _Call(self, place, name, own, moments, unbiased_variance, is_exact, count == 1)
+        return _Call(self, place, name, spare_name, own, moments, unbiased_variance, is_exact, count == 1)
 
     def _name_by_lines(self) -> int:
         lines = self._places.hash_lines()

@@ -222,7 +222,7 @@ def test_a_further_call_at_one_site_leaves_the_others_their_offsets() -> None:
     text = '\nif site == 1: train("other", is_judged=False)' + PLAIN
     sites = make_sites(text, text)
     with pytest.warns(UserWarning, match="by the text of their lines"):
-        run(sites, 40)
+        run(sites, 32)  # the second round shows the counts, which may then differ for 30 steps
     assert run(sites, 3) < 1e-4
     sites = resume(sites, text, text)
     assert run(sites, 3) < 1e-4
