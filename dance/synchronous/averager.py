@@ -8,7 +8,8 @@ parameter the ranks that have a gradient.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import TypedDict
 
 import torch
@@ -17,6 +18,7 @@ from torch import Tensor
 from dance.codecs import Uncompressed
 from dance.distributed.request import FLOATS
 from dance.lowrank.reducer import ReducerSnapshot
+from dance.lowrank.settings import LowRankCodec
 from dance.synchronous.compression import Compression, GradientCodec, Vector
 from dance.synchronous.rounds import Round
 
@@ -97,7 +99,9 @@ class GradientAverager:
             grads_by_name = dict(zip(self.params, grads, strict=True))
             for name in vector.shapes:
                 means[name] = _flatten(name, grads_by_name[name], self.params[name], vector.device)
-            self._send(list(means.values()), vector, weight / self._total_weight, round_, compute_s)
+            share = weight / self._total_weight
+            with self._keep_zeros(means, grads_by_name, round_):
+                self.compression.send(list(means.values()), vector, share, round_, compute_s)
 
         total_weight, *counts = tally.tolist()
         if total_weight not in (0.0, self._total_weight):  # a node was lost or has come, or weights vary
@@ -110,19 +114,37 @@ class GradientAverager:
         for name, param in self.averaged_params.items():
             _write_gradient(param, means.pop(name))
 
-    def _send(
-        self, grads: Sequence[Tensor], vector: Vector, share: float, round_: Round, compute_s: float
-    ) -> None:
-        """A gradient that is zero at all ranks stays so, whatever the codec and the residuals add to it."""
-        if isinstance(self.compression.settings, Uncompressed):
-            self.compression.send(grads, vector, share, round_, compute_s)
+    @contextmanager
+    def _keep_zeros(
+        self, means: Mapping[str, Tensor], grads: Mapping[str, Tensor | None], round_: Round
+    ) -> Iterator[None]:
+        """A gradient that is zero at all ranks stays so, whatever the block's codec adds to it.
+
+        That would discard a residual which has travelled, so a rank holds it back while its gradient is zero.
+        "lowrank" does that by itself.
+        """
+        settings = self.compression.settings
+        if isinstance(settings, Uncompressed):
+            yield
             return
-        counts = _find_nonzero(grads)
+        counts = _find_nonzero(list(means.values()))
         round_.carry("nonzero", counts)
-        self.compression.send(grads, vector, share, round_, compute_s)
-        for grad, count in zip(grads, counts.tolist(), strict=True):
-            if count == 0:
-                grad.zero_()
+        residuals = {} if isinstance(settings, LowRankCodec) else self.residuals
+        held = {}
+        for name, count in zip(means, counts.tolist(), strict=True):
+            if count == 0 and grads[name] is not None and name in residuals:
+                held[name] = residuals[name].clone()
+                residuals[name].zero_()
+        try:
+            yield
+            for name, count in zip(means, counts.tolist(), strict=True):
+                if count == 0:
+                    means[name].zero_()
+                if count == 0 and name in held:
+                    residuals[name].zero_()  # the error of what was just discarded
+        finally:
+            for name, residual in held.items():
+                residuals[name].add_(residual)
 
     def _count_idle_rounds(self) -> None:
         idle_rounds = {}

@@ -46,3 +46,27 @@ def compare_with_plain_training(rank):
 @pytest.mark.processes
 def test_edited_gradients_give_the_weights_of_plain_training():
     run_ranks(compare_with_plain_training, 2)
+
+
+def add_up_deliveries(rank):
+    """Returns the sums of the gradients that two heads have had in turn, and of the means and residuals."""
+    torch.manual_seed(rank)
+    generator = nn.Linear(1, 1)
+    heads = nn.ParameterList(torch.zeros(300) for _ in range(2))
+    g_sgd, sgd = (torch.optim.SGD(each.parameters(), 1.0) for each in (generator, heads))
+    gan = dance.gan.attach(generator, heads, g_sgd, sgd, method="synchronous", codec="sign")
+    grads = torch.randn(8, 300)
+    for step, grad in enumerate(gan.batches(grads)):
+        for head in heads:
+            head.grad = torch.zeros(300)
+        heads[step % 2].backward(grad)
+        sgd.step()
+    residuals = torch.stack([*gan.state_dict()["role"]["lockstep"]["residuals"].values()])
+    gan.close()
+    return grads.view(4, 2, 300).sum(0), -torch.stack([*heads]).detach(), residuals
+
+
+@pytest.mark.processes
+def test_a_step_that_leaves_a_gradient_zero_loses_no_residual():
+    grads, delivered, residuals = map(torch.stack, zip(*run_ranks(add_up_deliveries, 2), strict=True))
+    torch.testing.assert_close(delivered[0] + residuals.sum(0), grads.mean(0))
