@@ -10,8 +10,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.native, pytest.mark.exhaustive]
-
 ROOT = Path(__file__).parents[2]
 TARGETS = ("frame", "decode", "round_trip", "targets", "patch")
 
@@ -33,26 +31,26 @@ def run(*command: str, timeout: int = 900) -> str:
 
 @pytest.fixture(scope="module")
 def built() -> Path:
-    """The folder of the targets, built with libFuzzer and sanitizers as `make fuzz` builds them."""
-    clang, cmake, ninja = program("clang++"), program("cmake"), program("ninja")
-    probe = [clang, "-fsanitize=fuzzer,address,undefined", "-x", "c++", "-", "-o", "/dev/null"]
-    source = 'extern "C" int LLVMFuzzerTestOneInput(const unsigned char*, unsigned long) { return 0; }'
-    if subprocess.run(probe, input=source, text=True, capture_output=True, check=False).returncode != 0:
-        pytest.skip("this clang++ lacks libFuzzer: apt-get install libclang-rt-14-dev")
-    run(cmake, "-S", "tests", "--preset", "fuzz", f"-DCMAKE_MAKE_PROGRAM={ninja}")
-    run(cmake, "--build", "build/fuzz", "--target", "fuzz")
-    return ROOT / "build" / "fuzz"
+    """The folder of the targets, built with sanitizers. fuzz/replay.cpp takes the place of libFuzzer."""
+    cmake = program("cmake")
+    run(cmake, "-S", "tests", "--preset", "replay", f"-DCMAKE_MAKE_PROGRAM={program('ninja')}")
+    run(cmake, "--build", "build/replay", "--target", "fuzz")
+    return ROOT / "build" / "replay"
 
 
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.native
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("target", TARGETS)
 def test_the_corpus_has_no_finding(built: Path, target: str) -> None:
-    corpus = sorted((ROOT / "tests" / "fuzz" / "corpus" / target).iterdir())
-    assert corpus, f"tests/fuzz/corpus/{target} is empty"
-    run(str(built / f"fuzz_{target}"), *map(str, corpus))
+    corpus = ROOT / "tests" / "fuzz" / "corpus" / target
+    printed = run(str(built / f"fuzz_{target}"), str(corpus))
+    assert f"{len(list(corpus.iterdir()))} inputs, no finding" in printed.splitlines()
 
 
 def test_every_fuzz_target_has_a_small_corpus_without_duplicates() -> None:
-    """Without clang nothing else notices a target that is not replayed, or a corpus that was emptied."""
+    """Nothing else notices a target that is not replayed, or a corpus that was emptied."""
     fuzz = ROOT / "tests" / "fuzz"
     entry = re.compile(r"LLVMFuzzerTestOneInput\([^)]*\)\s*\{")
     targets = {path.stem for path in fuzz.glob("*.cpp") if entry.search(path.read_text())}
