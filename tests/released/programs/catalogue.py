@@ -115,6 +115,31 @@ def _list_gradients(wrapper: str, ranks: int) -> dict[str, Program]:
     return {f"{wrapper}-{name}": program for name, program in programs.items()}
 
 
+def _attach(flags: str, **attach: Any) -> Launch:
+    launcher = "nodes" if "--members" in flags else "torchrun"
+    return _launch(f"scripts/attach_model.py {flags}", 2, attach, launcher=launcher)
+
+
+def _list_attach() -> dict[str, Program]:
+    """Returns the programs of `dance.attach`, whose recommended codec follows the link."""
+    late = "lowrank:bits=1,wait=0.125"
+    factors = "lowrank:bits=1"
+    trainer = _launch("scripts/attach_trainer.py", 2, {"codec": late})
+    programs = {
+        "ddp-resumed": Program([_attach("")], stored=[_attach("--save")], quantities=_STEPS),
+        "ddp-late": Program([_attach("", codec=late)]),
+        "ddp-late-resumed": Program([_attach("", codec=late)], stored=[_attach("--save", codec=late)]),
+        "hsdp-late": Program([_attach("--wrapper hsdp", codec=late)]),
+        "fsdp": Program([_attach("--wrapper fsdp")]),
+        "members": Program([_attach("--members", codec=factors)]),
+        "members-resumed": Program(
+            [_attach("--members", codec=factors)], stored=[_attach("--members --save", codec=factors)]
+        ),
+        "transformers-late": Program([trainer], quantities=_NO_UPDATES),
+    }
+    return {f"attach-{name}": program for name, program in programs.items()}
+
+
 def _warm_up(flags: str, **attach: Any) -> Launch:
     return _launch(f"scripts/ddp_warm_up.py {flags}", 2, attach)
 
@@ -307,6 +332,7 @@ PROGRAMS = {
     **_list_gan_methods(),
     **_list_gradients("ddp", 2),
     **_list_gradients("hsdp", 4),
+    **_list_attach(),
     **_list_warm_ups(),
     **_list_synchronous(),
     **_list_local_sgd(),

@@ -143,7 +143,7 @@ def _make_variables(launch: Launch, rank: int, port: int) -> dict[str, object]:
     variables |= {"RANK": rank, "WORLD_SIZE": launch.ranks}
     if launch.launcher == "torchrun":
         variables |= {"LOCAL_RANK": rank, "LOCAL_WORLD_SIZE": launch.ranks, "GROUP_RANK": 0}
-        variables |= {"TORCHELASTIC_RUN_ID": "run", "TORCHELASTIC_RESTART_COUNT": 0}
+        variables |= {"TORCHELASTIC_RUN_ID": "run", "TORCHELASTIC_RESTART_COUNT": 0, "GROUP_WORLD_SIZE": 1}
     return variables
 
 
