@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import multiprocessing
 import random
 import shutil
 import time
@@ -16,7 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import run_ranks
+from processes import forkserver, run_ranks
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -215,8 +214,7 @@ def count(folder: str, said: Any) -> None:
 
 
 def test_a_kill_at_any_moment_loses_no_saved_step(tmp_path: Path) -> None:
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["torch.distributed", "dance.elastic"])
+    context = forkserver()
     generator = random.Random(0)
     said = context.Value("q", 0)
     for _ in range(10):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -11,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import HANGS_S, run_ranks
+from processes import HANGS_S
+from trainers import at_ranks
 
 pytestmark = pytest.mark.processes
 
@@ -41,13 +41,12 @@ def run(script: str, folder: Path, *launcher: str) -> subprocess.CompletedProces
 
 def _trainer(rank: int, lines: str, folder: str) -> tuple[Any, ...]:
     """Runs ``lines`` for 25 steps; returns the weights, the first and last loss, and what dance counted."""
-    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
-    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")  # unused: the process group exists
     import torch
     import transformers
 
     import dance
 
+    torch.manual_seed(rank)
     config = transformers.GPT2Config(vocab_size=16, n_positions=8, n_embd=64, n_layer=1, n_head=2)
     model = transformers.GPT2LMHeadModel(config)
     rows = (torch.arange(64)[:, None] + torch.arange(8)) % 16  # the task is to count
@@ -72,7 +71,7 @@ def test_the_line_for_a_trainer_trains_one_model_with_few_bytes(tmp_path: Path) 
     blocks = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/attach.md").read_text(), re.DOTALL)
     (diff,) = (each for each in blocks if "transformers.Trainer(" in each)
     lines = "\n".join(line[2:] for line in diff.splitlines() if not line.startswith("-"))
-    first, second = run_ranks(_trainer, 2, lines, str(tmp_path))
+    first, second = (rank.found for rank in at_ranks(_trainer, lines, str(tmp_path)))
     assert first[0] == second[0]
     _, before, after, stats = second
     assert after < 0.75 * before

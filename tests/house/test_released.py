@@ -33,6 +33,7 @@ from released import (
 )
 from safetensors.torch import load_file
 from tiers import slow_except
+from trainers import at_ranks
 
 import dance
 from dance import cli
@@ -256,9 +257,9 @@ def test_checkpoints_of_a_trainer_go_on(release: Path, tmp_path: Path) -> None:
     """A step moves a weight by up to 0.1; the bound allows for some tens of roundings."""
     pytest.importorskip("transformers")
     with np.load(release / "attached" / "ends.npz") as then:
-        for now in run_ranks(attached.go_on, 2, release / "attached", tmp_path):
+        for rank in at_ranks(attached.go_on, release / "attached", tmp_path):
             for way in attached.WAYS:
-                np.testing.assert_allclose(now[way], then[way], rtol=0, atol=1e-4, err_msg=way)
+                np.testing.assert_allclose(rank.found[way], then[way], rtol=0, atol=1e-4, err_msg=way)
 
 
 @pytest.mark.parametrize(("release", "way"), ATTACHED_GANS, ids=lambda value: getattr(value, "name", value))

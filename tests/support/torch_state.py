@@ -43,7 +43,8 @@ def read_libraries() -> dict[str, State]:
         for value in list(vars(module).values()):
             if issubclass(type(value), type) and value.__module__.partition(".")[0] in _LIBRARIES:
                 label = f"{value.__module__}.{value.__qualname__}"
-                states.setdefault(label, _read_attributes(label, value))
+                if label not in states:
+                    states[label] = _read_attributes(label, value)
     return states
 
 
