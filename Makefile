@@ -20,7 +20,7 @@ $(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: always help demo test test-fast test-slow test-long test-shaped test-flower test-all test-overdue durations test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm check-compilers lint format docs bench wheels wheel gpu-check freeze clean
+.PHONY: always help demo test test-rest test-exhaustive test-fast test-slow test-long test-shaped test-flower test-all test-overdue durations test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm check-compilers lint format docs bench wheels wheel gpu-check freeze clean
 
 help:  ## list the commands
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -61,8 +61,12 @@ TESTABLE := $(or $(wildcard .venv/installed),.venv/installed-for-test)
 PYTEST := env -u PYTHONDONTWRITEBYTECODE OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 PARALLEL := -n auto --dist loadfile --no-loadscope-reorder
 
-test: $(TESTABLE)  ## the main tests of every feature: five to ten minutes on two cores
-	$(PYTEST) $(PARALLEL) --measure -m "not slow and not shaped"
+# Only the listed files are collected.
+test: $(TESTABLE)  ## the smoke tests: codecs, collectives, estimator, gossip, AC-GAN, and a scenario of each other feature
+	$(PYTEST) $(PARALLEL) --measure -m smoke $$(grep -o '^tests[^:]*' tests/ci/smoke.txt | sort -u)
+
+test-rest: $(TESTABLE)  ## all other main tests, and the slow ones of released behaviour
+	$(PYTEST) $(PARALLEL) --measure -m "(released or not slow) and not (smoke or shaped or exhaustive)"
 
 test-fast: $(TESTABLE)  ## the quick tests that start no process, with four cases of each: 90 seconds
 	$(PYTEST) $(PARALLEL) -m "not (processes or medium or slow or shaped)" --cases 4
@@ -71,11 +75,11 @@ test-slow: .venv/installed  ## test-long and test-shaped
 	$(MAKE) test-long
 	$(MAKE) test-shaped
 
-# With BUDGET=SECONDS, only the tests marked `released`, and those that fit and that the change concerns most (tests/ci).
+# With BUDGET=SECONDS, only the tests that fit and that the change concerns most (tests/ci).
 WITHIN_BUDGET = $(if $(BUDGET),--budget $(BUDGET))
 
 test-long: .venv/installed  ## long tests and matrices of scenarios; with BUDGET=SECONDS those that the change concerns most
-	$(PYTEST) $(PARALLEL) --measure $(WITHIN_BUDGET) -m "slow and not shaped and not exhaustive"
+	$(PYTEST) $(PARALLEL) --measure $(WITHIN_BUDGET) -m "slow and not (smoke or released or shaped or exhaustive)"
 
 test-shaped: .venv/installed  ## the tests that measure shaped links, alone; needs root, and takes BUDGET too
 	$(PYTEST) --measure $(WITHIN_BUDGET) -m "shaped and not exhaustive" $$(grep -rlF --include='test_*.py' mark.shaped tests)
@@ -83,19 +87,23 @@ test-shaped: .venv/installed  ## the tests that measure shaped links, alone; nee
 # Flower pins older versions of other packages, so it gets a folder of its own.
 test-flower: .venv/installed  ## the manual's recipe for Flower, with the real one
 	$(UV) --target build/flwr 'flwr==1.42.*'
-	PYTHONPATH=build/flwr $(PYTEST) tests/integrations/test_flower.py
+	PYTHONPATH=build/flwr $(PYTEST) --measure tests/integrations/test_flower.py
 
-test-all: .venv/installed  ## all tests, also those that are too long for CI
-	$(MAKE) test test-slow test-flower
+test-exhaustive: .venv/installed  ## the tests that are too long for CI
 	$(PYTEST) --measure -m exhaustive
 
-test-overdue: .venv/installed  ## the slow tests that have not passed since the last release; continues after Ctrl-C
-	$(PYTEST) $(PARALLEL) --measure --overdue -m "(slow or exhaustive) and not shaped" || test $$? = 5
-	$(PYTEST) --measure --overdue -m shaped || test $$? = 5
+# Flower comes last, because its test skips in the other commands and the latest outcome counts.
+test-all: .venv/installed  ## all tests
+	$(MAKE) test test-rest test-slow test-exhaustive test-flower
 
-durations:  ## store the durations and passes that the test commands have measured, in tests/*.tsv
+test-overdue: .venv/installed  ## the tests that hold up the next release; continues after Ctrl-C
+	$(PYTEST) $(PARALLEL) --measure --overdue -m "not shaped" || test $$? = 5
+	$(PYTEST) --measure --overdue -m shaped || test $$? = 5
+	$(MAKE) test-flower
+
+durations:  ## store the durations and outcomes that the test commands have measured, in tests/*.tsv
 	$(BIN)/python tests/ci/durations.py
-	$(BIN)/python tests/ci/passes.py
+	$(BIN)/python -m tests.ci.gate --store
 
 # The tests that reach the core, but for: memory, whose limits on it sanitizers exceed; fuzz and emulated_warp, which build the core with
 # sanitizers of their own; ptx, which checks kernels as they run; and those of collectives, gossip, DDP and training, whose many processes of torch make the same calls of the
@@ -165,8 +173,8 @@ wheel:  ## a tried wheel for this Python: in dist/ for all GPUs if there is an n
 gpu-check:  ## build, test, sanitize and measure on a machine with a GPU
 	bash benchmarks/gpu_check.sh
 
-freeze: .venv/installed  ## at a release: keep its names, flags and files in tests/released, for `make test` to hold to
-	$(BIN)/python tests/ci/passes.py --check
+freeze: .venv/installed  ## at a release: keep its names, flags and files in tests/released, for the tests to hold to
+	$(BIN)/python -m tests.ci.gate
 	$(BIN)/python tests/released/freeze.py
 	git rev-parse HEAD > .ci/release
 

@@ -7,7 +7,6 @@ import os
 import shlex
 import signal
 import sys
-from collections import Counter
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -24,6 +23,7 @@ os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
 import processes  # noqa: E402
+from ci import smoke  # noqa: E402
 from ci.sampling import draw_turns, get_seed  # noqa: E402
 
 # Examples are cheap here, machines are shared: no deadline, and the same examples every time.
@@ -76,9 +76,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cases", type=int, metavar="N", help="run at most N cases of a parametrised test")
     parser.addoption("--budget", type=int, metavar="SECONDS", help="run the most relevant tests that fit")
     parser.addoption(
-        "--measure", action="store_true", help="record durations and passes for `make durations`"
+        "--measure", action="store_true", help="record durations and outcomes for `make durations`"
     )
-    parser.addoption("--overdue", action="store_true", help="run only tests without a pass since the release")
+    parser.addoption("--overdue", action="store_true", help="run only the tests that hold up a release")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -88,13 +88,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
         config.pluginmanager.register(Budget(config.rootpath, budget_s))
     if config.getoption("--measure"):
-        from ci.budget import LEFT_OUT
         from ci.durations import Stopwatch
-        from ci.passes import Recorder
+        from ci.outcomes import Recorder
 
         config.pluginmanager.register(Stopwatch())
         if not hasattr(config, "workerinput"):
-            config.pluginmanager.register(Recorder(config.rootpath, LEFT_OUT))
+            config.pluginmanager.register(Recorder(config.rootpath))
 
 
 def pytest_report_header() -> str:
@@ -128,30 +127,34 @@ def _mark_unsampled_cases(items: list[pytest.Item]) -> None:
             item.add_marker("exhaustive")
 
 
-def pytest_collection_finish() -> None:
-    gc.freeze()  # each full collection would visit all tests and libraries, for 0.4 s
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keeps the garbage collector away from all tests and libraries: each visit would take 0.4 s."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     from dance import info
 
     _mark_unsampled_cases(items)
+    smoke.mark(items)
     if config.getoption("--overdue"):
-        from ci import passes
+        from ci.gate import find_overdue
 
-        overdue = set(passes.list_overdue(config.rootpath, [item.nodeid for item in items]))
+        overdue = find_overdue(config.rootpath, [item.nodeid for item in items])
         items[:] = [item for item in items if item.nodeid in overdue]
     if most := config.getoption("--cases"):
         turns = draw_turns((item.nodeid for item in items), get_seed())
         items[:] = [item for item in items if turns[item.nodeid] < most]
 
-    # Files with few tests start processes and take longest: begun last, they would leave a core idle.
-    cases = Counter(item.path for item in items)
-    items.sort(key=lambda item: cases[item.path])
-
     if info()["cuda_available"]:
         return
     skip = pytest.mark.skip(reason="dance.info() finds no usable CUDA device")
     for item in items:
-        if "cuda" in item.keywords:
+        if item.get_closest_marker("cuda"):
             item.add_marker(skip)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import time
@@ -12,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from ci import durations, passes
+from ci import durations, outcomes
 from ci.change import Priority, Relevance, read_change
+from ci.outcomes import LEFT_OUT
 from ci.sampling import draw_turns, get_seed
 
-LEFT_OUT = "left out"
-_PLANNED_SHARE = 0.85  # the rest is for collecting the tests, and for workers that finish early
+_PLANNED_SHARE = 0.85  # the rest is for workers that finish early
 _ROTATING_SHARE = 0.25  # of the time that the required tests leave
 
 
@@ -36,7 +37,7 @@ def choose(
     turns = draw_turns(costs_s, seed)
     node_ids = sorted(costs_s)
     random.Random(seed).shuffle(node_ids)
-    node_ids.sort(key=lambda node_id: (pass_times.get(node_id, passes.NEVER), turns[node_id]))
+    node_ids.sort(key=lambda node_id: (pass_times.get(node_id, outcomes.NEVER), turns[node_id]))
     chosen = {node_id for node_id in node_ids if relevances[node_id].priority == Priority.REQUIRED}
 
     def fill(queue: list[str], share: float) -> None:
@@ -57,7 +58,7 @@ class Budget:
     def __init__(self, root: Path, budget_s: int) -> None:
         self._root = root
         self._budget_s = budget_s
-        self._end_s = time.monotonic() + budget_s
+        self._end_s = math.inf
         self._change = read_change(root)
         self._chosen: set[str] = set()
 
@@ -67,8 +68,9 @@ class Budget:
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         costs_s = self._estimate_costs([item.nodeid for item in items])
-        relevances = {item.nodeid: self._find_relevance(item) for item in items}
-        pass_times = passes.read(self._root / passes.STORED)
+        relevances = {item.nodeid: self._change.find_relevance(item.nodeid) for item in items}
+        stored = outcomes.read(self._root / outcomes.STORED)
+        pass_times = {test: outcome.time for test, outcome in stored.items() if outcome.result == "passed"}
         self._chosen = choose(costs_s, relevances, pass_times, _PLANNED_SHARE * self._budget_s, get_seed())
         # A worker takes a whole file. The most relevant files begin first, and of those the longest.
         file_relevances = {item.path: Relevance(Priority.OTHER) for item in items}
@@ -79,10 +81,8 @@ class Budget:
                 file_costs_s[item.path] += costs_s[item.nodeid]
         items.sort(key=lambda item: (file_relevances[item.path], -file_costs_s[item.path]))
 
-    def _find_relevance(self, item: pytest.Item) -> Relevance:
-        if item.get_closest_marker("released"):
-            return Relevance(Priority.REQUIRED)
-        return self._change.find_relevance(item.nodeid)
+    def pytest_collection_finish(self) -> None:
+        self._end_s = time.monotonic() + self._budget_s
 
     def _estimate_costs(self, node_ids: list[str]) -> dict[str, float]:
         """Returns the seconds by which each test lengthens the run: it takes either cores or a worker."""
@@ -93,18 +93,20 @@ class Budget:
         for node_id in node_ids:
             duration = durations.estimate(node_id.partition("[")[0], stored)
             costs_s[node_id] = max(duration.cpu_s / num_cores, duration.wall_s / num_workers)
+            if duration.wall_s > self._budget_s:  # no other worker can shorten it
+                costs_s[node_id] = duration.wall_s
         return costs_s
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
-        if self._find_relevance(item).priority == Priority.REQUIRED:
+        if self._change.find_relevance(item.nodeid).priority == Priority.REQUIRED:
             return
         if item.nodeid not in self._chosen or time.monotonic() > self._end_s:
             pytest.skip(LEFT_OUT)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_report_teststatus(self, report: pytest.TestReport) -> tuple[str, str, str] | None:
-        if report.skipped and str(report.longrepr[-1] if report.when == "setup" else "").endswith(LEFT_OUT):
+        if report.skipped and outcomes.get_skip_reason(report) == LEFT_OUT:
             return LEFT_OUT, "-", LEFT_OUT.upper()
         return None
 

@@ -13,10 +13,12 @@ from typing import NamedTuple
 
 from ci.imports import find_distances, read_importers
 
+_CODEC_SOURCES = ("csrc/base/", "csrc/codec_api", "csrc/codecs/", "csrc/cpu/", "csrc/header/")
+
 # Tests that run whatever the budget if such a file has changed, by the start of their node ID.
 REQUIRED = {
-    "tests/codecs/test_bits.py": ("csrc/", "cuda/", "cmake/", "tests/reference/"),
-    "tests/codecs/test_ptx.py::test_kernels_equal_the_cpu[sm_90-2]": ("csrc/", "cuda/"),
+    "tests/codecs/test_bits.py": (*_CODEC_SOURCES, "cmake/", "tests/reference/"),
+    "tests/codecs/test_ptx.py::test_kernels_equal_the_cpu[sm_90-2]": (*_CODEC_SOURCES, "cuda/"),
     "tests/codecs/test_ptx.py::test_the_passes_of_lowrank": ("csrc/lowrank/", "cuda/lowrank"),
 }
 

@@ -1,7 +1,7 @@
 """Measures how long tests take, and stores that in tests/durations.tsv.
 
 `pytest --measure` appends to build/durations.tsv, and `make durations` merges that into the stored file.
-A slow test has a row for its function; all other tests of a file share one row.
+A slow test has a row for its function. The smoke tests of a file share one row, and so do its other tests.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import pytest
 STORED = Path("tests/durations.tsv")
 MEASURED = Path("build/durations.tsv")
 COLUMNS = ("test", "cases", "cpu_s", "wall_s")
+SMOKE = " (smoke)"
 _OUTLIER_CPU_S = 60  # so long a case says nothing about its neighbours
 
 
@@ -30,6 +31,9 @@ class Duration(NamedTuple):
     cases: int
     cpu_s: float
     wall_s: float
+
+
+_UNMEASURED = Duration(1, 2.0, 4.0)
 
 
 def add(durations: Collection[Duration]) -> Duration:
@@ -63,7 +67,7 @@ def merge(root: Path, measured_paths: Iterable[Path]) -> None:
 
 
 def _exists(root: Path, test: str) -> bool:
-    path, *names = test.split("::")
+    path, *names = test.removesuffix(SMOKE).split("::")
     return (root / path).exists() and (not names or f"def {names[-1]}(" in (root / path).read_text())
 
 
@@ -91,6 +95,14 @@ def _read_tree_cpu_s() -> float:
     return total_s
 
 
+def _get_row_name(item: pytest.Item) -> str:
+    is_slow = item.get_closest_marker("slow") or item.get_closest_marker("shaped")
+    if is_slow:
+        return item.nodeid.partition("[")[0]
+    path = item.nodeid.partition("::")[0]
+    return path + SMOKE if item.get_closest_marker("smoke") else path
+
+
 class Stopwatch:
     """The plugin of `pytest --measure`. Workers time the tests, and the main process writes the file."""
 
@@ -100,6 +112,18 @@ class Stopwatch:
         self._read_cpu_s = time.process_time
         self._start_cpu_s = 0.0
         self._start_s = 0.0
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        """Begins with the longest files, which would leave a core idle at the end."""
+        if config.getoption("--budget") is not None:  # it has an order of its own
+            return
+        stored = read(config.rootpath / STORED)
+        file_times_s: dict[Path, float] = defaultdict(float)
+        for item in items:
+            row = stored.get(_get_row_name(item), _UNMEASURED)
+            file_times_s[item.path] += row.wall_s / row.cases
+        items.sort(key=lambda item: (-file_times_s[item.path], item.path))
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> None:
@@ -114,10 +138,8 @@ class Stopwatch:
     ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         report = yield
         if report.when == "teardown":
-            is_slow = item.get_closest_marker("slow") or item.get_closest_marker("shaped")
-            test = item.nodeid.partition("[" if is_slow else "::")[0]
             cpu_s = max(0.0, self._read_cpu_s() - self._start_cpu_s)  # an orphan takes its time with it
-            report.measured = (test, cpu_s, time.monotonic() - self._start_s)
+            report.measured = (_get_row_name(item), cpu_s, time.monotonic() - self._start_s)
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ci import budget, change, durations, passes
+from ci import budget, change, durations, gate, outcomes, smoke
 from ci.budget import choose
 from ci.change import Change, Priority, Relevance
 from ci.durations import Duration
@@ -20,7 +20,8 @@ ORACLE = "tests/codecs/test_bits.py::test_every_target_and_number_of_threads_equ
     ("path", "node_id", "priority"),
     [
         ("csrc/base/half.h", ORACLE, Priority.REQUIRED),
-        ("cuda/mix.cu", ORACLE, Priority.REQUIRED),
+        ("cuda/mix.cu", "tests/codecs/test_ptx.py::test_kernels_equal_the_cpu[sm_90-2]", Priority.REQUIRED),
+        ("csrc/lowrank/layout.cpp", ORACLE, Priority.OTHER),
         ("dance/plan.py", ORACLE, Priority.OTHER),
         ("tests/data/test_data.py", "tests/data/test_data.py::test_a[1]", Priority.CHANGED_FILE),
         ("dance/data/tables.py", "tests/data/test_data.py::test_a", Priority.CHANGED_SOURCE),
@@ -37,6 +38,7 @@ def test_the_tables_name_tests_and_sources_that_exist():
     starts = [*change.REQUIRED, *change.TESTS_OF]
     starts += [source for sources in change.REQUIRED.values() for source in sources]
     starts += [f"tests/{test}" for tests in change.TESTS_OF.values() for test in tests]
+    starts += [test for skip in gate.ALLOWED_SKIPS for test in skip["tests"]]
     for start in starts:
         path, _, function = start.partition("[")[0].partition("::")
         assert any(ROOT.glob(f"{path}*")), start
@@ -81,19 +83,31 @@ def test_every_test_has_its_turn_although_the_change_would_fill_the_budget():
         chosen = choose(costs_s, relevances, pass_times, 8, str(run))
         assert len(chosen) == 8
         assert sum("changed" in node_id for node_id in chosen) >= 6
-        pass_times |= dict.fromkeys(chosen, passes.NEVER + timedelta(1 + run))
+        pass_times |= dict.fromkeys(chosen, outcomes.NEVER + timedelta(1 + run))
     assert pass_times.keys() == relevances.keys()
 
 
-def test_merged_passes_keep_the_latest_of_the_tests_that_exist(tmp_path):
-    def format_rows(*rows):
-        return "".join(f"{test}\t2026-0{month}-01 00:00:00+00:00\n" for test, month in rows)
+def test_merged_outcomes_keep_the_latest_of_the_tests_that_exist(tmp_path):
+    def write(path, *rows):
+        lines = [f"{test}\t{result}\tabc\t2026-0{month}-01 00:00+00:00\t\n" for test, result, month in rows]
+        path.parent.mkdir()
+        path.write_text("".join(lines))
 
-    (tmp_path / "tests").mkdir()
-    (tmp_path / passes.STORED).write_text(format_rows(("a", 4), ("b", 1), ("gone", 1)))
-    (tmp_path / "measured").write_text(format_rows(("a", 2), ("b", 3), ("b", 2)))
-    passes.merge(tmp_path, [tmp_path / "measured"], {"a", "b", "never"})
-    assert (tmp_path / passes.STORED).read_text() == format_rows(("a", 4), ("b", 3))
+    write(tmp_path / outcomes.STORED, ("a", "passed", 4), ("b", "passed", 1), ("gone", "passed", 1))
+    write(tmp_path / outcomes.MEASURED, ("a", "skipped", 2), ("b", "failed", 3), ("b", "passed", 2))
+    outcomes.merge(tmp_path, {"a", "b", "never"})
+    stored = outcomes.read(tmp_path / outcomes.STORED)
+    assert [outcome[:3] for outcome in sorted(stored.values())] == [
+        ("a", "passed", "abc"),
+        ("b", "failed", "abc"),
+    ]
+
+
+def test_the_smoke_tests_exist():
+    for entry in smoke.read_entries():
+        path, _, function = entry.partition("[")[0].partition("::")
+        assert (ROOT / path).exists(), entry
+        assert not function or f"def {function}(" in (ROOT / path).read_text(), entry
 
 
 def test_the_turns_of_a_matrix_do_not_depend_on_other_tests():

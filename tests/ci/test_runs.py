@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ci import durations
+from ci import durations, outcomes
 from ci.change import read_change
 
 pytestmark = pytest.mark.processes
@@ -18,14 +18,12 @@ pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 HEADER = "import pytest\npytestmark = [pytest.mark.slow, pytest.mark.processes]\n"
 BURN = "import time\nwhile time.process_time() < 0.5: pass"
+PROGRAM = f"import subprocess, sys\ndef test_program(): subprocess.run([sys.executable, '-c', {BURN!r}])\n"
 FILES = {
-    "pytest.ini": "[pytest]\nmarkers =\n slow\n processes\n sampled\n exhaustive\n released\n",
+    "pytest.ini": "[pytest]\nmarkers =\n slow\n processes\n sampled\n exhaustive\n smoke\n",
     "tests/processes.py": "",
     "tests/durations.tsv": "tests/test_old.py::test_old\t1\t0\t3000\ntests/test_gone.py\t1\t1\t1\n",
     "tests/test_old.py": HEADER + "def test_old(): pass\n",
-    "tests/test_program.py": HEADER
-    + "import subprocess, sys\n@pytest.mark.released\n"
-    + f"def test_program(): subprocess.run([sys.executable, '-c', {BURN!r}])\n",
     "csrc/base/a.h": "",
     "csrc/cpu/b.h": '#include "base/a.h"\n',
     "csrc/cpu/b.cpp": '#include "cpu/b.h"\n',
@@ -81,9 +79,11 @@ def test_a_header_concerns_its_includers_and_without_history_all_has_changed(roo
 
 def test_a_budget_goes_to_the_change_and_what_ran_is_measured(root):
     write(root, {"tests/test_old.py": FILES["tests/test_old.py"] + "def test_new(): pass\n"})
+    write(root, {"tests/test_program.py": HEADER + PROGRAM})
     printed = run_pytest(root, "-p", "xdist", "-n", "2", "--budget", "4000", "--measure")
     assert "2 passed, 1 left out" in printed
     assert "1 of tests/test_old.py" in printed
+    assert "tests/test_old.py::test_old" not in outcomes.read(root / outcomes.MEASURED)
     run(root, sys.executable, "tests/ci/durations.py")
     stored = durations.read(root / durations.STORED)
     assert stored.pop("tests/test_program.py::test_program").cpu_s >= 0.5
@@ -93,6 +93,7 @@ def test_a_budget_goes_to_the_change_and_what_ran_is_measured(root):
 
 def test_after_the_end_of_the_budget_only_required_tests_start(root):
     write(root, {"tests/durations.tsv": "tests/test_old.py::test_old\t1\t0\t0\n"})
+    write(root, {"csrc/base/a.h": "// changed\n", "tests/codecs/test_bits.py": "def test_a(): pass\n"})
     assert "1 passed, 1 left out" in run_pytest(root, "--budget", "0")
 
 
@@ -104,9 +105,9 @@ def test_a_budget_goes_to_the_nearest_importer_of_a_changed_file(root):
     write(root, files)
     commit(root)
     write(root, {"benchmarks/changed.py": ""})
-    printed = run_pytest(root, "-k", "not program", "--budget", "4000", "-v", DANCE_CI_BASE="HEAD")
+    printed = run_pytest(root, "--budget", "4000", "-v", DANCE_CI_BASE="HEAD")
     assert "test_near.py::test_a PASSED" in printed
-    assert "1 passed, 1 deselected, 2 left out" in printed
+    assert "1 passed, 2 left out" in printed
 
 
 def test_sampled_cases_change_with_the_seed_and_the_printed_command_repeats_a_failure(root):
@@ -122,10 +123,43 @@ def test_sampled_cases_change_with_the_seed_and_the_printed_command_repeats_a_fa
     assert "2 failed in" in run_pytest(root, *shlex.split(commands[0]))
 
 
-def test_a_release_waits_for_every_slow_test_to_pass(root):
-    write(root, {"tests/test_red.py": HEADER + "def test_red(): assert False\n"})
-    check = sys.executable, "tests/ci/passes.py", "--check"
-    assert "3 of 3 slow tests have not passed" in run(root, *check)
-    assert "1 failed, 2 passed" in run_pytest(root, "--measure", "--overdue")
-    assert "tests/test_red.py::test_red\n1 of 3 slow tests" in run(root, *check)
-    assert "1 failed in" in run_pytest(root, "--overdue")
+def test_a_slow_test_is_a_smoke_test_only_by_its_own_name(root):
+    tests = "import pytest\ndef test_main(): pass\n@pytest.mark.slow\ndef test_slow(): pass\n"
+    write(root, {"tests/a/test_a.py": tests, "tests/test_b.py": tests})
+    write(root, {"tests/ci/smoke.txt": "# a comment\ntests/a\n\ntests/test_b.py::test_slow\n"})
+    chosen = re.findall(r"(\S+) PASSED", run_pytest(root, "-v", "-m", "smoke"))
+    assert chosen == ["tests/a/test_a.py::test_main", "tests/test_b.py::test_slow"]
+
+
+OUTCOMES = """import pytest
+@pytest.fixture
+def broken():
+    yield
+    assert False
+def test_red(): assert False
+def test_teardown(broken): pass
+def test_unlisted(): pytest.skip("no GPU")
+@pytest.mark.parametrize("lack", ["GPU", "clang"])
+def test_listed(lack): pytest.skip(f"no {lack}")
+"""
+
+
+def test_a_release_waits_for_every_test_but_the_listed_skips(root):
+    files = {"tests/test_a.py": OUTCOMES, "tests/test_b.py": "import pytest\npytest.importorskip('absent')"}
+    files["tests/ci/skips.toml"] = '[[skip]]\ntests = ["tests/test_a.py::test_listed"]\nreason = "no GPU"'
+    files["tests/outcomes.tsv"] = "tests/test_old.py::test_old\tpassed\tabc\t2001-01-01 00:00+00:00\t\n"
+    write(root, files)
+    commit(root)
+    head = run(root, "git", "rev-parse", "--short=8", "HEAD").strip()
+    gate = sys.executable, "-m", "tests.ci.gate"
+    assert "7 of 7 tests are overdue" in run(root, *gate)
+    run_pytest(root, "--measure", "--overdue")
+    assert run(root, *gate).splitlines()[-7:-1] == [
+        f"tests/test_a.py::test_listed[clang]: skipped at {head} no clang",
+        f"tests/test_a.py::test_red: failed at {head}",
+        f"tests/test_a.py::test_teardown: failed at {head}",
+        f"tests/test_a.py::test_unlisted: skipped at {head} no GPU",
+        "tests/test_b.py: has not run since the last release",
+        "5 of 7 tests are overdue",
+    ]
+    assert "test_old" not in run_pytest(root, "--overdue", "-v")

@@ -48,11 +48,9 @@ def test_without_masking_and_with_all_sent_momentum_is_plain_momentum() -> None:
         assert np.allclose(dance.decode(feedback.encode(g)), u, rtol=0, atol=2.0**-22)
 
 
-@pytest.mark.parametrize("codec", SPARSE, ids=str)
+@pytest.mark.parametrize("codec", [codec for codec in SPARSE if codec.bounded], ids=str)
 @pytest.mark.parametrize("dtype", codecs.DTYPES)
 def test_momentum_with_every_sparse_codec_and_dtype(codec: dance.Codec, dtype: str) -> None:
-    if not codec.bounded:
-        pytest.skip("refused")
     feedback = dance.ErrorFeedback(codec, momentum=0.9)
     rng = np.random.default_rng(9)
     for step in range(5):
@@ -82,11 +80,9 @@ def test_bad_gradients_do_not_stay_in_the_velocity() -> None:
         feedback.encode(np.ones(40, np.float32))
 
 
-@pytest.mark.parametrize("codec", SPARSE, ids=str)
+@pytest.mark.parametrize("codec", [codec for codec in SPARSE if codec.bounded], ids=str)
 @pytest.mark.parametrize("library", [np.copy, torch.from_numpy])
 def test_what_was_encoded_can_be_sent_after_a_bad_gradient(codec: dance.Codec, library: Any) -> None:
-    if not codec.bounded:
-        pytest.skip("refused")
     x = np.random.default_rng(3).standard_normal(500).astype(np.float32)
     bad = x.copy()
     bad[7] = np.nan

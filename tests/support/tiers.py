@@ -1,4 +1,4 @@
-"""Divides the cases of a parametrised test between `make test` and `make test-slow`."""
+"""Divides the cases of a parametrised test into main and slow ones."""
 
 import pytest
 
