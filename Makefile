@@ -75,11 +75,12 @@ test-slow: .venv/installed  ## test-long and test-shaped
 	$(MAKE) test-long
 	$(MAKE) test-shaped
 
-# With BUDGET=SECONDS, only the tests that fit and that the change concerns most (tests/ci).
+# With BUDGET=SECONDS, only the tests that fit and that the change concerns most (tests/ci). More workers than cores would not repay their start.
 WITHIN_BUDGET = $(if $(BUDGET),--budget $(BUDGET))
 
 test-long: .venv/installed  ## long tests and matrices of scenarios; with BUDGET=SECONDS those that the change concerns most
-	$(PYTEST) $(PARALLEL) --measure $(WITHIN_BUDGET) -m "slow and not (smoke or released or shaped or exhaustive)"
+	$(PYTEST) $(PARALLEL) $(if $(BUDGET),--maxprocesses $$(getconf _NPROCESSORS_ONLN)) --measure $(WITHIN_BUDGET) \
+	  -m "slow and not (smoke or released or shaped or exhaustive)"
 
 test-shaped: .venv/installed  ## the tests that measure shaped links, alone; needs root, and takes BUDGET too
 	$(PYTEST) --measure $(WITHIN_BUDGET) -m "shaped and not exhaustive" $$(grep -rlF --include='test_*.py' mark.shaped tests)
@@ -116,7 +117,7 @@ test-ptx: .venv/installed  ## every case of the CUDA kernels on an interpreted G
 	DANCE_PTX_WHOLE=1 $(BIN)/python -m pytest -n auto tests/codecs/test_ptx_faults.py tests/codecs/test_ptx.py
 
 test-least: .venv/installed  ## a few tests with the least versions that pyproject.toml allows, but for torch
-	$(TOOLS) tests/least/run.sh
+	OMP_NUM_THREADS=1 $(TOOLS) tests/least/run.sh
 
 test-torch: .venv/installed  ## the README's snippet, the examples and a few tests with torch 2.6 and the newest
 	$(TOOLS) tests/wheels/torch_versions.sh

@@ -109,8 +109,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
 def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
-    """One more than there are cores, because many tests wait for a heartbeat, a timeout or the disk."""
-    return (yield) + 1
+    """Two more than there are cores, because many tests wait for a heartbeat, a timeout or the disk."""
+    return (yield) + 2
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -110,6 +110,13 @@ def test_the_smoke_tests_exist():
         assert not function or f"def {function}(" in (ROOT / path).read_text(), entry
 
 
+def test_the_smoke_tests_fit_into_five_minutes_on_two_cores():
+    """Of those 600 CPU seconds, the rest is for starting the workers, and for idle cores."""
+    stored = durations.read(ROOT / durations.STORED)
+    rows = [row for test, row in stored.items() if test.endswith(durations.SMOKE)]
+    assert durations.add(rows).cpu_s <= 420
+
+
 def test_the_turns_of_a_matrix_do_not_depend_on_other_tests():
     matrix = [f"test_a[{case}]" for case in range(18)]
     turns = draw_turns(matrix, "seed")

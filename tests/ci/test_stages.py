@@ -29,14 +29,14 @@ def run_ci(tmp_path):
 
 
 def list_targets(done):
-    return re.findall(r"^make (?:--jobs 2 --output-sync )?(\S+)", done.stdout, re.MULTILINE)
+    return re.findall(r"^make (?:--jobs 3 --output-sync )?(\S+)", done.stdout, re.MULTILINE)
 
 
 def test_a_run_ends_with_the_time_of_each_stage(run_ci):
     done = run_ci()
     summary = done.stdout.rpartition("\n\n")[2]
     assert done.returncode == 0
-    assert re.findall(r"(\w+) took \d+ s", summary) == ["build", "checks", "test", "rest", "slow", "flower"]
+    assert re.findall(r"(\w+) took \d+ s", summary) == ["build", "checks", "test", "rest", "slow"]
 
 
 def test_a_failure_ends_the_run_and_the_printed_command_resumes_it(run_ci):
@@ -45,7 +45,7 @@ def test_a_failure_ends_the_run_and_the_printed_command_resumes_it(run_ci):
     assert list_targets(failed) == ["build", "lint", "test", "test-rest"]
     resumed = run_ci(*failed.stdout.partition("resume with .ci/run")[2].split())
     assert resumed.returncode == 0
-    assert list_targets(resumed) == ["build", "test-rest", "test-shaped", "test-long", "test-flower"]
+    assert list_targets(resumed) == ["build", "test-rest", "test-shaped", "test-long"]
 
 
 def test_the_first_command_of_a_stage_can_fail_it(run_ci):
@@ -53,7 +53,7 @@ def test_the_first_command_of_a_stage_can_fail_it(run_ci):
 
 
 def test_a_run_of_all_tests_has_no_budget(run_ci):
-    assert list_targets(run_ci("--all", "--from", "slow")) == ["build", "test-slow", "test-flower"]
+    assert list_targets(run_ci("--all", "--from", "slow")) == ["build", "test-slow"]
 
 
 @pytest.mark.parametrize("arguments", ["--from", "--from tests", "rest"])

@@ -108,5 +108,6 @@ def save_and_load(folder: Path, rank: int) -> None:
         compression.load_state_dict(state)
 
 
+@pytest.mark.slow
 def test_a_rank_saves_its_shard_and_nothing_is_lost(tmp_path: Path) -> None:
     run_ranks(partial(save_and_load, tmp_path), WORLD)

@@ -225,6 +225,7 @@ def run_scripts_compressed(rank, _world):
 
 
 @pytest.mark.parametrize("script", own_gans.SCRIPTS)
+@pytest.mark.slow
 def test_any_script_ends_with_equal_networks_at_all_sites(script):
     first, *others = (each[script.__name__] for each in run_once(run_scripts_compressed, SITES))
     assert all(each.isfinite().all() for each in first)

@@ -305,6 +305,7 @@ def test_histories_keep_a_node_from_restarting_alone(release: Path, ending: str,
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("release", SINCE_0_3, ids=lambda path: path.name)
 def test_invitations_keep_their_ranks_and_admit_a_new_key(
     release: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

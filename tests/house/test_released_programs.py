@@ -60,7 +60,7 @@ def test_a_released_program_gives_its_recorded_results(
 
 
 @pytest.mark.processes
-@pytest.mark.sampled(2)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("releases", "name"), list_cases(long_examples=True))
 def test_a_long_released_example_takes_its_steps(releases: list[str], name: str, unpacked: Path) -> None:
     script = RECORDS[releases[-1]][name].program.launches[0].command[0]

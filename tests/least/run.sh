@@ -21,4 +21,5 @@ echo "import site; site.addsitedir('$folder/rest')" > "$(echo "$folder"/venv/lib
 least="$folder/venv/bin/python"
 uv pip list --quiet --python "$least" | grep -E '^(numpy|rich|shtab|torchmetrics|scikit-learn|safetensors|pillow|matplotlib|platformdirs|requests|urllib3|filelock|huggingface-hub) '
 "$least" -m dance info
-"$least" -m pytest -q -W ignore -p no:cacheprovider tests/cli/test_completion.py tests/data/test_data.py tests/house/test_released.py -k 'not snapshots'
+"$least" -m pytest -q -W ignore -p no:cacheprovider tests/cli/test_completion.py tests/data/test_data.py tests/house/test_released.py \
+  -m 'not slow' -k 'not (snapshots or attached_gan)'

@@ -28,7 +28,8 @@ HANGS_S = float(os.environ.get("DANCE_HANGS_S", 180 * _SLOWDOWN))
 _DUMP_S = 30.0  # for hanging ranks to write their stacks; a frozen one never does
 # Imported once for all ranks. DistributedDataParallel and optimizers import torch._dynamo: 2 s a process.
 _PRELOADED = ["pytest", "torch._dynamo", "dance.ddp", "dance.elastic", "dance.gossip", "dance.local_sgd"]
-_PRELOADED += ["dance.gan.attached", "dance.synchronous"]
+_PRELOADED += ["dance.gan.attached", "dance.synchronous", "dance.fsdp", "dance.integrations", "filelock"]
+_PRELOADED += ["torch.distributed.checkpoint.state_dict"]
 multiprocessing.set_forkserver_preload(_PRELOADED)
 
 unmarked = ""

@@ -118,6 +118,7 @@ def train_all_pairs(rank, _world):
 
 
 @pytest.mark.parametrize(("layer", "method"), PAIRS)
+@pytest.mark.slow
 def test_a_layer_trains_like_its_plain_twin(layer, method):
     for results in run_once(train_all_pairs, SITES):
         found, expected = results[layer, method]
