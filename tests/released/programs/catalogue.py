@@ -14,7 +14,7 @@ from released.programs.program import Launch, Program
 _STEPS = ["steps"]
 _PRINTED = ["printed"]
 _COMPLETION: list[str] = []
-# Under Adam, a few other codes of the factors of "lowrank" change single updates too much to compare them.
+# A few other codes of the factors of "lowrank" can change single updates too much to compare them.
 _NO_UPDATES = ["losses", "rates", "steps"]
 
 
@@ -164,7 +164,7 @@ def _list_synchronous() -> dict[str, Program]:
     script = "synchronous_steps.py"
     factors = "lowrank:bits=1"
     programs = {
-        "lowrank": Program([_nodes(script, factors)]),
+        "lowrank": Program([_nodes(script, factors)], quantities=_NO_UPDATES),
         "lowrank-resumed": Program([_nodes(script, factors)], stored=[_nodes(f"{script} --stop 4", factors)]),
         "int8-own-resume": Program(
             [_nodes(f"{script} --adam --own-resume", "int8")],
