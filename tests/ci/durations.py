@@ -122,7 +122,7 @@ class Stopwatch:
         file_times_s: dict[Path, float] = defaultdict(float)
         for item in items:
             row = stored.get(_get_row_name(item), _UNMEASURED)
-            file_times_s[item.path] += row.wall_s / row.cases
+            file_times_s[item.path] += max(row.cpu_s, row.wall_s) / row.cases
         items.sort(key=lambda item: (-file_times_s[item.path], item.path))
 
     @pytest.hookimpl(tryfirst=True)
