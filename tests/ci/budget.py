@@ -19,6 +19,7 @@ from ci.outcomes import LEFT_OUT
 from ci.sampling import draw_turns, get_seed
 
 _PLANNED_SHARE = 0.85  # the rest is for workers that finish early
+_NATIVE_BUILD_S = 60  # the stored times of `native` tests lack the programs that a fresh clone compiles
 _ROTATING_SHARE = 0.25  # of the time that the required tests leave
 
 
@@ -68,6 +69,9 @@ class Budget:
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         costs_s = self._estimate_costs([item.nodeid for item in items])
+        for item in items:
+            if item.get_closest_marker("native") and self._budget_s < _NATIVE_BUILD_S:
+                costs_s[item.nodeid] += _NATIVE_BUILD_S
         relevances = {item.nodeid: self._change.find_relevance(item.nodeid) for item in items}
         stored = outcomes.read(self._root / outcomes.STORED)
         pass_times = {test: outcome.time for test, outcome in stored.items() if outcome.result == "passed"}
