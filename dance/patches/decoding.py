@@ -6,18 +6,15 @@ An entry of a patch is *relative* if decoding needs the old values.
 from __future__ import annotations
 
 import math
-import signal
 import sys
-import threading
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
-from contextlib import contextmanager
 from importlib import import_module
-from types import FrameType
 from typing import Any, Literal, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dance.base.interrupts import defer_interrupt
 from dance.codecs import _native
 from dance.patches import cuda
 from dance.patches.elements import PIECE, ByteArray, Tensor, View, itemsize, make_views
@@ -80,7 +77,7 @@ def apply(
         _check_names_and_types(patch, views, strict)
         transaction = _Transaction(tensors, views, patch, _wants_torch(like, views, patch))
         transaction.prepare()
-        with _defer_interrupt():
+        with defer_interrupt():
             transaction.commit()
     except WrongBaseError:
         _check_base(patch, views, strict)  # this reads all tensors, to say what is wrong
@@ -431,20 +428,3 @@ def _describe_mismatch(info: TensorInfo | None, base_info: TensorInfo | None) ->
     if have_same_type(info, base_info):
         return "has other values"
     return f"is {(info.dtype, info.shape)} instead of {(base_info.dtype, base_info.shape)}"
-
-
-@contextmanager
-def _defer_interrupt() -> Iterator[None]:
-    """Delays Ctrl-C until the end of the block."""
-    handler = signal.getsignal(signal.SIGINT)
-    if threading.current_thread() is not threading.main_thread() or not callable(handler):
-        yield
-        return
-    interrupted_frames: list[FrameType | None] = []
-    signal.signal(signal.SIGINT, lambda _, frame: interrupted_frames.append(frame))
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, handler)
-        if interrupted_frames:
-            handler(signal.SIGINT, interrupted_frames[0])

@@ -12,6 +12,8 @@ The ``kind`` of a message names its purpose. One process may simulate several no
 from dance.errors import needed_by
 
 with needed_by(__name__):
+    from dance.distributed.exchange.channels import REQUEST_AND_REPLY as REQUEST_AND_REPLY
+    from dance.distributed.exchange.channels import Cadence as Cadence
     from dance.distributed.exchange.channels import Channels
     from dance.distributed.exchange.message import Exchange, Expected, Message
     from dance.distributed.exchange.process_group import ProcessGroupExchange

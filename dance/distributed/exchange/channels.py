@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from queue import SimpleQueue
 
 import torch.distributed as dist
@@ -38,6 +39,18 @@ _MIN_PAUSE_S = 0.0005
 _MAX_PAUSE_S = 0.01
 
 
+@dataclass(frozen=True, kw_only=True)
+class Cadence:
+    """How messages follow each other on a link. All nodes must pass the same."""
+
+    window: int  # so many may be on their way
+    timing_period: int  # one in so many is timed, which costs more CPU time than sending it
+
+
+# A GAN's feedback, gossip and next call leave without waiting for each other.
+REQUEST_AND_REPLY = Cadence(window=3, timing_period=1)
+
+
 class Channels:
     """Connects this node with ``peers``, which list it in turn. ``nodes`` are the ids of the group's ranks.
 
@@ -46,7 +59,12 @@ class Channels:
     """
 
     def __init__(
-        self, group: dist.ProcessGroup, nodes: Sequence[int], peers: Iterable[int], links: Meters
+        self,
+        group: dist.ProcessGroup,
+        nodes: Sequence[int],
+        peers: Iterable[int],
+        links: Meters,
+        cadence: Cadence = REQUEST_AND_REPLY,
     ) -> None:
         watch_connections(group)  # tunes and measures the group's TCP sockets
         self._group = group
@@ -58,11 +76,16 @@ class Channels:
         timeout = get_timeout(group)
         self._timeout_s = timeout.total_seconds()
         self._endpoints = {peer: Endpoint(group, nodes.index(peer)) for peer in peers}
-        self._inboxes = {peer: Inbox(endpoint, 2 * timeout) for peer, endpoint in self._endpoints.items()}
-        self._outboxes = {peer: Outbox(endpoint) for peer, endpoint in self._endpoints.items()}
+        self._inboxes = {
+            peer: Inbox(endpoint, 2 * timeout, cadence.window) for peer, endpoint in self._endpoints.items()
+        }
+        self._outboxes = {
+            peer: Outbox(endpoint, cadence.window) for peer, endpoint in self._endpoints.items()
+        }
         self._probers = {peer: Prober(endpoint) for peer, endpoint in self._endpoints.items()}
         self._stopwatches = {
-            peer: Stopwatch(endpoint, len(nodes)) for peer, endpoint in self._endpoints.items()
+            peer: Stopwatch(endpoint, len(nodes), cadence.timing_period)
+            for peer, endpoint in self._endpoints.items()
         }
         self._next_checks_s = dict.fromkeys(self._endpoints, 0.0)  # whether a silent peer is connected
         self._closed = threading.Event()
@@ -140,6 +163,13 @@ class Channels:
     def get_speedup(self, peer: int) -> float:
         """Returns how many times faster than its meter the link from ``peer`` may be on a busy machine."""
         return self._stopwatches[peer].speedup
+
+    def get_clock_offset_s(self, peer: int) -> float | None:
+        """Returns the delay from ``peer`` plus the lead of this node's clock.
+
+        The sum of both ends' results is the round trip.
+        """
+        return self._stopwatches[peer].clock_offset_s
 
     def close(self) -> None:
         """Closes the group's connections, which ends the threads that wait for them."""

@@ -20,7 +20,6 @@ MAX_NBYTES = 1 << 30
 _FIRST_CAPACITY = 1 << 18
 _FIRST_TAG = 17
 _REST_TAG = 18
-_AHEAD = 3  # posted receives: a GAN's feedback, gossip and next call leave without waiting for each other
 _MAX_UNREAD = 5  # messages of a peer that are kept until they are read
 _LENGTH_NBYTES = 8
 _END_MARK = b"\x01"
@@ -28,11 +27,11 @@ _FRAMING_NBYTES = _LENGTH_NBYTES + len(_END_MARK)
 
 
 class Outbox:
-    """The sending end."""
+    """The sending end; ``window`` is that of the peer's `Inbox`."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: Endpoint, window: int) -> None:
         self._endpoint = endpoint
-        self._capacities = deque([_FIRST_CAPACITY] * _AHEAD)  # of the receives that the peer has posted
+        self._capacities = deque([_FIRST_CAPACITY] * window)  # of the receives that the peer has posted
 
     @property
     def capacity(self) -> int:
@@ -67,9 +66,12 @@ class _PostedFrame:
 
 
 class Inbox:
-    """The receiving end. Any thread may use it. ``timeout`` limits a wait that nothing wakes."""
+    """The receiving end. Any thread may use it. ``timeout`` limits a wait that nothing wakes.
 
-    def __init__(self, endpoint: Endpoint, timeout: timedelta) -> None:
+    It keeps ``window`` receives posted, so that as many messages can leave without waiting for each other.
+    """
+
+    def __init__(self, endpoint: Endpoint, timeout: timedelta, window: int) -> None:
         self.messages: deque[bytes] = deque()
         self.error: Exception | None = None
         """What has ended the stream after `messages`."""
@@ -80,7 +82,7 @@ class Inbox:
         self._frames: deque[_PostedFrame] = deque()
         self._awaited_transfer: Transfer | None = None
         try:
-            for _ in range(_AHEAD):
+            for _ in range(window):
                 self._expect_message(Slot(_FRAMING_NBYTES + self._capacity))
         except RuntimeError as error:
             self.error = error

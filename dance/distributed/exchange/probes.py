@@ -121,9 +121,10 @@ class Prober:
 class Stopwatch:
     """The receiver's side."""
 
-    def __init__(self, endpoint: Endpoint, num_nodes: int) -> None:
+    def __init__(self, endpoint: Endpoint, num_nodes: int, period: int = 1) -> None:
         self.timings: deque[Timing] = deque()
-        self._period = 1 if num_nodes <= _SMALL_GROUP else _PERIOD_MESSAGES
+        self.clock_offset_s: float | None = None
+        self._period = period if num_nodes <= _SMALL_GROUP else _PERIOD_MESSAGES
         self._seconds_per_byte = 0.0
         self._offsets_s: deque[float] = deque(maxlen=_OFFSET_PROBES)  # arrival minus the sender's clock
         self._filter = DelayFilter()
@@ -162,7 +163,8 @@ class Stopwatch:
             self._endpoint.wait_for_spread_nbytes(spread_nbytes)
             end_s = time.monotonic()
             self._offsets_s.append(seen_s - 1e-9 * sent_ns)
-            lateness_s = self._offsets_s[-1] - min(self._offsets_s)
+            self.clock_offset_s = min(self._offsets_s)
+            lateness_s = self._offsets_s[-1] - self.clock_offset_s
             self._delays_s.append(lateness_s + 1e-9 * (posted_ns - sent_ns))
             self._record(Timing(num_bytes, end_s - seen_s + lateness_s))
             self._num_untimed = 0

@@ -62,6 +62,7 @@ def attach(
     d_optimizer: Optimizer | Sequence[Optimizer],
     *,
     method: MethodName = "auto",
+    pipeline: int | Literal["auto"] | None = None,
     layout: Layout | None = None,
     codec: Setting = "auto",
     every: int | None = None,
@@ -90,6 +91,9 @@ def attach(
         method: "auto" chooses rules that suit the layout, the networks and their noise. "ac-gan" is the
             published algorithm, which is model parallel. "synchronous" is data parallel, and each optimizer
             steps on the mean gradient of all sites. One line in the log says what the method does.
+        pipeline: Lets "ac-gan" request samples ahead, so that sites, links and the G-Node work at the same
+            time. It is the lag in steps, from 0 to 16, or "auto" for the least lag that pays on the measured
+            links. The script must loop over `AttachedGan.samples`.
         layout: "model-parallel", the default: rank 0 is the G-Node, which alone holds the generator. The
             other ranks are sites, which get samples, return their gradients, and share their discriminators.
             "data-parallel": every rank with data trains a whole GAN, and local SGD averages them.
@@ -141,7 +145,7 @@ def attach(
     """
     generators = arguments.make_model_set("generator", generator, g_optimizer)
     discriminators = arguments.make_model_set("discriminator", discriminator, d_optimizer)
-    spec = make_spec(method)
+    spec = make_spec(method, is_pipelined=pipeline is not None)
     layout = spec.choose_layout(layout)
     arguments.check_no_sync_batch_norm("generator", generators, spec.sync_batch_norm_remedy)
     arguments.check_no_sync_batch_norm("discriminator", discriminators, spec.sync_batch_norm_remedy)
@@ -154,6 +158,7 @@ def attach(
         name=method,
         layout=layout,
         resolve=spec.resolve,
+        pipeline=pipeline,
         every=every,
         has_extra_steps=extra_steps > 0,
         batch_norm="all-sites" if batch_norm == "all-nodes" else batch_norm,
@@ -208,6 +213,7 @@ def attach(
         layout,
         weight,
         spec=spec,
+        generator=generators.modules[0],
         watch=builder.make_watch(role),
         lengths=lengths,
         checkpoints=builder.checkpoints,

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import atexit
 import sys
-from collections.abc import Generator, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence, Sized
+from contextlib import closing
 from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, cast
 from weakref import WeakSet
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -25,6 +27,7 @@ from dance.gan.attached.base.arguments import find_averaged_optimizer
 from dance.gan.attached.base.model_set import ModelState
 from dance.gan.attached.base.rng import RandomState, get_random_state, set_random_state
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
+from dance.gan.attached.base.sampler import Sampler
 from dance.gan.attached.batches import Batches, LoaderLengths
 from dance.gan.attached.cluster.attendance import Attendance
 from dance.gan.attached.diagnostics.advice import log_method_change
@@ -82,6 +85,7 @@ class AttachedGan:
         weight: float | str,
         *,
         spec: MethodSpec | None = None,
+        generator: nn.Module | None = None,
         watch: ScriptWatch | None = None,
         lengths: LoaderLengths | None = None,
         checkpoints: Checkpoints | None = None,
@@ -92,6 +96,8 @@ class AttachedGan:
         self.rank = rank
         role.sectors.rank = rank
         self._role = role
+        self._generator = role.models.modules[0] if generator is None else generator
+        self._inputs: object = None
         self._spec = spec or make_spec(role.choice.name)
         self._progress = role.progress
         self._layout = layout
@@ -201,10 +207,59 @@ class AttachedGan:
             ValueError: The sites were resumed but the G-Node was not, or the only process has no loader.
         """
         length = 0 if loader is None else _get_length(loader)
+        return Batches(self._run_epoch(loader, length, None), self._publish_length(loader, length))
+
+    def samples(
+        self,
+        loader: Iterable[_T] | None,
+        inputs: Callable[[_T], object],
+        *,
+        autocast: torch.dtype | None = None,
+    ) -> Batches[tuple[_T, Any]]:
+        """Yields the batches of one epoch as `batches` does, each with the generator's output for it.
+
+        With a ``pipeline``, it reads the loader and calls ``inputs`` some steps ahead, so neither may reuse
+        the memory of its earlier results. Otherwise it just calls the generator, or the first one of a list.
+
+        Args:
+            loader: This site's batches, with or without a length; None at a rank without data.
+            inputs: Takes a batch, and returns the generator's arguments, such as noise, labels or images: one
+                tensor, a tuple of positional arguments, or a dict of keyword arguments.
+            autocast: The dtype of `torch.autocast` for the generator, which runs before the loop's body.
+
+        Raises:
+            PeerError: A rank was lost, and the run cannot continue without it.
+            ValueError: ``inputs`` is no function, or ``autocast`` no dtype of 16 bits.
+
+        Example::
+
+            for real, fake in gan.samples(loader, inputs=lambda real: gan.randn(len(real), 64)):
+                ...  # the usual step, without its call of the generator
+        """
+        sampler = Sampler(self._generator, inputs, autocast)
+        length = 0 if loader is None else _get_length(loader)
+        batches = self._run_epoch(loader, length, sampler)
+        return Batches(self._add_samples(batches, sampler), self._publish_length(loader, length))
+
+    @property
+    def inputs(self) -> Any:
+        """What the function ``inputs`` of `samples` has returned for this batch, such as random labels."""
+        return self._inputs
+
+    def _add_samples(
+        self, batches: Generator[_T, None, None], sampler: Sampler
+    ) -> Generator[tuple[_T, object], None, None]:
+        with closing(batches):
+            for batch in batches:
+                self._inputs, fake = self._role.draw(sampler, batch)
+                yield batch, fake
+
+    def _publish_length(self, loader: Iterable[object] | None, length: int | None) -> Callable[[], int]:
+        """Tells the other ranks the length of ``loader``, and returns the function that finds the epoch's."""
         num_batches = self._loop.batch_counts.find(loader, length).length
         if self._lengths is not None and not self._is_closed:
             self._lengths.publish(self._loop.epoch, num_batches if self._role.takes_data else 0)
-        return Batches(self._run_epoch(loader, length), partial(self._count_batches, num_batches))
+        return partial(self._count_batches, num_batches)
 
     def _count_batches(self, length: int | None) -> int:
         """Returns the length of the longest loader of any rank, given the ``length`` of this rank's.
@@ -221,7 +276,9 @@ class AttachedGan:
             self._epoch_lengths = {key: self._lengths.find_longest(self._role.stats()["nodes"])}
         return self._epoch_lengths[key]
 
-    def _run_epoch(self, loader: Iterable[_T] | None, length: int | None) -> Generator[_T, None, None]:
+    def _run_epoch(
+        self, loader: Iterable[_T] | None, length: int | None, sampler: Sampler | None
+    ) -> Generator[_T, None, None]:
         """Yields the batches of an epoch, and checks that the script uses them properly."""
         if self._is_closed:
             raise ValueError(
@@ -242,6 +299,7 @@ class AttachedGan:
         if self._must_read_epoch:
             warn_about_repeated_epochs(self.epoch)
         self._has_stepped = False
+        self._role.use_sampler(sampler)
         yield from self._loop.run(loader, length, self._compute_weight(loader, length))
         if self._checkpoints is not None and self.has_data and not self._has_stepped:
             warn_about_idle_loop()
@@ -421,6 +479,7 @@ class AttachedGan:
             ``links``: for each peer, the estimated ``mbps`` towards it and the ``codecs``. The data parallel
             layout adds ``skew``, once it is measured. ``link_mbps``, ``link_is_lower_bound``,
             ``round_trip_s`` and ``packet_loss`` describe the connections to other machines, or are None.
+            A ``pipeline`` adds its present ``lag`` and ``gossip_every``, and at rank 0 ``site_wait_s``.
         """
         return {
             "method": self._role.method.to_dict(),

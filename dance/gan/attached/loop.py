@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from dance.errors import PeerError, RunEndedError
-from dance.gan.attached.base.loaders import BatchCounts, EpochReader, Marker
+from dance.gan.attached.base.loaders import BatchCounts, BatchSource, EpochReader, Marker
 from dance.gan.attached.base.role import LOG, Position, Role
 from dance.gan.attached.continued_loader import ContinuedLoader
 from dance.gan.attached.diagnostics.habits import COUNT_STEPS
@@ -76,7 +76,8 @@ class Loop:
             until_step = self._begin_epoch(count.length, weight)
             if until_step is not None:
                 loader = self._continue_loader(loader, count.length)
-                yield from self._run_epoch(EpochReader(loader, count), count.length, until_step)
+                reader = self._role.wrap_reader(EpochReader(loader, count), until_step)
+                yield from self._run_epoch(reader, count.length, until_step)
             self._role.raise_failure()
         except (Exception, KeyboardInterrupt):
             self.save_networks()
@@ -130,7 +131,7 @@ class Loop:
             )
 
     def _run_epoch(
-        self, reader: EpochReader[_T], length: int | None, until_step: int
+        self, reader: BatchSource[_T], length: int | None, until_step: int
     ) -> Generator[_T, None, None]:
         """Yields batches until every rank has reached ``until_step`` and has read its whole loader."""
         progress = self._progress

@@ -33,9 +33,13 @@ class LabelCounts:
     counts: dict[int, int]
 
 
+def needs_more_labels(labels: LabelCounts) -> bool:
+    return labels.calls < (_MAX_CALLS if labels.counts else _TRIAL_CALLS)
+
+
 def count_labels(earlier: LabelCounts, inputs: Sequence[Tensor]) -> LabelCounts:
     """Returns the counts after one more call with these tensors, until there are enough."""
-    if earlier.calls >= (_MAX_CALLS if earlier.counts else _TRIAL_CALLS):
+    if not needs_more_labels(earlier):
         return earlier
     batches = [batch for batch in inputs if _holds_vectors(batch)][:_MAX_INPUTS]
     counts = Counter(earlier.counts)

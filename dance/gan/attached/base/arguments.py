@@ -19,6 +19,7 @@ from dance.gan.attached.base.codecs import Codecs
 from dance.gan.attached.base.model_set import ModelSet, list_head_norms
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
 from dance.gan.attached.base.rules import (
+    MAX_LAG,
     MEAN_CODEC,
     Choice,
     Layout,
@@ -31,8 +32,8 @@ from dance.gan.attached.base.sector_marks import SectorKind
 _ARGUMENT_ORDER = "the order is attach(generator, discriminator, g_optimizer, d_optimizer)"
 _COMPARISON_NUMEL = 1 << 16  # at which the sizes of codecs are compared
 _T = TypeVar("_T")
-# Checkpoints of version 0.6 and earlier lack these settings.
-LATER_SETTINGS = {"method": "auto", "batch_norm": "auto", "without": ""}
+# Checkpoints of earlier versions lack these settings.
+LATER_SETTINGS = {"method": "auto", "batch_norm": "auto", "without": "", "pipeline": None}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,13 +70,15 @@ class Options:
     @property
     def steps_per_round(self) -> int:
         """The steps between two exchanges of all ranks, unless ``every`` sets those of the discriminators."""
-        if self.is_model_parallel:
+        if self.is_model_parallel and self.choice.pipeline is None:
             return self.every or 1
         return self.method.every
 
     @property
     def max_lead_steps(self) -> int:
         """The steps by which a rank of the same run may be ahead of the others."""
+        if self.choice.pipeline is not None:
+            return MAX_LAG + 1
         return self.steps_per_round + (self.extra_steps if self.is_model_parallel else 0)
 
 
@@ -87,6 +90,7 @@ def describe_settings(options: Options, models: ModelSet) -> dict[str, object]:
     choice = options.choice
     settings: dict[str, object] = {
         "method": choice.name,
+        "pipeline": choice.pipeline,
         "layout": choice.layout,
         "batch_norm": choice.batch_norm,
         "without": " ".join(sorted(choice.without)),

@@ -7,10 +7,11 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sized
 from enum import Enum, auto
 from operator import length_hint
-from typing import Generic, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 _MAX_SURPLUS = 32  # a loader that exceeds its length by so many batches may be endless
 _T = TypeVar("_T")
+_T_co = TypeVar("_T_co", covariant=True)
 
 
 class Marker(Enum):
@@ -72,6 +73,14 @@ class BatchCounts:
         for key, length in state.items():
             self._counts[key] = BatchCount(length)
             self._counts[key].must_find_end = True
+
+
+class BatchSource(Protocol[_T_co]):
+    """Where the loop over batches takes them from; `EpochReader` explains the methods."""
+
+    def check_done(self, *, is_at_planned_end: bool) -> bool: ...
+
+    def read(self) -> _T_co | Marker: ...
 
 
 class EpochReader(Generic[_T]):

@@ -6,19 +6,22 @@ import logging
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from dance.batch_norm import AllSitesNorm
+from dance.gan.attached.base.loaders import BatchSource
 from dance.gan.attached.base.model_set import ModelSet, ModelState
 from dance.gan.attached.base.rules import Choice, Method, resolve_method, resolve_unshared
+from dance.gan.attached.base.sampler import Draw, Sampler
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.noise.sectors import Sectors
 
 LOG = logging.getLogger("dance.gan")
 MAIN_RANK = 0
+_T = TypeVar("_T")
 # Two remedies that many error messages end with.
 USE_DATA_PARALLEL = (
     'pass method="synchronous" or layout="data-parallel" to attach, which keep a whole GAN at every site'
@@ -131,6 +134,21 @@ class Role:
 
     def share_objects(self, objects: Mapping[str, object]) -> None:
         """Takes the objects that the script has registered, in case a site that joins should copy them."""
+
+    def use_sampler(self, sampler: Sampler | None) -> None:
+        """Learns how the next epoch gets its samples; with None the script calls its generator itself."""
+
+    def wrap_reader(self, reader: BatchSource[_T], until_step: int) -> BatchSource[_T]:
+        """Returns the source of this epoch's batches. A role that reads ahead puts its own in between."""
+        return reader
+
+    def draw(self, sampler: Sampler, batch: object) -> Draw:
+        """Returns the generated samples for the current ``batch``."""
+        return sampler.draw(batch)
+
+    def describe_choices(self) -> list[str]:
+        """Returns phrases for the progress line: what this role has chosen beside the codecs."""
+        return []
 
     def begin_epoch(self, length: int, weight: float) -> int | None:
         """Begins an epoch with a loader of at least ``length`` batches; ``weight`` is 0 without data.

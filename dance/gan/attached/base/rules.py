@@ -24,6 +24,7 @@ Rule: TypeAlias = Literal[
 ]
 
 AVERAGE_EVERY = 10  # steps between two means, or two rounds of local SGD, by default
+MAX_LAG = 16  # of a pipeline, in steps
 MOMENT_ROUNDS = 5  # between two means of the second moments, which change slowly
 # The default for changes, since one bit delivers them too late. No mean is coarser: it has no residual.
 MEAN_CODEC = Eden(bits=3)
@@ -42,6 +43,7 @@ class Choice:
     layout: Layout
     resolve: Callable[[Choice, History], Method]  # `MethodSpec.resolve`
     advises_noise: bool = False  # whether to recommend `gan.randn`
+    pipeline: int | Literal["auto"] | None = None
     every: int | None = None
     has_extra_steps: bool = False
     batch_norm: BatchNormSetting = "auto"

@@ -28,6 +28,10 @@ class RankStats(_CommonStats, total=False):
     bytes_received: int
     messages_sent: int
     links: dict[int, LinkStats]
+    # With a pipeline:
+    lag: int
+    gossip_every: int  # the steps in which each weight of a discriminator is gossiped once
+    site_wait_s: dict[int, float]  # at rank 0, the ``wait_s`` of each site
     # The synchronous method:
     rounds: int  # all-reduces, each of which waits for the other sites
     # The data parallel layout:

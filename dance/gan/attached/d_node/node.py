@@ -14,10 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypedDict, TypeVar, cast
+from typing import NoReturn, TypeVar, cast
 from weakref import WeakSet
 
-import torch
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
@@ -27,11 +26,10 @@ from dance.errors import PeerError
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.arguments import Options
 from dance.gan.attached.base.model_set import ModelSet, ModelState
-from dance.gan.attached.base.modes import Hyperparameters, drop_params, set_hyperparameters
 from dance.gan.attached.base.role import LOG, MAIN_RANK, USE_DATA_PARALLEL, Progress, Role
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import Cluster, SiteStatus, check_main_is_present
-from dance.gan.attached.d_node.remote_generator import RemoteGenerator
+from dance.gan.attached.d_node.remote_generator import GeneratorState, RemoteGenerator
 from dance.gan.attached.diagnostics.advice import hash_random_state
 from dance.gan.attached.diagnostics.stalls import refuse_collectives
 from dance.gan.attached.links.peer_links import Links
@@ -64,20 +62,13 @@ _SITES_IN_LOOP: WeakSet[DNode] = WeakSet()
 _T = TypeVar("_T")
 
 
-class _GeneratorState(TypedDict):
-    """The part of the generator's optimizer that lives at a site."""
-
-    groups: Hyperparameters
-    steps: int
-
-
 class DNodeState(ModelState):
     """The saved state of a `DNode`."""
 
     gossip: GossipState | None
     mean: MeanState | None  # missing before version 0.6
     norms: NormState | None  # missing before version 0.7
-    generator: _GeneratorState
+    generator: GeneratorState
 
 
 class Aggregation:
@@ -113,9 +104,8 @@ class DNode(Role):
         self._discriminator = discriminator
         self._cluster = cluster
         self._links = links
-        self._g_optimizer = generator.optimizers[0]
         self._generator = self._generator_class(
-            generator.modules[0], self._g_optimizer, self, self.sectors, options.noise_only
+            generator.modules[0], generator.optimizers[0], self, self.sectors, options.noise_only
         )
         self.sharing = SharedDiscriminator(discriminator, links, options, self.sectors)
         self.norm = self.sharing.norms.offsets
@@ -407,13 +397,7 @@ class DNode(Role):
         return decode_answer(bool, answer)
 
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
-        """Refuses an optimizer that the script steps in its loop, but has not passed to `attach`."""
-        raise RuntimeError(
-            f"attach: this site steps a third optimizer ({type(optimizer).__name__}), whose parameters "
-            "nobody shares. If it trains another discriminator, pass attach lists of discriminators and of "
-            "their optimizers. If it trains a second generator or an encoder, list that with the generator, "
-            f"and {USE_DATA_PARALLEL}"
-        )
+        refuse_third_optimizer(optimizer)
 
     def status(self) -> SiteStatus:
         """Returns this site's step, which all ranks compare when a new group forms."""
@@ -458,16 +442,12 @@ class DNode(Role):
 
     def state_dict(self) -> DNodeState:
         """Returns the state of the local networks and of gossip, and the generator's hyperparameters."""
-        groups = [drop_params(group) for group in self._g_optimizer.param_groups]
-        generator_state = _GeneratorState(
-            groups=trees.map_tensors(torch.clone, groups), steps=self._generator.gradients.steps
-        )
         return {
             **super().state_dict(),
             "gossip": self.sharing.gossip.state_dict(),
             "mean": None if self.sharing.mean is None else self.sharing.mean.state_dict(),
             "norms": self.sharing.norms.state_dict(),
-            "generator": generator_state,
+            "generator": self._generator.state_dict(),
         }
 
     def load_state_dict(self, state: ModelState) -> None:
@@ -476,8 +456,7 @@ class DNode(Role):
         self.models.load_state_dict(
             site_state, load_weights=self.sharing.needs_saved_weights or not self.has_joined
         )
-        set_hyperparameters(self._g_optimizer, site_state["generator"]["groups"])
-        self._generator.gradients.steps = site_state["generator"]["steps"]
+        self._generator.load_state_dict(site_state["generator"])
         if not self.has_joined:
             self.sharing.load_states(site_state["gossip"], site_state.get("mean"))
             self.sharing.norms.load_state_dict(site_state.get("norms"))
@@ -500,3 +479,13 @@ class DNode(Role):
                 self._exchange(Close())
         self._links.close()
         self._cluster.close(finished=not failed and not is_awaited)
+
+
+def refuse_third_optimizer(optimizer: Optimizer) -> NoReturn:
+    """Refuses an optimizer that the script steps in its loop, but has not passed to `attach`."""
+    raise RuntimeError(
+        f"attach: this site steps a third optimizer ({type(optimizer).__name__}), whose parameters "
+        "nobody shares. If it trains another discriminator, pass attach lists of discriminators and of "
+        "their optimizers. If it trains a second generator or an encoder, list that with the generator, "
+        f"and {USE_DATA_PARALLEL}"
+    )

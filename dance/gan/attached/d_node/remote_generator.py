@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from types import MethodType
-from typing import Any
+from typing import Any, TypedDict
 from weakref import WeakValueDictionary
 
 import torch
@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 
 from dance.base.patching import PatchSet
 from dance.gan.attached.base import trees
-from dance.gan.attached.base.modes import CallModes, Modes
+from dance.gan.attached.base.modes import CallModes, Hyperparameters, Modes, drop_params, set_hyperparameters
 from dance.gan.attached.base.rng import (
     RandomState,
     find_advanced_generators,
@@ -40,6 +40,13 @@ from dance.gan.attached.protocol.requests import (
     RequestQueue,
 )
 from dance.gan.noise.sectors import Sectors
+
+
+class GeneratorState(TypedDict):
+    """The part of the generator's optimizer that lives at a site."""
+
+    groups: Hyperparameters
+    steps: int
 
 
 @dataclass(frozen=True)
@@ -166,6 +173,10 @@ class RemoteGenerator:
         """Returns the numbers of the calls whose outputs the script can still backpropagate through."""
         return set(self._graphs)
 
+    def get_trainable_calls(self) -> list[int]:
+        """Returns the live calls that no step of the optimizer has outdated."""
+        return [number for number, graph in self._graphs.items() if graph.steps == self.gradients.steps]
+
     def start_batch(self) -> None:
         """Takes the calls of the last batch as the forecast for this one, and drops unused replies."""
         self._last_batch_specs = self._batch_specs
@@ -178,6 +189,14 @@ class RemoteGenerator:
         self._batch_specs = []
         self._prefetched_replies = []
 
+    def state_dict(self) -> GeneratorState:
+        groups = [drop_params(group) for group in self._optimizer.param_groups]
+        return GeneratorState(groups=trees.map_tensors(torch.clone, groups), steps=self.gradients.steps)
+
+    def load_state_dict(self, state: GeneratorState) -> None:
+        set_hyperparameters(self._optimizer, state["groups"])
+        self.gradients.steps = state["steps"]
+
     def _read_modes(self) -> CallModes:
         """Returns the modes for the next call. The generator of rank 0 overrides this."""
         return self._modes.read()
@@ -186,13 +205,7 @@ class RemoteGenerator:
         """Runs a call of ``generator.forward`` at the G-Node, and returns a differentiable output."""
         self.gradients.end_backward_pass()  # feedback after this call belongs to a new backward pass
         inputs = (list(args), kwargs)
-        try:
-            input_tensors = trees.list_tensors(inputs)
-        except ValueError as error:
-            raise RuntimeError(
-                f"attach: the generator got {error}, which cannot travel to the G-Node; pass tensors, "
-                f"numbers and strings in lists, tuples, dicts or dataclasses, or {USE_DATA_PARALLEL}"
-            ) from None
+        input_tensors = _list_input_tensors(inputs)
         modes = self._read_modes()
         if self._noise_only and not self._requests.is_exact:
             reply = self._fetch_from_noise(modes, inputs)
@@ -202,6 +215,26 @@ class RemoteGenerator:
         if modes.is_grad_enabled:
             differentiable_inputs = [tensor for tensor in input_tensors if tensor.requires_grad]
         return self._connect_to_autograd(reply, differentiable_inputs)
+
+    def make_call(self, inputs: Inputs) -> Call:
+        """Returns a request with the present modes, for a caller that sends it and later calls `adopt`."""
+        _list_input_tensors(inputs)
+        return Call(next(self._call_numbers), self._read_modes(), None, inputs)
+
+    def adopt(self, call: Call, result: CallResult) -> object:
+        """Returns the differentiable output of ``call``, as if the script had made that call just now."""
+        self.gradients.end_backward_pass()
+        graph = self._make_graph(call.number, call.modes)
+        differentiable_inputs = [tensor for tensor in trees.list_tensors(call.inputs) if tensor.requires_grad]
+        return self._connect_to_autograd(_Reply(graph, result), differentiable_inputs)
+
+    def _make_graph(self, number: int, modes: CallModes) -> RemoteGraph:
+        trainable_indices = [
+            index for index, requires_grad in enumerate(modes.requires_grad) if requires_grad
+        ]
+        graph = RemoteGraph(number, trainable_indices, self.gradients.steps)
+        self._graphs[number] = graph
+        return graph
 
     def _connect_to_autograd(self, reply: _Reply, differentiable_inputs: list[Tensor]) -> object:
         """Returns the output of a call, with tensors whose gradients become feedback."""
@@ -258,12 +291,7 @@ class RemoteGenerator:
         requests = []
         for modes, inputs in calls:
             number = next(self._call_numbers)
-            trainable_indices = [
-                index for index, requires_grad in enumerate(modes.requires_grad) if requires_grad
-            ]
-            graph = RemoteGraph(number, trainable_indices, self.gradients.steps)
-            self._graphs[number] = graph
-            graphs.append(graph)
+            graphs.append(self._make_graph(number, modes))
             requests.append(Call(number, modes, state, inputs))
         results = self._requests.ask(CallResult, *requests)
         if state is not None and results[0].random_state is not None:
@@ -285,6 +313,16 @@ class RemoteGenerator:
         names = find_advanced_generators(lent_state, new_state)
         self._used_rngs = names.union(self._used_rngs or ())
         set_random_state({name: new_state[name] for name in names}, self.device)
+
+
+def _list_input_tensors(inputs: Inputs) -> list[Tensor]:
+    try:
+        return trees.list_tensors(inputs)
+    except ValueError as error:
+        raise RuntimeError(
+            f"attach: the generator got {error}, which cannot travel to the G-Node; pass tensors, "
+            f"numbers and strings in lists, tuples, dicts or dataclasses, or {USE_DATA_PARALLEL}"
+        ) from None
 
 
 def _get_noise(inputs: Inputs) -> Tensor:

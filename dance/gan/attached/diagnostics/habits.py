@@ -66,15 +66,21 @@ class InputWatch:
         """
         if len(args) == 1 and not kwargs and not self.has_seen_noise:
             self.has_seen_noise = any(map(_looks_like_noise, find_tensors(args)))
-        for argument in find_tensors((args, kwargs)):
-            if any(_is_taken_from(argument, data) for data in self._batch_tensors):
-                self._hook.remove()
-                warnings.warn(
-                    f"attach: the generator's input of shape {tuple(argument.shape)} is this site's data, "
-                    f"and is about to travel to rank 0. To keep it here, {USE_DATA_PARALLEL}",
-                    stacklevel=5,
-                )
-                return
+        if warn_if_data_travels((args, kwargs), self._batch_tensors):
+            self._hook.remove()
+
+
+def warn_if_data_travels(inputs: object, batch: object) -> bool:
+    """Warns if one of the generator's ``inputs`` comes from ``batch``, and returns whether so."""
+    for argument in find_tensors(inputs):
+        if any(_is_taken_from(argument, data) for data in find_tensors(batch)):
+            warnings.warn(
+                f"attach: the generator's input of shape {tuple(argument.shape)} is this site's data, "
+                f"and is about to travel to rank 0. To keep it here, {USE_DATA_PARALLEL}",
+                stacklevel=6,
+            )
+            return True
+    return False
 
 
 class ParameterWatch:
@@ -226,5 +232,13 @@ def warn_about_idle_loop() -> None:
     warnings.warn(
         "attach: this loop over gan.batches has trained nothing, but counts in gan.epoch, so a resumed run "
         "would end early; loop over a validation loader directly",
+        stacklevel=4,
+    )
+
+
+def warn_about_unused_loader() -> None:
+    warnings.warn(
+        "attach: rank 0 is the G-Node, and does not train on its loader; pass main_has_data=True to "
+        "attach, or pass None there",
         stacklevel=4,
     )

@@ -42,6 +42,7 @@ class Report:
         rate = (step - self._last_line_step) / (now_s - self._last_line_s)
         parts = [f"step {step}", f"{rate:.2f} steps per second", f"{_format_bytes(stats['bytes_sent'])} sent"]
         parts += [f"{kind} in {codec}" for kind, codec in stats["codecs"].items()]
+        parts += self._role.describe_choices()
         slowest_site = self._find_slowest_site(stats["nodes"])
         if slowest_site is not None:
             parts.append(f"slowest site: {slowest_site}")
@@ -70,12 +71,13 @@ class Report:
         self._log_method()
         stats = self._role.stats()
         LOG.warning(
-            "dance.gan: in total %d steps in %.0f s; rank 0 sent %s (%s without compression)%s",
+            "dance.gan: in total %d steps in %.0f s; rank 0 sent %s (%s without compression)%s%s",
             self._role.progress.step - self._first_step,
             time.monotonic() - self._start_s,
             _format_bytes(stats["bytes_sent"]),
             _format_bytes(stats["raw_bytes"]),
             _format_shares(step_shares, steps),
+            "".join(f"; {phrase}" for phrase in self._role.describe_choices()),
         )
 
 

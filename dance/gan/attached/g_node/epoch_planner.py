@@ -14,14 +14,14 @@ from dance.gan.attached.protocol.requests import Begin, Done, EpochPlan
 class EpochPlanner:
     """Answers the sites' `Begin` and `Done`, and moves the progress of ``g_node`` if they are ahead."""
 
-    def __init__(self, g_node: Role, schedule: TurnOrder, division: DivisionHub) -> None:
+    def __init__(self, g_node: Role, turns: TurnOrder, division: DivisionHub) -> None:
         self.loader_lengths: dict[int, int] = {}
         self.until_step: int | None = None
         """The epoch lasts at least so long; None between epochs."""
         self.ended_epochs = 0
         """That the sites have been told are over."""
         self._g_node = g_node
-        self._turns = schedule
+        self._turns = turns
         self._division = division
 
     def plan(self, requests: Mapping[int, Begin], epochs: Mapping[int, int], num_sites: int) -> EpochPlan:
@@ -74,9 +74,12 @@ class EpochPlanner:
         if len(done_sites) < num_sites:
             return False
         self._turns.paces.check_epoch_length(self._turns.count_batches(done_sites))
+        self.end()
+        return True
+
+    def end(self) -> None:
         self.ended_epochs += 1
         self.until_step = None
-        return True
 
 
 def _describe_mismatch(points: Mapping[int, EpochAndStep]) -> str:

@@ -141,6 +141,12 @@ class ServedGenerator:
                 getattr(grad, method)(*arguments)  # checked on receipt against `requests.CHANGES`
 
     def step(self, requests: Mapping[int, Step], loader_lengths: Mapping[int, int]) -> None:
+        """Steps the optimizer, and frees the graphs that the step has outdated."""
+        self.step_optimizer(requests, loader_lengths)
+        for site in list(requests if self._keeps_graphs else self._outputs):
+            self._outputs[site].clear()
+
+    def step_optimizer(self, requests: Mapping[int, Step], loader_lengths: Mapping[int, int]) -> None:
         """Steps with the learning rates of the site with the longest loader, whose length is an epoch's.
 
         Among equals, the site whose schedulers have run longest decides.
@@ -158,8 +164,6 @@ class ServedGenerator:
             if index not in parameters_with_grad:
                 parameter.grad = None
         self._optimizer.step()
-        for site in list(requests if self._keeps_graphs else self._outputs):
-            self._outputs[site].clear()
 
 
 def _copy_modules(generator: nn.Module) -> nn.Module:

@@ -12,7 +12,6 @@ When a rank is lost or joins, `Cluster` forms a new process group, calls `GNode.
 from __future__ import annotations
 
 import time
-import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -29,6 +28,7 @@ from dance.gan.attached.base.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, Progres
 from dance.gan.attached.base.stats import RankStats
 from dance.gan.attached.cluster.groups import Cluster, MainStatus, check_main_is_present
 from dance.gan.attached.diagnostics.advice import TrafficComparison, log_skipped_gossip
+from dance.gan.attached.diagnostics.habits import warn_about_unused_loader
 from dance.gan.attached.g_node.epoch_planner import EpochPlanner
 from dance.gan.attached.g_node.forward import JoiningState
 from dance.gan.attached.g_node.generator import ServedGenerator
@@ -132,11 +132,7 @@ class GNode(Role):
         A ``weight`` above 0 shows that the script has passed a loader.
         """
         if weight:
-            warnings.warn(
-                "attach: rank 0 is the G-Node, and does not train on its loader; pass main_has_data=True to "
-                "attach, or pass None there",
-                stacklevel=3,
-            )
+            warn_about_unused_loader()
         if self.is_behind_run:  # the sites have already ended this epoch
             return
         self._epochs.ended_epochs = self.progress.epoch

@@ -26,7 +26,7 @@ class Standby:
     ``serve`` must not wait for a message. During a long pause, ``check_stall`` is called instead.
     """
 
-    def __init__(self, serve: Callable[[], None], check_stall: Callable[[], None]) -> None:
+    def __init__(self, serve: Callable[[], None], check_stall: Callable[[], None] = lambda: None) -> None:
         self._check_stall = check_stall
         self._serve = serve
         self._lock = threading.RLock()

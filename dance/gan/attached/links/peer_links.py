@@ -21,9 +21,10 @@ from typing import cast
 import torch
 from torch.distributed import ProcessGroup
 
+from dance.bandwidth import LinkEstimate
 from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
-from dance.distributed.exchange import Channels, Meters, Traffic
+from dance.distributed.exchange import REQUEST_AND_REPLY, Cadence, Channels, Meters, Traffic
 from dance.errors import PeerError
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.codecs import Codecs
@@ -33,7 +34,7 @@ from dance.gan.attached.links import tensors, wire
 from dance.gan.attached.links.link_report import LinkReport
 from dance.gan.attached.links.tensor_batches import Leaf, decode_in_core, encode_all
 
-_MAX_UNREAD = 8
+_SPARE_UNREAD = 5  # messages of a peer that are accepted beyond the window
 _TIMED_STEPS = 9  # the duration of a step is the median of so many
 _CHOICE_STEPS = 64  # a codec is chosen anew after so many steps, or when a receiver reports on its link
 _LastPart = tuple[bool, list[float] | None]
@@ -62,8 +63,15 @@ class Links:
     """
 
     def __init__(
-        self, node: int, codecs: Codecs, progress: Progress, device: torch.device | str = "cpu"
+        self,
+        node: int,
+        codecs: Codecs,
+        progress: Progress,
+        device: torch.device | str = "cpu",
+        cadence: Cadence = REQUEST_AND_REPLY,
     ) -> None:
+        self._cadence = cadence
+        self._assigned_codecs: dict[int, Mapping[str, Codec]] = {}  # by peer and kind
         self._device = torch.device(device)
         self.node = node
         self.codecs = codecs
@@ -89,7 +97,7 @@ class Links:
 
     def connect(self, group: ProcessGroup, nodes: Sequence[int], peers: Iterable[int]) -> None:
         """Opens channels to ``peers`` in a new ``group``, whose members have the original ranks ``nodes``."""
-        self._channels = Channels(group, nodes, peers, self._meters)
+        self._channels = Channels(group, nodes, peers, self._meters, self._cadence)
         self._wires.clear()
         self._reported_counts.clear()
         self._inbox.clear()
@@ -113,6 +121,21 @@ class Links:
         codec = self.codecs.choose(kind, numel, estimates, self._step, step_s)
         self.record_codec(kind, codec, peers)
         return codec
+
+    def assign_codecs(self, peer: int, codecs: Mapping[str, Codec]) -> None:
+        """Sends to ``peer`` in these ``codecs``, by kind, in place of those of `choose_codec`."""
+        self._assigned_codecs[peer] = codecs
+
+    def estimate_to(self, peer: int) -> LinkEstimate | None:
+        """Returns what ``peer`` has reported about the link to it."""
+        return self._reports[peer].estimate if peer in self._reports else None
+
+    def estimate_from(self, peer: int) -> LinkEstimate | None:
+        meter = self._meters.get((peer, self.node))
+        return None if meter is None or meter.is_provisional else meter.estimate()
+
+    def get_clock_offset_s(self, peer: int) -> float | None:
+        return self._require_channels().get_clock_offset_s(peer)
 
     def record_codec(self, kind: str, codec: Codec, peers: Iterable[int]) -> None:
         """Notes for the statistics that ``kind`` travels to ``peers`` in ``codec``."""
@@ -254,8 +277,8 @@ class Links:
         values = message.build_values(are_filled)
         is_gossip, report = cast(_LastPart, values.pop())  # anything else raises a decoding error
         inbox = self._gossip_inbox[peer] if is_gossip else self._inbox[peer]
-        if len(inbox) >= _MAX_UNREAD:
-            raise ValueError(f"it follows {_MAX_UNREAD} messages that were not expected")
+        if len(inbox) >= self._cadence.window + _SPARE_UNREAD:
+            raise ValueError(f"it follows {len(inbox)} messages that were not expected")
         if report is not None:
             self._read_report(peer, report)
         inbox.append(values)
@@ -305,6 +328,10 @@ class Links:
 
     def _recall_codec(self, peer: int, kind: str, numel: int) -> Codec:
         """Returns a recent result of `choose_codec`, which takes longer than encoding a small tensor."""
+        if peer in self._assigned_codecs:
+            codec = self._assigned_codecs[peer][kind]
+            self.record_codec(kind, codec, [peer])
+            return codec
         choices = self._choices[peer]
         if (kind, numel) not in choices:
             choices[kind, numel] = self.choose_codec(kind, numel, [peer])

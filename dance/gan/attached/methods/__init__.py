@@ -1,7 +1,8 @@
 """The methods of `attach`. To add one, subclass `MethodSpec` in a file or a folder, and list it here.
 
 name           layout           the sites share
-"ac-gan"       model parallel   discriminators, by gossip before the generator's feedback
+"ac-gan"       model parallel   discriminators, by gossip before the generator's feedback;
+                                    with ``pipeline``, by late gossip in slices
 "auto"         model parallel   discriminators: by late gossip, or with `gan.randn` by a mean
                data parallel    both networks, by local SGD
 "synchronous"  data parallel    the gradients of every step
@@ -14,6 +15,7 @@ from typing import Literal, TypeAlias
 from dance.gan.attached.base.arguments import check_one_of
 from dance.gan.attached.methods.ac_gan import AcGan
 from dance.gan.attached.methods.auto import Auto
+from dance.gan.attached.methods.pipelined_ac_gan import PipelinedAcGan
 from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.methods.synchronous import Synchronous
 
@@ -22,15 +24,18 @@ MethodName: TypeAlias = Literal["auto", "ac-gan", "synchronous"]  # for the type
 METHODS: list[type[MethodSpec]] = [
     Auto,
     AcGan,
+    PipelinedAcGan,
     Synchronous,
 ]
 
 
-def make_spec(name: str) -> MethodSpec:
-    """Raises ValueError for an unknown ``name``."""
-    specs = {spec.name: spec for spec in METHODS}
-    check_one_of("method", name, list(specs))
-    return specs[name]()
+def make_spec(name: str, *, is_pipelined: bool = False) -> MethodSpec:
+    """Raises ValueError if there is no such method."""
+    check_one_of("method", name, list(dict.fromkeys(spec.name for spec in METHODS)))
+    for spec in METHODS:
+        if (spec.name, spec.is_pipelined) == (name, is_pipelined):
+            return spec()
+    raise ValueError(f'attach: method="{name}" has no pipeline; pass method="ac-gan", or leave out pipeline')
 
 
 def check_can_continue(spec: MethodSpec, saved_name: object) -> None:

@@ -15,6 +15,8 @@ The script's own training step drives a round, in which no image of a D-Node lea
 **Compression adapts to the bandwidth.** Noise, samples, feedback and gossip all pass `Links.choose_codec` in
 `links/peer_links.py`. The receiver measures each link, and `Codecs.choose` in `base/codecs.py` takes the
 finest safe codec whose bytes cross that link in a small share of a round.
+
+A D-Node waits in steps 1 and 3. `pipelined_ac_gan` runs the same round without these waits.
 """
 
 from __future__ import annotations

@@ -281,12 +281,11 @@ class RequestDecoder:
 
     def decode(self, site: int, message: Sequence[object]) -> tuple[Header, list[Envelope]]:
         """Raises PeerError if the message of ``site`` is invalid."""
-        with _blame_sender(site):
+        with blame_sender(site):
             if len(message) < 3 or len(message) % 2 == 0:
                 raise ValueError("expected a header, and two parts per request")
             header = decode(Header, message[0])
-            if header.labels is not None and min(header.labels.rows, *header.labels.counts.values(), 0) < 0:
-                raise ValueError("a negative count of labels")
+            check_labels(header.labels)
             descriptions = message[1::2]
             payloads = message[2::2]
             return header, list(map(self._decode_request, descriptions, payloads))
@@ -296,7 +295,7 @@ class RequestDecoder:
         if key in self._envelopes:
             return _replace_payload(self._envelopes[key], payload)
         envelope = _decode_envelope(description, payload)
-        _check_request(envelope.request, self._size)
+        check_request(envelope.request, self._size)
         self._envelopes[key] = envelope
         self._descriptions.append(description)
         return envelope
@@ -319,12 +318,12 @@ def encode_receipt(receipt: Receipt | None) -> Part:
 
 def decode_answer(answer_type: type[_T], value: object) -> _T:
     """Inverts `encode_answer`. Raises PeerError if ``value`` is not of ``answer_type``."""
-    with _blame_sender(MAIN_RANK):
+    with blame_sender(MAIN_RANK):
         return decode(answer_type, value)
 
 
 @contextmanager
-def _blame_sender(node: int) -> Iterator[None]:
+def blame_sender(node: int) -> Iterator[None]:
     """Turns a decoding error in the block into a PeerError that names the sender, ``node``."""
     try:
         yield
@@ -362,7 +361,12 @@ def _replace_payload(envelope: Envelope, payload: object) -> Envelope:
     return Envelope(envelope.epoch, envelope.step, request)
 
 
-def _check_request(request: Request, size: GeneratorSize) -> None:
+def check_labels(labels: LabelCounts | None) -> None:
+    if labels is not None and min(labels.rows, *labels.counts.values(), 0) < 0:
+        raise ValueError("a negative count of labels")
+
+
+def check_request(request: Request, size: GeneratorSize) -> None:
     """Raises ValueError for values that have the right type, but cannot be executed."""
     match request:
         case Begin():

@@ -63,9 +63,9 @@ class SharedDiscriminator:
         if self.mean is not None:
             self.mean.drop_round()
             if len(current_sites) > 1:  # the last mean may not have reached all of them
-                _copy_tensors([self.mean.shared], roster, donor, current_sites)
+                copy_tensors([self.mean.shared], roster, donor, current_sites)
                 tensors.append(self.mean.shared)
-        _copy_tensors(tensors, roster, donor, new_sites)
+        copy_tensors(tensors, roster, donor, new_sites)
         self.norms.copy_layout(roster, donor, sites)
         if self.mean is not None and len(current_sites) <= 1:
             self.mean.start_from_weights()
@@ -110,7 +110,7 @@ class SharedDiscriminator:
             self.mean.load_state_dict(mean)
 
 
-def _copy_tensors(tensors: Sequence[Tensor], roster: Roster, donor: int, receivers: Sequence[int]) -> None:
+def copy_tensors(tensors: Sequence[Tensor], roster: Roster, donor: int, receivers: Sequence[int]) -> None:
     """Copies the finite values of the ``tensors`` of ``donor``. Digests spare those that are equal."""
     donors = {site: donor for site in receivers if site != donor}
     named_tensors = {str(index): tensor.data for index, tensor in enumerate(tensors)}

@@ -1,0 +1,77 @@
+"""AC-GAN whose sites do not wait: ``attach(method="ac-gan", pipeline=...)`` with `AttachedGan.samples`.
+
+It is the round of `ac_gan`, with three changes:
+
+1. A D-Node orders the samples of a step ``lag`` steps early, in one message with its feedback (`d_node`).
+2. The G-Node draws them from the weights that it expects to have by then, and keeps each graph until its
+   feedback has arrived (`g_node`, `generator`).
+3. The discriminators gossip in slices, which arrive after the feedback instead of before it (`gossip`).
+
+`tuner` chooses the lag, each link's codecs and the share of the gossip from the measured links. Its choices
+travel with the samples, so all D-Nodes adopt them in the same step. Nothing else depends on timing.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dance.distributed.exchange import Cadence
+from dance.gan.attached.base.arguments import Options
+from dance.gan.attached.base.role import MAIN_RANK, Role
+from dance.gan.attached.base.rules import (
+    MAX_LAG,
+    Choice,
+    History,
+    Method,
+    resolve_unshared,
+)
+from dance.gan.attached.links.peer_links import Links
+from dance.gan.attached.methods.ac_gan import AcGan
+from dance.gan.attached.methods.pipelined_ac_gan.d_node import PipelinedDNode
+from dance.gan.attached.methods.pipelined_ac_gan.g_node import PipelinedGNode
+from dance.gan.attached.methods.pipelined_ac_gan.main_site import PipelinedMainSite
+from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
+    DEFAULT_GOSSIP_EVERY,
+    get_max_lag,
+)
+from dance.gan.attached.methods.spec import RankSetup
+
+_TIMING_PERIOD = 7  # messages; a prime, so that steps with and without feedback are timed
+
+
+class PipelinedAcGan(AcGan):
+    is_pipelined = True
+
+    def check(self, options: Options) -> None:
+        lag = options.choice.pipeline
+        if lag != "auto" and not (type(lag) is int and 0 <= lag <= MAX_LAG):
+            raise ValueError(
+                f'attach: expected pipeline to be "auto" or a lag of 0 to {MAX_LAG} steps, got {lag!r}'
+            )
+        if options.noise_only:
+            raise ValueError("attach: a pipeline fetches all samples ahead; leave out noise_only=True")
+        super().check(options)
+
+    def resolve(self, choice: Choice, history: History) -> Method:
+        every = choice.every or DEFAULT_GOSSIP_EVERY
+        lag = "a lag that follows the links" if choice.pipeline == "auto" else f"a lag of {choice.pipeline}"
+        summary = (
+            f"samples are requested ahead with {lag}, and drawn from extrapolated weights; the "
+            "discriminators gossip on a ring in slices, which arrive after their feedback"
+        )
+        return replace(resolve_unshared(choice, history), sharing="gossip", every=every, summary=summary)
+
+    def make_role(self, setup: RankSetup) -> Role:
+        options = setup.options
+        # The link to a rank 0 with data carries both a report and gossip in each step.
+        cadence = Cadence(window=2 * (get_max_lag(options) + 2), timing_period=_TIMING_PERIOD)
+        links = Links(setup.cluster.node, options.codecs, setup.progress, setup.generators.device, cadence)
+        role: PipelinedDNode | PipelinedGNode
+        if setup.cluster.node != MAIN_RANK:
+            role = PipelinedDNode(setup, links)
+        elif options.main_has_data:
+            role = PipelinedMainSite(setup, links)
+        else:
+            role = PipelinedGNode(setup, links)
+        setup.cluster.start(role)
+        return role

@@ -1,0 +1,303 @@
+"""The D-Node of a pipeline: between two steps of the script it sends one report, and takes one delivery.
+
+A site that has left its loop, or is ahead of the others in a new group, answers deliveries without training.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar, cast
+
+from torch.optim import Optimizer
+
+from dance.base.interrupts import defer_interrupt
+from dance.distributed.recovery import Roster
+from dance.errors import PeerError
+from dance.gan.attached.base.loaders import BatchSource
+from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
+from dance.gan.attached.base.sampler import Draw, Sampler
+from dance.gan.attached.base.stats import RankStats
+from dance.gan.attached.cluster.groups import SiteStatus, check_main_is_present
+from dance.gan.attached.d_node.node import DNodeState, refuse_third_optimizer
+from dance.gan.attached.d_node.remote_generator import RemoteGenerator
+from dance.gan.attached.diagnostics.advice import hash_random_state
+from dance.gan.attached.links.peer_links import Links
+from dance.gan.attached.methods.pipelined_ac_gan.gossip import SlicedGossip, SlicedGossipState
+from dance.gan.attached.methods.pipelined_ac_gan.mailboxes import Uplink
+from dance.gan.attached.methods.pipelined_ac_gan.messages import (
+    Delivery,
+    EpochEnd,
+    EpochStart,
+    Farewell,
+    Hello,
+    Reply,
+    StepReport,
+    expect,
+)
+from dance.gan.attached.methods.pipelined_ac_gan.orders import Orders, OrderWriter
+from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
+    make_first_tuning,
+    make_levels,
+)
+from dance.gan.attached.methods.pipelined_ac_gan.updates import UpdateQueue, take_result
+from dance.gan.attached.methods.spec import RankSetup
+from dance.gan.attached.protocol.requests import (
+    Begin,
+    Close,
+)
+from dance.gan.attached.sharing.shared_discriminator import copy_tensors
+
+_T = TypeVar("_T")
+
+
+class PipelinedDNodeState(DNodeState):
+    """It has the keys of `DNodeState`, so that a run can gain or drop its pipeline."""
+
+    slices: SlicedGossipState
+    must_lower_scale: bool
+
+
+class PipelinedDNode(Role):
+    _generator_class = RemoteGenerator
+    _orders: Orders[Any]  # of the current epoch
+    _delivery: Delivery  # the latest
+
+    def __init__(self, setup: RankSetup, links: Links) -> None:
+        super().__init__(setup.discriminators, setup.progress)
+        self._setup = setup
+        self._links = links
+        self._uplink = Uplink(links, setup.cluster)
+        self._updates = UpdateQueue(lambda call: self._run(partial(self._uplink.fetch_preview, call)))
+        self._generator = self._generator_class(
+            setup.generators.modules[0],
+            setup.generators.optimizers[0],
+            self._updates,
+            self.sectors,
+            noise_only=False,
+        )
+        self._writer = OrderWriter(self, self._generator, is_remote=links.node != MAIN_RANK)
+        self._levels = make_levels(setup.options.codecs)
+        self._tuning = make_first_tuning(setup.options)
+        self._gossip = SlicedGossip(setup.discriminators, links, self._levels[0]["discriminator"])
+        self._nodes: tuple[int, ...] = ()
+        self._begin: Begin | None = None  # of the latest epoch in which this site has taken part
+        self._start: EpochStart | None = None  # None between epochs, and at first in a new group
+        self._delivered_step = 0
+        self._next_order_step = 0
+        self._owes_report = False
+        self._run_step = 0  # at which the others have ended this site's epoch, if they have
+        self._last_busy_s = 0.0
+
+    def advance(self, is_done: bool) -> bool:
+        """Waits for the samples of the current step, or follows to the epoch's end if the script has left."""
+        if is_done:
+            self._leave_loop()
+        is_over = self._run(lambda: self._advance_to(math.inf if is_done else self.progress.step))
+        if not is_over:
+            self._updates.is_in_loop = True
+            self._generator.start_batch()
+        return is_over
+
+    def _advance_to(self, step: float) -> bool:
+        """Exchanges messages until the delivery of ``step`` is here; returns whether the epoch has ended."""
+        if self._start is None and not self.is_behind_run:
+            self._say_hello()
+        while self._delivered_step < step and not self.is_behind_run:
+            if self._owes_report:
+                self._report()
+            self._take(self._uplink.receive())
+            self._gossip.mix(self._delivered_step)
+        if self.is_behind_run:
+            self._end_epoch()
+        return self.is_behind_run
+
+    def _report(self) -> None:
+        """Sends the feedback of the last step with the inputs of a later one, and then a slice of gossip."""
+        assert self._start is not None
+        step = self._delivered_step
+        next_order_step = max(self._next_order_step, step + 2 + self._tuning.lag)
+        calls = self._orders.make_calls(range(self._next_order_step, next_order_step))
+        busy_s = time.monotonic() - self._links.wait_s
+        with defer_interrupt():
+            report = StepReport(
+                end_step=self._orders.end_step,
+                live_calls=self._generator.get_trainable_calls() + self._orders.list_call_numbers(),
+                busy_us=round(1e6 * (busy_s - self._last_busy_s)),
+                wait_ms=round(1e3 * self._links.wait_s),
+                clock_offset_s=self._uplink.clock_offset_s,
+                uses_sectors=self.sectors.is_used,
+                labels=self._writer.labels.take_report(step + 1),
+                updates=self._updates.take_updates(),
+                calls=calls,
+            )
+            self._uplink.send(report)
+            if step >= self._start.first_step:
+                self._gossip.send(step, self._tuning.gossip_every, due_step=next_order_step)
+            self._next_order_step = next_order_step
+            self._last_busy_s = busy_s
+            self._owes_report = False
+
+    def _take(self, reply: Reply) -> None:
+        if isinstance(reply, EpochEnd):
+            self.run_epoch = self.progress.epoch + 1
+            self._run_step = reply.step
+            return
+        self._delivery = expect(Delivery, reply, MAIN_RANK)
+        self._delivered_step += 1
+        self._updates.has_overflowed |= self._delivery.has_overflowed
+        self._adopt_settings(self._delivery)
+        if self._orders.has_left:
+            self.progress.step = max(self.progress.step, self._delivered_step)
+
+    def _adopt_settings(self, reply: EpochStart | Delivery) -> None:
+        self._owes_report = True
+        self._tuning = reply.tuning
+        self._links.assign_codecs(MAIN_RANK, self._levels[reply.tuning.level])
+        if reply.division is not None:
+            self.sectors.set_weights(reply.division.weights)
+            self.sectors.unlike_sites = reply.division.merge_unlike_sites(self.sectors.unlike_sites)
+
+    def draw(self, sampler: Sampler, batch: object) -> Draw:
+        order = self._orders.get_current()
+        assert order is not None
+        return Draw(order.inputs, self._generator.adopt(order.call, take_result(self._delivery)))
+
+    # The beginning and the end of an epoch
+
+    def use_sampler(self, sampler: Sampler | None) -> None:
+        self._writer.use_sampler(sampler)
+
+    def begin_epoch(self, length: int, weight: float) -> int | None:
+        if weight:
+            self._writer.require_sampler()
+        if not self.is_behind_run:
+            self._begin = Begin(length, float(weight), self.progress.step, hash_random_state())
+            self._run(self._say_hello)
+        return None if self._start is None or self.is_behind_run else self._start.plan.until_step
+
+    def _say_hello(self) -> None:
+        if self._start is not None or self.is_behind_run:
+            return
+        assert self._begin is not None
+        self._uplink.send(Hello(self.progress.epoch, replace(self._begin, step=self.progress.step)))
+        reply = self._uplink.receive()
+        if isinstance(reply, Farewell):
+            LOG.warning("dance.gan: the script of rank 0 has ended, so gan.samples yields nothing more")
+            self.run_epoch = sys.maxsize
+            return
+        self._start = expect(EpochStart, reply, MAIN_RANK)
+        self._delivered_step = self._start.first_step - 1
+        self._next_order_step = self._start.first_step
+        self._adopt_settings(self._start)
+        plan = self._start.plan
+        self.sectors.is_used = self.sectors.is_used or plan.uses_sectors
+        self.sectors.is_halved = plan.has_halved_sectors
+        if plan.resume_at is not None:  # the ranks have resumed from different checkpoints
+            self.run_epoch, self.progress.step = plan.resume_at
+            self._gossip.forget_copies()
+
+    def wrap_reader(self, reader: BatchSource[_T], until_step: int) -> BatchSource[_T]:
+        self._orders = Orders(reader, self._writer, self.progress, until_step)
+        return self._orders
+
+    def leave_epoch(self) -> bool | None:
+        self._leave_loop()
+        if self.is_main_a_site:  # it may be in a collective of the script, where it cannot answer
+            return None
+        return self._advance_to(self._next_order_step)
+
+    def _leave_loop(self) -> None:
+        self._orders.leave()
+        self._updates.is_in_loop = False
+        self._generator.end_loop()
+
+    def _end_epoch(self) -> None:
+        self._gossip.mix(math.inf)
+        self._leave_loop()
+        self._start = None
+        self.progress.step = self._run_step
+
+    # Lost sites, checkpoints and the end of the run
+
+    def _run(self, work: Callable[[], _T]) -> _T:
+        """Returns the result of ``work``, which is repeated in a new group if the ranks change meanwhile."""
+        return self._setup.cluster.run(work)
+
+    def status(self) -> SiteStatus:
+        return {"round": self.progress.step}
+
+    def rebuild(self, roster: Roster) -> None:
+        """Continues in a new group. Samples and gossip on their way are dropped, but no batch is."""
+        self._links.close()
+        check_main_is_present(roster)
+        sites = roster.nodes if self._setup.options.main_has_data else roster.nodes[1:]
+        new_sites = [site for site in sites if site in roster.joined]
+        donor = next((site for site in sites if site not in new_sites), sites[0])
+        copy_tensors(self._setup.discriminators.tensors(), roster, donor, new_sites)
+        self._gossip.restart(sites, are_equal=not roster.statuses)
+        if MAIN_RANK in roster.statuses:
+            self.run_epoch = roster.statuses[MAIN_RANK]["epoch"]
+            self._run_step = roster.statuses[MAIN_RANK]["round"]
+        if self._links.node != MAIN_RANK and self._links.node in new_sites and self._run_step > 0:
+            self.progress.step = max(self.progress.step, self._run_step)
+            self.has_joined = True
+            self.was_absent = True
+        self._nodes = roster.nodes
+        self._start = None
+        self._uplink.connect(roster, self._gossip.neighbours)
+
+    @property
+    def _prefers_saved_weights(self) -> bool:
+        """Whether this site's own discriminator suits it better than that of a peer in a run in progress."""
+        return self.sectors.is_used or not self.has_joined
+
+    def restore_discriminator(self, state: ModelState) -> None:
+        if self._prefers_saved_weights:
+            self._setup.discriminators.load_state_dict(state)
+            self._gossip.load_state_dict(None)
+
+    def state_dict(self) -> PipelinedDNodeState:
+        return {
+            **super().state_dict(),
+            "gossip": None,
+            "mean": None,
+            "norms": None,
+            "generator": self._generator.state_dict(),
+            "slices": self._gossip.state_dict(),
+            "must_lower_scale": self._updates.has_overflowed,
+        }
+
+    def load_state_dict(self, state: ModelState) -> None:
+        site_state = cast(PipelinedDNodeState, state)
+        self.models.load_state_dict(state, load_weights=self._prefers_saved_weights)
+        self._generator.load_state_dict(site_state["generator"])
+        self._updates.has_overflowed = site_state.get("must_lower_scale", False)
+        self._gossip.load_state_dict(None if self.has_joined else site_state.get("slices"))
+
+    def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
+        refuse_third_optimizer(optimizer)
+
+    def stats(self) -> RankStats:
+        return {
+            **self._links.stats(self._nodes),
+            "lag": self._tuning.lag,
+            "gossip_every": self._tuning.gossip_every,
+        }
+
+    def close(self, *, failed: bool) -> None:
+        """After a clean end it waits until rank 0 has ended too."""
+        self._gossip.close()
+        is_awaited = self.has_joined and self._begin is None  # the others go on when it hangs up
+        if not failed and not is_awaited:
+            with suppress(PeerError):
+                self._uplink.send(Close())
+                self._uplink.receive()
+        self._links.close()
+        self._setup.cluster.close(finished=not failed and not is_awaited)

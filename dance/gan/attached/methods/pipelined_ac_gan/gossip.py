@@ -1,0 +1,224 @@
+"""CHOCO gossip of the discriminators on a ring, one slice of their weights at a time.
+
+A slice goes directly to both neighbours, so a G-Node without data never sees it. It is mixed some steps
+later, when the neighbours' packets have had time to arrive, and is not sent again before that. Buffers stay
+local.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import compress
+from typing import TypedDict
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from dance.base.interrupts import defer_interrupt
+from dance.codecs import Codec, Uncompressed
+from dance.errors import NonFiniteError, PeerError
+from dance.gan.attached.base import weights
+from dance.gan.attached.base.model_set import ModelSet
+from dance.gan.attached.links.peer_links import Links, Part
+from dance.gan.attached.links.weight_packets import pack_packet, unpack_packet
+from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
+    DEFAULT_GOSSIP_EVERY,
+)
+from dance.gossip import GossipNode, GossipOptions, default_step_size
+from dance.topology import ring
+
+_KIND = "discriminator"
+_MIN_SLICE_NUMEL = 8192  # a message for fewer weights costs more CPU time than it saves on the link
+_WHOLE_CODEC = "int8"  # for the weights themselves, which new neighbours need in place of a change
+
+
+class SlicedGossipState(TypedDict):
+    sites: list[int]
+    nodes: list[dict[str, object]]
+    num_sent: int
+    knows_copies: bool
+    trained: list[bool]  # for each parameter
+
+
+@dataclass(frozen=True)
+class _Rows:
+    """A part of a parameter, along its first dimension."""
+
+    parameter: Tensor
+    start: int
+    stop: int
+
+    def view(self) -> Tensor:
+        return torch.atleast_1d(self.parameter.data)[self.start : self.stop]
+
+
+@dataclass
+class _Round:
+    """Slices that are on their way, and the neighbours' messages that have been read."""
+
+    indices: list[int]
+    due_step: int
+    messages: dict[int, list[object]] = field(default_factory=dict)
+
+
+class SlicedGossip:
+    """The gossip of one site, with a `GossipNode` for each slice."""
+
+    def __init__(self, models: ModelSet, links: Links, codec: Codec) -> None:
+        self.neighbours: tuple[int, ...] = ()
+        self._models = models
+        self._links = links
+        self._codec = codec
+        self._slices = _divide(models.trained_parameters())
+        self._trained: set[Tensor] = set()
+        self._sites: list[int] = []
+        self._nodes: list[GossipNode] = []
+        self._rounds: deque[_Round] = deque()
+        self._num_sent = 0
+        self._knows_copies = True
+        self._hooks = [
+            optimizer.register_step_pre_hook(self._note_trained) for optimizer in models.optimizers
+        ]
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+    def restart(self, sites: Sequence[int], *, are_equal: bool) -> None:
+        """Forms a new ring of ``sites``. Unless their weights ``are_equal``, the first packets are whole."""
+        self._sites = list(sites)
+        self._rounds.clear()
+        self._num_sent = 0
+        self._knows_copies = are_equal
+        self._nodes = [self._make_node(index) for index in range(len(self._slices)) if len(sites) > 1]
+        self.neighbours = self._nodes[0].peers if self._nodes else ()
+
+    def forget_copies(self) -> None:
+        self.restart(self._sites, are_equal=False)
+
+    def _make_node(self, index: int) -> GossipNode:
+        graph = ring(len(self._sites))
+        step_size = default_step_size(self._codec, graph)
+        options = GossipOptions(step_size=step_size, guard=False, memory="copies", key=f"slice {index}")
+        theta = weights.flatten(self._view(index))
+        reference = theta if self._knows_copies else torch.zeros_like(theta)
+        position = self._sites.index(self._links.node)
+        return GossipNode(theta, graph, position, options, reference=reference, ids=self._sites)
+
+    def send(self, step: int, every: int, due_step: int) -> None:
+        """Sends the slices of ``step``, so that all are sent once in ``every`` steps."""
+        num_slices = len(self._nodes)
+        num_due = (step + 1) * num_slices // every - step * num_slices // every
+        num_free = num_slices - sum(len(round_.indices) for round_ in self._rounds)
+        indices = [(self._num_sent + offset) % num_slices for offset in range(min(num_due, num_free))]
+        if not indices:
+            return
+        packets = [self._encode(index) for index in indices]
+        saved_nbytes = sum(self._nodes[index].theta.nbytes for index in indices) - sum(map(len, packets))
+        parts = [Part(packet) for packet in packets]
+        self._links.send(dict.fromkeys(self.neighbours, parts), saved_nbytes=saved_nbytes, is_gossip=True)
+        self._links.record_codec(_KIND, self._codec, self.neighbours)
+        self._rounds.append(_Round(indices, due_step))
+        self._num_sent += len(indices)
+
+    def _encode(self, index: int) -> Tensor:
+        node = self._nodes[index]
+        is_whole = node.round == 0 and not self._knows_copies and not isinstance(self._codec, Uncompressed)
+        node.codec = _WHOLE_CODEC if is_whole else self._codec
+        node.theta.copy_(weights.flatten(self._view(index)))
+        try:
+            packets = node.encode()
+        except NonFiniteError:
+            self._return_to_public_copies()
+            node.theta.copy_(node.reference)
+            packets = node.encode()
+        return pack_packet(packets[self.neighbours[0]])
+
+    def _return_to_public_copies(self) -> None:
+        weights.reset_after_nan(self._models, self._links.node)
+        for index, node in enumerate(self._nodes):
+            for view, values in self._pair_trained(index, node.reference):
+                view.copy_(values)
+
+    def mix(self, step: float) -> None:
+        """Waits for the neighbours' slices that are due by ``step``, and moves the weights towards them."""
+        while self._rounds and self._rounds[0].due_step <= step:
+            round_ = self._rounds[0]
+            for peer in self.neighbours:
+                if peer not in round_.messages:
+                    round_.messages[peer] = self._links.receive(peer, is_gossip=True)
+                if len(round_.messages[peer]) != len(round_.indices):
+                    raise PeerError(f"node {peer} sent an invalid message: it has another number of slices")
+            with defer_interrupt():
+                for position, index in enumerate(round_.indices):
+                    self._mix_slice(index, {peer: parts[position] for peer, parts in round_.messages.items()})
+                self._rounds.popleft()
+
+    def _mix_slice(self, index: int, parts: Mapping[int, object]) -> None:
+        node = self._nodes[index]
+        change = node.theta.zero_()  # mixing only adds to theta, and the script has trained since it was read
+        node.receive({peer: unpack_packet(part, len(change), peer) for peer, part in parts.items()})
+        for view, values in self._pair_trained(index, change):
+            view.add_(values)
+
+    def _view(self, index: int) -> list[Tensor]:
+        return [rows.view() for rows in self._slices[index]]
+
+    def _pair_trained(self, index: int, vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """Pairs a slice's weights with their parts of ``vector``. No codec's error may reach frozen ones."""
+        views = self._view(index)
+        parts = torch.split(vector, [view.numel() for view in views])
+        for rows, view, part in zip(self._slices[index], views, parts, strict=True):
+            if rows.parameter.requires_grad or rows.parameter in self._trained:
+                yield view, part.view(view.shape).to(view.device)
+
+    def _note_trained(self, optimizer: Optimizer, *_: object) -> None:
+        """Is a pre hook of each step, since scripts often freeze their discriminator between its steps."""
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter.requires_grad or parameter.grad is not None:
+                    self._trained.add(parameter)
+
+    def state_dict(self) -> SlicedGossipState:
+        return {
+            "sites": list(self._sites),
+            "nodes": [node.state_dict() for node in self._nodes],
+            "num_sent": self._num_sent,
+            "knows_copies": self._knows_copies,
+            "trained": [parameter in self._trained for parameter in self._models.trained_parameters()],
+        }
+
+    def load_state_dict(self, state: SlicedGossipState | None) -> None:
+        """Resumes from a ``state`` of the same ring. Otherwise the public copies stay, and catch up."""
+        if state is None or state["sites"] != self._sites:
+            self._knows_copies = False
+            return
+        for node, node_state in zip(self._nodes, state["nodes"], strict=True):
+            node.load_state_dict(node_state)
+        self._num_sent = state["num_sent"]
+        self._knows_copies = state["knows_copies"]
+        self._trained = set(compress(self._models.trained_parameters(), state["trained"]))
+
+
+def _divide(parameters: Sequence[Tensor]) -> list[list[_Rows]]:
+    """Returns slices of about equal size, at most one for each step of the default interval."""
+    numel = sum(parameter.numel() for parameter in parameters)
+    num_slices = min(max(numel // _MIN_SLICE_NUMEL, 1), DEFAULT_GOSSIP_EVERY)
+    slice_numel = math.ceil(numel / num_slices)
+    slices: dict[int, list[_Rows]] = defaultdict(list)
+    offset = 0
+    for parameter in filter(Tensor.numel, parameters):
+        num_rows = len(torch.atleast_1d(parameter))
+        row_numel = parameter.numel() // num_rows
+        start = 0
+        while start < num_rows:
+            index, filled_numel = divmod(offset, slice_numel)
+            stop = min(num_rows, start + math.ceil((slice_numel - filled_numel) / row_numel))
+            slices[index].append(_Rows(parameter, start, stop))
+            offset += (stop - start) * row_numel
+            start = stop
+    return list(slices.values())

@@ -1,0 +1,131 @@
+"""A rank 0 that is both the G-Node of a pipeline and one of its D-Nodes.
+
+The script's thread runs the G-Node whenever its own D-Node needs a reply. So the generator is ``lag`` updates
+behind the script within an epoch, and has all of them after the epoch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from functools import partial
+from typing import TypeVar, cast
+
+from dance.distributed.recovery import Roster
+from dance.gan.attached.base import trees
+from dance.gan.attached.base.model_set import ModelState
+from dance.gan.attached.base.modes import read_hyperparameters, set_hyperparameters
+from dance.gan.attached.base.role import MAIN_RANK, Progress
+from dance.gan.attached.base.stats import RankStats
+from dance.gan.attached.cluster.groups import MainStatus
+from dance.gan.attached.links.peer_links import Links
+from dance.gan.attached.main_site.hosted import HostedGenerator
+from dance.gan.attached.methods.pipelined_ac_gan.d_node import PipelinedDNode, PipelinedDNodeState
+from dance.gan.attached.methods.pipelined_ac_gan.g_node import PipelinedGNode
+from dance.gan.attached.methods.pipelined_ac_gan.generator import LookAheadState
+from dance.gan.attached.methods.pipelined_ac_gan.mailboxes import Uplink
+from dance.gan.attached.methods.pipelined_ac_gan.messages import (
+    Delivery,
+    Reply,
+    SiteMessage,
+    StepReport,
+)
+from dance.gan.attached.methods.spec import RankSetup
+
+_T = TypeVar("_T")
+
+
+class PipelinedMainSiteState(PipelinedDNodeState, LookAheadState):
+    """The saved state of a `PipelinedMainSite`."""
+
+
+class _LocalUplink(Uplink):
+    """Hands messages to the G-Node of this process. ``serve`` lets that answer the next one."""
+
+    def __init__(self, g_node: PipelinedGNode, serve: Callable[[], object]) -> None:
+        self._g_node = g_node
+        self._mailboxes = g_node.mailboxes
+        self._serve = serve
+
+    @property
+    def clock_offset_s(self) -> None:
+        return None
+
+    def connect(self, roster: Roster, neighbours: Collection[int]) -> None:
+        self._g_node.rebuild(roster)
+
+    def send(self, message: SiteMessage) -> None:
+        if isinstance(message, StepReport):
+            calls = {step: replace(call, inputs=_copy(call.inputs)) for step, call in message.calls.items()}
+            message = replace(message, calls=calls)
+        self._mailboxes.queues[MAIN_RANK].append(message)
+
+    def receive(self) -> Reply:
+        while not self._mailboxes.main_replies:
+            self._serve()
+        reply = self._mailboxes.main_replies.popleft()
+        if isinstance(reply, Delivery) and reply.result is not None:
+            return replace(reply, result=replace(reply.result, output=_copy(reply.result.output)))
+        return reply
+
+
+class PipelinedMainSite(PipelinedDNode):
+    _generator_class = HostedGenerator
+    _generator: HostedGenerator
+
+    def __init__(self, setup: RankSetup, links: Links) -> None:
+        super().__init__(setup, links)
+        self._g_node = PipelinedGNode(replace(setup, progress=Progress()), links)
+        self._g_node.sectors = self.sectors  # which a stored run is loaded into
+        self._uplink = _LocalUplink(self._g_node, partial(self._run_g_node, self._g_node.serve))
+        self.models = setup.generators + setup.discriminators
+        self.site_waits = self._g_node.site_waits
+
+    def _run(self, work: Callable[[], _T]) -> _T:
+        with self._g_node.mailboxes.standby.pause():
+            return super()._run(work)
+
+    def _run_g_node(self, work: Callable[[], object]) -> None:
+        """The G-Node steps with the rates of an earlier step, which the script's schedulers must not see."""
+        [optimizer] = self._setup.generators.optimizers
+        groups = read_hyperparameters(optimizer)
+        try:
+            with self._generator.lend():
+                work()
+        finally:
+            set_hyperparameters(optimizer, groups)
+
+    def begin_epoch(self, length: int, weight: float) -> int | None:
+        if not self.is_behind_run:
+            self._g_node.move_to(self.progress)
+        return super().begin_epoch(length, weight)
+
+    def _end_epoch(self) -> None:
+        self._run_g_node(self._g_node.drain)
+        super()._end_epoch()
+
+    def status(self) -> MainStatus:
+        return self._g_node.status()
+
+    def state_dict(self) -> PipelinedMainSiteState:
+        return {**super().state_dict(), **self._g_node.generator.state_dict()}
+
+    def load_state_dict(self, state: ModelState) -> None:
+        super().load_state_dict(state)
+        self._g_node.generator.load_state_dict(cast(PipelinedMainSiteState, state))
+
+    def describe_choices(self) -> list[str]:
+        return self._g_node.describe_choices()
+
+    def stats(self) -> RankStats:
+        return self._g_node.stats()
+
+    def close(self, *, failed: bool) -> None:
+        self._generator.end_loop()
+        self._gossip.close()
+        self._g_node.close(failed=failed)
+
+
+def _copy(tree: _T) -> _T:
+    """Returns ``tree`` as if it had been sent over a link."""
+    return cast(_T, trees.map_tensors(lambda tensor: tensor.detach().clone(), tree))

@@ -1,0 +1,179 @@
+"""What a D-Node and the G-Node say to each other in a pipeline.
+
+    D-Node          G-Node
+    Hello           EpochStart, or Farewell if its script has ended
+    StepReport      one Delivery for each step that it orders, and after the last of them EpochEnd
+    PreviewRequest  Preview
+    Close           Farewell
+
+A D-Node answers `EpochStart` and each `Delivery` with exactly one report, even if it has no batch. So both
+ends always know how many messages are on their way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TypeAlias, TypeVar, get_args
+
+from dance.errors import PeerError
+from dance.gan.attached.base.role import MAIN_RANK
+from dance.gan.attached.links.peer_links import Part
+from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
+    Tuning,
+)
+from dance.gan.attached.protocol.failures import Failure
+from dance.gan.attached.protocol.noise_division import Division
+from dance.gan.attached.protocol.records import decode, list_fields
+from dance.gan.attached.protocol.requests import (
+    Begin,
+    Call,
+    CallResult,
+    Change,
+    Close,
+    EpochPlan,
+    GeneratorSize,
+    Gradients,
+    Step,
+    blame_sender,
+    check_labels,
+    check_request,
+)
+from dance.gan.noise.labels import LabelCounts
+
+Update: TypeAlias = Gradients | Change | Step
+_UPDATE_TYPES: dict[str, type[Update]] = {each.__name__: each for each in (Gradients, Change, Step)}
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True)
+class Hello:
+    """Begins an epoch, or continues it in a new group."""
+
+    epoch: int
+    begin: Begin
+
+
+@dataclass(frozen=True)
+class StepReport:
+    """The feedback of one step, and the inputs of later ones."""
+
+    end_step: int | None  # from which the site needs no more batches, once it knows
+    live_calls: list[int]  # whose graphs the G-Node must keep
+    busy_us: int  # since its last report, without waiting
+    wait_ms: int  # in the whole run
+    clock_offset_s: float | None
+    uses_sectors: bool
+    labels: LabelCounts | None
+    updates: list[Update]
+    calls: dict[int, Call]  # by step
+
+
+@dataclass(frozen=True)
+class PreviewRequest:
+    """A call that trains nothing. It is answered out of turn, from the true weights and uncompressed."""
+
+    call: Call
+
+
+@dataclass(frozen=True)
+class EpochStart:
+    plan: EpochPlan
+    first_step: int  # of the site that is furthest behind
+    tuning: Tuning
+    division: Division | None
+
+
+@dataclass(frozen=True)
+class Delivery:
+    """The samples of the next step; None if the site has ordered none, or after a ``failure``."""
+
+    result: CallResult | None
+    failure: Failure | None
+    has_overflowed: bool  # whether the generator has lately had gradients that were not finite
+    tuning: Tuning
+    division: Division | None  # if it has changed
+
+
+@dataclass(frozen=True)
+class Preview:
+    result: CallResult | None
+    failure: Failure | None
+
+
+@dataclass(frozen=True)
+class EpochEnd:
+    step: int
+
+
+@dataclass(frozen=True)
+class Farewell:
+    """Says that the run is over."""
+
+
+SiteMessage: TypeAlias = Hello | StepReport | PreviewRequest | Close
+Reply: TypeAlias = EpochStart | Delivery | Preview | EpochEnd | Farewell
+_SITE_TYPES: dict[str, type[SiteMessage]] = {each.__name__: each for each in get_args(SiteMessage)}
+_REPLY_TYPES: dict[str, type[Reply]] = {each.__name__: each for each in get_args(Reply)}
+
+
+def encode_message(message: SiteMessage | Reply) -> list[Part]:
+    """Returns a part for each kind of tensor."""
+    name = type(message).__name__
+    if not isinstance(message, StepReport):
+        return [Part([name, *list_fields(message)], "sample" if isinstance(message, Delivery) else "")]
+    parts = [Part([name, *list_fields(replace(message, updates=[], calls={}))])]
+    parts += [Part([step, *list_fields(call)], "input") for step, call in message.calls.items()]
+    parts += [Part([type(update).__name__, *list_fields(update)], "feedback") for update in message.updates]
+    return parts
+
+
+def decode_reply(parts: Sequence[object]) -> Reply:
+    """Raises PeerError if the message is invalid."""
+    with blame_sender(MAIN_RANK):
+        [part] = parts
+        return _decode_named(_REPLY_TYPES, part)
+
+
+def decode_site_message(site: int, parts: Sequence[object], size: GeneratorSize) -> SiteMessage:
+    """Raises PeerError if the message is invalid."""
+    with blame_sender(site):
+        head, *requests = parts
+        message = _decode_named(_SITE_TYPES, head)
+        match message:
+            case Hello():
+                check_request(message.begin, size)
+            case PreviewRequest():
+                check_request(message.call, size)
+            case StepReport():
+                return _add_requests(message, requests, size)
+        return message
+
+
+def _add_requests(report: StepReport, parts: Sequence[object], size: GeneratorSize) -> StepReport:
+    check_labels(report.labels)
+    calls = {}
+    updates = []
+    for part in parts:
+        match part:
+            case [int(step), *values]:
+                calls[step] = decode(Call, values)
+                check_request(calls[step], size)
+            case _:
+                updates.append(_decode_named(_UPDATE_TYPES, part))
+                check_request(updates[-1], size)
+    return replace(report, updates=updates, calls=calls)
+
+
+def _decode_named(types: Mapping[str, type[_T]], part: object) -> _T:
+    match part:
+        case [str(name), *values] if name in types:
+            return decode(types[name], values)
+    raise ValueError(f"expected one of {', '.join(types)}")
+
+
+def expect(message_type: type[_T], message: object, sender: int) -> _T:
+    """Returns ``message``. Raises PeerError unless it is of ``message_type``."""
+    if not isinstance(message, message_type):
+        raise PeerError(f"node {sender} sent an invalid message: {type(message).__name__} is out of turn")
+    return message

@@ -1,0 +1,124 @@
+"""Reads a site's loader ahead of its steps, and keeps each batch until its samples have arrived."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from dance.gan.attached.base import trees
+from dance.gan.attached.base.loaders import BatchSource, Marker
+from dance.gan.attached.base.role import Progress, Role
+from dance.gan.attached.base.sampler import Sampler, split_arguments
+from dance.gan.attached.d_node.remote_generator import RemoteGenerator
+from dance.gan.attached.diagnostics.habits import find_tensors, warn_if_data_travels
+from dance.gan.attached.protocol.noise_division import LabelReporter
+from dance.gan.attached.protocol.requests import (
+    Call,
+)
+from dance.gan.noise.labels import needs_more_labels
+
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True)
+class Order(Generic[_T]):
+    batch: _T
+    inputs: object  # as the script's function has returned them
+    call: Call
+
+
+class OrderWriter:
+    """Turns batches into orders, by the sampler of the current epoch."""
+
+    def __init__(self, role: Role, generator: RemoteGenerator, *, is_remote: bool) -> None:
+        self._sampler: Sampler | None = None
+        self.labels = LabelReporter(role.sectors)
+        self._role = role
+        self._generator = generator
+        self._is_remote = is_remote
+        self._must_check_inputs = False
+
+    def use_sampler(self, sampler: Sampler | None) -> None:
+        self._sampler = sampler
+        self._must_check_inputs = self._is_remote
+
+    def require_sampler(self) -> Sampler:
+        if self._sampler is None:
+            raise ValueError(
+                "attach: a pipeline must know the generator's inputs in advance; loop over "
+                "gan.samples(loader, inputs=...) in place of gan.batches, or leave out pipeline"
+            )
+        return self._sampler
+
+    def write(self, batch: _T) -> Order[_T]:
+        sampler = self.require_sampler()
+        sectors = self._role.sectors
+        tensor = next(find_tensors(batch), None)
+        if tensor is not None and tensor.dim() > 0:
+            sectors.shapes.batch_size = len(tensor)
+        inputs = sampler.make_inputs(batch)
+        if self._must_check_inputs:
+            self._must_check_inputs = False
+            warn_if_data_travels(inputs, batch)
+        with sampler.autocast():
+            call = self._generator.make_call(split_arguments(inputs))
+        if needs_more_labels(sectors.labels) and self._role.method.label_groups:
+            self.labels.count(trees.list_tensors(call.inputs))
+        return Order(batch, inputs, call)
+
+
+class Orders(Generic[_T]):
+    """The orders of one epoch, by step. It is the `BatchSource` of the loop."""
+
+    def __init__(
+        self, reader: BatchSource[_T], writer: OrderWriter, progress: Progress, until_step: int
+    ) -> None:
+        self.end_step: int | None = None
+        """From which this site needs no more batches, once that is known."""
+        self.has_left = False
+        self._reader = reader
+        self._writer = writer
+        self._progress = progress
+        self._until_step = until_step
+        self._orders: dict[int, Order[_T] | None] = {}
+
+    def make_calls(self, steps: range) -> dict[int, Call]:
+        """Returns the calls of those ``steps`` in which this site trains. A repeated step keeps its batch."""
+        self._orders = {step: order for step, order in self._orders.items() if step >= self._progress.step}
+        calls = {}
+        for step in range(max(steps.start, self._progress.step), steps.stop):
+            if step not in self._orders:
+                self._orders[step] = self._read_order(step)
+            if order := self._orders[step]:
+                calls[step] = order.call
+        return calls
+
+    def _read_order(self, step: int) -> Order[_T] | None:
+        if self.end_step is None and self._reader.check_done(is_at_planned_end=step >= self._until_step):
+            self.end_step = step
+        # A loader starts again only when the epoch has outlasted it, so that no batch is read in vain.
+        if self.has_left or (self.end_step is not None and self._progress.step <= self.end_step):
+            return None
+        batch = self._reader.read()
+        return None if batch is Marker.NO_BATCH else self._writer.write(batch)
+
+    def list_call_numbers(self) -> list[int]:
+        return [order.call.number for order in self._orders.values() if order is not None]
+
+    def leave(self) -> None:
+        """Drops the batches that were read ahead, because the script has left its loop."""
+        if not self.has_left:
+            self.has_left = True
+            self.end_step = self._progress.step
+            self._orders.clear()
+
+    def get_current(self) -> Order[_T] | None:
+        return self._orders.get(self._progress.step)
+
+    def check_done(self, *, is_at_planned_end: bool) -> bool:
+        """Returns False, since the G-Node has learned of the loader's end some steps earlier."""
+        return False
+
+    def read(self) -> _T | Marker:
+        order = self.get_current()
+        return Marker.NO_BATCH if order is None else order.batch

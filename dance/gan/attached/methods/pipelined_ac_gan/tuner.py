@@ -1,0 +1,214 @@
+"""Chooses the lag, each link's codecs and the share of the gossip, for the most progress per second.
+
+A step's samples and feedback make a *circuit*: the G-Node computes, they cross the link, the site computes,
+and they cross back. With a lag, ``lag + 1`` circuits overlap, until the slowest of these stages sets the
+pace.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict, deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from dance.bandwidth import LinkEstimate
+from dance.distributed.connections import estimate_path
+from dance.gan.attached.base import trees
+from dance.gan.attached.base.codec_choice import CodecChoice
+from dance.gan.attached.base.role import MAIN_RANK
+from dance.gan.attached.links.peer_links import Links
+from dance.gan.attached.links.tensors import refine_kind
+from dance.gan.attached.methods.pipelined_ac_gan.messages import (
+    StepReport,
+)
+from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
+    GOSSIP_INTERVALS,
+    STANDARD_LEVEL,
+    Tuning,
+    get_max_lag,
+    make_first_tuning,
+    make_levels,
+)
+from dance.gan.attached.methods.spec import RankSetup
+from dance.gan.attached.protocol.requests import (
+    CallResult,
+    Gradients,
+)
+
+_FIRST_ROUNDS = 2  # are slow, and are not measured
+_WINDOW_ROUNDS = 10  # between two choices
+_NEWEST_SHARE = 0.5  # of the last window in the times from which the lag is chosen
+_ROUND_TRIP_WINDOWS = 30  # the least round trip of so many is without the pipeline's own queue
+_LAG_COST = 0.25  # so many more steps does each step of lag need for the same quality
+_MIN_GAIN = 1.05  # by which another lag must be better than the present one
+_JITTER_ORDER = 6  # of the norm that stands for the greater of two noisy times
+# The shares of a step that the bytes of a level may take, and those of the gossip. Finer codecs than the
+# standard ones gain little, so they must cost next to no time.
+_LEVEL_SHARES = (0.05, 0.75, math.inf)
+_GOSSIP_SHARE = 0.2
+_RING_NEIGHBOURS = 2
+
+
+@dataclass(frozen=True)
+class Circuit:
+    total_s: float
+    slowest_stage_s: float
+
+    def predict_step_s(self, lag: int) -> float:
+        if lag == 0:
+            return self.total_s
+        powers = (self.total_s / (lag + 1)) ** _JITTER_ORDER + self.slowest_stage_s**_JITTER_ORDER
+        return math.pow(powers, 1 / _JITTER_ORDER)
+
+
+def choose_lag(circuit: Circuit, lag: int, max_lag: int) -> int:
+    """Returns the least lag that is about as good as any, unless the present ``lag`` is so too."""
+    costs_s = [circuit.predict_step_s(each) * (1 + _LAG_COST * each) for each in range(max_lag + 1)]
+    least_lag = next(each for each, cost_s in enumerate(costs_s) if cost_s <= _MIN_GAIN * min(costs_s))
+    if least_lag < lag and costs_s[least_lag] <= costs_s[lag]:
+        return least_lag
+    return lag if costs_s[lag] <= _MIN_GAIN * min(costs_s) else least_lag
+
+
+@dataclass
+class _SiteWindow:
+    """The sums of one site since the last choice. Elements are counted by their kind."""
+
+    busy_s: float = 0.0
+    clock_offset_s: float | None = None
+    numels_up: Counter[str] = field(default_factory=Counter)
+    numels_down: Counter[str] = field(default_factory=Counter)
+
+
+class Tuner:
+    """It changes only what the script has left to "auto"."""
+
+    def __init__(self, setup: RankSetup, links: Links) -> None:
+        first_tuning = make_first_tuning(setup.options)
+        self.lag = first_tuning.lag
+        self.gossip_every = first_tuning.gossip_every
+        self._options = setup.options
+        self._links = links
+        self._levels = make_levels(setup.options.codecs)
+        numel = sum(parameter.numel() for parameter in setup.discriminators.trained_parameters())
+        self._gossip_nbytes = self._levels[0]["discriminator"].packet_nbytes(numel)
+        self._site_levels: dict[int, int] = defaultdict(lambda: STANDARD_LEVEL)
+        self._level_choices: dict[int, CodecChoice] = defaultdict(CodecChoice)
+        self._gossip_choice = CodecChoice()
+        self._round_trips_s: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=_ROUND_TRIP_WINDOWS))
+        self._circuit: Circuit | None = None
+        self._num_rounds = 0
+        self.restart()
+
+    def restart(self) -> None:
+        """Discards the present window, and the next few rounds."""
+        self._start_window(self._num_rounds + _FIRST_ROUNDS)
+
+    def _start_window(self, first_round: int) -> None:
+        self._first_round = first_round
+        self._windows: dict[int, _SiteWindow] = defaultdict(_SiteWindow)
+        self._g_node_s = 0.0
+
+    def tune(self, site: int) -> Tuning:
+        """Returns the settings for the next reply to ``site``, and applies them to the link there."""
+        level = self._site_levels[site]
+        self._links.assign_codecs(site, self._levels[level])
+        return Tuning(self.lag, self.gossip_every, level)
+
+    def record_samples(self, results: Mapping[int, CallResult | None]) -> None:
+        for site, result in results.items():
+            if result is not None:
+                _count(self._windows[site].numels_down, result.output, "sample")
+
+    def record_round(self, reports: Mapping[int, StepReport], g_node_s: float) -> None:
+        self._num_rounds += 1
+        if self._num_rounds <= self._first_round:
+            self._start_window(self._first_round)
+            return
+        self._g_node_s += g_node_s
+        for site, report in reports.items():
+            window = self._windows[site]
+            window.busy_s += report.busy_us / 1e6
+            window.clock_offset_s = report.clock_offset_s
+            _count(window.numels_up, [call.inputs for call in report.calls.values()], "input")
+            feedback = [update.feedback for update in report.updates if isinstance(update, Gradients)]
+            _count(window.numels_up, feedback, "feedback")
+        if self._num_rounds == self._first_round + _WINDOW_ROUNDS:
+            self._choose()
+            self._start_window(self._num_rounds)
+
+    def _choose(self) -> None:
+        circuit = self._update_circuit()
+        is_automatic = self._options.choice.pipeline == "auto"
+        if is_automatic:
+            self.lag = choose_lag(circuit, self.lag, get_max_lag(self._options))
+        step_s = circuit.predict_step_s(self.lag)
+        for site in self._windows:
+            if self._links.estimate_to(site) is not None:
+                loads_s = [
+                    sum(self._time_bytes(site, level)) / share for level, share in enumerate(_LEVEL_SHARES)
+                ]
+                self._site_levels[site] = self._level_choices[site].choose(loads_s, step_s, self._num_rounds)
+        if is_automatic and self._options.every is None:
+            round_s = max(map(self._time_gossip, self._windows))
+            times_s = [round_s / every for every in GOSSIP_INTERVALS]
+            index = self._gossip_choice.choose(times_s, _GOSSIP_SHARE * step_s, self._num_rounds)
+            self.gossip_every = GOSSIP_INTERVALS[index]
+
+    def _update_circuit(self) -> Circuit:
+        """Returns the smoothed times of the slowest sites."""
+        circuits = [self._time_circuit(site) for site in self._windows]
+        total_s = max(circuit.total_s for circuit in circuits)
+        stage_s = max(circuit.slowest_stage_s for circuit in circuits)
+        if self._circuit is not None:
+            total_s += (1 - _NEWEST_SHARE) * (self._circuit.total_s - total_s)
+            stage_s += (1 - _NEWEST_SHARE) * (self._circuit.slowest_stage_s - stage_s)
+        self._circuit = Circuit(total_s, stage_s)
+        return self._circuit
+
+    def _time_circuit(self, site: int) -> Circuit:
+        site_s = self._windows[site].busy_s / _WINDOW_ROUNDS
+        if site == MAIN_RANK:  # its time includes the G-Node's
+            return Circuit(site_s, site_s)
+        g_node_s = self._g_node_s / _WINDOW_ROUNDS
+        up_s, down_s = self._time_bytes(site, self._site_levels[site])
+        gossip_s = self._time_gossip(site) / self.gossip_every
+        total_s = g_node_s + down_s + site_s + up_s + self._estimate_round_trip_s(site)
+        return Circuit(total_s, max(g_node_s, site_s, up_s + gossip_s, down_s + gossip_s))
+
+    def _estimate_round_trip_s(self, site: int) -> float:
+        """The probes also see proxies and tunnels, but do not time links that carry only tiny messages."""
+        offset_here_s = self._links.get_clock_offset_s(site)
+        offset_there_s = self._windows[site].clock_offset_s
+        if offset_here_s is not None and offset_there_s is not None and math.isfinite(offset_there_s):
+            self._round_trips_s[site].append(max(0.0, offset_here_s + offset_there_s))
+            return min(self._round_trips_s[site])
+        path = estimate_path(group=None)
+        return 0.0 if path is None else path.round_trip_s
+
+    def _time_bytes(self, site: int, level: int) -> tuple[float, float]:
+        """Returns the seconds that the tensors of a step take from ``site`` and to it."""
+        window = self._windows[site]
+        up_s = _predict_s(self._links.estimate_from(site), self._count_bytes(window.numels_up, level))
+        down_s = _predict_s(self._links.estimate_to(site), self._count_bytes(window.numels_down, level))
+        return up_s, down_s
+
+    def _count_bytes(self, numels: Mapping[str, int], level: int) -> int:
+        codecs = self._levels[level]
+        return sum(codecs[kind].packet_nbytes(numel // _WINDOW_ROUNDS) for kind, numel in numels.items())
+
+    def _time_gossip(self, site: int) -> float:
+        """Returns the seconds in which ``site`` sends all slices, if its own uplink is what limits it."""
+        num_neighbours = min(_RING_NEIGHBOURS, len(self._windows) - 1)
+        return _predict_s(self._links.estimate_from(site), num_neighbours * self._gossip_nbytes)
+
+
+def _count(numels: Counter[str], tree: object, kind: str) -> None:
+    for tensor in trees.list_tensors(tree):
+        numels[refine_kind(tensor, kind)] += tensor.numel()
+
+
+def _predict_s(link: LinkEstimate | None, nbytes: int) -> float:
+    """A pipeline sends all the time, so only the sustained rate counts."""
+    return 0.0 if link is None else 8 * nbytes / (1e6 * link.rate_mbps)

@@ -1,0 +1,86 @@
+"""Collects what a site's script does to the generator during a step, and refuses what would have to wait."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar, cast
+
+from dance.gan.attached.base.role import MAIN_RANK
+from dance.gan.attached.methods.pipelined_ac_gan.messages import (
+    Delivery,
+    Preview,
+    Update,
+    expect,
+)
+from dance.gan.attached.protocol.requests import (
+    Call,
+    CallResult,
+    Change,
+    Gradients,
+    Request,
+    Step,
+)
+
+_T = TypeVar("_T")
+
+
+class UpdateQueue:
+    """The `RequestQueue` behind the stubs of the generator and of its optimizer."""
+
+    is_exact = False
+
+    def __init__(self, fetch_preview: Callable[[Call], Preview]) -> None:
+        self.is_in_loop = False
+        self.has_overflowed = False
+        """Whether the G-Node has reported an overflow that the script's GradScaler has not yet learned of."""
+        self._fetch_preview = fetch_preview
+        self._updates: list[Update] = []
+
+    def take_updates(self) -> list[Update]:
+        updates = self._updates
+        self._updates = []
+        return updates
+
+    def enqueue(self, request: Request) -> None:
+        if not self.is_in_loop:
+            raise RuntimeError(
+                "attach: with a pipeline the generator trains only inside the loop over gan.samples; move "
+                "this step there, or leave out pipeline"
+            )
+        assert isinstance(request, (Gradients, Change, Step))
+        self._updates.append(request)
+
+    def enqueue_step(self, request: Step) -> None:
+        self.enqueue(request)
+
+    def ask(self, answer_type: type[_T], *requests: Request) -> list[_T]:
+        match requests:
+            case [Call() as call]:
+                return [cast(_T, self._preview(call))]
+            case [Gradients() as gradients]:  # a GradScaler asks whether they are finite
+                self.enqueue(gradients)
+                is_finite = not self.has_overflowed
+                self.has_overflowed = False
+                return [cast(_T, is_finite)]
+        raise RuntimeError(
+            "attach: with a pipeline the generator's gradients exist only some steps later, at rank 0, so a "
+            "site cannot read their norm. Clip or log them in a function that you pass to "
+            "g_optimizer.register_step_pre_hook, which runs there; or leave out pipeline"
+        )
+
+    def _preview(self, call: Call) -> CallResult:
+        if self.is_in_loop and (call.modes.is_grad_enabled or call.modes.training[0]):
+            raise RuntimeError(
+                "attach: with a pipeline, a step trains only on the samples that gan.samples yields. Use "
+                "those in place of this call of the generator; for two batches, let `inputs` return twice "
+                "the rows, and split the samples. For a preview, use generator.eval() and torch.no_grad()"
+            )
+        preview = self._fetch_preview(call)
+        return take_result(preview)
+
+
+def take_result(reply: Delivery | Preview) -> CallResult:
+    """Returns the generator's output, or raises the error that this site has caused at the G-Node."""
+    if reply.failure is not None:
+        raise reply.failure.to_exception()
+    return expect(CallResult, reply.result, MAIN_RANK)
