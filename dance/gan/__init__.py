@@ -53,7 +53,17 @@ __all__ = [
     "load_generator",
     "run",
 ]
-_BUILTIN_PACKAGES = ("by_hand", "compare", "config", "metrics", "models", "output")
+_BUILTIN_PACKAGES = (
+    "algorithms",
+    "by_hand",
+    "compare",
+    "config",
+    "metrics",
+    "models",
+    "nodes",
+    "output",
+    "runner",
+)
 # The module below `dance.gan` of each name that is imported on first access.
 _LAZY_MODULES = {
     "AcganConfig": "builtin.config.settings",

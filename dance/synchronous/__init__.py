@@ -4,6 +4,16 @@ It needs no DDP wrapper. `dance.gan.attach` builds its method "synchronous" on t
 
 Steps count the passes of the script's loop, which may have several optimizer steps, and so several rounds.
 
+The nodes keep equal bits. A round ends at a node only if all have begun it, so a survivor is at most one
+round behind, and takes that round's sums from a peer. A node that lacks the state first copies it through the
+store and replays a journal of the later rounds, outside of any group. Its feeder then admits it between two
+steps, and sends the tensors whose checksums still differ. So a wrong replay costs time, but changes no
+result. Late messages count as rounds, but are never repeated: if no node has completed one, all drop the
+message, and the residuals keep its values.
+
+Under `dance.attach` only the first rank of each machine takes part in the rounds. The other ranks add their
+gradients to those of the first, and copy its mean and its state (`ddp/worker.py`).
+
 Terms:
 
 - The *outcome* of a round is what a node needs to apply it without having received it.

@@ -15,6 +15,11 @@ broadcasts   long uncompressed broadcasts within a site
 distance     whether a group is distant, so that its calls save round trips
 exact        the uncompressed reduction of a distant group, in place of gloo's ring
 
+In a distant group, reductions post all receives at once, and `dance.ddp.overlap` lets buckets travel
+together. `dance.distributed.connections` finds a group's sockets. `dance.base.tcp` reads their rate, round
+trip and loss, and selects BBR where loss is random. If the kernel refuses BBR, the spreader takes over, also
+for exchanges.
+
 Terms:
 
 - The *wire* is this rank's end of the group. A *channel* is a further wire over the same connections, with

@@ -2,6 +2,13 @@
 
 Users import these packages without the word "builtin", as in `dance.gan.models`.
 
+    config                    the settings, and a record for each algorithm and model
+    models, nodes             networks, and the nodes that train them
+    algorithms                a file or a package for each algorithm
+    runner                    launch, the loop, stop, resume and recovery
+    output, metrics, compare  output and evaluation
+    by_hand                   runs that exchange files instead of messages
+
 G is a generator and D a discriminator. ``theta`` is the flat vector of a network's weights, and ``w`` that of
 a generator.
 
