@@ -10,17 +10,17 @@ from types import FrameType
 
 
 @contextmanager
-def defer_interrupt() -> Iterator[None]:
-    """Delays Ctrl-C until the end of the block."""
-    handler = signal.getsignal(signal.SIGINT)
+def defer_interrupt(number: signal.Signals = signal.SIGINT) -> Iterator[None]:
+    """Delays Ctrl-C, or the Python handler of another signal, until the end of the block."""
+    handler = signal.getsignal(number)
     if threading.current_thread() is not threading.main_thread() or not callable(handler):
         yield
         return
     interrupted_frames: list[FrameType | None] = []
-    signal.signal(signal.SIGINT, lambda _, frame: interrupted_frames.append(frame))
+    signal.signal(number, lambda _, frame: interrupted_frames.append(frame))
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, handler)
+        signal.signal(number, handler)
         if interrupted_frames:
-            handler(signal.SIGINT, interrupted_frames[0])
+            handler(number, interrupted_frames[0])

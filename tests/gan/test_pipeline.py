@@ -92,7 +92,7 @@ def train_plainly(case):
                     parameter.grad = grad
                 g_sgd.param_groups[0]["lr"] = 0.1 * 0.9 ** (step // case.critic_steps)
                 g_sgd.step()
-            velocity = (velocity + flatten(g) - before) / 2
+            velocity = flatten(g) - before
             if step % EVERY == EVERY - 1 and not gossip:
                 gossip[step + case.lag + 2] = torch.stack([flatten(each) for each in ds])
         for sent in gossip.values():

@@ -56,7 +56,7 @@ class Script:
         return batches
 
     def count_updates(self):
-        return int(self.g_adam.state[self.g[-1].bias]["step"])
+        return int(self.g_adam.state[next(self.g.parameters())]["step"])
 
     def finish(self):
         self.gan.close()
@@ -86,11 +86,24 @@ def breaks(rank, main_has_data, _):
             if batch == last:
                 break
         if last == 4:
+            assert rank or script.count_updates() == 5
             dist.barrier()
     assert script.train(range(3)) == [0, 1, 2] * script.is_site
     assert (script.gan.epoch, script.gan.step) == (4, 5 + 1 + 10 + 3)
     assert rank or script.count_updates() == 19
     script.finish()
+
+
+def break_saves_all_updates(rank, main_has_data, folder):
+    script = Script(rank, main_has_data, checkpoints=folder)
+    for batch, fake in script.samples(itertools.count() if rank < 2 else iter(range(2))):
+        script.step(fake)
+        if batch == 6:
+            break
+    weights = script.finish()
+    script = Script(rank, main_has_data, checkpoints=folder)
+    assert script.gan.step == 7
+    assert script.finish() == weights or rank > 0  # whose discriminators have gossiped since
 
 
 def exact_resume(rank, main_has_data, folder):
@@ -157,10 +170,9 @@ def previews_and_moving_average(rank, main_has_data, _):
     script = Script(rank, main_has_data, lambda script: setattr(script, "mean", AveragedModel(script.g)))
     script.g_adam.register_step_post_hook(lambda *_: script.mean.update_parameters(script.g))
 
-    @torch.no_grad()
     def preview():
-        samples = script.g.eval()(torch.ones(BATCH, 4))
-        script.g.train()
+        samples = script.gan.preview(torch.ones(BATCH, 4))
+        assert script.g[1].training
         return samples.tolist()
 
     for batch, fake in script.samples(range(6)):
@@ -199,6 +211,9 @@ def bfloat16_with_frozen_weights(rank, main_has_data, _, device="cpu"):
     script.train([0] * 14)
     assert not script.d[0].bias.any()
     assert rank or script.count_updates() == 14
+    head = script.d[-1].weight.requires_grad_(False).clone()
+    script.train([0] * 8)
+    assert torch.equal(script.d[-1].weight, head)
     assert {"lag", "gossip_every", "wait_s"} <= script.gan.stats().keys()
     script.finish()
 
@@ -241,6 +256,40 @@ def graphs_follow_the_lag(rank, main_has_data, _):
     for _ in script.samples(range(12)):  # without feedback, the script still holds the last samples
         pass
     assert rank or max(counts) == LAG + 2
+    script.finish()
+
+
+def layers_that_write_to_buffers(rank, main_has_data, _):
+    """These fail under DDP with "modified by an inplace operation". Each site's last batch is shorter."""
+
+    def prepare(script):
+        nn.utils.spectral_norm(script.g[0])
+        script.g[2].inplace = True
+        script.d = mlp(WIDTH, 300, 1, norm=nn.BatchNorm1d)
+        nn.utils.spectral_norm(script.d[0])
+        script.g = nn.DataParallel(script.g)
+
+    script = Script(rank, main_has_data, prepare, every=None)
+    script.make_noise = lambda real: script.gan.randn(len(real), 4)
+    for real, fake in script.samples(DataLoader(torch.randn(7 * BATCH + 2 + rank, WIDTH), BATCH)):
+        descend(script.g_adam, (script.d(real).detach() - script.d(fake)).exp().mean())
+        descend(script.d_adam, (script.d(fake.detach()) - script.d(real)).exp().mean())
+    assert rank or script.count_updates() == 8
+    assert script.gan.stats()["gossip_every"] == 160  # because of BatchNorm and sectors
+    script.finish()
+
+
+def accumulation(rank, main_has_data, _):
+    script = Script(rank, main_has_data, codec="none")
+    sums = []
+    script.g_adam.register_step_pre_hook(lambda *_: sums.append(script.g[-1].bias.grad[0].item() / BATCH))
+    for batches in (range(4), range(4, 9)):
+        for batch, fake in script.samples(batches):
+            (batch * fake).sum().backward()
+            if batch % 3 == 2:
+                script.g_adam.step()
+                script.g_adam.zero_grad()
+    assert rank or sums == pytest.approx([0 + 1 + 2, 3 + 4 + 5, 6 + 7 + 8])
     script.finish()
 
 
@@ -289,6 +338,7 @@ def other_methods(rank, main_has_data, _):
 HABITS = [
     unequal_loaders,
     breaks,
+    break_saves_all_updates,
     exact_resume,
     states_of_other_epochs_and_methods,
     ctrl_c,
@@ -298,6 +348,8 @@ HABITS = [
     gossip_reaches_the_mean,
     nan_at_one_site,
     graphs_follow_the_lag,
+    layers_that_write_to_buffers,
+    accumulation,
     mistakes,
     pytest.param(simulated_device, marks=pytest.mark.slow),
 ]

@@ -246,6 +246,30 @@ class AttachedGan:
         """What the function ``inputs`` of `samples` has returned for this batch, such as random labels."""
         return self._inputs
 
+    def preview(self, *args: object, **kwargs: object) -> Any:
+        """Calls the generator in eval mode and without gradients, at any rank and at any time.
+
+        A site that lacks the generator waits for rank 0, and gets uncompressed samples.
+
+        Args:
+            args: The generator's positional arguments.
+            kwargs: Its keyword arguments.
+
+        Returns:
+            Its output.
+
+        Example::
+
+            save_image(gan.preview(fixed_noise), "samples.png")
+        """
+        modes = {module: module.training for module in self._generator.modules()}
+        try:
+            with torch.no_grad():
+                return self._generator.eval()(*args, **kwargs)
+        finally:
+            for module, is_training in modes.items():
+                module.training = is_training
+
     def _add_samples(
         self, batches: Generator[_T, None, None], sampler: Sampler
     ) -> Generator[tuple[_T, object], None, None]:

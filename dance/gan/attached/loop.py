@@ -208,6 +208,8 @@ class Loop:
             if isinstance(error, RunEndedError):
                 self.missed_end = error
             return
+        if self._checkpoints is not None and self._role.trains_on_leaving:
+            self._checkpoints.save(self._role, self._exit_position, is_exact=False)
         self._must_report_exit = is_over is None
         if is_over:
             self._end_epoch()

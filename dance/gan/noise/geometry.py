@@ -42,17 +42,21 @@ def _win_race(waits: Tensor, site: int, weights: Mapping[int, float]) -> Tensor:
         quantiles = (lower_weight + weights[site] * torch.exp(-waits)) / sum(weights.values())
         return -quantiles.log()
     clock = site % columns
-    other_clocks = [column for column in range(columns) if column != clock]
-    remaining_waits = waits[:, other_clocks]
     rivals = {peer // columns: weight for peer, weight in weights.items() if peer % columns == clock}
+    remaining_waits = waits.clone()
+    remaining_waits.select(1, clock).zero_()
     if len(rivals) > 1:
-        remaining_waits = _win_race(remaining_waits, site // columns, rivals)
+        other_clocks = [column for column in range(columns) if column != clock]
+        remaining_waits[:, other_clocks] = _win_race(waits[:, other_clocks], site // columns, rivals)
     rates = [0.0] * columns
     for peer, weight in weights.items():
         rates[peer % columns] += weight
-    new_waits = torch.outer(waits[:, clock], waits.new_tensor(rates) / sum(rates))
-    new_waits[:, other_clocks] += remaining_waits
-    return new_waits
+    return remaining_waits.add_(torch.outer(waits.select(1, clock), _compute_shares(tuple(rates))))
+
+
+@lru_cache(maxsize=16)
+def _compute_shares(rates: tuple[float, ...]) -> Tensor:
+    return torch.tensor(rates, dtype=torch.float64, device="cpu") / sum(rates)
 
 
 def move_into_halves(rows: Tensor, site: int, weights: Mapping[int, float]) -> None:

@@ -7,9 +7,11 @@ G-Node. So each request includes the modes. Only plain values can travel: number
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from itertools import chain
+from operator import is_
 from typing import NoReturn, TypeAlias
 
 import torch
@@ -43,14 +45,22 @@ class Modes:
         self._device_type = self._parameters[0].device.type
         self._initial_attributes = [dict(vars(module)) for module in self._modules]
         self._initial_parts = _list_parts(generator)
+        # While the modules hold the same objects as in the last call of `read`, it need not search them.
+        self._views = _view_contents(self._modules)
+        self._contents: list[object] = []
+        self._attributes: list[tuple[int, str, object]] = []
 
     def read(self) -> CallModes:
         """Returns the modes at a site. Raises RuntimeError for changes that cannot travel."""
-        attributes = self._read_changed_attributes()
-        parts = _list_parts(self._generator)
-        if list(map(id, parts)) != list(map(id, self._initial_parts)):
-            _refuse_replacement("a layer or a tensor")
-        return replace(self.read_flags(), attributes=attributes)
+        contents = list(chain.from_iterable(self._views))
+        if len(contents) != len(self._contents) or not all(map(is_, contents, self._contents)):
+            self._attributes = self._read_changed_attributes()
+            parts = _list_parts(self._generator)
+            if list(map(id, parts)) != list(map(id, self._initial_parts)):
+                _refuse_replacement("a layer or a tensor")
+            self._views = _view_contents(self._modules)
+            self._contents = list(chain.from_iterable(self._views))
+        return replace(self.read_flags(), attributes=self._attributes)
 
     def read_flags(self) -> CallModes:
         """Returns the modes without the attributes."""
@@ -182,6 +192,17 @@ def _is_setting(name: str) -> bool:
     "training" travels separately, and `attach` sets "forward".
     """
     return name not in ("training", "forward") and not name.startswith("_")
+
+
+def _view_contents(modules: list[nn.Module]) -> list[Iterable[object]]:
+    """Returns live views of the attributes, layers and tensors of ``modules``."""
+    views: list[Iterable[object]] = []
+    for module in modules:
+        attributes = vars(module)
+        views.append(attributes.values())
+        tables = [attributes.get(name) for name in ("_modules", "_parameters", "_buffers")]
+        views += [table.values() for table in tables if isinstance(table, dict)]  # TorchScript has no dicts
+    return views
 
 
 def _list_parts(generator: nn.Module) -> list[object]:

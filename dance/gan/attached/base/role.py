@@ -77,6 +77,8 @@ class Role:
     """Whether the current batch is an extra step, taken while this rank waits for slower ones."""
     skips_steps = False
     """Whether slow ranks get fewer batches than the others."""
+    trains_on_leaving = False
+    """Whether `leave_epoch` applies outstanding updates to the networks."""
     must_follow = False
     """Whether this rank's last request has failed, and the other sites cannot go on if it leaves."""
     choice = Choice(name="auto", layout="model-parallel", resolve=resolve_unshared)

@@ -75,7 +75,7 @@ class _RemoteTensor:
     label: str  # names the tensor in error messages
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class _Call:
     """A call of torch that has a stand-in among its arguments."""
 
@@ -102,8 +102,7 @@ class _StandIn(Tensor):
     ) -> Any:
         """Dispatches an operation on a stand-in. For a property, torch passes its descriptor's method."""
         call = _Call(func, args, kwargs or {})
-        arguments = _flatten([*call.args, *call.kwargs.values()])
-        stand_in = next(argument for argument in arguments if isinstance(argument, _StandIn))
+        stand_in = _find_stand_in(call)
         name = getattr(func, "__name__", "")
         if name == "__get__":
             return _get_property(stand_in, func.__self__.__name__, call)
@@ -176,6 +175,13 @@ def _make_placeholder(tensor: Tensor) -> Tensor:
     """Returns a tensor with the shape, dtype and device of ``tensor``, but the memory of one element."""
     value = torch.nan if tensor.is_floating_point() else 0  # so that code that evades the checks fails, too
     return torch.full((), value, dtype=tensor.dtype, device=tensor.device).expand(tensor.shape)
+
+
+def _find_stand_in(call: _Call) -> _StandIn:
+    if call.args and isinstance(call.args[0], _StandIn):  # as for each property that a step reads
+        return call.args[0]
+    arguments = _flatten([*call.args, *call.kwargs.values()])
+    return next(argument for argument in arguments if isinstance(argument, _StandIn))
 
 
 def _get_property(stand_in: _StandIn, name: str, call: _Call) -> object:

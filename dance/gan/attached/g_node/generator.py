@@ -56,6 +56,9 @@ class ServedGenerator:
         for number in self._outputs[site].keys() - live_calls:
             del self._outputs[site][number]
 
+    def free_graph(self, site: int, number: int) -> None:
+        self._outputs[site].pop(number, None)
+
     def forward(self, calls: Mapping[int, Call], slow_sites: Collection[int]) -> dict[int, CallResult | None]:
         """Runs one call per site, and returns the results by site; None for a call that has failed."""
         with keep_script_rng(calls.values(), self.device):

@@ -22,6 +22,7 @@ import torch
 from torch.distributed import ProcessGroup
 
 from dance.bandwidth import LinkEstimate
+from dance.base.interrupts import defer_interrupt
 from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import REQUEST_AND_REPLY, Cadence, Channels, Meters, Traffic
@@ -247,7 +248,8 @@ class Links:
         finally:  # a lost peer or Ctrl-C must not discard the messages of the others
             self.awaited_peer = None
             self.wait_s += time.monotonic() - start_s
-            self._decode_messages(messages)
+            with defer_interrupt():
+                self._decode_messages(messages)
 
     def _decode_messages(self, messages: Mapping[int, memoryview]) -> None:
         """Delivers the valid messages, and then raises PeerError if there is another."""

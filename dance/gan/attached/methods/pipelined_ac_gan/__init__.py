@@ -32,6 +32,7 @@ from dance.gan.attached.methods.pipelined_ac_gan.g_node import PipelinedGNode
 from dance.gan.attached.methods.pipelined_ac_gan.main_site import PipelinedMainSite
 from dance.gan.attached.methods.pipelined_ac_gan.tuning import (
     DEFAULT_GOSSIP_EVERY,
+    RARE_GOSSIP_EVERY,
     get_max_lag,
 )
 from dance.gan.attached.methods.spec import RankSetup
@@ -53,13 +54,24 @@ class PipelinedAcGan(AcGan):
         super().check(options)
 
     def resolve(self, choice: Choice, history: History) -> Method:
-        every = choice.every or DEFAULT_GOSSIP_EVERY
+        # BatchNorm hides from a discriminator which sector a batch is from. Only its own weights can then
+        # hold what sets its site apart, and frequent mixing would erase that.
+        is_site_specific = choice.has_batch_norm and history.sectors is not None
+        every = choice.every or (RARE_GOSSIP_EVERY if is_site_specific else DEFAULT_GOSSIP_EVERY)
         lag = "a lag that follows the links" if choice.pipeline == "auto" else f"a lag of {choice.pipeline}"
         summary = (
             f"samples are requested ahead with {lag}, and drawn from extrapolated weights; the "
             "discriminators gossip on a ring in slices, which arrive after their feedback"
         )
         return replace(resolve_unshared(choice, history), sharing="gossip", every=every, summary=summary)
+
+    def prepare(self, setup: RankSetup, *, has_trained: bool) -> None:
+        [generator] = setup.generators.modules
+        if generator._forward_hooks or generator._forward_pre_hooks:
+            raise ValueError(
+                "attach: a pipeline does not run the forward hooks of the generator's outermost module; "
+                "register them on its layers, or wrap it in another module"
+            )
 
     def make_role(self, setup: RankSetup) -> Role:
         options = setup.options

@@ -61,7 +61,7 @@ class PipelinedDNodeState(DNodeState):
     """It has the keys of `DNodeState`, so that a run can gain or drop its pipeline."""
 
     slices: SlicedGossipState
-    must_lower_scale: bool
+    site_overflow: float
 
 
 class PipelinedDNode(Role):
@@ -92,6 +92,7 @@ class PipelinedDNode(Role):
         self._delivered_step = 0
         self._next_order_step = 0
         self._owes_report = False
+        self._awaits_start = False  # also after Ctrl-C has ended that wait
         self._run_step = 0  # at which the others have ended this site's epoch, if they have
         self._last_busy_s = 0.0
 
@@ -112,7 +113,9 @@ class PipelinedDNode(Role):
         while self._delivered_step < step and not self.is_behind_run:
             if self._owes_report:
                 self._report()
-            self._take(self._uplink.receive())
+            self._uplink.wait()
+            with defer_interrupt():
+                self._take(self._uplink.receive())
             self._gossip.mix(self._delivered_step)
         if self.is_behind_run:
             self._end_epoch()
@@ -151,7 +154,7 @@ class PipelinedDNode(Role):
             return
         self._delivery = expect(Delivery, reply, MAIN_RANK)
         self._delivered_step += 1
-        self._updates.has_overflowed |= self._delivery.has_overflowed
+        self._updates.overflow = max(self._updates.overflow, self._delivery.overflow)
         self._adopt_settings(self._delivery)
         if self._orders.has_left:
             self.progress.step = max(self.progress.step, self._delivered_step)
@@ -186,8 +189,11 @@ class PipelinedDNode(Role):
         if self._start is not None or self.is_behind_run:
             return
         assert self._begin is not None
-        self._uplink.send(Hello(self.progress.epoch, replace(self._begin, step=self.progress.step)))
+        if not self._awaits_start:
+            self._uplink.send(Hello(self.progress.epoch, replace(self._begin, step=self.progress.step)))
+        self._awaits_start = True
         reply = self._uplink.receive()
+        self._awaits_start = False
         if isinstance(reply, Farewell):
             LOG.warning("dance.gan: the script of rank 0 has ended, so gan.samples yields nothing more")
             self.run_epoch = sys.maxsize
@@ -209,9 +215,11 @@ class PipelinedDNode(Role):
 
     def leave_epoch(self) -> bool | None:
         self._leave_loop()
-        if self.is_main_a_site:  # it may be in a collective of the script, where it cannot answer
-            return None
-        return self._advance_to(self._next_order_step)
+        if not self.is_main_a_site:
+            return self._advance_to(self._next_order_step)
+        if self._owes_report:
+            self._report()
+        return None  # rank 0 may be in a collective of the script, where it cannot answer
 
     def _leave_loop(self) -> None:
         self._orders.leave()
@@ -234,7 +242,7 @@ class PipelinedDNode(Role):
         return {"round": self.progress.step}
 
     def rebuild(self, roster: Roster) -> None:
-        """Continues in a new group. Samples and gossip on their way are dropped, but no batch is."""
+        """Continues in a new group. Samples and gossip on their way are dropped, and ordered again."""
         self._links.close()
         check_main_is_present(roster)
         sites = roster.nodes if self._setup.options.main_has_data else roster.nodes[1:]
@@ -250,6 +258,8 @@ class PipelinedDNode(Role):
             self.has_joined = True
             self.was_absent = True
         self._nodes = roster.nodes
+        self._owes_report = False
+        self._awaits_start = False
         self._start = None
         self._uplink.connect(roster, self._gossip.neighbours)
 
@@ -271,14 +281,14 @@ class PipelinedDNode(Role):
             "norms": None,
             "generator": self._generator.state_dict(),
             "slices": self._gossip.state_dict(),
-            "must_lower_scale": self._updates.has_overflowed,
+            "site_overflow": self._updates.overflow,
         }
 
     def load_state_dict(self, state: ModelState) -> None:
         site_state = cast(PipelinedDNodeState, state)
         self.models.load_state_dict(state, load_weights=self._prefers_saved_weights)
         self._generator.load_state_dict(site_state["generator"])
-        self._updates.has_overflowed = site_state.get("must_lower_scale", False)
+        self._updates.overflow = site_state.get("site_overflow", 0.0)
         self._gossip.load_state_dict(None if self.has_joined else site_state.get("slices"))
 
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
@@ -294,7 +304,8 @@ class PipelinedDNode(Role):
     def close(self, *, failed: bool) -> None:
         """After a clean end it waits until rank 0 has ended too."""
         self._gossip.close()
-        is_awaited = self.has_joined and self._begin is None  # the others go on when it hangs up
+        # If the others expect it in an epoch, they go on only when it hangs up.
+        is_awaited = self._awaits_start or (self.has_joined and self._begin is None)
         if not failed and not is_awaited:
             with suppress(PeerError):
                 self._uplink.send(Close())

@@ -46,6 +46,8 @@ from dance.gan.attached.protocol.requests import (
     Close,
 )
 
+_PATIENCE_S = 10.0  # a site that is silent for longer may wait for rank 0 in a collective of the script
+
 
 class PipelinedGNodeState(ModelState, LookAheadState):
     """The saved state of a `PipelinedGNode`."""
@@ -74,6 +76,7 @@ class PipelinedGNode(Role):
         self._division = DivisionHub()
         self._epochs = EpochPlanner(self, TurnOrder(extra_steps=0), self._division)
         self._flights: deque[_Flight] = deque()
+        self._first_step = 0  # of this epoch in this group
         self._next_step = 0  # whose samples are the next to be sent, or with which the last epoch has ended
         self._is_closing = False
 
@@ -119,23 +122,23 @@ class PipelinedGNode(Role):
         end_steps = [report.end_step for report in reports.values() if report.end_step is not None]
         while self._epochs.until_step is not None and self._next_step <= flight.step + 1 + flight.lag:
             if len(end_steps) == len(reports) and self._next_step >= max(end_steps, default=0):
-                self._end_epoch(max(end_steps, default=self._next_step))
+                self._end_epoch(max([self._first_step, *end_steps]))
             else:
                 self._deliver_samples(reports)
-        if flight.has_samples and self._epochs.until_step is not None:
+        if flight.has_samples and reports:
             self._tuner.record_round(reports, time.monotonic() - start_s)
 
     def _deliver_samples(self, reports: Mapping[int, StepReport]) -> None:
         step = self._next_step
         calls = {site: report.calls[step] for site, report in reports.items() if step in report.calls}
         results = self.generator.generate(calls, steps_ahead=len(self._flights))
-        has_overflowed = self.generator.take_overflow()
+        overflow = self.generator.take_overflow()
         deliveries = {}
         for site in reports:
             failure = self.generator.failures.pop(site)
             division = self._division.take_division(site, reports)
             deliveries[site] = Delivery(
-                results.get(site), failure, has_overflowed, self._tuner.tune(site), division
+                results.get(site), failure, overflow, self._tuner.tune(site), division
             )
         self.mailboxes.send(deliveries)
         self._tuner.record_samples(results)
@@ -149,6 +152,7 @@ class PipelinedGNode(Role):
             if report.labels is not None:
                 self._division.add_labels(site, report.labels)
         self._division.regroup()
+        self._tuner.follow_noise(self.sectors)
 
     def _start_epoch(self, messages: Mapping[int, SiteMessage]) -> bool:
         ended_sites = [site for site, message in messages.items() if isinstance(message, Close)]
@@ -164,6 +168,7 @@ class PipelinedGNode(Role):
         plan = self._epochs.plan(begins, {site: hello.epoch for site, hello in hellos.items()}, len(hellos))
         if plan.resume_at is None:
             self.progress.step = min(begin.step for begin in begins.values())
+        self._first_step = self.progress.step
         self._next_step = self.progress.step
         starts = {}
         for site in hellos:
@@ -183,7 +188,11 @@ class PipelinedGNode(Role):
         while self._flights:
             self.serve()
         self.progress.step = self._next_step
-        self.generator.free_graphs(self.mailboxes.queues)
+
+    def catch_up(self, step: int) -> None:
+        """Applies the feedback of the steps before ``step``, unless a site stays silent."""
+        while self._flights and self._flights[0].step < step and self.mailboxes.poll_all(_PATIENCE_S):
+            self.serve()
 
     def move_to(self, progress: Progress) -> None:
         """Adopts the ``progress`` with which the script of rank 0 begins an epoch."""

@@ -1,11 +1,12 @@
 """The generator at the G-Node, which draws samples from the weights that it expects to have some steps later.
 
 Feedback on the true weights would be outdated when it arrives, and the game would circle. The expected
-weights are the true ones plus the smoothed last update for each step in between. The script never sees them.
+weights are the true ones plus the last update for each step in between. The script never sees them.
 """
 
 from __future__ import annotations
 
+import signal
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from typing import TypedDict
@@ -13,6 +14,7 @@ from typing import TypedDict
 import torch
 from torch import Tensor
 
+from dance.base.interrupts import defer_interrupt
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.g_node.forward import JoiningState
 from dance.gan.attached.g_node.generator import ServedGenerator
@@ -31,13 +33,11 @@ from dance.gan.attached.protocol.requests import (
     Step,
 )
 
-_NEWEST_SHARE = 0.5  # of the last update in the velocity
-
 
 class LookAheadState(TypedDict):
     joining: JoiningState
     velocity: list[Tensor]  # these two are missing in the states of other methods
-    has_overflowed: bool
+    overflow: float
 
 
 class LookAheadGenerator:
@@ -50,8 +50,9 @@ class LookAheadGenerator:
         self._parameters = models.trained_parameters()
         self._velocity = [torch.zeros_like(parameter) for parameter in self._parameters]
         self._backup = [torch.empty_like(parameter) for parameter in self._parameters]
-        self._has_overflowed = False
+        self._overflow = 0.0
 
+    @defer_interrupt(signal.SIGTERM)  # whose handler saves the weights
     def generate(self, calls: Mapping[int, Call], steps_ahead: int) -> dict[int, CallResult | None]:
         """Runs the calls of one step, before whose update ``steps_ahead`` others will come."""
         tensors = self._back_up_weights()
@@ -63,7 +64,9 @@ class LookAheadGenerator:
             torch.clear_autocast_cache()  # it has casts of the expected weights
 
     def preview(self, site: int, call: Call) -> Preview:
-        return Preview(self._served.forward_on_copy(site, call), self.failures.pop(site))
+        result = self._served.forward_on_copy(site, call)
+        self._served.free_graph(site, call.number)
+        return Preview(result, self.failures.pop(site))
 
     def update(
         self,
@@ -77,10 +80,8 @@ class LookAheadGenerator:
         while heads := {site: queue[0] for site, queue in queues.items() if queue}:
             for site in self._execute_earliest(heads, site_weights, loader_lengths):
                 queues[site].popleft()
-        changes = self._backup
-        torch._foreach_neg_(changes)
-        torch._foreach_add_(changes, [parameter.data for parameter in self._parameters])
-        torch._foreach_lerp_(self._velocity, changes, _NEWEST_SHARE)
+        torch._foreach_copy_(self._velocity, [parameter.data for parameter in self._parameters])
+        torch._foreach_sub_(self._velocity, self._backup)
         for site, report in reports.items():
             self._served.free_graphs(site, report.live_calls)
 
@@ -92,8 +93,8 @@ class LookAheadGenerator:
     ) -> Collection[int]:
         """Executes those of the sites' next updates that come first in a step, and returns their sites."""
         if gradients := narrow(heads, Gradients):
-            is_finite = self._served.backward(gradients, site_weights, late_sites=())
-            self._has_overflowed = self._has_overflowed or not is_finite
+            if not self._served.backward(gradients, site_weights, late_sites=()):
+                self._overflow = max(request.inverse_scale for request in gradients.values())
             return gradients
         if changes := narrow(heads, Change):
             self._served.change_gradients(changes)
@@ -101,11 +102,11 @@ class LookAheadGenerator:
         self._served.step_optimizer(narrow(heads, Step), loader_lengths)
         return heads
 
-    def take_overflow(self) -> bool:
-        """Returns whether gradients were not finite since the last call."""
-        has_overflowed = self._has_overflowed
-        self._has_overflowed = False
-        return has_overflowed
+    def take_overflow(self) -> float:
+        """Returns `Delivery.overflow`, once."""
+        overflow = self._overflow
+        self._overflow = 0.0
+        return overflow
 
     def free_graphs(self, sites: Iterable[int]) -> None:
         for site in sites:
@@ -121,11 +122,11 @@ class LookAheadGenerator:
         return {
             "joining": self._served.forward_passes.state_dict(),
             "velocity": [tensor.clone() for tensor in self._velocity],
-            "has_overflowed": self._has_overflowed,
+            "overflow": self._overflow,
         }
 
     def load_state_dict(self, state: LookAheadState) -> None:
         self._served.forward_passes.load_state_dict(state.get("joining"))
         for tensor, saved_tensor in zip(self._velocity, state.get("velocity", ()), strict=False):
             tensor.copy_(saved_tensor)
-        self._has_overflowed = state.get("has_overflowed", False)
+        self._overflow = state.get("overflow", 0.0)

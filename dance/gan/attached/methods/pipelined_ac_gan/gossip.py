@@ -20,7 +20,8 @@ from torch.optim import Optimizer
 
 from dance.base.interrupts import defer_interrupt
 from dance.codecs import Codec, Uncompressed
-from dance.errors import NonFiniteError, PeerError
+from dance.distributed.pcie import are_finite
+from dance.errors import PeerError
 from dance.gan.attached.base import weights
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.links.peer_links import Links, Part
@@ -53,7 +54,7 @@ class _Rows:
     stop: int
 
     def view(self) -> Tensor:
-        return torch.atleast_1d(self.parameter.data)[self.start : self.stop]
+        return _view_rows(self.parameter)[self.start : self.stop]
 
 
 @dataclass
@@ -129,19 +130,18 @@ class SlicedGossip:
         node = self._nodes[index]
         is_whole = node.round == 0 and not self._knows_copies and not isinstance(self._codec, Uncompressed)
         node.codec = _WHOLE_CODEC if is_whole else self._codec
-        node.theta.copy_(weights.flatten(self._view(index)))
-        try:
-            packets = node.encode()
-        except NonFiniteError:
+        theta = weights.flatten(self._view(index))
+        if not are_finite([theta]):
             self._return_to_public_copies()
-            node.theta.copy_(node.reference)
-            packets = node.encode()
-        return pack_packet(packets[self.neighbours[0]])
+            theta = weights.flatten(self._view(index))
+        node.theta.copy_(theta)
+        return pack_packet(node.encode()[self.neighbours[0]])
 
     def _return_to_public_copies(self) -> None:
         weights.reset_after_nan(self._models, self._links.node)
         for index, node in enumerate(self._nodes):
-            for view, values in self._pair_trained(index, node.reference):
+            backup = node.reference if node.reference.any() else node.theta  # a new ring starts from zeros
+            for view, values in self._pair_trained(index, backup):
                 view.copy_(values)
 
     def mix(self, step: float) -> None:
@@ -182,6 +182,8 @@ class SlicedGossip:
             for parameter in group["params"]:
                 if parameter.requires_grad or parameter.grad is not None:
                     self._trained.add(parameter)
+                else:
+                    self._trained.discard(parameter)
 
     def state_dict(self) -> SlicedGossipState:
         return {
@@ -204,6 +206,10 @@ class SlicedGossip:
         self._trained = set(compress(self._models.trained_parameters(), state["trained"]))
 
 
+def _view_rows(parameter: Tensor) -> Tensor:
+    return parameter.data if parameter.dim() > 0 else parameter.data.view(1)
+
+
 def _divide(parameters: Sequence[Tensor]) -> list[list[_Rows]]:
     """Returns slices of about equal size, at most one for each step of the default interval."""
     numel = sum(parameter.numel() for parameter in parameters)
@@ -212,7 +218,7 @@ def _divide(parameters: Sequence[Tensor]) -> list[list[_Rows]]:
     slices: dict[int, list[_Rows]] = defaultdict(list)
     offset = 0
     for parameter in filter(Tensor.numel, parameters):
-        num_rows = len(torch.atleast_1d(parameter))
+        num_rows = len(_view_rows(parameter))
         row_numel = parameter.numel() // num_rows
         start = 0
         while start < num_rows:

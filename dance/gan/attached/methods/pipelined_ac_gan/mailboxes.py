@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 
+from dance.base.interrupts import defer_interrupt
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached.base.role import MAIN_RANK
@@ -51,6 +53,13 @@ class Uplink:
     def send(self, message: SiteMessage) -> None:
         self._links.send({MAIN_RANK: encode_message(message)})
 
+    def wait(self) -> None:
+        """Waits for the next reply, and leaves it for `receive`."""
+        if not self._replies:
+            earlier_wait_s = self._links.wait_s
+            self._links.wait_for_all([MAIN_RANK])
+            self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
+
     def receive(self) -> Reply:
         while not self._replies:
             self._read()
@@ -64,13 +73,11 @@ class Uplink:
         return expect(Preview, reply, MAIN_RANK)
 
     def _read(self) -> Reply:
-        earlier_wait_s = self._links.wait_s
         reply = decode_reply(self._links.receive(MAIN_RANK))
         if isinstance(reply, Preview):
             self._num_previews -= 1
         else:
             self._replies.append(reply)
-        self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
         return reply
 
 
@@ -104,9 +111,15 @@ class Mailboxes:
         earlier_wait_s = self._links.wait_s
         while silent_sites := [site for site in self.peers if not self.queues[site]]:
             self._links.wait_for_all(silent_sites)
-            self._read(silent_sites)
+            with defer_interrupt():
+                self._read(silent_sites)
         self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
         return {site: queue[0] for site, queue in self.queues.items()}
+
+    def poll_all(self, seconds: float) -> bool:
+        """Returns whether all sites have a message within ``seconds``."""
+        deadline_s = time.monotonic() + seconds
+        return all(self.queues[site] or self._links.poll(site, deadline_s) for site in self.peers)
 
     def pop(self, sites: Iterable[int]) -> None:
         for site in sites:

@@ -60,9 +60,12 @@ class _LocalUplink(Uplink):
             message = replace(message, calls=calls)
         self._mailboxes.queues[MAIN_RANK].append(message)
 
-    def receive(self) -> Reply:
+    def wait(self) -> None:
         while not self._mailboxes.main_replies:
             self._serve()
+
+    def receive(self) -> Reply:
+        self.wait()
         reply = self._mailboxes.main_replies.popleft()
         if isinstance(reply, Delivery) and reply.result is not None:
             return replace(reply, result=replace(reply.result, output=_copy(reply.result.output)))
@@ -70,6 +73,7 @@ class _LocalUplink(Uplink):
 
 
 class PipelinedMainSite(PipelinedDNode):
+    trains_on_leaving = True
     _generator_class = HostedGenerator
     _generator: HostedGenerator
 
@@ -99,6 +103,12 @@ class PipelinedMainSite(PipelinedDNode):
         if not self.is_behind_run:
             self._g_node.move_to(self.progress)
         return super().begin_epoch(length, weight)
+
+    def leave_epoch(self) -> None:
+        """Applies the feedback of the last steps, since a script often saves its generator next."""
+        with self._g_node.mailboxes.standby.pause():
+            super().leave_epoch()
+            self._run_g_node(partial(self._g_node.catch_up, self.progress.step))
 
     def _end_epoch(self) -> None:
         self._run_g_node(self._g_node.drain)

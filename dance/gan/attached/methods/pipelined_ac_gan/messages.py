@@ -90,7 +90,7 @@ class Delivery:
 
     result: CallResult | None
     failure: Failure | None
-    has_overflowed: bool  # whether the generator has lately had gradients that were not finite
+    overflow: float  # the inverse loss scale at which the generator's gradients have just overflowed, or 0
     tuning: Tuning
     division: Division | None  # if it has changed
 

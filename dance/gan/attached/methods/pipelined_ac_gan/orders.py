@@ -76,6 +76,7 @@ class Orders(Generic[_T]):
         self.end_step: int | None = None
         """From which this site needs no more batches, once that is known."""
         self.has_left = False
+        self._loader_end_step = 0
         self._reader = reader
         self._writer = writer
         self._progress = progress
@@ -84,6 +85,8 @@ class Orders(Generic[_T]):
 
     def make_calls(self, steps: range) -> dict[int, Call]:
         """Returns the calls of those ``steps`` in which this site trains. A repeated step keeps its batch."""
+        if self.end_step is not None and self._orders.get(steps.start - 1):  # its loader has started again
+            self.end_step = max(self.end_step, steps.start)
         self._orders = {step: order for step, order in self._orders.items() if step >= self._progress.step}
         calls = {}
         for step in range(max(steps.start, self._progress.step), steps.stop):
@@ -96,8 +99,9 @@ class Orders(Generic[_T]):
     def _read_order(self, step: int) -> Order[_T] | None:
         if self.end_step is None and self._reader.check_done(is_at_planned_end=step >= self._until_step):
             self.end_step = step
+            self._loader_end_step = step
         # A loader starts again only when the epoch has outlasted it, so that no batch is read in vain.
-        if self.has_left or (self.end_step is not None and self._progress.step <= self.end_step):
+        if self.has_left or (self.end_step is not None and self._progress.step <= self._loader_end_step):
             return None
         batch = self._reader.read()
         return None if batch is Marker.NO_BATCH else self._writer.write(batch)

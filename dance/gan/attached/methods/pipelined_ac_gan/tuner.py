@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dance.bandwidth import LinkEstimate
@@ -17,6 +17,7 @@ from dance.distributed.connections import estimate_path
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.codec_choice import CodecChoice
 from dance.gan.attached.base.role import MAIN_RANK
+from dance.gan.attached.base.rules import resolve_method
 from dance.gan.attached.links.peer_links import Links
 from dance.gan.attached.links.tensors import refine_kind
 from dance.gan.attached.methods.pipelined_ac_gan.messages import (
@@ -35,17 +36,20 @@ from dance.gan.attached.protocol.requests import (
     CallResult,
     Gradients,
 )
+from dance.gan.noise.sectors import Sectors
 
 _FIRST_ROUNDS = 2  # are slow, and are not measured
+_FIRST_WINDOW_ROUNDS = 4
+_MEMORY_ROUNDS = 500  # for which the compute times at another lag stay valid
 _WINDOW_ROUNDS = 10  # between two choices
-_NEWEST_SHARE = 0.5  # of the last window in the times from which the lag is chosen
 _ROUND_TRIP_WINDOWS = 30  # the least round trip of so many is without the pipeline's own queue
 _LAG_COST = 0.25  # so many more steps does each step of lag need for the same quality
 _MIN_GAIN = 1.05  # by which another lag must be better than the present one
 _JITTER_ORDER = 6  # of the norm that stands for the greater of two noisy times
 # The shares of a step that the bytes of a level may take, and those of the gossip. Finer codecs than the
 # standard ones gain little, so they must cost next to no time.
-_LEVEL_SHARES = (0.05, 0.75, math.inf)
+_LEVEL_SHARES = (0.1, 0.75, math.inf)
+_BUCKET_NBYTES = 1 << 14  # shorter messages may pass a token bucket at once, so that a slow link looks fast
 _GOSSIP_SHARE = 0.2
 _RING_NEIGHBOURS = 2
 
@@ -62,13 +66,25 @@ class Circuit:
         return math.pow(powers, 1 / _JITTER_ORDER)
 
 
-def choose_lag(circuit: Circuit, lag: int, max_lag: int) -> int:
-    """Returns the least lag that is about as good as any, unless the present ``lag`` is so too."""
-    costs_s = [circuit.predict_step_s(each) * (1 + _LAG_COST * each) for each in range(max_lag + 1)]
+def choose_lag(circuits: Sequence[Circuit], lag: int) -> int:
+    """Returns the least lag that is about as good as any, unless the present ``lag`` is so too.
+
+    ``circuits`` has the times that are expected at each lag.
+    """
+    costs_s = [circuit.predict_step_s(each) * (1 + _LAG_COST * each) for each, circuit in enumerate(circuits)]
     least_lag = next(each for each, cost_s in enumerate(costs_s) if cost_s <= _MIN_GAIN * min(costs_s))
     if least_lag < lag and costs_s[least_lag] <= costs_s[lag]:
         return least_lag
     return lag if costs_s[lag] <= _MIN_GAIN * min(costs_s) else least_lag
+
+
+@dataclass(frozen=True)
+class _ComputeTimes:
+    """Per step, at one lag. Nodes that share a processor slow each other the more their work overlaps."""
+
+    g_node_s: float
+    sites_s: dict[int, float]
+    last_round: int
 
 
 @dataclass
@@ -87,7 +103,8 @@ class Tuner:
     def __init__(self, setup: RankSetup, links: Links) -> None:
         first_tuning = make_first_tuning(setup.options)
         self.lag = first_tuning.lag
-        self.gossip_every = first_tuning.gossip_every
+        self._wanted_gossip_every = first_tuning.gossip_every
+        self._affordable_gossip_every = 1
         self._options = setup.options
         self._links = links
         self._levels = make_levels(setup.options.codecs)
@@ -97,12 +114,21 @@ class Tuner:
         self._level_choices: dict[int, CodecChoice] = defaultdict(CodecChoice)
         self._gossip_choice = CodecChoice()
         self._round_trips_s: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=_ROUND_TRIP_WINDOWS))
-        self._circuit: Circuit | None = None
         self._num_rounds = 0
         self.restart()
 
+    @property
+    def gossip_every(self) -> int:
+        return max(self._wanted_gossip_every, self._affordable_gossip_every)
+
+    def follow_noise(self, sectors: Sectors) -> None:
+        """Adopts the method's interval of gossip, which depends on whether the sites draw from sectors."""
+        self._wanted_gossip_every = resolve_method(self._options.choice, sectors).every
+
     def restart(self) -> None:
-        """Discards the present window, and the next few rounds."""
+        """Discards the compute times so far, and those of the next few rounds."""
+        self._compute_times: dict[int, _ComputeTimes] = {}  # by lag
+        self._window_rounds = _FIRST_WINDOW_ROUNDS
         self._start_window(self._num_rounds + _FIRST_ROUNDS)
 
     def _start_window(self, first_round: int) -> None:
@@ -134,48 +160,64 @@ class Tuner:
             _count(window.numels_up, [call.inputs for call in report.calls.values()], "input")
             feedback = [update.feedback for update in report.updates if isinstance(update, Gradients)]
             _count(window.numels_up, feedback, "feedback")
-        if self._num_rounds == self._first_round + _WINDOW_ROUNDS:
+        if self._num_rounds == self._first_round + self._window_rounds:
             self._choose()
+            self._window_rounds = _WINDOW_ROUNDS
             self._start_window(self._num_rounds)
 
     def _choose(self) -> None:
-        circuit = self._update_circuit()
+        self._update_compute_times()
+        circuits = self._predict_circuits()
         is_automatic = self._options.choice.pipeline == "auto"
         if is_automatic:
-            self.lag = choose_lag(circuit, self.lag, get_max_lag(self._options))
-        step_s = circuit.predict_step_s(self.lag)
+            self.lag = choose_lag(circuits, self.lag)
+        step_s = circuits[self.lag].predict_step_s(self.lag)
         for site in self._windows:
             if self._links.estimate_to(site) is not None:
-                loads_s = [
-                    sum(self._time_bytes(site, level)) / share for level, share in enumerate(_LEVEL_SHARES)
-                ]
-                self._site_levels[site] = self._level_choices[site].choose(loads_s, step_s, self._num_rounds)
+                self._site_levels[site] = self._choose_level(site, step_s)
         if is_automatic and self._options.every is None:
             round_s = max(map(self._time_gossip, self._windows))
             times_s = [round_s / every for every in GOSSIP_INTERVALS]
             index = self._gossip_choice.choose(times_s, _GOSSIP_SHARE * step_s, self._num_rounds)
-            self.gossip_every = GOSSIP_INTERVALS[index]
+            self._affordable_gossip_every = GOSSIP_INTERVALS[index]
 
-    def _update_circuit(self) -> Circuit:
-        """Returns the smoothed times of the slowest sites."""
-        circuits = [self._time_circuit(site) for site in self._windows]
-        total_s = max(circuit.total_s for circuit in circuits)
-        stage_s = max(circuit.slowest_stage_s for circuit in circuits)
-        if self._circuit is not None:
-            total_s += (1 - _NEWEST_SHARE) * (self._circuit.total_s - total_s)
-            stage_s += (1 - _NEWEST_SHARE) * (self._circuit.slowest_stage_s - stage_s)
-        self._circuit = Circuit(total_s, stage_s)
-        return self._circuit
+    def _choose_level(self, site: int, step_s: float) -> int:
+        loads_s = [sum(self._time_bytes(site, level)) / share for level, share in enumerate(_LEVEL_SHARES)]
+        if self._count_bytes(self._windows[site].numels_down, STANDARD_LEVEL) < _BUCKET_NBYTES:
+            loads_s[0] = math.inf
+        return self._level_choices[site].choose(loads_s, step_s, self._num_rounds)
 
-    def _time_circuit(self, site: int) -> Circuit:
-        site_s = self._windows[site].busy_s / _WINDOW_ROUNDS
-        if site == MAIN_RANK:  # its time includes the G-Node's
-            return Circuit(site_s, site_s)
-        g_node_s = self._g_node_s / _WINDOW_ROUNDS
+    def _update_compute_times(self) -> None:
+        first_round = self._num_rounds - _MEMORY_ROUNDS
+        self._compute_times = {
+            lag: times for lag, times in self._compute_times.items() if times.last_round > first_round
+        }
+        g_node_s = self._g_node_s / self._window_rounds
+        sites_s = {site: window.busy_s / self._window_rounds for site, window in self._windows.items()}
+        if earlier := self._compute_times.get(self.lag):
+            g_node_s = (g_node_s + earlier.g_node_s) / 2
+            sites_s = {site: (site_s + earlier.sites_s[site]) / 2 for site, site_s in sites_s.items()}
+        self._compute_times[self.lag] = _ComputeTimes(g_node_s, sites_s, self._num_rounds)
+
+    def _predict_circuits(self) -> list[Circuit]:
+        """Returns the times of the slowest sites for each lag, from the nearest lag that has been tried."""
+        links = {site: self._time_link(site) for site in self._windows if site != MAIN_RANK}
+        circuits = []
+        for lag in range(get_max_lag(self._options) + 1):
+            _, nearest_lag = min((abs(each - lag), each) for each in self._compute_times)
+            times = self._compute_times[nearest_lag]
+            stage_s = max(
+                times.g_node_s, *times.sites_s.values(), *(link.slowest_stage_s for link in links.values())
+            )
+            totals_s = [times.g_node_s + times.sites_s[site] + link.total_s for site, link in links.items()]
+            circuits.append(Circuit(max([stage_s, *totals_s]), stage_s))
+        return circuits
+
+    def _time_link(self, site: int) -> Circuit:
+        """Returns the circuit of ``site`` without its compute times."""
         up_s, down_s = self._time_bytes(site, self._site_levels[site])
         gossip_s = self._time_gossip(site) / self.gossip_every
-        total_s = g_node_s + down_s + site_s + up_s + self._estimate_round_trip_s(site)
-        return Circuit(total_s, max(g_node_s, site_s, up_s + gossip_s, down_s + gossip_s))
+        return Circuit(up_s + down_s + self._estimate_round_trip_s(site), max(up_s, down_s) + gossip_s)
 
     def _estimate_round_trip_s(self, site: int) -> float:
         """The probes also see proxies and tunnels, but do not time links that carry only tiny messages."""
@@ -196,7 +238,7 @@ class Tuner:
 
     def _count_bytes(self, numels: Mapping[str, int], level: int) -> int:
         codecs = self._levels[level]
-        return sum(codecs[kind].packet_nbytes(numel // _WINDOW_ROUNDS) for kind, numel in numels.items())
+        return sum(codecs[kind].packet_nbytes(numel // self._window_rounds) for kind, numel in numels.items())
 
     def _time_gossip(self, site: int) -> float:
         """Returns the seconds in which ``site`` sends all slices, if its own uplink is what limits it."""

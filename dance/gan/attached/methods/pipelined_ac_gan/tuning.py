@@ -14,7 +14,8 @@ from dance.gan.attached.base.rules import (
 )
 
 DEFAULT_GOSSIP_EVERY = 20
-GOSSIP_INTERVALS = (DEFAULT_GOSSIP_EVERY, 40, 80, 160)
+RARE_GOSSIP_EVERY = 160
+GOSSIP_INTERVALS = (DEFAULT_GOSSIP_EVERY, 40, 80, RARE_GOSSIP_EVERY)
 # From finest to coarsest. Fewer bits for images or inputs would spoil the samples.
 LEVELS = (
     {"input": "fp16", "sample": "fp16", "image": "int8", "feedback": "eden:bits=4"},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from typing import TypeVar, cast
 
@@ -31,8 +32,8 @@ class UpdateQueue:
 
     def __init__(self, fetch_preview: Callable[[Call], Preview]) -> None:
         self.is_in_loop = False
-        self.has_overflowed = False
-        """Whether the G-Node has reported an overflow that the script's GradScaler has not yet learned of."""
+        self.overflow = 0.0
+        """The `Delivery.overflow` that the script's GradScaler has not yet learned of."""
         self._fetch_preview = fetch_preview
         self._updates: list[Update] = []
 
@@ -52,6 +53,12 @@ class UpdateQueue:
 
     def enqueue_step(self, request: Step) -> None:
         self.enqueue(request)
+        if not request.parameters_with_grad:
+            warnings.warn(
+                "attach: g_optimizer steps without a gradient. gan.samples calls the generator between two "
+                "steps, so leave its requires_grad on, and detach the samples for the discriminator",
+                stacklevel=4,
+            )
 
     def ask(self, answer_type: type[_T], *requests: Request) -> list[_T]:
         match requests:
@@ -59,8 +66,8 @@ class UpdateQueue:
                 return [cast(_T, self._preview(call))]
             case [Gradients() as gradients]:  # a GradScaler asks whether they are finite
                 self.enqueue(gradients)
-                is_finite = not self.has_overflowed
-                self.has_overflowed = False
+                is_finite = gradients.inverse_scale > self.overflow  # or it has lowered its scale since
+                self.overflow = 0.0
                 return [cast(_T, is_finite)]
         raise RuntimeError(
             "attach: with a pipeline the generator's gradients exist only some steps later, at rank 0, so a "
@@ -73,7 +80,7 @@ class UpdateQueue:
             raise RuntimeError(
                 "attach: with a pipeline, a step trains only on the samples that gan.samples yields. Use "
                 "those in place of this call of the generator; for two batches, let `inputs` return twice "
-                "the rows, and split the samples. For a preview, use generator.eval() and torch.no_grad()"
+                "the rows, and split the samples. For pictures or validation, call gan.preview(noise)"
             )
         preview = self._fetch_preview(call)
         return take_result(preview)
