@@ -24,6 +24,7 @@ DIGIT_CODES = 2 * torch.eye(10)
 rank = int(os.environ.get("RANK", os.environ.get("SLURM_PROCID", 0)))
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--method", choices=["auto", "ac-gan"], default="auto")
+parser.add_argument("--pipeline", action="store_const", const="auto", help="lets ac-gan request ahead")
 parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="model-parallel")
 parser.add_argument("--epochs", type=int, default=80)
 parser.add_argument("--site", type=int, default=rank, help="whose digits to use")
@@ -53,22 +54,27 @@ d_optimizer = torch.optim.Adam(discriminator.parameters(), 8e-3, (0.5, 0.999))
 g_scheduler = LinearLR(g_optimizer, 1, 0, options.epochs)
 d_scheduler = LinearLR(d_optimizer, 1, 0, options.epochs)
 
+
+def make_latents(batch: list[torch.Tensor]) -> torch.Tensor:
+    _, digits = batch
+    return torch.cat([torch.randn(len(digits), NOISE_SIZE), DIGIT_CODES[digits]], dim=1)
+
+
 gan = dance.gan.attach(
     generator,
     discriminator,
     g_optimizer,
     d_optimizer,
     method=options.method,
+    pipeline=options.pipeline,
     layout=options.layout,  # model-parallel: rank 0 runs the only generator; else each site has its own
     main_has_data=True,  # rank 0, the main rank, is a site too
     checkpoints=options.checkpoints,
 )
 gan.register_for_checkpointing(g_scheduler=g_scheduler, d_scheduler=d_scheduler)
-# gan.epoch is 0 unless the run has resumed. gan.batches repeats short loaders, so all sites take equal steps.
+# gan.epoch is 0 unless the run has resumed. gan.samples repeats short loaders, so all sites take equal steps.
 for epoch in range(gan.epoch, options.epochs):
-    for real, digits in gan.batches(loader):
-        noise = torch.randn(len(real), NOISE_SIZE)
-        fake = generator(torch.cat([noise, DIGIT_CODES[digits]], dim=1))
+    for (real, digits), fake in gan.samples(loader, inputs=make_latents):
         d_optimizer.zero_grad()
         d_losses = softplus(-discriminator(real)) + softplus(discriminator(fake.detach()))
         d_losses.gather(1, digits[:, None]).mean().backward()

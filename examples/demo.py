@@ -2,11 +2,8 @@
 
     python examples/demo.py
 
-The method is "ac-gan". The links need no root: each process delays what it sends through gloo by the time
-that its bytes would take. dance is not told about that, and has to measure it.
-
-dance gives each kind of message a small share of a step. The steps of this tiny GAN are so short that no
-clock could time such a message, so a pause makes them as long as those of a larger GAN.
+The method is AC-GAN with its pipeline. The links need no root: each process delays what it sends through gloo
+by the time that its bytes would take, and by the distance. dance is not told, and has to measure both.
 """
 
 from __future__ import annotations
@@ -36,8 +33,8 @@ from dance.base.launch import launch
 
 EXAMPLE = Path(__file__).with_name("dcgan_sites.py")
 SITES = (0, 1, 2)
-RATES_MBPS = (1.0, 40.0, 6.0)  # for equal shares of the steps
-STEP_S = 0.3
+# Mbit/s, and ms of round trip, for equal shares of the steps.
+LINKS = ((2.0, 100), (40.0, 0), (0.4, 0))
 MIN_SLEEP_S = 1e-4  # waking a thread takes longer than this
 STEPS_PER_EPOCH = 11
 
@@ -69,14 +66,15 @@ class Link:
 
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[DelayedSend] = queue.SimpleQueue()
+        self._free_s = 0.0
         self._last_send: DelayedSend | None = None
         threading.Thread(target=self._transmit, daemon=True).start()
 
-    def schedule(self, start: Callable[[], dist.Work], duration_s: float) -> DelayedSend:
+    def schedule(self, start: Callable[[], dist.Work], duration_s: float, delay_s: float) -> DelayedSend:
         now_s = time.monotonic()
         last_send = self._last_send
-        free_s = now_s if last_send is None else max(now_s, last_send.due_s)
-        send = DelayedSend(start, due_s=free_s + duration_s)
+        self._free_s = max(now_s, self._free_s) + duration_s
+        send = DelayedSend(start, due_s=self._free_s + delay_s)
         self._last_send = send
         if send.due_s < now_s + MIN_SLEEP_S and (last_send is None or last_send.has_started):
             send.start()
@@ -96,7 +94,7 @@ class SlowNetwork:
     """Makes gloo's sends of this process queue up behind a link of ``mbps`` to each peer."""
 
     def __init__(self) -> None:
-        self.mbps = RATES_MBPS[0]
+        self.mbps, self.round_trip_ms = LINKS[0]
         links: dict[int, Link] = defaultdict(Link)
         lock = threading.Lock()
         original_send = dist.ProcessGroup.send
@@ -105,21 +103,11 @@ class SlowNetwork:
             group: dist.ProcessGroup, tensors: list[torch.Tensor], peer: int, tag: int
         ) -> DelayedSend:
             start = partial(original_send, group, tensors, peer, tag)
+            duration_s = 8 * tensors[0].nbytes / (1e6 * self.mbps)
             with lock:
-                return links[peer].schedule(start, 8 * tensors[0].nbytes / (1e6 * self.mbps))
+                return links[peer].schedule(start, duration_s, delay_s=self.round_trip_ms / 2e3)
 
         dist.ProcessGroup.send = send_later
-
-
-class Metronome:
-    """Lets the time from one `wait` to the next be at least `STEP_S`."""
-
-    def __init__(self) -> None:
-        self._due_s = 0.0
-
-    def wait(self) -> None:
-        time.sleep(max(0.0, self._due_s - time.monotonic()))
-        self._due_s = time.monotonic() + STEP_S
 
 
 def run_example(*arguments: object) -> dict[str, Any]:
@@ -132,7 +120,6 @@ def run_example(*arguments: object) -> dict[str, Any]:
 def run_rank(out: Path, epochs: int) -> None:
     """Trains together, and notes the link and the codecs before each batch; then trains alone."""
     network = SlowNetwork()
-    metronome = Metronome()
     original_attach = dance.gan.attach
     history = []
 
@@ -147,23 +134,25 @@ def run_rank(out: Path, epochs: int) -> None:
 
         def record_step(*_: object) -> None:
             stats = gan.stats()
-            phase = len(RATES_MBPS) * stats["steps"] // (epochs * STEPS_PER_EPOCH + 1)
-            network.mbps = RATES_MBPS[phase]
-            history.append({**stats, "true_mbps": network.mbps})
-            if gan.is_main:  # the other sites wait for its samples
-                metronome.wait()
+            phase = len(LINKS) * stats["steps"] // (epochs * STEPS_PER_EPOCH + 1)
+            network.mbps, network.round_trip_ms = LINKS[phase]
+            history.append({**stats, "true_mbps": network.mbps, "true_round_trip_ms": network.round_trip_ms})
             if gan.is_main and stats["steps"] % 50 == 1:
                 # This is the name of the codec in which rank 0 sends generated images to rank 1.
                 codec = stats["links"][1]["codecs"]["image"].partition(":")[0]
-                print(f"step {stats['steps']}: {network.mbps:g} Mbit/s, samples in {codec}", file=sys.stderr)
+                link = f"{network.mbps:g} Mbit/s and {network.round_trip_ms} ms"
+                print(
+                    f"step {stats['steps']}: {link}, lag {stats['lag']}, samples in {codec}", file=sys.stderr
+                )
 
-        optimizer = g_optimizer if gan.is_main else d_optimizer
-        optimizer.register_step_post_hook(record_step)
+        d_optimizer.register_step_post_hook(record_step)
         return gan
 
     dist.init_process_group("gloo")
     dance.gan.attach = attach_and_record
-    gan = run_example("--method", "ac-gan", "--epochs", epochs, "--out", out / "together.pt")["gan"]
+    gan = run_example("--method", "ac-gan", "--pipeline", "--epochs", epochs, "--out", out / "together.pt")[
+        "gan"
+    ]
     gan.close()
     (out / f"rank-{gan.rank}.json").write_text(json.dumps(history))
     dist.destroy_process_group()
@@ -174,14 +163,14 @@ def run_rank(out: Path, epochs: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--epochs", type=int, default=40)
+    parser.add_argument("--epochs", type=int, default=30)
     parser.add_argument("--out", type=Path, default=Path("runs/demo"))
     options = parser.parse_args()
     if "RANK" in os.environ:
         return run_rank(options.out, options.epochs)
     options.out.mkdir(parents=True, exist_ok=True)
     print("Three sites with different digits train a DCGAN; then each site trains alone.")
-    print(f"The links are emulated, and a pause makes each joint step last {STEP_S:g} s.")
+    print("The links are emulated: first slow and distant, then fast and near, then slow and near.")
     path = os.pathsep.join(filter(None, [str(EXAMPLE.parent), os.environ.get("PYTHONPATH")]))
     # `launch` runs this module once per rank, and returns True if Ctrl-C or a signal has ended them.
     if launch("demo", sys.argv[1:], num_processes=len(SITES), environment={"PYTHONPATH": path}):

@@ -33,8 +33,8 @@ def show(out: Path, script: dict[str, Any]) -> None:
     panels = generate(out, script)
     panels["real"] = images[held_out]
 
-    figure = Figure(figsize=(11, 8), layout="constrained")
-    top, middle, bottom = figure.subfigures(3, 1, height_ratios=(1.7, 1, 1.3))
+    figure = Figure(figsize=(11, 9), layout="constrained")
+    top, middle, bottom = figure.subfigures(3, 1, height_ratios=(2.3, 1, 1.3))
     panel_axes = [*middle.subplots(1, 3), *bottom.subplots(1, 2)]
     print(f"\n{'':14}digits drawn  samples that pass")
     for axes, (name, samples) in zip(panel_axes, panels.items(), strict=True):
@@ -124,7 +124,7 @@ def find_usual_codec(history: list[dict[str, Any]], rate: float, peer: str, kind
 def draw_link(
     figure: SubFigure, main_history: list[dict[str, Any]], site_history: list[dict[str, Any]]
 ) -> None:
-    rates, bits = figure.subplots(2, 1, sharex=True)
+    rates, lags, bits = figure.subplots(3, 1, sharex=True)
     steps = [stats["steps"] for stats in site_history]
     rates.plot(steps, [stats["true_mbps"] for stats in site_history], color="gray", label="true rate")
     rates.plot(
@@ -133,6 +133,13 @@ def draw_link(
     true_rates = sorted({stats["true_mbps"] for stats in site_history})
     rates.set_yscale("log")
     rates.set(ylabel="Mbit/s", yticks=true_rates, yticklabels=[f"{rate:g}" for rate in true_rates])
+    lags.step(
+        steps, [stats["lag"] for stats in site_history], where="post", color="black", label="chosen lag"
+    )
+    round_trips_ms = [stats["true_round_trip_ms"] for stats in site_history]
+    distant_steps = [step for step, round_trip_ms in zip(steps, round_trips_ms, strict=True) if round_trip_ms]
+    lags.axvspan(0, max(distant_steps), color="0.9", label=f"round trip of {max(round_trips_ms)} ms")
+    lags.set(ylabel="steps", yticks=range(0, 7, 2))
     bits.set_prop_cycle(color=["orange", "green", "purple"], linestyle=["-", "--", ":"], linewidth=[3, 2, 2])
     for label, history, peer, kind in (
         ("samples", main_history, "1", "image"),
@@ -140,10 +147,10 @@ def draw_link(
         ("discriminator", site_history, "2", "discriminator"),
     ):
         draw_codecs(bits, label, history, peer, kind)
-    ticks = [1, 2, 4, 8, 16, 32]
+    ticks = [1, 2, 4, 8]
     bits.set_yscale("log", base=2)
     bits.set(xlabel="step", ylabel="bits per element", yticks=ticks, yticklabels=ticks)
-    for axes in (rates, bits):
+    for axes in (rates, lags, bits):
         axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
 
 

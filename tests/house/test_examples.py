@@ -277,15 +277,17 @@ def test_wrong_arguments_are_told(example: str, arguments: list[str], says: str)
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_demo_follows_the_link_and_draws_its_picture(tmp_path: Path) -> None:
-    command = [sys.executable, str(ROOT / "examples" / "demo.py"), "--epochs=6", f"--out={tmp_path}"]
+    command = [sys.executable, str(ROOT / "examples" / "demo.py"), "--epochs=12", f"--out={tmp_path}"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert len(re.findall(r" of 10 ", done.stdout)) == 5
     assert (tmp_path / "demo.png").read_bytes().startswith(b"\x89PNG")
-    last = json.loads((tmp_path / "rank-1.json").read_text())[-1]
+    history = json.loads((tmp_path / "rank-1.json").read_text())
+    last = history[-1]
     assert last["method"]["name"] == "ac-gan"
-    assert last["links"]["2"]["mbps"] is not None  # the gossip is long enough to be timed
-    assert last["links"]["0"]["mbps"] < 10 * last["true_mbps"]  # a busy machine only lowers the estimate
+    assert "lag" in last
+    slow_rates = [each["links"]["0"]["mbps"] for each in history if each["true_round_trip_ms"]]
+    assert slow_rates[-1] < 10 * history[0]["true_mbps"]  # a busy machine only lowers the estimate
 
 
 def test_there_are_examples_of_each_kind() -> None:
