@@ -25,8 +25,10 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from benchmarks.lowrank.race_table import choose_best_runs
+from benchmarks.own_gan.records import decode_preview
 from benchmarks.paper import methods as gans
-from benchmarks.paper.records import TITLES, Curve, Record, group_runs
+from benchmarks.paper.races import TASK, TITLES
+from benchmarks.paper.records import Curve, Record, group_runs
 from benchmarks.testbed.profiles import PROFILES
 
 RESULTS = Path(__file__).parent / "results"
@@ -49,13 +51,11 @@ NOTHING_MB = 1e-3  # what a method that sends nothing may spend on barriers
 LINKS = {"10mbit": "10\nMbit/s", "100mbit": "100\nMbit/s", "1gbit": "1\nGbit/s", "loopback": "loopback"}
 GAN_LINES = {  # colour, style and width
     gans.AC_GAN: (OURS[0], "-", 2.6),
-    gans.SYNCHRONOUS: (OURS[1], "-", 2.6),
+    gans.WAITING_AC_GAN: (OURS[3], "--", 1.4),
+    gans.DATA_PARALLEL: (OURS[1], "-", 1.4),
     gans.FL_GAN: (OTHERS[1], "-", 1.4),
-    gans.CODED_FL_GAN: (OTHERS[1], "--", 1.4),
     gans.MD_GAN: (OURS[4], "-", 1.4),
-    gans.CODED_MD_GAN: (OURS[4], "--", 1.4),
-    gans.POOLED: (OTHERS[0], "-", 1.4),
-    gans.CENTRAL: ("black", ":", 1.4),
+    gans.POOLED: (OTHERS[0], ":", 1.4),
 }
 
 
@@ -193,41 +193,28 @@ def loss_by_time(results: Path) -> Figure:
 
 
 def paper(results: Path) -> Figure:
-    """Returns each GAN method's mean distance over time and over bytes, and its final KID by seed."""
+    """Returns each GAN method's mean distance over time, and the final samples of its first seed."""
     stored = _read(results / "paper.json")
     records = [Record(**fields) for fields in stored["records"]]
-    link = next(iter(records[0].times_s))
-    _, conditions = link.split(", ", 1)
-    title = f"A GAN over {gans.TASK.sites} sites with different classes: {conditions}"
-    figure = _figure(title, stored, 6.0)
-    panels = figure.subplots(len(TITLES), 3, sharex="col", width_ratios=(1, 1, 0.55))
-    for (by_time, by_bytes, by_kid), (data, name) in zip(panels, TITLES.items(), strict=True):
-        runs = group_runs(records, data)
-        for row, (method, (colour, style, width)) in enumerate(GAN_LINES.items()):
-            look = {"color": colour, "ls": style, "lw": width, "zorder": 2 + width}
-            curve = Curve(runs[method], link)
-            if method == gans.CENTRAL:  # it uses no link, so only its best distance is shown
-                by_time.axhline(curve.find_best().distance, **look)
-                by_bytes.axhline(curve.find_best().distance, **look)
-            else:
-                by_time.plot(curve.times_s, curve.distances, **look)
-                by_bytes.plot(curve.nbytes / 1e6, curve.distances, **look)
-            kids = [run.kid for run in runs[method]]
-            by_kid.plot([0, statistics.mean(kids)], [row, row], **look)
-            by_kid.plot(kids, [row] * len(kids), "o", color=colour, mfc="white", ms=4, zorder=5)
-            weight = "bold" if method in gans.OURS else "normal"
-            by_kid.text(0.2, row - 0.26, method, color=colour, fontsize=9, weight=weight)
-        for axes in (by_time, by_bytes):
-            axes.set(xscale="log", ylim=(50, 350))
-            _plain(axes.xaxis)
-            axes.grid()
-        by_time.set_ylabel(f"{name}\nFréchet distance\n(lower is better)")
-        by_bytes.tick_params(labelleft=False)
-        by_kid.set(yticks=(), ylim=(len(GAN_LINES) - 0.6, -0.8))
-    by_time.set_xlabel("seconds, simulated on a recorded link")
-    by_bytes.set_xlabel("MB per site")
-    by_kid.set_xlabel("final KID by seed\n(lower is better)")
-    by_kid.set_xlim(left=0)
+    figure = _figure(
+        f"A GAN over {TASK.sites} sites with different classes, behind recorded 3G links", stored, 6.0
+    )
+    panels = figure.subplots(len(TITLES), 2, width_ratios=(1, 1.15))
+    for (by_time, samples), (race, name) in zip(panels, TITLES.items(), strict=True):
+        runs = group_runs(records, race)
+        for method, (colour, style, width) in GAN_LINES.items():
+            curve = Curve(runs[method])
+            by_time.plot(curve.times_s, curve.distances, color=colour, ls=style, lw=width, zorder=2 + width)
+        by_time.set(xlim=(0, None), ylim=(0, 300), ylabel=f"{name}\nFréchet distance (lower is better)")
+        by_time.grid()
+        strips = [np.asarray(decode_preview(runs[method][0].preview)) for method in GAN_LINES]
+        side = len(strips[0])
+        columns = np.hsplit(np.vstack(strips), strips[0].shape[1] // side)
+        samples.imshow(np.hstack(columns[::2]), interpolation="none")
+        samples.set(xticks=(), yticks=side * (np.arange(len(strips)) + 0.5), yticklabels=list(GAN_LINES))
+        for label, (colour, _, width) in zip(samples.get_yticklabels(), GAN_LINES.values(), strict=True):
+            label.set(color=colour, weight="bold" if width > 2 else "normal", size=9)
+    by_time.set_xlabel("seconds")
     return figure
 
 

@@ -76,6 +76,10 @@ def _compute_kid(samples: Tensor, real: Tensor) -> dict[str, float]:
     return {"kid": scores["kid"], "kid_error": scores["kid_error"]}
 
 
+def measure_kid(samples: Tensor, real: Tensor) -> float:
+    return compare_features(_extract_real_features(real), _extract_features(samples))["kid"]
+
+
 def _extract_real_features(pixels: Tensor) -> Tensor:
     path = (
         cache_dir() / "own_gan" / f"features_{hashlib.sha256(pixels.numpy().tobytes()).hexdigest()[:16]}.pt"

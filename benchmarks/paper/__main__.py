@@ -1,159 +1,142 @@
-"""The paper's experiment: AC-GAN, "synchronous", FL-GAN and MD-GAN by bytes and by time on recorded links.
+"""The paper's experiment: AC-GAN races its rivals over shaped links; needs root.
 
-    python -m benchmarks.paper --traces FILE [FILE ...]      all missing runs; an hour of one core
-    python -m benchmarks.paper --traces FILE --seeds 0 --data mnist --steps 100 --out short.json
-    python -m benchmarks.paper --traces FILE --report        replace the stored times by those of this link
+    python -m benchmarks.paper --trace FILE                  all missing runs; more than an hour
+    python -m benchmarks.paper --races steady --out my.json  AC-GAN with and without its pipeline
+    python -m benchmarks.paper --report                      only the tables
 
-It first chooses each method's learning rate, and then runs seed after seed. Each finished run is added to
-`--out`, and is skipped from then on; delete that file after you change the code.
-
-It downloads DINOv2, and needs `dance data fetch mnist` and `dance data fetch fashion-mnist`.
-`python -m benchmarks.plots` draws the plot.
+Each finished run is added to `--out`, and is skipped from then on; delete that file after you change the
+code. It downloads DINOv2, and needs `dance data fetch mnist` and `dance data fetch fashion-mnist`. One run
+needs Flower: `make test-flower` installs it for PYTHONPATH=build/flwr. `python -m benchmarks.plots` draws the
+plot.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
-from itertools import product
+import time
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Literal
 
 import torch
 
+import dance
 from benchmarks.findings import RESULTS, Findings, load, machine, save, say
 from benchmarks.markdown import command_of
-from benchmarks.paper.clock import RecordedLink
-from benchmarks.paper.methods import METHODS, TASK, TUNING_SEED
-from benchmarks.paper.records import list_trials, read_records
+from benchmarks.paper.clock import Link
+from benchmarks.paper.methods import FLOWER, METHODS
+from benchmarks.paper.races import RACES, Race
+from benchmarks.paper.records import Record, read_records
 from benchmarks.paper.report import write_report
-from benchmarks.paper.runs import Run, add_times
+from benchmarks.paper.runs import Run
+from benchmarks.paper.scoring import score
+from benchmarks.testbed.namespaces import why_unavailable
 from benchmarks.testbed.ranks import end_on_sigterm
-from dance.bandwidth import read_trace
+from dance.bandwidth import read_trace, steps
 from dance.cli.parsing import parse
 
 MODULE = "benchmarks.paper"
-_MIN_STEPS = 10
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config:
     """What is measured."""
 
-    traces: tuple[Path, ...] = ()
-    """Recorded bandwidth traces; the plot shows the first."""
-    round_trips_ms: tuple[float, ...] = (50.0, 150.0)
-    """The round trips to combine with each trace; the plot shows the first."""
-    data: tuple[Literal["mnist", "fashion-mnist"], ...] = ("mnist", "fashion-mnist")
-    """The datasets."""
-    seeds: tuple[int, ...] = (0, 1, 2)
-    """The seeds of the networks and of the batches."""
+    trace: Path | None = None
+    """A recorded bandwidth trace, for the races mnist and fashion-mnist."""
+    races: tuple[str, ...] = tuple(RACES)
+    """The races, by their names in the tables."""
     methods: tuple[str, ...] = tuple(METHODS)
     """The methods, by their names in the tables; quote those with spaces."""
-    learning_rates: tuple[float, ...] = (3e-3, 1e-2)
-    """Those that each method tries on MNIST with seed 0."""
-    steps: int = TASK.steps
-    """The length of each run."""
+    seeds: tuple[int, ...] = (0, 1, 2)
+    """The seeds; most methods run only the first."""
     report: bool = False
     """Train nothing."""
     out: Path = RESULTS / "paper.json"
     """The results file; the tables are written beside it."""
 
 
-class _Experiment:
-    """The results file, and the runs that it lacks."""
-
-    def __init__(self, config: Config, links: Sequence[RecordedLink]) -> None:
-        self._config = config
-        self._links = links
-        self._task = replace(TASK, steps=config.steps)
-        command = command_of(["python", "-m", MODULE, *(word for word in sys.argv[1:] if word != "--report")])
-        self._found = load(config.out) or Findings(command=command, machine=machine())
-        self._found.command = command
-        self._records = [add_times(record, links) for record in read_records(config.out)]
-        if any(record.steps[-1] != config.steps for record in self._records):
-            sys.exit(f"--steps: {config.out} has runs of another length than {config.steps}; change --out")
-
-    def run(self) -> None:
-        config = self._config
-        self._found.complete = False
-        rates = {method: self._tune(method) for method in config.methods}
-        cells = [
-            (seed, data, method)
-            for seed, data, method in product(config.seeds, config.data, config.methods)
-            if METHODS[method].only_run in (None, (data, seed))
-        ]
-        for number, (seed, data, method) in enumerate(cells, 1):
-            task = replace(self._task, data=data, learning_rate=rates[method])
-            self._measure(Run(task=task, method=method, seed=seed), f"run {number} of {len(cells)}")
-        self._found.complete = True
-
-    def report(self) -> None:
-        if self._records:
-            self._save()
-            write_report(self._found, self._records, self._config.out)
-
-    def _tune(self, method: str) -> float:
-        """Returns the learning rate with the lowest distance at any time."""
-        for rate in self._config.learning_rates:
-            task = replace(self._task, learning_rate=rate)
-            run = Run(task=task, method=METHODS[method].tuned_as or method, seed=TUNING_SEED)
-            self._measure(run, "tuning")
-        return list_trials(self._records, method)[0].learning_rate
-
-    def _measure(self, run: Run, place: str) -> None:
-        if run.is_among(self._records):
-            return
-        say(f"{place}: {run}")
-        record = add_times(run.measure(), self._links)
-        self._records.append(record)
-        self._save()
-        say(f"best distance {min(record.distances):.0f}, KID {record.kid:.1f}, {record.cpu_s:.0f} s of CPU")
-
-    def _save(self) -> None:
-        self._found.seconds = round(sum(record.cpu_s for record in self._records))
-        self._found.records = [asdict(record) for record in self._records]
-        partial_path = self._config.out.with_suffix(".partial")
-        save(self._found, partial_path)
-        partial_path.replace(self._config.out)
-
-
 def main() -> int:
     config = parse(Config, f"python -m {MODULE}", __doc__, sys.argv[1:])
-    if config.steps < _MIN_STEPS:
-        sys.exit(f"--steps: expected at least {_MIN_STEPS}, got {config.steps}")
-    for method in config.methods:
-        if method not in METHODS:
-            sys.exit(f"--methods: unknown method {method!r}; choose from {', '.join(map(repr, METHODS))}")
+    _check_names("--races", config.races, RACES)
+    _check_names("--methods", config.methods, METHODS)
     if config.report and not config.out.exists():
         sys.exit(f"--report: {config.out} does not exist; run the experiment first")
-    experiment = _Experiment(config, _read_links(config))
-    end_on_sigterm()
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
     try:
         if not config.report:
-            experiment.run()
+            _run_missing(config)
     finally:
         torch.set_flush_denormal(False)
-        experiment.report()
+        if (findings := load(config.out)) is not None:
+            write_report(findings, read_records(config.out), config.out)
     return 0
 
 
-def _read_links(config: Config) -> list[RecordedLink]:
-    if not config.traces:
-        sys.exit("--traces: pass at least one file that `dance.bandwidth.read_trace` reads")
-    links = []
-    for path, round_trip_ms in product(config.traces, config.round_trips_ms):
-        try:
-            trace = read_trace(path)
-        except (OSError, ValueError) as error:
-            sys.exit(f"--traces: {error}")
-        rates = f"{trace.mbps.min():.1f} to {trace.mbps.max():.1f} Mbit/s"
-        name = f"{path.stem}, {rates}, {round_trip_ms:g} ms round trip"
-        links.append(RecordedLink(name=name, trace=trace, round_trip_s=round_trip_ms / 1e3))
-    return links
+def _check_names(flag: str, names: Sequence[str], known_names: Collection[str]) -> None:
+    for name in names:
+        if name not in known_names:
+            sys.exit(f"{flag}: unknown name {name!r}; choose from {', '.join(map(repr, known_names))}")
+
+
+def _list_missing(config: Config) -> list[tuple[str, str, int]]:
+    """Returns the race, the method and the seed of each run that the results lack, seed after seed."""
+    stored = {(record.race, record.method, record.seed) for record in read_records(config.out)}
+    runs = []
+    for seed in config.seeds:
+        for race in config.races:
+            runs += [
+                (race, method, seed) for method in config.methods if seed < RACES[race].seeds.get(method, 0)
+            ]
+    return [run for run in runs if run not in stored]
+
+
+def _run_missing(config: Config) -> None:
+    if reason := why_unavailable():
+        sys.exit(f"no shaped links here: {reason}")
+    links = {race: _make_link(RACES[race], config.trace) for race in config.races}
+    end_on_sigterm()
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    dance.set_num_threads(1)
+    runs = _list_missing(config)
+    for number, (race, method, seed) in enumerate(runs, 1):
+        say(f"run {number} of {len(runs)}: {race}, {method}, seed {seed}")
+        if method == FLOWER and find_spec("flwr") is None:
+            say("skipped, because flwr is not installed; see --help")
+            continue
+        start_s = time.monotonic()
+        run = Run(
+            task=RACES[race].make_task(method), seed=seed, link=links[race], seconds=RACES[race].seconds
+        )
+        record = score(METHODS[method](run), race, method, seed)
+        _store(record, config, time.monotonic() - start_s)
+        say(f"{record.steps[-1]} steps, distance {record.distances[-1]:.0f}, KID {record.kid}")
+
+
+def _make_link(race: Race, path: Path | None) -> Link:
+    if race.mbps is not None:
+        return Link(trace=steps([race.mbps]), round_trip_s=race.round_trip_ms / 1e3)
+    if path is None:
+        sys.exit("--trace: pass a file that `dance.bandwidth.read_trace` reads, or other --races")
+    try:
+        return Link(trace=read_trace(path), round_trip_s=race.round_trip_ms / 1e3)
+    except (OSError, ValueError) as error:
+        sys.exit(f"--trace: {error}")
+
+
+def _store(record: Record, config: Config, seconds: float) -> None:
+    flags = [] if config.trace is None else ["--trace", str(config.trace)]
+    findings = load(config.out) or Findings(
+        command=command_of(["python", "-m", MODULE, *flags]), machine=machine()
+    )
+    findings.machine = machine()
+    findings.records.append(asdict(record))
+    findings.seconds += round(seconds)
+    findings.complete = len(findings.records) >= sum(sum(race.seeds.values()) for race in RACES.values())
+    partial_path = config.out.with_suffix(".partial")
+    save(findings, partial_path)
+    partial_path.replace(config.out)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The time of a run over a recorded link, simulated from what its steps cost.
+"""The time of a rival's run over a link, simulated from what its steps cost.
 
 Every site has such a link, and a server's link has no limit. A step computes, waits for its round trips, and
 then passes its bytes; nothing overlaps. A site's upload and a server's answer follow each other, whereas
@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import fmean
 
 from dance.bandwidth import Trace
 
@@ -23,27 +22,27 @@ class Cost:
 
 
 @dataclass(frozen=True, kw_only=True)
-class RecordedLink:
-    name: str
+class Link:
     trace: Trace
     round_trip_s: float
 
-    def time_run(self, step: Cost, end: Cost, steps: Sequence[int], *, starts: int) -> list[float]:
-        """Returns the seconds of a run that ends after each of the ascending ``steps``.
+    def count_steps(self, step: Cost, seconds: float) -> int:
+        """Returns how many steps begin within ``seconds``."""
+        steps = 0
+        now_s = 0.0
+        while now_s < seconds:
+            now_s = self._finish_s(now_s, step)
+            steps += 1
+        return steps
 
-        They are means over ``starts`` evenly spaced places in the trace, so that short runs see all of it.
-        """
-        starts_s = [self.trace.period_s * index / starts for index in range(starts)]
-        runs_s = [self._time_run_from(start_s, step, end, steps) for start_s in starts_s]
-        return [fmean(seconds) for seconds in zip(*runs_s, strict=True)]
-
-    def _time_run_from(self, start_s: float, step: Cost, end: Cost, steps: Sequence[int]) -> list[float]:
+    def time_run(self, step: Cost, end: Cost, steps: Sequence[int]) -> list[float]:
+        """Returns the seconds of a run that ends after each of the ascending ``steps``."""
         seconds = []
-        now_s = start_s
+        now_s = 0.0
         for number in range(1, steps[-1] + 1):
             now_s = self._finish_s(now_s, step)
             if number in steps:
-                seconds.append(self._finish_s(now_s, end) - start_s)
+                seconds.append(self._finish_s(now_s, end))
         return seconds
 
     def _finish_s(self, start_s: float, cost: Cost) -> float:

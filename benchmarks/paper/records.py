@@ -3,37 +3,33 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
 from benchmarks.findings import load
-from benchmarks.paper.methods import METHODS, TASK, TUNING_SEED
-
-TITLES = {"mnist": "MNIST", "fashion-mnist": "Fashion-MNIST"}
+from benchmarks.paper.methods import METHODS
 
 
 @dataclass(frozen=True, kw_only=True)
 class Record:
     """A run. Its lists have a value for each of ``steps``."""
 
-    data: str
+    race: str
     method: str
     seed: int
-    learning_rate: float
     steps: list[int]
     distances: list[float]
     nbytes: list[float]
     """The bytes that all nodes have sent, divided by the sites."""
-    times_s: dict[str, list[float]] = field(default_factory=dict)
-    """By the name of the link. The first link is that of the plot."""
-    kid: float
+    times_s: list[float]
+    kid: float | None
     """After the last step."""
-    step_cpu_s: float
-    cpu_s: float
-    """Of all processes, with the scoring."""
-    notes: list[str]
+    copies: float | None
+    """The share of the last samples that copy a training image."""
+    lag: float | None
+    overhead_ms: float | None
     preview: str
     """Samples after the last step, as `encode_preview` returns them."""
 
@@ -46,11 +42,11 @@ class Point:
 
 
 class Curve:
-    """The mean of some runs of a method over ``link``."""
+    """The mean of some runs of a method."""
 
-    def __init__(self, records: Sequence[Record], link: str) -> None:
+    def __init__(self, records: Sequence[Record]) -> None:
         self.distances = np.mean([record.distances for record in records], 0)
-        self.times_s = np.mean([record.times_s[link] for record in records], 0)
+        self.times_s = np.mean([record.times_s for record in records], 0)
         self.nbytes = np.mean([record.nbytes for record in records], 0)
 
     def find_best(self) -> Point:
@@ -81,19 +77,10 @@ def read_records(path: Path) -> list[Record]:
     return [] if findings is None else [Record(**fields) for fields in findings.records]
 
 
-def list_trials(records: Sequence[Record], method: str) -> list[Record]:
-    """Returns the runs that choose the learning rate of ``method``, the best one first."""
-    key = (TASK.data, METHODS[method].tuned_as or method, TUNING_SEED)
-    trials = [record for record in records if (record.data, record.method, record.seed) == key]
-    return sorted(trials, key=lambda trial: min(trial.distances))
-
-
-def group_runs(records: Sequence[Record], data: str) -> dict[str, list[Record]]:
-    """Returns the runs of each method on ``data`` at its chosen learning rate, in the order of seeds."""
-    runs: dict[str, list[Record]] = {}
-    for method in METHODS:
-        chosen_rates = [trial.learning_rate for trial in list_trials(records, method)[:1]]
-        for record in sorted(records, key=lambda record: record.seed):
-            if (record.data, record.method) == (data, method) and record.learning_rate in chosen_rates:
-                runs.setdefault(method, []).append(record)
-    return runs
+def group_runs(records: Sequence[Record], race: str) -> dict[str, list[Record]]:
+    """Returns the runs of each method in ``race``, in the order of seeds."""
+    runs: dict[str, list[Record]] = {method: [] for method in METHODS}
+    for record in sorted(records, key=lambda record: record.seed):
+        if record.race == race:
+            runs[record.method].append(record)
+    return {method: seeds for method, seeds in runs.items() if seeds}

@@ -1,117 +1,117 @@
-"""Measures the round trips of a step over a shaped link, for the time of `benchmarks.paper`; needs root.
-
-    python -m benchmarks.paper.shaped          six minutes
-
-They are the time that remains of a real step after its CPU time and its bytes. The ranks share the machine's
-cores, which lengthens their steps; a long round trip makes that part small.
-"""
+"""Runs a method as one process per node, behind shaped links that follow the run's trace; needs root."""
 
 from __future__ import annotations
 
-import statistics
-import sys
+import gc
+import multiprocessing
+import os
+import pickle
+import tempfile
+import threading
 import time
-from dataclasses import asdict, dataclass
-from itertools import pairwise
-from typing import Any, Literal
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import replace
+from multiprocessing.connection import wait
+from pathlib import Path
+from statistics import fmean
 
 import torch
-import torch.distributed as dist
 
-import dance
-from benchmarks.markdown import table
 from benchmarks.outside import tcp_bytes
 from benchmarks.own_gan.gans import make_gan
 from benchmarks.own_gan.images import divide_train_images
-from benchmarks.paper.clock import Cost, RecordedLink
-from benchmarks.paper.methods import GRADIENT_CODEC, SLOW_LINK, TASK
-from benchmarks.testbed.namespaces import Testbed, why_unavailable
-from benchmarks.testbed.ranks import end_on_sigterm
-from benchmarks.testbed.trial import Parent, at_rank, trial
-from dance.bandwidth import steps
-from dance.cli.parsing import parse
+from benchmarks.own_gan.outcome import MovingAverage
+from benchmarks.paper.runs import Course, Run
+from benchmarks.testbed.namespaces import Testbed
+from benchmarks.testbed.replay import Replay
 
-MODULE = "benchmarks.paper.shaped"
-_FIRST_STEPS = 12  # which are slower, and are not timed
+_SERVER_MBPS = 1000.0
+_COUNTING_S = 0.5
+_CONTEXT = multiprocessing.get_context("fork")
 
 
-@dataclass(frozen=True, kw_only=True)
-class Config:
-    """What is measured."""
+class Field:
+    """What the processes of a run share. They train without end; rank 0 says when the run is over."""
 
-    methods: tuple[Literal["ac-gan", "synchronous"], ...] = ("ac-gan", "synchronous")
-    """The methods of `dance.gan.attach`."""
-    mbps: float = 2.0
-    """The rate of each site's link."""
-    round_trip_ms: float = 1000.0
-    """The round trip between any two ranks."""
-    steps: int = 12
-    """The steps that are timed."""
+    def __init__(self, run: Run, bed: Testbed, folder: Path) -> None:
+        self.run = run
+        self.bed = bed
+        self.folder = folder
+        self.images = divide_train_images(run.task)
+        self.nets = make_gan(run.task, run.seed)
+        self.overheads_ms = _CONTEXT.RawArray("d", run.task.sites)
+        self.news, self._news_writer = _CONTEXT.Pipe(duplex=False)
+        self._nbytes = _CONTEXT.RawArray("d", bed.num_nodes)
+        self._average = MovingAverage(replace(run.task, steps=100), self.nets.g)  # it counts percents
+        self._course = Course(self._average.snapshots)
+        self._lags: list[int] = []
+        self._steps = 0
+        self._start_s = 0.0
 
+    def enter(self, rank: int, train: Callable[[Field, int], None]) -> None:
+        gc.freeze()  # a collection would copy every page of the parent
+        self.bed.move_into(rank)
+        os.environ["GLOO_SOCKET_IFNAME"] = self.bed.device
+        torch.manual_seed(1000 * (self.run.seed + 1) + rank)
+        threading.Thread(target=self._count_bytes, args=(rank,), daemon=True).start()
+        train(self, rank)
 
-def measure(work: dict[str, Any], parent: Parent) -> None:
-    """At every rank; the last one notes when its steps end."""
-    has_server = work["method"] == "ac-gan"
-    site = dist.get_rank() - has_server
-    images = divide_train_images(TASK)[site]
-    nets = make_gan(TASK, seed=0)
-    torch.manual_seed(site + 2)
-    codec = SLOW_LINK if has_server else GRADIENT_CODEC
-    gan = dance.gan.attach(nets.g, nets.d, nets.g_adam, nets.d_adam, method=work["method"], codec=codec)
-    nets.randn = gan.randn
-    for count in (_FIRST_STEPS, work["steps"]):
-        start_nbytes = tcp_bytes()
-        start_cpu_s = time.process_time()
-        ends_s = []
-        for _ in gan.batches(range(count) if site >= 0 else None):
-            nets.step(images.draw(TASK.site_batch))
-            ends_s.append(time.monotonic())
-    report = {
-        "cpu_s": (time.process_time() - start_cpu_s) / count,
-        "nbytes": (tcp_bytes() - start_nbytes) / count,
-        "steps_s": [later - earlier for earlier, later in pairwise(ends_s)],
-    }
-    reports = [report] * dist.get_world_size()
-    dist.all_gather_object(reports, report)
-    parent.tell({"ranks": reports})
-    gan.close()
+    def _count_bytes(self, rank: int) -> None:
+        while True:
+            self._nbytes[rank] = tcp_bytes()
+            time.sleep(_COUNTING_S)
 
+    def start_clock(self) -> None:
+        """Rank 0 calls it once the nodes are connected."""
+        self._start_s = time.monotonic()
+        self._news_writer.send_bytes(b"")
 
-def _measure_method(method: str, config: Config) -> list[str]:
-    """Returns a row of the table."""
-    servers = int(method == "ac-gan")
-    round_trip_s = config.round_trip_ms / 1e3
-    with Testbed(servers + TASK.sites, rate_mbps=config.mbps, delay_s=round_trip_s / 2) as bed:
-        if servers:
-            bed.set_rate_of(0, 1000.0)
-        with trial(MODULE, bed, {**asdict(config), "method": method}) as records:
-            (record,) = records
-    ranks = record["ranks"]
-    step = Cost(
-        cpu_s=sum(rank["cpu_s"] for rank in ranks[:servers]) + max(rank["cpu_s"] for rank in ranks[servers:]),
-        nbytes=sum(rank["nbytes"] for rank in ranks) / TASK.sites,
-    )
-    link = RecordedLink(name="steady", trace=steps([config.mbps]), round_trip_s=round_trip_s)
-    (busy_s,) = link.time_run(step, Cost(), [1], starts=1)
-    real_s = statistics.median(ranks[-1]["steps_s"])
-    figures = [step.nbytes / 1e3, 1e3 * step.cpu_s, 1e3 * real_s]
-    return [method, *(f"{figure:.0f}" for figure in figures), f"{(real_s - busy_s) / round_trip_s:.2f}"]
+    def count_step(self, lag: int | None = None) -> None:
+        """Rank 0 calls it after each update of the generator."""
+        run = self.run
+        course = self._course
+        self._steps += 1
+        if lag is not None:
+            self._lags.append(lag)
+        time_s = time.monotonic() - self._start_s
+        percent = 100 * self._steps / run.task.steps if run.seconds is None else 100 * time_s / run.seconds
+        self._average.update(int(percent))
+        while len(course.steps) < len(course.snapshots):
+            course.steps.append(self._steps)
+            course.times_s.append(time_s)
+            course.nbytes.append(sum(self._nbytes) / run.task.sites)
+        if percent >= 100:
+            if self._lags:
+                course.lag = round(fmean(self._lags), 2)
+                course.overhead_ms = round(fmean(self.overheads_ms), 2)
+            self._news_writer.send_bytes(pickle.dumps(course))
+            threading.Event().wait()
 
 
-def main() -> int:
-    config = parse(Config, f"python -m {MODULE}", __doc__, sys.argv[1:])
-    if config.steps < 2:
-        sys.exit(f"--steps: expected at least 2, got {config.steps}")
-    if config.round_trip_ms <= 0:
-        sys.exit(f"--round-trip-ms: expected more than 0, got {config.round_trip_ms:g}")
-    if reason := why_unavailable():
-        sys.exit(f"no shaped links here: {reason}")
-    end_on_sigterm()
-    rows = [_measure_method(method, config) for method in config.methods]
-    columns = ["method", "kB per step", "CPU ms", "step ms, median", "round trips"]
-    print(table(columns, rows, left=1))
-    return 0
+def run_on_links(run: Run, train: Callable[[Field, int], None], *, has_server: bool) -> Course:
+    """Calls ``train`` with each rank. A server is a further rank 0 with a fast link."""
+    trace = run.link.trace
+    with ExitStack() as stack:
+        bed = Testbed(run.task.sites + has_server, rate_mbps=trace.mbps[0], delay_s=run.link.round_trip_s / 2)
+        stack.enter_context(bed)
+        if has_server:
+            bed.fix_rate_of(0, _SERVER_MBPS)
+        field = Field(run, bed, Path(stack.enter_context(tempfile.TemporaryDirectory())))
+        processes = [
+            _CONTEXT.Process(target=field.enter, args=(rank, train)) for rank in range(bed.num_nodes)
+        ]
+        for process in processes:
+            process.start()
+            stack.callback(process.kill)
 
+        def await_news() -> bytes:
+            if field.news not in wait([field.news, *(process.sentinel for process in processes)]):
+                raise RuntimeError("a rank has ended early; see its error above")
+            return field.news.recv_bytes()
 
-if __name__ == "__main__":
-    sys.exit(0 if at_rank(measure) else main())
+        await_news()
+        if len(trace.mbps) > 1:
+            stack.enter_context(Replay(bed, trace))
+        course: Course = pickle.loads(await_news())
+        return course

@@ -88,6 +88,7 @@ class Testbed:
         self.rate_mbps = _checked(rate_mbps)
         self.profile = Profile(up_mbps=rate_mbps, down_mbps=rate_mbps, round_trip_s=2 * delay_s)
         self._holders: list[subprocess.Popen[bytes]] = []  # of each node, and of the bridge last
+        self._own_rates: set[int] = set()  # the nodes that `set_rate` leaves alone
         self._switch: subprocess.Popen[bytes] | None = None
 
     @classmethod
@@ -134,6 +135,11 @@ class Testbed:
         up, down = self._shapes(_checked(rate_mbps))
         _run(self._inside(self._holders[node], ["tc", "qdisc", "change", "dev", DEVICE, *up.split()]))
         _run(self._inside(bridge, ["tc", "qdisc", "change", "dev", f"port{node}", *down.split()]))
+
+    def fix_rate_of(self, node: int, rate_mbps: float) -> None:
+        """Gives ``node`` a rate that `set_rate` no longer changes, as for a server."""
+        self.set_rate_of(node, rate_mbps)
+        self._own_rates.add(node)
 
     def plug(self, node: int, connected: bool) -> None:
         """Pulls the cable of ``node``, or puts it back."""
@@ -195,10 +201,11 @@ class Testbed:
     def _shape(self, verb: str) -> None:
         """Sets the rate where nodes send and, at the ports of the bridge, where they receive."""
         up, down = self._shapes(self.rate_mbps)
-        *nodes, bridge = self._holders
+        *holders, bridge = self._holders
+        nodes = [node for node in range(self.num_nodes) if node not in self._own_rates]
         for node in nodes:
-            _run(self._inside(node, ["tc", "qdisc", verb, "dev", DEVICE, *up.split()]))
-        lines = [f"qdisc {verb} dev port{node} {down}" for node in range(self.num_nodes)]
+            _run(self._inside(holders[node], ["tc", "qdisc", verb, "dev", DEVICE, *up.split()]))
+        lines = [f"qdisc {verb} dev port{node} {down}" for node in nodes]
         _run(self._inside(bridge, ["tc", "-batch", "-"]), "\n".join(lines) + "\n")
 
     def _start_switch(self, bridge: subprocess.Popen[bytes]) -> subprocess.Popen[bytes]:
