@@ -12,6 +12,7 @@ from benchmarks.paper.runs import Course, Run
 from benchmarks.paper.simulated import Simulated
 
 AC_GAN = "AC-GAN"
+CALM_AC_GAN = "AC-GAN at 0.003"
 WAITING_AC_GAN = "AC-GAN, no pipeline"
 DATA_PARALLEL = "data parallel"
 FL_GAN = "FL-GAN"
@@ -39,4 +40,5 @@ METHODS: dict[str, Callable[[Run], Course]] = {
     POOLED: Simulated(rivals.train_pooled),
     CENTRAL: Simulated(rivals.train_central, is_central=True),
 }
+METHODS[CALM_AC_GAN] = METHODS[AC_GAN]
 METHODS[CALM_FL_GAN] = METHODS[FL_GAN]

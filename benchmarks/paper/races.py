@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from benchmarks.own_gan.tasks import Task
 from benchmarks.paper.methods import (
     AC_GAN,
+    CALM_AC_GAN,
     CALM_FL_GAN,
     CENTRAL,
     DATA_PARALLEL,
@@ -54,8 +55,17 @@ class Race:
         return f"{sites}, {length} over {rate} with a round trip of {self.round_trip_ms:g} ms"
 
 
-_FIELD = {AC_GAN: 3, WAITING_AC_GAN: 1, DATA_PARALLEL: 1, FL_GAN: 3, CALM_FL_GAN: 1, MD_GAN: 1, POOLED: 1}
-_RATES = dict.fromkeys([WAITING_AC_GAN, FL_GAN, MD_GAN, FLOWER, POOLED], 1e-2)
+_FIELD = {
+    AC_GAN: 3,
+    WAITING_AC_GAN: 1,
+    DATA_PARALLEL: 1,
+    FL_GAN: 3,
+    CALM_AC_GAN: 1,
+    CALM_FL_GAN: 1,
+    MD_GAN: 1,
+    POOLED: 1,
+}
+_RATES = dict.fromkeys([AC_GAN, WAITING_AC_GAN, FL_GAN, MD_GAN, FLOWER, POOLED], 1e-2)
 _ON_TRACE = Race(task=TASK, seeds=_FIELD, mbps=None, round_trip_ms=50, seconds=90, learning_rates=_RATES)
 _LONG_TASK = replace(TASK, steps=3000, snapshot_percents=(40, 80, 90, 100))
 _LONG = Race(task=_LONG_TASK, seeds={AC_GAN: 1, CENTRAL: 1}, mbps=2, round_trip_ms=100)
@@ -67,7 +77,7 @@ _CHOICE = Race(
     seeds=dict.fromkeys([AC_GAN, *FIXED_LAGS], 1),
     mbps=1000,
     round_trip_ms=0,
-    seconds=20,
+    seconds=15,
     has_kid=False,
 )
 RACES = {

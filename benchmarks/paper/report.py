@@ -35,8 +35,8 @@ losses and optimizer. Samples come from a moving average of the generator, with 
   a fixed number of steps, and so end early in a race by time.
 - **FL-GAN, MD-GAN, pooled sites and central training have a simulated clock.** It gives each node a core of
   its own, and adds the round trips of the protocol and the time of the bare packets on the link.
-- **The learning rate** is 0.003, and 0.001 for the MLPs. On the trace, FL-GAN, MD-GAN, pooled sites and
-  AC-GAN without a pipeline take 0.01, which was better for them in shorter runs on MNIST.
+- **The learning rate** is 0.003, and 0.001 for the MLPs. On the trace it is 0.01, which is better on MNIST,
+  except in the rows that say otherwise, and in the data parallel layout, which doubles its rate by itself.
 - **Distance** is the final Fréchet distance of 1,000 samples from 2,000 held-out images, in the features of a
   small classifier that ships with dance. **KID** compares 500 samples with 1,000 such images, in the features
   of DINOv2 at 56 pixels. **Copies** are closer to one training image than 99 % of held-out images are.
