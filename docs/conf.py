@@ -26,6 +26,7 @@ include_patterns = [
     "ARCHITECTURE.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
+    "tests/README.md",
     "docs/**",
     "benchmarks/*.md",
     "benchmarks/lowrank/*.md",

@@ -125,17 +125,12 @@ def test_a_resumed_script_ends_as_an_uninterrupted_one(tmp_path):
 
 
 @pytest.mark.processes
-def test_the_changes_of_the_readme_train_a_gan_over_sites(tmp_path):
-    """The networks and the step are those of docs/own_gan.md, and the loop is the README's."""
-    before, _, loop = blocks("docs/own_gan.md", "python")[0].partition("gan = dance.gan.attach(")
-    step = "".join(re.findall(r"^ {8}(?!torch\.save).*\n", loop, re.MULTILINE)).replace("real", "batch")
-    diff = block("README.md", "dance.gan.attach(")
-    lines = "".join(line[2:] for line in diff.splitlines(keepends=True) if not line.startswith("-"))
-    lines, found = re.subn(r"^ +\.\.\..*\n", step, lines, flags=re.MULTILINE)
-    assert found == 1
-    before = re.sub(r"rank = int\(.*", "rank = torch.distributed.get_rank()", before)
-    run(tmp_path, f"{before}epochs = 2  # --nproc-per-node 3", lines, "gan.close()")
-    assert torch.load(tmp_path / "generator.pt")["1.num_batches_tracked"] == 20  # ten batches an epoch
+def test_the_script_of_the_ac_gan_guide_trains_and_resumes(tmp_path):
+    script = block("docs/ac_gan.md", "gan.samples(")
+    for epochs in (1, 2):
+        shortened = script.replace("gan.epoch, 3", f"gan.epoch, {epochs}")
+        (printed, _), *_ = run(tmp_path, shortened, "print(int(g_optimizer.state[G[0].bias]['step']))")
+        assert int(printed) == 50 * epochs
 
 
 # ---- command lines
