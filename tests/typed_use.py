@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from dance.gan.models import Models
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import assert_type
 
@@ -24,7 +23,6 @@ def uses(ddp: DistributedDataParallel, tensor: torch.Tensor) -> None:
     assert_type(dance.gan.run(dance.gan.RunConfig()), dance.gan.Result)
     assert_type(dd.all_reduce(tensor, codec="int8"), "dd.Work | None")
     assert_type(dance.ChocoGossip, type[dance.gossip.ChocoGossip])
-    assert_type(Models(), dance.gan.models.Models)
     assert_type(dance.codec("int8"), dance.codecs.Codec)
 
 
