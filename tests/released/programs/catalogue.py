@@ -75,6 +75,7 @@ def _list_gan_methods() -> dict[str, Program]:
     norms = "--plain-noise --generator norm --discriminator cnn"
     programs = {
         "ac-gan": Program([_gan("--plain-noise", published, 3)]),
+        "ac-gan-pipeline": Program([_gan("", published | {"pipeline": 2, "every": 4}, 3)]),
         "ac-gan-preempted": _preempt_gan("", published | {"main_has_data": True}),
         "synchronous": Program([_gan(f"{norms} --epochs 3", exact)]),
         "synchronous-exact-norm": Program([_gan(norms, exact | {"batch_norm": "exact"})]),

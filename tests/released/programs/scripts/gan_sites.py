@@ -91,15 +91,30 @@ randn = torch.randn if options.plain_noise else gan.randn
 losses = []
 noise_sum = torch.zeros(NOISE_SIZE)
 largest_weight = 0.0
-for _ in range(gan.epoch, options.epochs):
+
+
+def make_inputs(real):
+    noise = randn(len(real), NOISE_SIZE)
+    if not options.labels:
+        return noise
+    labels = 2 * rank + torch.randint(2, (len(real),))
+    return torch.cat([noise, one_hot(labels, CLASSES)], dim=1)
+
+
+def draw_epoch():
+    if "pipeline" in options.attach:
+        for real, fake in gan.samples(loader, make_inputs):
+            yield real, gan.inputs, fake
+        return
     for real in gan.batches(loader):
-        noise = randn(len(real), NOISE_SIZE)
+        inputs = make_inputs(real)
+        yield real, inputs, generator(inputs)
+
+
+for _ in range(gan.epoch, options.epochs):
+    for real, inputs, fake in draw_epoch():
+        noise = inputs[:, :NOISE_SIZE]
         noise_sum += noise.mean(0)
-        inputs = noise
-        if options.labels:
-            labels = 2 * rank + torch.randint(2, (len(real),))
-            inputs = torch.cat([noise, one_hot(labels, CLASSES)], dim=1)
-        fake = generator(inputs)
 
         d_optimizer.zero_grad()
         d_losses = softplus(-discriminator(real)) + softplus(discriminator(fake.detach()))
