@@ -129,7 +129,7 @@ def test_the_script_of_the_ac_gan_guide_trains_and_resumes(tmp_path):
     script = block("docs/ac_gan.md", "gan.samples(")
     for epochs in (1, 2):
         shortened = script.replace("gan.epoch, 3", f"gan.epoch, {epochs}")
-        (printed, _), *_ = run(tmp_path, shortened, "print(int(g_optimizer.state[G[0].bias]['step']))")
+        (printed, _), *_ = run(tmp_path, shortened, "print(int(g_optimizer.state[G[0].bias].get('step', 0)))")
         assert int(printed) == 50 * epochs
 
 
