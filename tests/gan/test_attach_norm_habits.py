@@ -110,6 +110,7 @@ def check_calls(rank, way, g_norm):
         ("data-parallel", nn.BatchNorm2d),
     ],
 )
+@pytest.mark.slow
 def test_a_discriminator_that_steps_by_itself_has_offsets_only_if_it_was_saved_with_them(way, g_norm):
     """By offsets it can tell its calls apart, and at many sites it learns that instead of the images."""
     run_ranks(check_calls, SITES, way, g_norm)

@@ -335,13 +335,11 @@ def other_methods(rank, main_has_data, _):
         assert script.finish() == weights
 
 
-HABITS = [
-    unequal_loaders,
-    breaks,
+# The G-Node and rank 0's own site meet in these, so the main tests run them with and without that site.
+EPOCH_HABITS = [unequal_loaders, breaks, exact_resume, ctrl_c]
+OTHER_HABITS = [
     break_saves_all_updates,
-    exact_resume,
     states_of_other_epochs_and_methods,
-    ctrl_c,
     previews_and_moving_average,
     autocast_with_a_scaler,
     bfloat16_with_frozen_weights,
@@ -351,13 +349,17 @@ HABITS = [
     layers_that_write_to_buffers,
     accumulation,
     mistakes,
-    pytest.param(simulated_device, marks=pytest.mark.slow),
+]
+CASES = [
+    *itertools.product(EPOCH_HABITS, [False, True]),
+    *((habit, True) for habit in OTHER_HABITS),
+    *(pytest.param(habit, False, marks=pytest.mark.slow) for habit in [*OTHER_HABITS, simulated_device]),
+    pytest.param(simulated_device, True, marks=pytest.mark.slow),
 ]
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("main_has_data", [False, True])
-@pytest.mark.parametrize("habit", HABITS)
+@pytest.mark.parametrize(("habit", "main_has_data"), CASES)
 def test_a_habit_works_or_is_refused_with_a_remedy(habit, main_has_data, tmp_path):
     if habit is simulated_device:
         simulated_gpu.require()

@@ -135,6 +135,7 @@ def on_a_simulated_gpu(library: Path) -> tuple[int, Any]:
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_tensors_on_a_simulated_gpu_give_the_same_patch() -> None:
     if reason := simulated_gpu.missing():
         pytest.skip(reason)
