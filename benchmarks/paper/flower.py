@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from benchmarks.paper.runs import Course, Run
 from benchmarks.paper.shaped import Field, run_on_links
 
-EVERY = 50  # steps between two averages; with ten, the sites would train for a twentieth of the time
+EVERY = 50  # steps between two averages, which take seconds in float32
 _SERVER_START_S = 3.0
 Arrays = list[NDArray[np.float32]]
 

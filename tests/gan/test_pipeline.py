@@ -63,8 +63,8 @@ def train_plainly(case):
 
     def mix(sent):
         """On a ring of up to three, everybody is a neighbour."""
-        for each, own in zip(ds, sent, strict=True):
-            vector_to_parameters(flatten(each) + sent.mean(0) - own, each.parameters())
+        for site_d, own in zip(ds, sent, strict=True):
+            vector_to_parameters(flatten(site_d) + sent.mean(0) - own, site_d.parameters())
 
     for epoch in range(EPOCHS):
         batches = list(zip(*(make_batches(site, epoch) for site in range(case.sites)), strict=True))
@@ -94,7 +94,7 @@ def train_plainly(case):
                 g_sgd.step()
             velocity = flatten(g) - before
             if step % EVERY == EVERY - 1 and not gossip:
-                gossip[step + case.lag + 2] = torch.stack([flatten(each) for each in ds])
+                gossip[step + case.lag + 2] = torch.stack([flatten(site_d) for site_d in ds])
         for sent in gossip.values():
             mix(sent)
     return g, ds

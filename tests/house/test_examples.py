@@ -286,7 +286,7 @@ def test_the_demo_follows_the_link_and_draws_its_picture(tmp_path: Path) -> None
     last = history[-1]
     assert last["method"]["name"] == "ac-gan"
     assert "lag" in last
-    slow_rates = [each["links"]["0"]["mbps"] for each in history if each["true_round_trip_ms"]]
+    slow_rates = [stats["links"]["0"]["mbps"] for stats in history if stats["true_round_trip_ms"]]
     assert slow_rates[-1] < 10 * history[0]["true_mbps"]  # a busy machine only lowers the estimate
 
 

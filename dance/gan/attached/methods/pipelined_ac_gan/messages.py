@@ -42,7 +42,7 @@ from dance.gan.attached.protocol.requests import (
 from dance.gan.noise.labels import LabelCounts
 
 Update: TypeAlias = Gradients | Change | Step
-_UPDATE_TYPES: dict[str, type[Update]] = {each.__name__: each for each in (Gradients, Change, Step)}
+_UPDATE_TYPES: dict[str, type[Update]] = {cls.__name__: cls for cls in (Gradients, Change, Step)}
 _T = TypeVar("_T")
 
 
@@ -113,8 +113,8 @@ class Farewell:
 
 SiteMessage: TypeAlias = Hello | StepReport | PreviewRequest | Close
 Reply: TypeAlias = EpochStart | Delivery | Preview | EpochEnd | Farewell
-_SITE_TYPES: dict[str, type[SiteMessage]] = {each.__name__: each for each in get_args(SiteMessage)}
-_REPLY_TYPES: dict[str, type[Reply]] = {each.__name__: each for each in get_args(Reply)}
+_SITE_TYPES: dict[str, type[SiteMessage]] = {cls.__name__: cls for cls in get_args(SiteMessage)}
+_REPLY_TYPES: dict[str, type[Reply]] = {cls.__name__: cls for cls in get_args(Reply)}
 
 
 def encode_message(message: SiteMessage | Reply) -> list[Part]:

@@ -71,8 +71,10 @@ def choose_lag(circuits: Sequence[Circuit], lag: int) -> int:
 
     ``circuits`` has the times that are expected at each lag.
     """
-    costs_s = [circuit.predict_step_s(each) * (1 + _LAG_COST * each) for each, circuit in enumerate(circuits)]
-    least_lag = next(each for each, cost_s in enumerate(costs_s) if cost_s <= _MIN_GAIN * min(costs_s))
+    costs_s = [
+        circuit.predict_step_s(steps) * (1 + _LAG_COST * steps) for steps, circuit in enumerate(circuits)
+    ]
+    least_lag = next(steps for steps, cost_s in enumerate(costs_s) if cost_s <= _MIN_GAIN * min(costs_s))
     if least_lag < lag and costs_s[least_lag] <= costs_s[lag]:
         return least_lag
     return lag if costs_s[lag] <= _MIN_GAIN * min(costs_s) else least_lag
@@ -204,7 +206,7 @@ class Tuner:
         links = {site: self._time_link(site) for site in self._windows if site != MAIN_RANK}
         circuits = []
         for lag in range(get_max_lag(self._options) + 1):
-            _, nearest_lag = min((abs(each - lag), each) for each in self._compute_times)
+            _, nearest_lag = min((abs(tried_lag - lag), tried_lag) for tried_lag in self._compute_times)
             times = self._compute_times[nearest_lag]
             stage_s = max(
                 times.g_node_s, *times.sites_s.values(), *(link.slowest_stage_s for link in links.values())
