@@ -2,6 +2,8 @@
 
 The real DDP module, hook and optimizer run on the real shapes, with DDP's default buckets. Only the
 arithmetic is left out (`dry_run`). Each rank reserves about 40 GB of addresses, and touches few of them.
+Late directions are counted as calls of NCCL, because gloo would refuse their undefined packets. So the counts
+lack their copies to the host, and the work of gloo's thread.
 """
 
 from __future__ import annotations
@@ -21,8 +23,8 @@ import dance.ddp
 from benchmarks.gpu_counts.count import Count
 from benchmarks.gpu_counts.dry_run import DryRun, Tally
 from dance.cli.bench.llama import CODEC, LLAMA_1B
-from dance.distributed.hierarchy import get_twin
 from dance.distributed.torch_internals import get_store
+from dance.lowrank import peers
 from dance.synchronous import riders
 
 NUMEL = sum(shape.numel() for shape in LLAMA_1B.list_shapes())
@@ -61,10 +63,10 @@ def _count_at_rank(rank: int, is_distant: bool, codec: str) -> Tallies:
     simulated_gpu.start(simulated_gpu.build())
     torch.ops.simulated.fill_new_memory(False)
     group = simulated_nccl.new_group()
-    for sending_group in (group, get_twin(group)):
-        get_store(sending_group).set("dance/is_distant", str(is_distant))
+    get_store(group).set("dance/is_distant", str(is_distant))
     run = DryRun()
-    with run, run.replace_kernels(), torch.autograd.set_multithreading_enabled(False):
+    late_over_nccl = mock.patch.object(peers, "find_gloo_twin", return_value=group)
+    with late_over_nccl, run, run.replace_kernels(), torch.autograd.set_multithreading_enabled(False):
         ddp = torch.nn.parallel.DistributedDataParallel(_Weights(), process_group=group, init_sync=False)
         optimizer = torch.optim.AdamW(ddp.parameters(), foreach=True)
         state = dance.ddp.attach(ddp, codec, optimizer=optimizer)

@@ -84,6 +84,11 @@ def cuda_problem() -> str:
             "PyTorch is built for AMD GPUs (ROCm), for which dance has no kernels; use the collectives, "
             "hooks and patches, which encode on the CPU"
         )
+    if not _core.cuda_built():
+        return (
+            "this build of dance has no CUDA code; install nvcc 12 or newer, add its folder to PATH, and run "
+            "`pip install . --config-settings cmake.define.DANCE_CUDA=ON` in a clone of dance"
+        )
     return _core.cuda_problem()
 
 

@@ -31,6 +31,7 @@ from dance.distributed.bypass import bypass
 from dance.distributed.group import get_group_and_state
 from dance.distributed.settings_check import check_same, common_seed
 from dance.lowrank.look_ahead import LookAhead, Optimizers
+from dance.lowrank.peers import connect_ahead
 
 GradBucket: TypeAlias = dist.GradBucket  # type: ignore[attr-defined,name-defined,unused-ignore]
 _COMPRESSIBLE_DTYPES = tuple(getattr(torch, name) for name in DTYPES)
@@ -105,6 +106,7 @@ def attach(
     check_same("attach", state.settings(), ddp.process_group, device)
     # Over NCCL all ranks take the seed of rank 0.
     state.seed = common_seed(state.seed, ddp.process_group, device)
+    connect_ahead(ddp.process_group, state.codec, device, hierarchical=state.hierarchical, sites=state.sites)
     _register_hook(ddp, state)
     state.bind(ddp)
     return state

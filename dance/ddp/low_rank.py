@@ -16,11 +16,11 @@ from dance.ddp.overlap import submit_bucket
 from dance.ddp.state import CompressionState
 from dance.distributed.buffers import make_placeholder
 from dance.distributed.device_packets import coding_device
-from dance.distributed.group import get_state
+from dance.distributed.group import get_group_and_state, get_state
 from dance.distributed.meters import GroupLink
 from dance.lowrank.budget import Budget
 from dance.lowrank.outlook import make_outlook
-from dance.lowrank.peers import Peers
+from dance.lowrank.peers import Peers, route_late_parts
 from dance.lowrank.planner import Gradients
 from dance.lowrank.settings import LowRankCodec
 
@@ -109,7 +109,11 @@ def _get_residuals(
 
 
 def _make_peers(state: CompressionState) -> Peers:
-    group = state.group
+    group, _ = get_group_and_state(state.group)
+    return route_late_parts(partial(_make_group_peers, state), group, state.codec, state.module.device)
+
+
+def _make_group_peers(state: CompressionState, group: dist.ProcessGroup) -> Peers:
     return Peers(
         world=dist.get_world_size(group),
         submit=partial(submit_bucket, group=group, sites=state.sites),

@@ -86,6 +86,7 @@ class ModuleRef:
         self._params: dict[int, weakref.ref[torch.Tensor]] = {}  # by id
         self._names: dict[int, str] = {}  # by id of the parameter
         self.sizes: dict[str, int] = {}  # elements, by name
+        self.device = torch.device("cpu")  # of the first parameter
         self.budget = Budget([])  # by which "lowrank" divides its bits among the parameters
         self._buckets: dict[tuple[int, ...], Bucket] = {}  # by the ids of their parameters
 
@@ -102,6 +103,7 @@ class ModuleRef:
         """Refers to ``ddp`` from now on, and rebuilds the lookup tables for its parameters."""
         self._ddp = weakref.ref(ddp)
         self._group = GroupRef(ddp.process_group)
+        self.device = next(ddp.parameters()).device
         self._buckets = {}
         params = named_parameters(ddp)
         self._params = {id(param): weakref.ref(param) for param in params.values()}

@@ -40,11 +40,11 @@ from dance.ddp.snapshot import RankSnapshot, RankStates, SnapshotOrigin, reorder
 from dance.distributed import CallStats, Work
 from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.connections import link_stats
-from dance.distributed.hierarchy import GroupLike, get_twin, parse_sites
-from dance.distributed.meters import add_carrier
-from dance.distributed.settings_check import describe_codec
+from dance.distributed.hierarchy import GroupLike, parse_sites
+from dance.distributed.settings_check import describe_codec, uses_nccl
 from dance.distributed.staging import copy_to_host
 from dance.distributed.totals import Totals
+from dance.distributed.twins import get_twin
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
 from dance.lowrank.reducer import Reducer
 from dance.lowrank.rollback import RollbackWatch
@@ -220,11 +220,9 @@ class CompressionState(HasRankState):
         group = self.module.group
         if group is None or group.size() == 1 or not may_be_late(self._codec):
             return group
-        if self.sites is not None:  # their messages have connections of their own
-            return group
-        twin = get_twin(group)
-        add_carrier(group, twin, range(group.size()))
-        return twin
+        if self.sites is not None or uses_nccl(group, self.module.device):
+            return group  # sites have connections of their own, and so have the late parts beside NCCL
+        return get_twin(group)
 
     def find_rule(self, name: str) -> Codec | None:
         """Returns the codec that ``rules`` give a parameter, if any."""

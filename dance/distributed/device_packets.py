@@ -12,6 +12,7 @@ import torch
 
 from dance.codecs import _native
 from dance.codecs.coding import encode
+from dance.codecs.fallback import warn_of_unusable_kernels
 from dance.codecs.packet import Packet, is_on_gpu, kernel_flags, order_after_encode, with_payload
 from dance.distributed.streams import record_event, start_download, upload, wait_for_event
 from dance.errors import UnavailableError
@@ -21,9 +22,12 @@ _CPU = torch.device("cpu")
 
 def coding_device(device: torch.device) -> torch.device:
     """Returns where this rank encodes tensors of ``device``: on that GPU if the kernels run, else the CPU."""
-    if device.type == "cuda" and not find_kernel_problem(device):
-        return device
-    return _CPU
+    if device.type != "cuda":
+        return _CPU
+    if problem := find_kernel_problem(device):
+        warn_of_unusable_kernels(problem)
+        return _CPU
+    return device
 
 
 def find_kernel_problem(device: torch.device) -> str:

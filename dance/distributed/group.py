@@ -6,7 +6,6 @@ It includes the group's wire and residuals, and the thread that executes its asy
 from __future__ import annotations
 
 import copy
-import logging
 import weakref
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -18,6 +17,7 @@ import torch.distributed as dist
 
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Lossless
+from dance.codecs.fallback import warn_of_unusable_kernels
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.call_stats import DirectCallTimer
 from dance.distributed.connections import estimate_path, watch_connections
@@ -28,7 +28,7 @@ from dance.distributed.request import CallId, Request
 from dance.distributed.settings_check import (
     GroupGather,
     check_version_in_store,
-    gather_settings,
+    gather_first_problem,
     has_gloo,
     has_nccl,
 )
@@ -38,7 +38,6 @@ from dance.distributed.threads import Worker
 from dance.distributed.totals import Totals
 from dance.plan import CHUNK_NUMEL
 
-_LOG = logging.getLogger("dance.distributed")
 _CPU = torch.device("cpu")
 NO_GLOO = (
     "collective: the group has no gloo, and links are measured by its messages; make the group with "
@@ -156,19 +155,10 @@ class GroupState:
     def _kernels_work(self, device: torch.device) -> bool:
         """Returns whether all ranks can encode on their GPUs; the first call asks them."""
         if self._has_kernels is None:
-            group = self._group()
-            local_report = {"problem": find_kernel_problem(device)}
-            # `gather_settings` returns None if all ranks report the same.
-            reports = gather_settings(local_report, GroupGather(group, device)) or [local_report]
-            problems = []
-            for rank, report in enumerate(reports):
-                if report["problem"]:
-                    problems.append(f"rank {rank}: {report['problem']}")
-            self._has_kernels = not problems
-            if problems and dist.get_rank(group) == 0:
-                _LOG.warning(
-                    "dance: the CPU encodes, because the CUDA kernels are unusable at %s", problems[0]
-                )
+            problem = gather_first_problem(find_kernel_problem(device), GroupGather(self._group(), device))
+            self._has_kernels = not problem
+            if problem:
+                warn_of_unusable_kernels(problem)
         return self._has_kernels
 
     def next_call(self, request: Request, keys: Sequence[str | None]) -> CallId:

@@ -21,7 +21,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from dance.base import slurm
 from dance.distributed.group import get_group_and_state, get_state
-from dance.distributed.lifetime import is_interruptible
+from dance.distributed.lifetime import is_interruptible, open_communicator
 from dance.distributed.settings_check import GroupGather
 from dance.distributed.streams import refuse_capture
 from dance.distributed.torch_internals import get_store, get_timeout, new_group
@@ -32,7 +32,6 @@ GroupLike: TypeAlias = "dist.ProcessGroup | DeviceMesh | Sequence[Sequence[int]]
 
 # By process group: its hierarchy for given sites, and under None for its machines.
 _HIERARCHIES: WeakKeyDictionary[dist.ProcessGroup, dict[Sites | None, Hierarchy | None]] = WeakKeyDictionary()
-_TWINS: WeakKeyDictionary[dist.ProcessGroup, dist.ProcessGroup] = WeakKeyDictionary()
 # The groups of meshes, by their ranks and backends; dropped together with the default group.
 _GROUPS: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[tuple[int, ...], str], dist.ProcessGroup]] = (
     WeakKeyDictionary()
@@ -77,15 +76,15 @@ class Hierarchy:
         self.num_lanes = max(site_sizes)
 
         prefix = f"{group.group_name} {sites}"
-        self.site_group = _new_subgroup(group, sites[self.site], f"{prefix} within")
+        self.site_group = new_subgroup(group, sites[self.site], f"{prefix} within")
         self.lanes: dict[int, dist.ProcessGroup] = {}
         for lane in range(self.index, self.num_lanes, self.size):
             lane_ranks = [site[lane % len(site)] for site in sites]
-            self.lanes[lane] = _new_subgroup(group, lane_ranks, f"{prefix} {lane}")
+            self.lanes[lane] = new_subgroup(group, lane_ranks, f"{prefix} {lane}")
         # torch names use_local_synchronization groups by a rank's group count, so keep those counts equal.
         max_lanes_per_rank = math.ceil(self.num_lanes / min(site_sizes))
         for spare in range(len(self.lanes), max_lanes_per_rank):
-            _new_subgroup(group, [dist.get_rank()], f"{prefix} spare {spare}")
+            new_subgroup(group, [dist.get_rank()], f"{prefix} spare {spare}")
 
         group_state = get_state(group)
         self.state = group_state.for_sites(self.site, len(sites))
@@ -162,7 +161,7 @@ def process_group(group: GroupLike) -> dist.ProcessGroup | None:
         )
     cache = _GROUPS.setdefault(world, {})
     if (ranks, backends) not in cache:
-        cache[ranks, backends] = _new_subgroup(parent or world, ranks, backends)
+        cache[ranks, backends] = new_subgroup(parent or world, ranks, backends)
     return cache[ranks, backends]
 
 
@@ -197,14 +196,12 @@ def find_site_place(group: GroupLike, device: torch.device, sites: Sites | None 
     return SitePlace(hierarchy.site, len(hierarchy.sites), lanes, hierarchy.num_lanes)
 
 
-def get_twin(group: dist.ProcessGroup) -> dist.ProcessGroup:
-    """Returns a group of the same ranks with connections of its own. All ranks make the first call together.
-
-    Its calls neither queue behind those of ``group``, nor must they keep an order with them.
-    """
-    if group not in _TWINS:
-        _TWINS[group] = _new_subgroup(group, dist.get_process_group_ranks(group), f"{group.group_name} twin")
-    return _TWINS[group]
+def open_communicators(group: GroupLike, device: torch.device) -> None:
+    """Opens the NCCL communicators that calls in two levels will need. All ranks of ``group`` call it."""
+    hierarchy = get_hierarchy(group, device)
+    if hierarchy is not None:
+        for subgroup in (process_group(group), hierarchy.site_group, *hierarchy.lanes.values()):
+            open_communicator(subgroup, device)
 
 
 def hierarchies(group: dist.ProcessGroup) -> set[Hierarchy]:
@@ -254,8 +251,10 @@ def _identify_machine() -> int:
     return rank - int(os.environ.get("LOCAL_RANK", rank % int(os.environ["LOCAL_WORLD_SIZE"])))
 
 
-def _new_subgroup(parent: dist.ProcessGroup, ranks: Sequence[int], purpose: str) -> dist.ProcessGroup:
-    """Returns a group of ``ranks``, in their order, with the backends and timeout of ``parent``.
+def new_subgroup(
+    parent: dist.ProcessGroup, ranks: Sequence[int], purpose: str, *, backend: str | None = None
+) -> dist.ProcessGroup:
+    """Returns a group of ``ranks``, in their order, like ``parent`` unless a ``backend`` is given.
 
     Only these ranks call it. torch's new_group needs all processes, or else names groups by a process's group
     count, which differs between sites of unequal size.
@@ -264,9 +263,9 @@ def _new_subgroup(parent: dist.ProcessGroup, ranks: Sequence[int], purpose: str)
     return new_group(
         name,
         {global_rank: group_rank for group_rank, global_rank in enumerate(ranks)},
-        backend=dist.get_backend(parent),
+        backend=backend or dist.get_backend(parent),
         store=get_store(),
         timeout=get_timeout(parent),
         members=ranks,
-        device_id=parent.bound_device_id,
+        device_id=None if backend == "gloo" else parent.bound_device_id,
     )

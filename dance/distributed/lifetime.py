@@ -16,6 +16,7 @@ import torch.distributed as dist
 
 from dance.distributed import torch_internals
 from dance.distributed.backends import connect_backends
+from dance.distributed.bypass import bypass
 from dance.distributed.connections import unwatch_connections, watch_connections
 from dance.distributed.freeing import free_in_background
 from dance.distributed.torch_internals import GlooBackend, PrefixStore, Store
@@ -48,6 +49,15 @@ def make_nccl_group(store: Store, name: str, nodes: Sequence[int], node: int) ->
     return torch_internals.new_group(
         name, ranks, backend="nccl", store=group_store, timeout=dist.default_pg_timeout
     )
+
+
+def open_communicator(group: dist.ProcessGroup | None, device: torch.device) -> None:
+    """Makes a first call in an NCCL group, which allocates its buffers. All its ranks call it.
+
+    NCCL cannot use memory that torch has cached, so a first call in a backward pass may find none.
+    """
+    with bypass():
+        dist.all_reduce(torch.zeros(1, dtype=torch.float32, device=device), group=group)
 
 
 def register_group(

@@ -53,9 +53,11 @@ class Route:
         backend = state.choose_backend(tensor_device, [bundle.codec for bundle in bundles])
         self.device = backend.common_device
         self.over_gloo = backend.is_gloo
-        # With two levels gloo needs the floats on the host anyway, for the exact sum within a site.
-        if self.over_gloo and hierarchy is None:
-            self.device = coding_device(tensor_device)  # its GPU if dance's kernels run there, else the CPU
+        if self.over_gloo:
+            local_device = coding_device(tensor_device)  # its GPU, or else the CPU with a warning
+            # With two levels gloo needs the floats on the host anyway, for the exact sum within a site.
+            if hierarchy is None:
+                self.device = local_device
 
     def make_transport(
         self, group: dist.ProcessGroup, call: CallId | None, stats: CallStats, *, has_policy: bool

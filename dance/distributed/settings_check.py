@@ -48,6 +48,16 @@ def gather_settings(settings: Mapping[str, object], gather: Gather) -> list[dict
     return settings_by_rank
 
 
+def gather_first_problem(problem: str, gather: Gather) -> str:
+    """Returns the first ``problem`` of all ranks that is not empty, with its rank; or else ""."""
+    local_report = {"problem": problem}
+    reports = gather_settings(local_report, gather) or [local_report]
+    for rank, report in enumerate(reports):
+        if report["problem"]:
+            return f"rank {rank}: {report['problem']}"
+    return ""
+
+
 def _pop_equal_versions(settings_by_rank: Sequence[dict[str, Any]]) -> None:
     """Removes the version from the settings of each rank. Raises VersionError if they differ."""
     rows = [{_VERSION_KEY: settings.pop(_VERSION_KEY, UNSTATED_VERSION)} for settings in settings_by_rank]
@@ -124,6 +134,11 @@ def has_nccl(group: dist.ProcessGroup | None) -> bool:
     """Returns whether ``group`` moves CUDA tensors directly: by NCCL, or any backend but gloo."""
     backends = dist.get_backend_config(group)
     return "cuda:" in backends and "cuda:gloo" not in backends
+
+
+def uses_nccl(group: dist.ProcessGroup | None, device: torch.device) -> bool:
+    """Returns whether tensors of ``device`` reach other ranks of ``group`` over NCCL."""
+    return device.type == "cuda" and has_nccl(group) and dist.get_world_size(group) > 1
 
 
 class GroupGather:

@@ -33,6 +33,7 @@ from dance.fsdp.message import GradientMessage, find_gradient_messages
 from dance.fsdp.replicas import ReplicaGroup, get_replica_group
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
 from dance.lowrank.outlook import make_outlook
+from dance.lowrank.peers import route_late_parts
 from dance.lowrank.reducer import Reducer
 from dance.lowrank.rollback import RollbackWatch
 from dance.lowrank.settings import LowRankCodec, is_low_rank, may_be_late
@@ -233,7 +234,8 @@ class Compression(HasRankState):
         """Sums a shard at the present rate. A step ends with its last message, or when one comes again."""
         assert self.feedback is not None
         assert self.look_ahead is not None
-        peers = make_peers(group, self.seed, partial(self._count_bytes, "gradients"))
+        make_group_peers = partial(make_peers, seed=self.seed, count=partial(self._count_bytes, "gradients"))
+        peers = route_late_parts(make_group_peers, group, self.codec, shard.device)
         if len(self._reduced_keys) == 1:
             outlook = make_outlook(self._budget, self.look_ahead, self.pace.clock.compute_s)
             self.low_rank.begin_step(self.codec, outlook, peers, shard.device)

@@ -19,6 +19,7 @@ from dance.fsdp.compression import CompressedWork, Compression
 from dance.fsdp.message import GradientMessage
 from dance.fsdp.replicas import get_replica_group
 from dance.lowrank.look_ahead import Length, Optimizers
+from dance.lowrank.peers import connect_ahead
 from dance.lowrank.settings import is_low_rank
 
 
@@ -101,6 +102,8 @@ def attach(
         if group is not None:
             check_same("fsdp", settings, group, device)
             compression.seed = common_seed(compression.seed, group, device)
+    sending_group = get_replica_group(first_message) or first_message.group
+    connect_ahead(sending_group, compression.codec, device, hierarchical=hierarchical)
     for message in compression.messages:
         if message.key in compression.replicas:
             compression.replicas[message.key].install()

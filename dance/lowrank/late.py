@@ -58,10 +58,11 @@ class LateParts:
 
     @property
     def has_unsent_on_gpu(self) -> bool:
-        return any(unsent.part.factors.is_cuda for unsent in self._unsent)
+        """Whether a GPU has parts that will travel after their step."""
+        return any(unsent.part.factors.is_cuda and unsent.peers.can_overlap for unsent in self._unsent)
 
     def add(self, plan: Plan, part: LatePart, prompt_request: Request, peers: Peers) -> None:
-        self._unsent.append(_Unsent(plan=plan, part=part, request=prompt_request, peers=peers))
+        self._unsent.append(_Unsent(plan=plan, part=part, request=prompt_request, peers=peers.late or peers))
 
     def send(self, derive_seed: Callable[[int], int]) -> None:
         """Starts the all-reduces of all parts that were added; ``derive_seed`` takes the seed of the run."""
@@ -80,6 +81,8 @@ class LateParts:
                 plan=unsent.plan, part=part, errors=errors, work=work, count=unsent.peers.count, stream=stream
             )
             self._travelling.append(travelling)
+            if not unsent.peers.can_overlap:
+                work.wait()  # in the stream that goes on to complete the step's gradients
 
     def take_in(self, rate: Rate, names: Sequence[str] | None = None) -> None:
         """Waits for the parts that have any of the parameters ``names``, or for all, and settles them."""

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+import torch
+import torch.distributed as dist
+
+from dance.distributed.hierarchy import Sites, SitesOver, open_communicators
 from dance.distributed.meters import GroupLink
 from dance.distributed.request import Request
+from dance.distributed.settings_check import uses_nccl
+from dance.distributed.twins import find_gloo_twin
 from dance.distributed.work import Work
+from dance.lowrank.settings import may_be_late
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,6 +26,8 @@ class Peers:
         link: Over which it arrives; None if nothing is sent.
         hierarchical, seed: As in `dance.distributed.all_reduce`.
         count: Gets each call that has ended, and the bytes that uncompressed gradients would have taken.
+        late: The same ranks in another group, if that carries the late parts.
+        can_overlap: Whether late parts may still travel after their step.
     """
 
     world: int
@@ -27,3 +36,38 @@ class Peers:
     hierarchical: bool
     seed: int
     count: Callable[[Work, int], None]
+    late: Peers | None = None
+    can_overlap: bool = True
+
+
+def route_late_parts(
+    make_peers: Callable[[dist.ProcessGroup], Peers],
+    group: dist.ProcessGroup,
+    codec: object,
+    device: torch.device,
+) -> Peers:
+    """Returns the peers of ``group``. Beside NCCL, late parts take gloo, or else end with their step."""
+    peers = make_peers(group)
+    if not may_be_late(codec) or not uses_nccl(group, device):
+        return peers
+    twin = find_gloo_twin(group, device)
+    if twin is None:
+        return replace(peers, can_overlap=False)
+    return replace(peers, late=make_peers(twin))
+
+
+def connect_ahead(
+    group: dist.ProcessGroup,
+    codec: object,
+    device: torch.device,
+    *,
+    hierarchical: bool,
+    sites: Sites | None = None,
+) -> None:
+    """Connects the groups that steps need besides an NCCL ``group``. All its ranks call it."""
+    if not uses_nccl(group, device):
+        return
+    if hierarchical:
+        open_communicators(SitesOver(sites, group), device)
+    if may_be_late(codec):
+        find_gloo_twin(group, device)

@@ -61,7 +61,7 @@ class Rate:
             self.bits = codec.bits
             self.wait = float(codec.wait)
             return
-        may_be_late = codec.wait == "auto" and outlook.allows_late
+        may_be_late = codec.wait == "auto" and outlook.allows_late and peers.can_overlap
         floor = Setting(outlook.floor_bits)
         self._choice.floor_bits = floor.bits
         if last_timer is not None and last_timer.calls:
@@ -90,6 +90,8 @@ class Rate:
         link = _read_link(peers.link, timer.calls)
         if not self._setting.is_late:
             self._choice.observe(cost, link)
+        elif peers.late is not None:  # its group has carried most of the bytes
+            link = _read_link(peers.late.link, calls=[]) or link
         if may_be_late:
             self._wait_choice.observe(
                 self._setting, cost, link, floor_bits=outlook.floor_bits, compute_s=outlook.compute_s

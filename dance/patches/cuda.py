@@ -14,6 +14,7 @@ import numpy as np
 
 from dance.codecs import _native
 from dance.codecs.arrays import kind_of
+from dance.codecs.fallback import warn_of_unusable_kernels
 from dance.codecs.lossless import CHUNK, count_chunks, payload_bound
 from dance.patches.elements import View
 from dance.patches.jobs import Job, Report
@@ -37,7 +38,10 @@ def are_on_one_gpu(*views: View) -> bool:
             return False
         if tensor.data_ptr() % tensor.element_size():
             return False
-    return not _native.cuda_problem()
+    problem = _native.cuda_problem()
+    if problem:
+        warn_of_unusable_kernels(problem)
+    return not problem
 
 
 def encode(job: Job, device: torch.device) -> tuple[NDArray[np.uint8], Report]:

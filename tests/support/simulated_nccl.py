@@ -5,9 +5,12 @@ The bytes go over gloo, between real processes. `torch.distributed` treats it as
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -153,6 +156,34 @@ class EnqueuingGroup(dist.ProcessGroup):
 
     def barrier(self, opts: Any = None) -> Any:
         return self._host.barrier()
+
+
+@dataclass(frozen=True)
+class Call:
+    """A collective on a GPU; the first one of a group opens its communicator."""
+
+    is_first: bool
+    end: torch.cuda.Event
+
+    def has_ended(self) -> bool:
+        """Whether the host has waited for it, or for anything that follows it."""
+        return torch.Event.query(self.end)
+
+
+@contextmanager
+def record_calls() -> Iterator[list[Call]]:
+    """Yields a list, which gets the calls of all groups."""
+    calls: list[Call] = []
+    enqueue = EnqueuingGroup._enqueue
+
+    def record(group: EnqueuingGroup, *given: Any) -> Any:
+        is_first = not group.has_run
+        work = enqueue(group, *given)
+        calls.append(Call(is_first, work._event))
+        return work
+
+    with mock.patch.object(EnqueuingGroup, "_enqueue", record):
+        yield calls
 
 
 def register() -> None:

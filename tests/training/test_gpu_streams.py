@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance
 import dance.distributed as dd
-from dance.codecs import _native
+from dance.codecs import _native, fallback
 from dance.errors import NonFiniteError, PeerError
 from dance.local_sgd import LocalSGD, diloco
 
@@ -303,6 +303,7 @@ def without_kernels(rank: int, group: Any) -> None:
     logger, problem = logging.getLogger("dance.distributed"), "old driver" if rank == 1 else ""
     with (
         mock.patch.object(_native, "cuda_problem", return_value=problem),
+        mock.patch.object(fallback, "_has_warned", False),
         mock.patch.object(logger, "warning") as said,
     ):
         for device, of in (("cpu", None), (GPU, group)):
@@ -319,7 +320,7 @@ def without_kernels(rank: int, group: Any) -> None:
         for _ in range(4):
             dd.all_reduce(torch.ones(NUMEL, device=GPU), group=group, codec="auto")
     assert all(map(torch.equal, *found))
-    assert [each.args[1] for each in said.call_args_list] == ["rank 1: old driver"] * (rank == 0)
+    assert [each.args[1].removeprefix("rank 1: ") for each in said.call_args_list] == ["old driver"]
 
 
 SCENARIOS = (overlap, host_waits, delayed_waits, busy_gpu, nan, forgotten_step, settings, seeds)

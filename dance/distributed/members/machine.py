@@ -124,6 +124,7 @@ class Machine:
             )
             if device.type == "cuda" and dist.is_nccl_available():
                 self._gpu_group = lifetime.make_nccl_group(self._store, "dance/gpus", self._ranks, rank)
+                lifetime.open_communicator(self._gpu_group, device)
         finally:
             NEW_GROUP_RANKS.reset(token)
 

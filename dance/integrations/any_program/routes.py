@@ -9,15 +9,15 @@ any. The *signature* of a call holds the arguments that decide on its codec.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from functools import cache, partial
+from functools import partial
 from typing import NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 import torch.distributed as dist
 
-import dance
 from dance.codecs import Codec
+from dance.distributed.device_packets import coding_device
 from dance.distributed.group import get_group_and_state
 from dance.distributed.settings_check import check_same, has_gloo, has_nccl
 from dance.distributed.torch_internals import get_store, is_registered
@@ -134,8 +134,8 @@ class Route:
             return Reason.WIDE_BROADCAST
         over_gloo = self.is_over_gloo(call.device)
         if not over_gloo:
-            coding_device, _ = self._state.choose_backend(call.device)
-            if coding_device != call.device:
+            common_device, _ = self._state.choose_backend(call.device)
+            if common_device != call.device:
                 return Reason.NO_KERNELS
         if codec != LOSSLESS or is_forced:
             return codec
@@ -216,7 +216,7 @@ class Route:
             return Reason.SAME_MACHINE
         if device.type == "cuda" and codec == LOSSLESS:  # `irecv` would have to block for the size
             return Reason.NCCL_MESSAGE
-        if device.type == "cuda" and not _has_kernels():
+        if device.type == "cuda" and coding_device(device) != device:
             return Reason.NO_KERNELS
         return codec
 
@@ -241,12 +241,6 @@ class Route:
     def is_fast(self, peer: int) -> bool:
         """Returns whether the link to ``peer`` is known to be too fast for `lossless`."""
         return self._peer_mbps.get(peer, 0.0) >= _MAX_LOSSLESS_MBPS
-
-
-@cache
-def _has_kernels() -> bool:
-    """Returns whether dance's CUDA kernels can run in this process."""
-    return bool(dance.info()["cuda_available"])
 
 
 def find_route(group: dist.ProcessGroup, device: torch.device) -> Route | Reason:
