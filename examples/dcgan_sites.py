@@ -1,6 +1,6 @@
 """Trains a conditional DCGAN at three sites with different handwritten digits.
 
-    torchrun --standalone --nproc-per-node 3 examples/dcgan_sites.py
+    torchrun --standalone --nproc-per-node 3 examples/dcgan_sites.py --method ac-gan --pipeline
 
 With `python examples/dcgan_sites.py --site 2` one site trains alone.
 """

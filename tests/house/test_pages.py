@@ -126,7 +126,7 @@ def test_a_resumed_script_ends_as_an_uninterrupted_one(tmp_path):
 
 @pytest.mark.processes
 def test_the_script_of_the_ac_gan_guide_trains_and_resumes(tmp_path):
-    script = block("docs/ac_gan.md", "gan.samples(")
+    script = block("docs/ac_gan.md", "import torch")
     for epochs in (1, 2):
         shortened = script.replace("gan.epoch, 3", f"gan.epoch, {epochs}")
         (printed, _), *_ = run(tmp_path, shortened, "print(int(g_optimizer.state[G[0].bias].get('step', 0)))")
@@ -146,9 +146,15 @@ BRIEFLY = {
 LAUNCHERS = {"torchrun": "torch.distributed.run", "dance": "dance"}
 
 
+def read_scripts(page):
+    """Returns the scripts that a page tells its reader to save, by file name."""
+    pattern = r"Save this as `(\w+\.py)`.*?^```python\n(.*?)^```"
+    return dict(re.findall(pattern, (ROOT / page).read_text(), re.DOTALL | re.MULTILINE))
+
+
 def launch(words, page):
-    """Starts train.py, which is the first script of the page."""
-    Path("train.py").write_text(blocks(page, "python")[0])
+    """Saves and starts the script that the last word names."""
+    Path(words[-1]).write_text(read_scripts(page)[words[-1]])
     command = [sys.executable, "-m", LAUNCHERS[words[0]], *words[1:]]
     done = subprocess.run(command, capture_output=True, text=True, timeout=HANGS_S, check=False)
     assert done.returncode == 0, done.stderr
@@ -170,7 +176,7 @@ def kind_of(words):
     if examples := [word for word in words if word.startswith("examples/")]:  # tests/house/test_examples.py
         docstring = (ROOT / examples[0]).read_text().split('"""')[1]
         return "example" if shlex.join(words) in docstring else None
-    if words[0] in LAUNCHERS and "train.py" in words:
+    if words[0] in LAUNCHERS and words[-1].endswith(".py"):
         return "launch"
     return "dance" if words[0] == "dance" else None
 
@@ -184,8 +190,9 @@ def test_no_block_of_the_first_steps_is_left_out(page):
     known = blocks(page, "python", "sh", "diff", "text", "{toctree}")
     assert [text for text in blocks(page) if text not in known] == []
     if page not in ("README.md", "docs/index.md"):
-        launches = [words for text in blocks(page, "sh") for words in commands(text) if "train.py" in words]
-        assert len(blocks(page, "python")) == len(launches) <= 1
+        lines = [words for text in blocks(page, "sh") for words in commands(text)]
+        launched = [read_scripts(page)[words[-1]] for words in lines if kind_of(words) == "launch"]
+        assert launched == blocks(page, "python")
 
 
 @pytest.mark.slow
@@ -263,6 +270,14 @@ def resolve(name):
         return pkgutil.resolve_name(name)
     except AttributeError:  # a module that its package does not import
         return importlib.import_module(name)
+
+
+def test_the_messages_that_troubleshooting_quotes_are_in_the_source():
+    source = "\n".join(path.read_text() for path in (ROOT / "dance").rglob("*.py"))
+    joined = re.sub(r'"\n +f?"', "", source)  # a message may span several literals
+    quotes = re.findall(r'^\| "(.*?)" \|', (ROOT / "docs" / "troubleshooting.md").read_text(), re.MULTILINE)
+    assert quotes
+    assert [quote for quote in quotes if quote not in joined] == []
 
 
 def test_the_page_of_environment_variables_lists_those_of_the_source():

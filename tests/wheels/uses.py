@@ -1,4 +1,4 @@
-"""Runs the main uses of the installed package in an empty folder: training, `dance bench` and a GAN.
+"""Runs the main uses of the installed package in an empty folder: a GAN, collectives, training, kernels.
 
 The scripts are the README's first one and those of the package's description. They need only the extra torch.
 """
@@ -47,12 +47,13 @@ def run_script(title: str, script: str, folder: Path) -> str:
 
 
 def try_uses(description: str, folder: Path) -> None:
-    training, gan = find_scripts(description)
+    gan, collectives, training = find_scripts(description)
 
-    output = run_script("compressed training", training, folder)
-    counts = re.search(r"(\d+) bytes instead of (\d+)", output)
-    assert counts, output
-    assert 0 < int(counts[1]) < int(counts[2]), output
+    for title, script in [("compressed collectives", collectives), ("compressed training", training)]:
+        output = run_script(title, script, folder)
+        counts = re.search(r"(\d+) bytes instead of (\d+)", output)
+        assert counts, output
+        assert 0 < int(counts[1]) < int(counts[2]), output
 
     output = run("the benchmark", "dance bench --codec int8", folder)
     assert "int8" in output, output

@@ -287,7 +287,7 @@ PAGES = {
     "package_ddp": ("PACKAGE.md", "dance.attach"),
     "package_gan": ("PACKAGE.md", "dance.gan.attach"),
     "index": ("docs/index.md", "init_process_group"),
-    "quickstart": ("docs/quickstart.md", "init_process_group"),
+    "quickstart": ("docs/quickstart.md", "dance.attach"),
     "own_gan": ("docs/own_gan.md", "import os"),
     "saving": ("docs/saving.md", "init_process_group"),
     "gossip": ("docs/training.md", "dance.ChocoGossip("),
