@@ -15,17 +15,20 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance
 from dance.distributed.connections import watch_connections
-from dance.local_sgd import LocalSGD
+from dance.local_sgd import LocalSGD, diloco
 
 ALONE = "one rank"  # with the look-ahead
+PLAIN = "plain AdamW"  # one rank without the look-ahead
 DDP = "DDP"
 POWERSGD = "PowerSGD rank"
 DILOCO = "torchft DiLoCo every"
+NESTEROV_DILOCO = "DiLoCo every"  # the paper's outer step, by dance's LocalSGD in bfloat16
 LOCAL_SGD = "dance local SGD delay"
 LOW_RANK = "lowrank"  # the codec's options may follow
 ATTACH = "dance.attach"
 FAMILIES = (ATTACH, LOW_RANK, LOCAL_SGD, ALONE, DILOCO, POWERSGD, DDP)
 
+_ALL_FAMILIES = (*FAMILIES, NESTEROV_DILOCO, PLAIN)
 _LOCAL_SGD_PARTS = 5
 
 
@@ -36,19 +39,25 @@ class Method:
     module: torch.nn.Module
     after_step: Callable[[], object] = lambda: None
     finish: Callable[[], object] = lambda: None
+    read_report: Callable[[], dict[str, float]] = dict
 
 
 def find_family(name: str) -> str:
-    for family in FAMILIES:
+    for family in _ALL_FAMILIES:
         if name.startswith(family):
             return family
-    raise SystemExit(f"the method {name!r} is unknown; choose from: {', '.join(FAMILIES)}")
+    raise SystemExit(f"the method {name!r} is unknown; choose from: {', '.join(_ALL_FAMILIES)}")
 
 
 def set_up(name: str, model: torch.nn.Module, optimizer: torch.optim.Optimizer, bucket_mb: float) -> Method:
     watch_connections(None)  # all methods get the same congestion control
     family = find_family(name)
     option = name.removeprefix(family)
+    if family == PLAIN:
+        return Method(model)
+    if family == NESTEROV_DILOCO:
+        local = LocalSGD(model, every=int(option), codec="bf16", outer_optimizer=diloco)
+        return Method(model, local.step)  # an outer step after an unfinished round would overshoot
     if family == LOCAL_SGD:
         delay = int(option)
         local = LocalSGD(model, every=_LOCAL_SGD_PARTS * delay, delay=delay, codec="eden:bits=1")
@@ -73,7 +82,7 @@ def set_up(name: str, model: torch.nn.Module, optimizer: torch.optim.Optimizer, 
         figures = state.stats()
         return f"{figures['bits']:g} late" if figures.get("wait", 1.0) < 1.0 else f"{figures['bits']:g}"
 
-    return Method(ddp, describe_step, state.close)
+    return Method(ddp, describe_step, state.close, state.pace.stats)
 
 
 def _wrap(model: torch.nn.Module, bucket_mb: float) -> DistributedDataParallel:

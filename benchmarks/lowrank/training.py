@@ -6,12 +6,13 @@ import copy
 import multiprocessing
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 
 import torch
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.lowrank import methods
 from benchmarks.lowrank.tasks import TimedTask
@@ -53,9 +54,31 @@ class Curve:
     times_s: list[float] = field(default_factory=list)
     losses: list[float] = field(default_factory=list)
     settings: dict[str, int] = field(default_factory=dict)  # the steps of "lowrank" at each
+    report: dict[str, float] = field(default_factory=dict)  # what `dance.attach` says of its gain
 
     def describe_settings(self) -> str:
         return ", ".join(f"{steps} at {setting}" for setting, steps in Counter(self.settings).most_common())
+
+
+def draw_steps(task: TimedTask, global_batch: int | None, seed: int) -> Iterator[Sequence[torch.Tensor]]:
+    """Yields this rank's micro-batches for each step. Any number of ranks divide the same global batches."""
+    generator = torch.Generator().manual_seed(seed)
+    while True:
+        if global_batch is None:
+            rows = torch.randint(len(task.training), (task.batch,))
+        else:
+            rows = torch.randint(len(task.training), (global_batch,), generator=generator)
+            rows = rows.chunk(dist.get_world_size())[dist.get_rank()]
+        yield task.training[rows].split(task.batch)
+
+
+def accumulate(module: torch.nn.Module, batches: Sequence[torch.Tensor]) -> None:
+    """Computes the mean gradient of equal micro-batches. Only the last one communicates."""
+    for batch in batches:
+        is_local = isinstance(module, DistributedDataParallel) and batch is not batches[-1]
+        with module.no_sync() if is_local else _NO_CONTEXT:
+            loss = module(batch)["loss"] / len(batches)
+            loss.backward()
 
 
 def train(
@@ -67,6 +90,7 @@ def train(
     seconds: float,
     rate: float,
     seed: int,
+    global_batch: int | None = None,
     decays: bool = True,
     num_points: int = 4,
     during: AbstractContextManager[object] = _NO_CONTEXT,
@@ -74,7 +98,8 @@ def train(
 ) -> Curve:
     """Trains with the task's optimizer or else AdamW, inside ``during``. Evaluations follow afterwards.
 
-    If the learning rate ``decays``, it falls to zero with the time.
+    If the learning rate ``decays``, it falls to zero with the time. Without a ``global_batch``, each rank
+    takes one of the task's batches per step.
     """
     torch.manual_seed(seed)
     model = task.model()
@@ -83,6 +108,7 @@ def train(
     curve = Curve()
     method = methods.set_up(name, model, optimizer, task.bucket_mb)
     torch.manual_seed(100 * seed + dist.get_rank())
+    steps = draw_steps(task, global_batch, seed)
     snapshots = []
     dist.barrier()
     start_s = time.monotonic()
@@ -96,8 +122,7 @@ def train(
             curve.steps += 1
             factor = 1.0 - progress if decays else 1.0
             optimizer.param_groups[0]["lr"] = rate * min(curve.steps / task.warmup_steps, factor)
-            batch = task.training[torch.randint(len(task.training), (task.batch,))]
-            method.module(batch)["loss"].backward()
+            accumulate(method.module, next(steps))
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             optimizer.zero_grad()
@@ -108,6 +133,7 @@ def train(
     snapshots.append(copy.deepcopy(model.state_dict()))
     curve.times_s.append(time.monotonic() - start_s)
     curve.nbytes = tcp_bytes() - start_nbytes
+    curve.report = method.read_report()
 
     with torch.no_grad():
         for snapshot in snapshots:

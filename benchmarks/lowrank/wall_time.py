@@ -74,11 +74,12 @@ class Run:
     rate: float
     seed: int
     seconds: float
+    global_batch: int | None = None
 
 
 def _train(task: TimedTask, run: Run, clock: training.SharedClock, held_out: torch.Tensor) -> Curve:
     return training.train(
-        task, run.method, clock, held_out=held_out, seconds=run.seconds, rate=run.rate, seed=run.seed
+        task, run.method, clock, held_out=held_out, seconds=run.seconds, rate=run.rate, seed=run.seed, global_batch=run.global_batch
     )
 
 
