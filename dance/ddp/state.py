@@ -433,7 +433,7 @@ class CompressionState(HasRankState):
         earlier steps whose gradient was too large to enter the residuals in full. With its option ``wait``,
         that entry is the present share of the directions that a step waits for. With ``report``,
         ``compute_s`` and ``wait_s`` are the seconds of all steps, and ``speedup`` is the examples per second
-        relative to this machine alone.
+        relative to this machine alone. ``progress`` is ``speedup`` after the estimated price of "lowrank".
         """
         totals = {"steps": self.step, **self._totals.read()}
         totals["raw_bytes"] += self._projected_nbytes

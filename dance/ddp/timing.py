@@ -9,6 +9,7 @@ import torch.distributed as dist
 from torch.futures import Future
 
 from dance.base import slurm
+from dance.ddp.low_rank import uses_low_rank
 from dance.ddp.state import CompressionState
 from dance.distributed.hierarchy import hierarchies
 from dance.distributed.meters import GroupLink
@@ -33,7 +34,8 @@ def _begin_step(state: CompressionState) -> None:
     is_starting = pace.clock.totals.steps == 0
     team = _find_team(state) if is_starting else pace.team
     rate = state.low_rank.rate
-    pace.observe(team, is_late=rate.follows_link and rate.wait < 1.0)
+    worth = rate.worth if uses_low_rank(state) else 1.0
+    pace.observe(team, is_late=rate.follows_link and rate.wait < 1.0, worth=worth)
     pace.begin_step()
 
 

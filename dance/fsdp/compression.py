@@ -218,6 +218,7 @@ class Compression(HasRankState):
                 self._first_key = message.key
             if message.key == self._first_key:
                 self.pace.is_late = self.low_rank.rate.follows_link and self.low_rank.rate.wait < 1.0
+                self.pace.worth = self.low_rank.rate.worth if is_low_rank(self.codec) else 1.0
                 self.pace.begin_step()
             stall = self.pace.clock.begin_stall(shard.device)
         if is_low_rank(self.codec):

@@ -57,9 +57,9 @@ class Attachment:
         """Returns the figures of this rank that the trainer logs; empty without `states`. It sends nothing.
 
         They are ``bytes_sent``, ``ddp_bytes`` and ``codec``, and under local SGD those of
-        `dance.local_sgd.LocalSGD.stats` that are known. With ``report``, ``compute_s``, ``wait_s`` and
-        ``speedup`` are as in `dance.ddp.CompressionState.stats`. Bytes and ``wait_s`` are sums over all
-        models, and the others describe the first.
+        `dance.local_sgd.LocalSGD.stats` that are known. With ``report``, ``compute_s``, ``wait_s``,
+        ``speedup`` and ``progress`` are as in `dance.ddp.CompressionState.stats`. Bytes and ``wait_s`` are
+        sums over all models, and the others describe the first.
         """
         if not self.states:
             return {}

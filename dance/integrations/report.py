@@ -32,6 +32,7 @@ _LOGGED_FIGURES = (
     "compute_s",
     "wait_s",
     "speedup",
+    "progress",
     "codec",
     "bits",
     "wait",

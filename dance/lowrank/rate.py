@@ -22,6 +22,7 @@ from dance.lowrank.peers import Peers
 from dance.lowrank.rate_choice import RATES, RateChoice, StepCost
 from dance.lowrank.settings import LowRankCodec, Setting, choose_encoding
 from dance.lowrank.wait_choice import LATE_SETTINGS, WaitChoice
+from dance.lowrank.worth import estimate_worth
 
 _LOG = logging.getLogger("dance.lowrank")
 _STEPS_PER_VOTE_AT_FLOOR = 3  # there its bytes count, and the rate cannot fall; above it every step has one
@@ -48,11 +49,17 @@ class Rate:
         return self._timer is not None
 
     @property
+    def worth(self) -> float:
+        """The uncompressed steps that gain as much as the present one; an estimate."""
+        return estimate_worth(self._setting, self._choice.floor_bits)
+
+    @property
     def _setting(self) -> Setting:
         return Setting(self.bits, self.wait)
 
     def begin_step(self, codec: LowRankCodec, outlook: Outlook, peers: Peers, device: torch.device) -> None:
         """Sets `bits` and `wait`. Like `add_bucket`, it is called in the stream of the backward pass."""
+        self._choice.floor_bits = outlook.floor_bits
         last_timer = self._timer
         last_vote = self._vote
         self._timer = None
@@ -63,7 +70,6 @@ class Rate:
             return
         may_be_late = codec.wait == "auto" and outlook.allows_late and peers.can_overlap
         floor = Setting(outlook.floor_bits)
-        self._choice.floor_bits = floor.bits
         if last_timer is not None and last_timer.calls:
             self._observe(last_timer, outlook, peers, may_be_late=may_be_late)
         if last_vote is not None:

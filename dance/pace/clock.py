@@ -16,14 +16,23 @@ _RECENT_STEPS = 9
 
 @dataclass(frozen=True)
 class Times:
-    """The seconds that a number of steps have spent computing, and in stalls."""
+    """The seconds that a number of steps have spent computing, and in stalls.
+
+    ``lost_steps`` estimates how many of the steps only make up for compression and lateness.
+    """
 
     steps: int = 0
     compute_s: float = 0.0
     wait_s: float = 0.0
+    lost_steps: float = 0.0
 
     def since(self, start: Times) -> Times:
-        return Times(self.steps - start.steps, self.compute_s - start.compute_s, self.wait_s - start.wait_s)
+        return Times(
+            self.steps - start.steps,
+            self.compute_s - start.compute_s,
+            self.wait_s - start.wait_s,
+            self.lost_steps - start.lost_steps,
+        )
 
 
 class StepClock:
@@ -44,8 +53,11 @@ class StepClock:
         self._stalls: list[Stopwatch] = []
         self._recent_s: deque[float] = deque(maxlen=_RECENT_STEPS)
 
-    def begin_step(self) -> None:
-        """Ends the previous step, for which it waits if a GPU has yet to finish its last stall."""
+    def begin_step(self, worth: float = 1.0) -> None:
+        """Ends the previous step, for which it waits if a GPU has yet to finish its last stall.
+
+        That step has gained as much as ``worth`` uncompressed ones.
+        """
         stalls = self._stalls
         self._stalls = []
         for stall in reversed(stalls):
@@ -60,7 +72,10 @@ class StepClock:
         self.compute_s = median(self._recent_s)
         compute_s = min(compute_s, 2 * self.compute_s)
         self.totals = Times(
-            self.totals.steps + 1, self.totals.compute_s + compute_s, self.totals.wait_s + wait_s
+            self.totals.steps + 1,
+            self.totals.compute_s + compute_s,
+            self.totals.wait_s + wait_s,
+            self.totals.lost_steps + 1.0 - worth,
         )
 
     def begin_stall(self, device: torch.device) -> Stopwatch:

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from dance.bandwidth.reading import Reading
 from dance.base.say import say
 from dance.distributed.meters import GroupLink
 from dance.pace.clock import StepClock, Times
+
+# A lone machine can also take more steps with a smaller batch. Below this progress, two machines gained at
+# most a tenth over that in `benchmarks.lowrank.wall_time`, and mostly lost (`benchmarks.lowrank.verdicts`).
+MIN_PAYING_PROGRESS = 1.2
+_SMALL_BATCH_GAIN = 2.0  # of a lone rank in `benchmarks.lowrank.fixed_batch`
 
 _LOG = logging.getLogger("dance.pace")
 _SETTLED_STEPS = 12  # DDP has regrouped its buckets, and the setting has followed the link
@@ -58,7 +63,10 @@ class Pace:
     Attributes:
         team: None until the first step, and for a single rank.
         is_late: Whether the link is so slow that a part of each gradient arrives late.
+        worth: The uncompressed steps that gain as much as the latest one; 1 if that is not known.
     """
+
+    worth = 1.0
 
     def __init__(self, *, reports: bool) -> None:
         self.reports = reports
@@ -71,14 +79,15 @@ class Pace:
         self._team_size = 1.0  # in the latest step
         self._before_team = Times()  # the steps before the team had that size
 
-    def observe(self, team: Team | None, *, is_late: bool) -> None:
-        """Notes who trains now, and whether a part of each gradient arrives late."""
+    def observe(self, team: Team | None, *, is_late: bool, worth: float) -> None:
+        """Notes who trains now, whether a part of each gradient arrives late, and what a step is worth."""
         self.team = team
         self.is_late = is_late
+        self.worth = worth
 
     def begin_step(self) -> None:
         self._follow_team()
-        self.clock.begin_step()
+        self.clock.begin_step(self.worth)
         totals = self.clock.totals
         if not self.reports or self.team is None:
             return
@@ -106,12 +115,19 @@ class Pace:
             self._say("over the whole run" if times == totals else f"in the last {times.steps} steps", times)
 
     def stats(self) -> dict[str, float]:
-        """Returns "compute_s", "wait_s" and the present team's "speedup"; nothing without ``reports``."""
+        """Returns "compute_s", "wait_s", and the present team's "speedup" and "progress", if it reports."""
         totals = self.clock.totals
         if not self.reports:
             return {}
-        speedup = 1.0 if self.team is None else _compute_speedup(totals.since(self._before_team), self.team)
-        return {"compute_s": totals.compute_s, "wait_s": totals.wait_s, "speedup": speedup}
+        times = totals.since(self._before_team)
+        speedup = 1.0 if self.team is None else _compute_speedup(times, self.team)
+        progress = 1.0 if self.team is None else _estimate_progress(times, self.team)
+        return {
+            "compute_s": totals.compute_s,
+            "wait_s": totals.wait_s,
+            "speedup": speedup,
+            "progress": progress,
+        }
 
     def _say(self, when: str, times: Times) -> None:
         if self.team is not None and self.team.is_speaker:
@@ -126,6 +142,11 @@ def _compute_speedup(times: Times, team: Team) -> float:
     return size * times.compute_s / (times.compute_s + times.wait_s) if times.compute_s else 1.0
 
 
+def _estimate_progress(times: Times, team: Team) -> float:
+    """Returns the speed to a loss, relative to one member that accumulates the batches of all."""
+    return _compute_speedup(times, team) * (1.0 - times.lost_steps / max(times.steps, 1))
+
+
 def format_pace(times: Times, team: Team, reading: Reading | None, *, is_late: bool = False) -> str:
     """Returns the sentences about some steps, with remedies if the link holds them back."""
     compute_s = times.compute_s / times.steps
@@ -135,6 +156,7 @@ def format_pace(times: Times, team: Team, reading: Reading | None, *, is_late: b
         f"{team.size:.3g} {team.member}s train on {_compute_speedup(times, team):.2f} times as many examples "
         f"per second as this {team.member} alone"
     )
+    line = ". ".join([line, *_judge_progress(times, team)])
     if balance := _format_balance(team):
         line += f". {balance}"
         idle_s = max(share.compute_s for share in team.shares.values()) - team.shares[team.node].compute_s
@@ -148,6 +170,22 @@ def format_pace(times: Times, team: Team, reading: Reading | None, *, is_late: b
     accumulation = math.ceil(_COMPUTE_PER_WAIT * wait_s / compute_s)
     remedy = f"accumulate {accumulation} times as many batches per step under no_sync()"
     return f"{line}. Waiting dominates: {remedy}, or {local_sgd}"
+
+
+def _judge_progress(times: Times, team: Team) -> Iterator[str]:
+    """Yields the sentences on what the examples are worth, and on whether one member would be faster."""
+    progress = _estimate_progress(times, team)
+    if times.lost_steps:
+        yield (
+            f"After the price of compression and lateness, they make about {progress:.2f} times its progress "
+            "at the same global batch"
+        )
+    if progress < 1.0:
+        yield f"This {team.member} alone is probably faster"
+    elif progress < MIN_PAYING_PROGRESS:
+        yield f"This {team.member} alone is probably faster, with a smaller global batch"
+    elif times.lost_steps and progress < _SMALL_BATCH_GAIN:
+        yield f"With a smaller one, this {team.member} alone may still be faster"
 
 
 def _format_balance(team: Team) -> str:

@@ -196,6 +196,7 @@ class Compression:
         )
         reducer.begin_step(settings, outlook, make_peers(submit=partial(_carry_vote, round_)), vector.device)
         round_.setting = Setting(reducer.rate.bits, reducer.rate.wait)
+        round_.worth = reducer.rate.worth
         plain_codec = reducer.encoding.choose_plain_codec(torch.float32.itemsize)
         if plain_codec is not None:
             _send_plain(grads, vector, share, plain_codec, round_)

@@ -49,6 +49,7 @@ class Round:
         number: Counts the rounds of the run.
         nodes: Those that take part.
         setting: That of "lowrank" in this round. Its sender sets it, unless the round is recorded.
+        worth: The uncompressed rounds that gain as much as one at that setting.
         link: Over which its sums arrive; None if the round is recorded.
         stats: Those of the call, once it has ended.
         has_nonfinite_sums: Whether it has delivered NaN or infinity beside finite values.
@@ -58,6 +59,7 @@ class Round:
         self.number = number
         self.nodes = tuple(nodes)
         self.setting: Setting | None = None
+        self.worth = 1.0
         self.link: GroupLink | None = None
         self.has_nonfinite_sums = False
         self.stats = CallStats(collective="all_reduce", world=len(nodes), numel=0, nonfinite=False)

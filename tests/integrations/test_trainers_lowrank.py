@@ -123,6 +123,6 @@ def test_dance_attach_takes_each_trainer_and_reports(train):
     stats, trained_weights = first.found
     assert trained_weights == second.found[1]
     assert stats["codec"] == "lowrank:wait=auto"
-    assert 0 < stats["speedup"] < 2
+    assert 0 < stats["progress"] <= stats["speedup"] < 2
     assert sum("optimizer.step() now keeps" in line for line in first.lines) == 1
     assert sum("over the whole run" in line for line in first.lines) == 1

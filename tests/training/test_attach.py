@@ -16,6 +16,8 @@ from torch.distributed import device_mesh
 import dance
 from dance.bandwidth.reading import Reading
 from dance.distributed.meters import GroupLink
+from dance.lowrank.settings import Setting
+from dance.lowrank.worth import estimate_worth
 from dance.pace import clock
 from dance.pace.clock import StepClock, Times
 from dance.pace.report import Pace, Team, format_pace
@@ -74,7 +76,7 @@ def test_stats_have_the_figures_of_the_last_line_and_released_calls_have_none():
     assert torch.equal(weights, other_weights)
     assert stats["speedup"] == pytest.approx(2 * stats["compute_s"] / (stats["compute_s"] + stats["wait_s"]))
     assert f"2 ranks train on {stats['speedup']:.2f} times" in lines[-1]
-    assert stats.keys() - released_stats.keys() == {"compute_s", "wait_s", "speedup", "wait"}
+    assert stats.keys() - released_stats.keys() == {"compute_s", "wait_s", "speedup", "progress", "wait"}
 
 
 def attach_to_fsdp(rank):
@@ -94,6 +96,52 @@ def attach_to_fsdp(rank):
 @pytest.mark.slow
 def test_a_sharded_model_gets_the_codec_that_suits_its_mesh():
     assert run_ranks(attach_to_fsdp, 4)[0] == [("lowrank:wait=auto", True), ("int8:block=256", False)]
+
+
+def measure_worths(rank, world, is_sharded):
+    worths = []
+    for codec in ("lowrank:bits=1", "lowrank:bits=1,wait=0.125", "int8"):
+        model, optimizer = make_ddp()
+        if is_sharded:
+            mesh = device_mesh.init_device_mesh("cpu", (2, world // 2), mesh_dim_names=("replica", "shard"))
+            model = fsdp.fully_shard(Net(), mesh=mesh)
+            optimizer = torch.optim.AdamW(model.parameters())
+        state = dance.attach(model, optimizer, codec=codec)
+        train(model, optimizer, 4)
+        worths.append(state.stats()["progress"] / state.stats()["speedup"])
+        state.close()
+    return worths
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.parametrize(("world", "is_sharded"), [(3, False), (4, True)])
+def test_progress_has_the_prices_of_the_manual(world, is_sharded):
+    assert run_ranks(measure_worths, world, world, is_sharded)[0] == pytest.approx([1 / 1.21, 0.8 / 1.21, 1])
+
+
+@pytest.mark.parametrize("floor_bits", [0.25, 1.0])
+def test_fewer_bits_and_lateness_lower_the_worth_of_a_step(floor_bits):
+    rates = (0.01, 0.1, 0.25, 0.3, 1, 1.9, 4, 8)
+    worths = [estimate_worth(Setting(bits), floor_bits) for bits in rates]
+    assert worths == sorted(set(worths))
+    assert worths[-1] == 1
+    for bits, worth in zip(rates[:-2], worths, strict=False):
+        assert 0 < estimate_worth(Setting(bits, wait=0.125), floor_bits) < worth
+
+
+@pytest.mark.parametrize(
+    ("lost_steps", "progress", "verdict"),
+    [
+        (1, "1.35", ". With a smaller one, this machine alone may still be faster"),
+        (3, "1.05", ". This machine alone is probably faster, with a smaller global batch"),
+        (5, "0.75", ". This machine alone is probably faster"),
+    ],
+)
+def test_the_verdict_follows_the_progress_and_not_the_examples(lost_steps, progress, verdict):
+    line = format_pace(Times(10, 3.0, 1.0, lost_steps), TEAM, None)
+    assert "1.50 times as many examples" in line
+    assert line.endswith(f"about {progress} times its progress at the same global batch{verdict}")
 
 
 def test_the_clock_divides_steps_and_leaves_out_a_pause(monkeypatch):
@@ -119,14 +167,14 @@ def test_steps_without_the_other_machine_do_not_count_as_its_gain(monkeypatch, c
     pace = Pace(reports=True)
     pace.begin_step()
     for team, stall_s in [(TEAM, 1)] * 2 + [(None, 0)] * 3 + [(TEAM, 1)] * 2:
-        pace.team = team
+        pace.observe(team, is_late=False, worth=0.5 if team else 1.0)
         stall = pace.clock.begin_stall(torch.device("cpu"))
         now_s[0] += stall_s
         stall.lap()
         now_s[0] += 3
         pace.begin_step()
     pace.end()
-    assert pace.stats() == {"compute_s": 7 * 3, "wait_s": 4, "speedup": 2 * 3 / (3 + 1)}
+    assert pace.stats() == {"compute_s": 7 * 3, "wait_s": 4, "speedup": 2 * 3 / (3 + 1), "progress": 0.75}
     assert re.search("in the last 2 steps, .* 1.50 times", capsys.readouterr().err)
 
 

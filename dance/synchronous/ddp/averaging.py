@@ -126,7 +126,8 @@ class Averaging:
             positions = [position for position, grad in enumerate(grads) if grad is not None]
             return _Result(reports={}, bits=None, is_finite=True, positions=positions, buffers=[])
         participants = self._describe_participants(round_, _parse_reports(lockstep.rows), lockstep.team.node)
-        self.pace.observe(participants, is_late=round_.setting is not None and round_.setting.is_late)
+        is_late = round_.setting is not None and round_.setting.is_late
+        self.pace.observe(participants, is_late=is_late, worth=round_.worth)
         names = averager.averaged_params
         return _Result(
             reports=lockstep.rows,

@@ -249,7 +249,8 @@ class ElasticRun:
 
         Returns:
             ``steps`` and ``nodes``. The first rank of a machine also has the other keys of
-            `dance.synchronous.SynchronousRun.stats`, and ``compute_s``, ``wait_s`` and ``speedup``.
+            `dance.synchronous.SynchronousRun.stats`, and ``compute_s``, ``wait_s``, ``speedup`` and
+            ``progress``.
         """
         return self._worker.stats()
 
