@@ -24,7 +24,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
-from benchmarks.lowrank.race_table import choose_best_runs
+from benchmarks.findings import Findings
+from benchmarks.lowrank.fixed_batch_table import find_speed, group_seeds, is_lone, name_run
+from benchmarks.lowrank.race_table import ALONE, choose_best_runs
 from benchmarks.own_gan.records import decode_preview
 from benchmarks.paper import methods as gans
 from benchmarks.paper.races import TASK, TITLES
@@ -192,6 +194,34 @@ def loss_by_time(results: Path) -> Figure:
     return figure
 
 
+def fixed_batch(results: Path) -> Figure:
+    """Returns bars of each method's speed to a loss, with a dot for each seed. A hollow bar is a bound."""
+    stored = _read(results / "lowrank_fixed_batch.json")
+    race = Findings(**stored)
+    figure = _figure("Speed to the same loss at a fixed global batch", stored, 6.2)
+    by_title = defaultdict(list)
+    for runs in group_seeds(race.records):
+        if runs[0]["mbps"]:
+            by_title[f"two ranks; a message takes {runs[0]['link']:g} x a lone step"].append(runs)
+        elif is_lone(runs[0]) and name_run(runs[0]) != ALONE:
+            by_title["one rank with another recipe"].append(runs)
+    panels = figure.subplots(len(by_title), sharex=True, height_ratios=[*map(len, by_title.values())])
+    for axes, (title, groups) in zip(panels, by_title.items(), strict=True):
+        for runs in sorted(groups, key=lambda runs: find_speed(race, runs).factor):
+            name = name_run(runs[0])
+            speed = find_speed(race, runs)
+            colour = {"dance.attach": OURS[0], "dance": OURS[1]}.get(name.split()[0], OTHERS[2])
+            axes.barh(name, speed.factor, color=colour, edgecolor=colour, fill=not speed.bound)
+            factors = [find_speed(race, [run]).factor for run in runs]
+            if len(runs) > 1:
+                axes.plot(factors, [name] * len(runs), "k.", markersize=4)
+            axes.text(1.01, name, str(speed), va="center", transform=axes.get_yaxis_transform())
+        axes.axvline(1, color="black", linewidth=0.8)
+        axes.set_title(title, loc="left")
+    panels[-1].set_xlabel("relative to one rank with the look-ahead; dots are seeds")
+    return figure
+
+
 def paper(results: Path) -> Figure:
     """Returns each GAN method's mean distance over time, and the final samples of its first seed."""
     stored = _read(results / "paper.json")
@@ -224,6 +254,7 @@ PLOTS: Sequence[Callable[[Path], Figure]] = (
     quality_by_bytes,
     wide_area,
     loss_by_time,
+    fixed_batch,
     paper,
 )
 

@@ -6,6 +6,7 @@ import os
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from unittest import mock
 
 import torch
@@ -15,20 +16,25 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance
 from dance.distributed.connections import watch_connections
-from dance.local_sgd import LocalSGD, diloco
+from dance.local_sgd import LocalSGD, OuterSGD
 
 ALONE = "one rank"  # with the look-ahead
-PLAIN = "plain AdamW"  # one rank without the look-ahead
+PLAIN = "one rank without the look-ahead"
 DDP = "DDP"
 POWERSGD = "PowerSGD rank"
 DILOCO = "torchft DiLoCo every"
-NESTEROV_DILOCO = "DiLoCo every"  # the paper's outer step, by dance's LocalSGD in bfloat16
+PAPER_DILOCO = "DiLoCo, momentum 0.9, every"  # both by dance's LocalSGD, in bfloat16
+TUNED_DILOCO = "DiLoCo, momentum 0.5, every"
 LOCAL_SGD = "dance local SGD delay"
 LOW_RANK = "lowrank"  # the codec's options may follow
 ATTACH = "dance.attach"
 FAMILIES = (ATTACH, LOW_RANK, LOCAL_SGD, ALONE, DILOCO, POWERSGD, DDP)
+OUTER_OPTIMIZERS = {
+    TUNED_DILOCO: partial(OuterSGD, lr=0.8, momentum=0.5),
+    PAPER_DILOCO: partial(OuterSGD, lr=0.7, momentum=0.9),
+}
 
-_ALL_FAMILIES = (*FAMILIES, NESTEROV_DILOCO, PLAIN)
+_ALL_FAMILIES = (PLAIN, *FAMILIES, *OUTER_OPTIMIZERS)  # the first that a name begins with counts
 _LOCAL_SGD_PARTS = 5
 
 
@@ -55,8 +61,8 @@ def set_up(name: str, model: torch.nn.Module, optimizer: torch.optim.Optimizer, 
     option = name.removeprefix(family)
     if family == PLAIN:
         return Method(model)
-    if family == NESTEROV_DILOCO:
-        local = LocalSGD(model, every=int(option), codec="bf16", outer_optimizer=diloco)
+    if family in OUTER_OPTIMIZERS:
+        local = LocalSGD(model, every=int(option), codec="bf16", outer_optimizer=OUTER_OPTIMIZERS[family])
         return Method(model, local.step)  # an outer step after an unfinished round would overshoot
     if family == LOCAL_SGD:
         delay = int(option)

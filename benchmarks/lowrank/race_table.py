@@ -14,7 +14,7 @@ from benchmarks.findings import Findings
 from benchmarks.markdown import table
 
 UNLIMITED = 0.0
-_ALONE = "one rank"
+ALONE = "one rank"
 _COLUMNS = ("link", "method", "rate", "steps", "final loss by seed", "speed", "MB", "most steps at bits")
 _LEGEND = """\
 Each run lasts {seconds:g} s. On the link of one step each method is shown at the better of two learning
@@ -54,7 +54,7 @@ def _format_row(runs: Sequence[Record], lone_runs: Sequence[Record]) -> list[str
     link = "unlimited" if first["link"] == UNLIMITED else f"{first['link']:g} ({first['mbps']:.3g} Mbit/s)"
     settings = sum((Counter(run["settings"]) for run in runs), Counter())
     return [
-        "" if first["method"] == _ALONE else link,
+        "" if first["method"] == ALONE else link,
         first["method"],
         f"{first['rate']:g}",
         f"{fmean(run['steps'] for run in runs):.0f}",
@@ -68,14 +68,14 @@ def _format_row(runs: Sequence[Record], lone_runs: Sequence[Record]) -> list[str
 def format_tables(results: Findings, seconds: float) -> list[str]:
     parts = [_LEGEND.format(seconds=seconds)]
     for task in results.values("task"):
-        lone_rate = results.of(task=task, method=_ALONE, seed=2)[0]["rate"]
-        lone_runs = results.of(task=task, method=_ALONE, rate=lone_rate)
+        lone_rate = results.of(task=task, method=ALONE, seed=2)[0]["rate"]
+        lone_runs = results.of(task=task, method=ALONE, rate=lone_rate)
         records = results.of(task=task, seconds=seconds)
         entries = dict.fromkeys((run["link"], run["method"]) for run in records)
         groups = [
             choose_best_runs(results.of(task=task, seconds=seconds, link=link, method=method))
             for link, method in entries
         ]
-        groups.sort(key=lambda runs: (runs[0]["link"], runs[0]["method"] != _ALONE, runs[0]["losses"][-1]))
+        groups.sort(key=lambda runs: (runs[0]["link"], runs[0]["method"] != ALONE, runs[0]["losses"][-1]))
         parts += [f"## {task}", table(_COLUMNS, [_format_row(runs, lone_runs) for runs in groups], left=2)]
     return parts

@@ -9,14 +9,17 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.lowrank import methods
-from benchmarks.lowrank.tasks import TimedTask
 from benchmarks.outside import tcp_bytes
+
+if TYPE_CHECKING:  # the tasks need transformers
+    from benchmarks.lowrank.tasks import TimedTask
 
 _NO_CONTEXT = nullcontext()
 _MAX_STEPS = 1 << 20

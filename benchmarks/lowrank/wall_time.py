@@ -79,7 +79,14 @@ class Run:
 
 def _train(task: TimedTask, run: Run, clock: training.SharedClock, held_out: torch.Tensor) -> Curve:
     return training.train(
-        task, run.method, clock, held_out=held_out, seconds=run.seconds, rate=run.rate, seed=run.seed, global_batch=run.global_batch
+        task,
+        run.method,
+        clock,
+        held_out=held_out,
+        seconds=run.seconds,
+        rate=run.rate,
+        seed=run.seed,
+        global_batch=run.global_batch,
     )
 
 
@@ -113,6 +120,15 @@ def measure_lone_runs(task: TimedTask, runs: Sequence[Run]) -> list[Curve]:
 
     first, second = launch.side_by_side([partial(train_in_turn, lane) for lane in lanes])
     return [(first | second)[run] for run in runs]
+
+
+def make_profile(budget: Budget, message_s: float, round_trip_s: float) -> Profile | None:
+    """Returns the link on which a message at the floor takes ``message_s``; None for an unlimited one."""
+    if message_s == UNLIMITED:
+        return None
+    message_bits = budget.numel * budget.choose_floor_bits(under_muon=False)
+    mbps = message_bits / message_s / 1e6 / _PAYLOAD_SHARE
+    return Profile(up_mbps=mbps, down_mbps=mbps, round_trip_s=round_trip_s)
 
 
 def _choose_option(family: str, link: float, floor_bits: float, lone_steps: int) -> str | None:
@@ -218,11 +234,8 @@ class _Race:
         return round(fmean(run["steps"] for run in runs))
 
     def _make_profile(self, link: float) -> Profile | None:
-        if link == UNLIMITED:
-            return None
-        message_bits = self._budget.numel * self._budget.choose_floor_bits(under_muon=False)
-        mbps = message_bits / (link * self._config.seconds / self._lone_steps) / 1e6 / _PAYLOAD_SHARE
-        return Profile(up_mbps=mbps, down_mbps=mbps, round_trip_s=self._config.round_trip_s)
+        message_s = link * self._config.seconds / self._lone_steps
+        return make_profile(self._budget, message_s, self._config.round_trip_s)
 
     def _record(self, run: Run, curve: Curve, profile: Profile | None) -> None:
         conditions = {"mbps": profile and profile.up_mbps, "round_trip_s": profile and profile.round_trip_s}
