@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from dance.lowrank.budget import Budget
@@ -16,11 +17,13 @@ class Outlook:
         floor_bits: The lowest rate of a step that waits for everything.
         compute_s: The time of a recent step without communication; 0 if it is not known.
         allows_late: Whether the optimizers tolerate late directions.
+        find_max_bits: Returns the highest rate that this rank has memory for.
     """
 
     floor_bits: float
     compute_s: float = 0.0
     allows_late: bool = True
+    find_max_bits: Callable[[], float] | None = None
 
 
 def make_outlook(budget: Budget, look_ahead: LookAhead, compute_s: float) -> Outlook:

@@ -85,6 +85,11 @@ class Rate:
             proposal = self._setting if self._setting.is_late else Setting(self._choice.propose(self.bits))
             if may_be_late and proposal == self._setting and (proposal.is_late or proposal == floor):
                 proposal = self._wait_choice.propose(self._setting)
+            if proposal.bits > max(self.bits, floor.bits) and outlook.find_max_bits is not None:
+                max_bits = max(self.bits, floor.bits, min(proposal.bits, outlook.find_max_bits()))
+                proposal = max(
+                    other for other in settings if other.wait == proposal.wait and other.bits <= max_bits
+                )
             has_wire_times = any(call.wire_s is not None for call in last_timer.calls)
             self._vote = _Vote(proposal, settings, has_wire_times, peers, device)
             if choose_encoding(self.bits).is_plain:  # the step has no message

@@ -27,6 +27,7 @@ The modules, in order:
     loop              takes a node through its steps, for both
     lockstep          the rounds of a step, for one or several groups of parameters
     averager          one group's mean; `compression` sends it by "lowrank" or a plain codec
+    memory            bounds the rate by the free memory of the GPU
     nonfinite         carries NaN and infinity through an uncompressed sum
     rounds            a round over the network, or from an outcome
     loading           reads chosen examples with the script's DataLoader

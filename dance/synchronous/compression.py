@@ -23,7 +23,8 @@ from dance.lowrank.peers import Peers
 from dance.lowrank.planner import Gradients
 from dance.lowrank.rate import Rate
 from dance.lowrank.reducer import Reducer, ReducerSnapshot
-from dance.lowrank.settings import LowRankCodec, Setting, is_low_rank, may_be_late
+from dance.lowrank.settings import MAX_BITS, LowRankCodec, Setting, is_low_rank, may_be_late
+from dance.synchronous.memory import find_affordable_bits
 from dance.synchronous.nonfinite import hide_nonfinite, restore_nonfinite
 from dance.synchronous.rounds import Round
 
@@ -181,8 +182,12 @@ class Compression:
         settings = self.settings
         assert isinstance(settings, LowRankCodec)
         reducer = self._reducer
+        floor_bits = vector.budget.choose_floor_bits(under_muon=self._follows_muon)
+        is_automatic = settings.bits is None
         if round_.setting is not None:  # a recorded round
             settings = LowRankCodec(bits=round_.setting.bits, wait=round_.setting.wait)
+        elif is_automatic and len(round_.nodes) == 1:
+            settings = self._hold_setting(round_, floor_bits)
         elif self._restart_setting is not None:
             reducer.rate = Rate(*self._restart_setting)
             self._restart_setting = None
@@ -190,13 +195,18 @@ class Compression:
             Peers, world=len(round_.nodes), link=round_.link, hierarchical=False, seed=0, count=_count_nothing
         )
         outlook = Outlook(
-            floor_bits=vector.budget.choose_floor_bits(under_muon=self._follows_muon),
+            floor_bits=floor_bits,
             compute_s=compute_s,
             allows_late=not self._follows_muon,
+            find_max_bits=partial(find_affordable_bits, vector.device, vector.budget.numel),
         )
         reducer.begin_step(settings, outlook, make_peers(submit=partial(_carry_vote, round_)), vector.device)
         round_.setting = Setting(reducer.rate.bits, reducer.rate.wait)
         round_.worth = reducer.rate.worth
+        if is_automatic and round_.is_private:
+            _keep_gradients(grads, vector, share, round_)
+            reducer.finish_step()
+            return
         plain_codec = reducer.encoding.choose_plain_codec(torch.float32.itemsize)
         if plain_codec is not None:
             _send_plain(grads, vector, share, plain_codec, round_)
@@ -213,6 +223,16 @@ class Compression:
             reducer.start(gradients, peers, weight=share)
         reducer.finish_step()
         self._late = message.late
+
+    def _hold_setting(self, round_: Round, floor_bits: float) -> LowRankCodec:
+        """Returns the codec of a node that is alone, and keeps the link's setting for the others' return."""
+        setting = self.setting
+        if not setting.is_late:
+            setting = Setting(max(setting.bits, floor_bits))
+        self._restart_setting = setting
+        if round_.is_private:
+            return LowRankCodec(bits=MAX_BITS)
+        return LowRankCodec(bits=setting.bits, wait=setting.wait)
 
     def state_dict(self) -> ReducerSnapshot:
         """Returns the state that is equal at all ranks."""
@@ -249,6 +269,17 @@ class _FactorMessage:
             return _make_ended_work(self.late.stats, request)
         round_.send(request, has_factors=True)
         return _make_ended_work(round_.stats, request)
+
+
+def _keep_gradients(grads: Sequence[Tensor], vector: Vector, share: float, round_: Round) -> None:
+    """Ends a private round with the exact gradients and all residuals. It copies neither."""
+    round_.send()
+    assert vector.residual is not None
+    torch._foreach_mul_(list(grads), share)
+    torch._foreach_add_(list(grads), [residual.view(-1) for residual in vector.residuals.values()])
+    vector.residual.zero_()
+    sums = torch.stack([grad.sum(dtype=torch.float32) for grad in grads])
+    round_.has_nonfinite_sums = not sums.isfinite().all()
 
 
 def _send_plain(

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from dance.distributed.optimizer_states import save_state
 from dance.synchronous.rounds import Outcome, RecordedRound
 from dance.synchronous.state_transfer import count_nbytes
-from dance.synchronous.training_state import Counters, TrainingState, list_params
+from dance.synchronous.training_state import Counters, TrainingState, list_device_paths, list_params
 
 _LOG = logging.getLogger("dance.synchronous")
 _SAMPLED_NUMEL = 1024
@@ -53,6 +53,7 @@ class Mark(TypedDict):
     counters: Counters
     settings: list[list[dict[str, Any]]]  # by optimizer
     objects: dict[str, object]
+    device_paths: list[str]
 
 
 Entry = RoundEntry | LateEntry | StepEntry
@@ -70,7 +71,12 @@ def make_mark(state: TrainingState) -> Mark:
     states = {name: save_state(target) for name, target in state.objects.items()}
     objects = {name: each for name, each in states.items() if count_nbytes(each) <= _MAX_OBJECT_NBYTES}
     settings = [_read_settings(optimizer) for optimizer in state.optimizers]
-    return Mark(counters=state.read_counters(), settings=settings, objects=copy.deepcopy(objects))
+    return Mark(
+        counters=state.read_counters(),
+        settings=settings,
+        objects=copy.deepcopy(objects),
+        device_paths=list_device_paths(objects),
+    )
 
 
 def sample_gradients(params: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -157,7 +163,7 @@ def _replay_part(state: TrainingState, part: Part) -> None:
     for entry in part["entries"]:
         _replay_entry(state, entry)
     mark = part["mark"]
-    state.load_objects(mark["objects"])
+    state.load_objects(mark["objects"], mark["device_paths"])
     for optimizer, settings in zip(state.optimizers, mark["settings"], strict=True):
         _write_settings(optimizer, settings)
     state.load_counters(mark["counters"])

@@ -53,6 +53,7 @@ class Round:
         link: Over which its sums arrive; None if the round is recorded.
         stats: Those of the call, once it has ended.
         has_nonfinite_sums: Whether it has delivered NaN or infinity beside finite values.
+        is_private: Whether no other node takes part in it, or will replay it.
     """
 
     def __init__(self, number: int, nodes: Sequence[int]) -> None:
@@ -62,6 +63,7 @@ class Round:
         self.worth = 1.0
         self.link: GroupLink | None = None
         self.has_nonfinite_sums = False
+        self.is_private = False
         self.stats = CallStats(collective="all_reduce", world=len(nodes), numel=0, nonfinite=False)
         self._cargo: dict[str, Tensor] = {}
 

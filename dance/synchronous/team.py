@@ -150,7 +150,9 @@ class Team:
         number = self._state.rounds
         if self._missed_outcome is not None:
             return RecordedRound(number, self._missed_outcome)
-        return LiveRound(number, self._group, name, is_recorded=self._recovery is not None)
+        round_ = LiveRound(number, self._group, name, is_recorded=self._recovery is not None)
+        round_.is_private = len(round_.nodes) == 1 and not (self.feeder and self.feeder.is_recording)
+        return round_
 
     def _count(self, round_: Round) -> None:
         self._state.rounds += 1

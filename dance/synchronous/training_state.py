@@ -19,7 +19,7 @@ from dance.lowrank.settings import Setting
 from dance.synchronous.averager import AveragerState, GradientAverager
 from dance.synchronous.compression import GradientCodec
 from dance.synchronous.riders import ChangingTensors, Rider
-from dance.synchronous.state_transfer import list_tensors
+from dance.synchronous.state_transfer import list_tensors, map_tensors
 
 # These bound the size of a state that a node accepts: optimizers, moving averages, and names.
 _MAX_COPIES = 16
@@ -62,6 +62,7 @@ class Snapshot(TypedDict):
     optimizers: list[StateDict]
     optimized_names: list[list[str]]  # of the parameters of each optimizer, in its order
     objects: dict[str, object]
+    device_paths: list[str]  # of the tensors of those objects that were not on the CPU
 
 
 class TrainingState:
@@ -164,8 +165,11 @@ class TrainingState:
         return self.params | dict(self.model.named_buffers())  # a layer may replace its buffers
 
     def list_scalers(self) -> list[GradScaler]:
-        """Returns the enabled GradScalers among the objects."""
-        scalers = dict.fromkeys(each for each in self.objects.values() if isinstance(each, GradScaler))
+        """Returns the enabled GradScalers among the objects, or else those that the objects wrap."""
+        objects: list[object] = list(self.objects.values())
+        if not any(isinstance(target, GradScaler) for target in objects):
+            objects = [value for target in objects for value in getattr(target, "__dict__", {}).values()]
+        scalers = dict.fromkeys(target for target in objects if isinstance(target, GradScaler))
         return [scaler for scaler in scalers if scaler.is_enabled()]
 
     def read_loss_scale(self) -> float | None:
@@ -235,12 +239,14 @@ class TrainingState:
         tensors = self.list_tensors()
         if only_trained:
             tensors = self.list_active() | dict(self.model.named_buffers())
+        objects = {name: save_state(target) for name, target in self.objects.items()}
         return Snapshot(
             method=self.snapshot_method(),
             tensors={name: tensor.detach() for name, tensor in tensors.items()},
             optimizers=[save_state(optimizer) for optimizer in self.optimizers],
             optimized_names=self._list_optimized_names(),
-            objects={name: save_state(target) for name, target in self.objects.items()},
+            objects=objects,
+            device_paths=list_device_paths(objects),
         )
 
     def load(self, snapshot: Snapshot) -> None:
@@ -254,7 +260,7 @@ class TrainingState:
         orders = zip(snapshot["optimized_names"], self._list_optimized_names(), strict=True)
         for optimizer, state, order in zip(self.optimizers, snapshot["optimizers"], orders, strict=True):
             load_state(optimizer, _reorder(state, *order))
-        self.load_objects(snapshot["objects"])
+        self.load_objects(snapshot["objects"], snapshot["device_paths"])
         self.load_method(snapshot["method"])
         self.clear_gradients()
 
@@ -272,9 +278,27 @@ class TrainingState:
         device = next(tensor.device for tensor in candidates if tensor is not None)
         setattr(layer, buffer_name, values.to(device, copy=True))
 
-    def load_objects(self, states: Mapping[str, object]) -> None:
+    def load_objects(self, states: Mapping[str, object], device_paths: Collection[str]) -> None:
         for name in self.objects.keys() & states.keys():
-            load_state(self.objects[name], states[name])
+            target = self.objects[name]
+            state = states[name]
+            if not isinstance(target, (nn.Module, Optimizer)):  # these move the tensors themselves
+                state = self._place_tensors(name, state, set(device_paths))
+            load_state(target, state)
+
+    def _place_tensors(self, name: str, state: object, device_paths: Collection[str]) -> object:
+        """Moves each tensor to the device of the one that it replaces, or else to the sender's kind."""
+        if not list_tensors(state):
+            return state
+        own_tensors = list_tensors({name: save_state(self.objects[name])})
+        model_device = next(iter(self.params.values())).device
+
+        def place(path: str, tensor: Tensor) -> Tensor:
+            if path in own_tensors:
+                return tensor.to(own_tensors[path].device)
+            return tensor.to(model_device) if path in device_paths else tensor
+
+        return map_tensors(state, place, f"/{name}")
 
     def restart_rates(self, rates: Mapping[str, Setting]) -> None:
         """Sets the setting of "lowrank" for each group of parameters, and measures the link anew."""
@@ -300,6 +324,10 @@ def _reorder(state: StateDict, saved_names: Sequence[str], names: Sequence[str])
     ordered_numbers = (numbers[name] for name in names)
     groups = [group | {"params": list(islice(ordered_numbers, len(group["params"])))} for group in groups]
     return {**state, "param_groups": groups}
+
+
+def list_device_paths(states: Mapping[str, object]) -> list[str]:
+    return [path for path, tensor in list_tensors(states).items() if not tensor.is_cpu]
 
 
 def list_params(optimizer: Optimizer) -> list[Tensor]:

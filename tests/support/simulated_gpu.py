@@ -333,6 +333,8 @@ def _replace_torch_cuda() -> None:
         stream_id=0, device_index=_device(device).index, device_type=1
     )
     cuda.memory_allocated = _count_allocated_nbytes
+    for name in ("memory_reserved", "max_memory_allocated"):  # it has no cache, and keeps no peak
+        setattr(cuda, name, lambda device=None: _count_allocated_nbytes())
     cuda.mem_get_info = lambda device=None: (MEMORY_NBYTES - _count_allocated_nbytes(), MEMORY_NBYTES)
     cuda.get_device_name = lambda device=None: "simulated"
     cuda.is_current_stream_capturing = lambda: CAPTURES.is_underway
