@@ -43,7 +43,8 @@ if options.checkpoint.exists():
         parts[name].load_state_dict(state)
 
 for epoch in run.epochs(options.epochs):  # 5: the run's epochs, also after a resume or a return
-    for images, labels in run.batches(loader):  # 6: divided among the machines that are present
+    loader.sampler.set_epoch(epoch)
+    for _, (images, labels) in run.enumerate(loader):  # 6: a machine that returns skips to the others' batch
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(images), labels).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)

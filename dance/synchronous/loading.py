@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from itertools import islice
 from typing import Any
 
 import torch
@@ -24,7 +25,10 @@ def unwrap_loader(loader: Iterable[Any]) -> DataLoader[Any]:
     """Returns the DataLoader that Accelerate may have prepared."""
     plain_loader = getattr(loader, "base_dataloader", loader)
     if not isinstance(plain_loader, DataLoader):
-        raise ValueError(f"attach: with members expected a torch DataLoader, got {type(loader).__name__}")
+        raise ValueError(
+            f"attach: with members expected a torch DataLoader, got {type(loader).__name__}; in a loop of "
+            "your own, run.enumerate(loader) takes any iterable"
+        )
     return plain_loader
 
 
@@ -49,6 +53,17 @@ def seed_epoch(loader: DataLoader[Any], seed: int, epoch: int) -> Iterator[None]
 
 def load_batches(loader: DataLoader[Any], indices: Iterable[list[Any]], seed: int) -> Iterator[Any]:
     """Returns the batches of ``indices``. New workers get their seeds from ``seed``."""
+    return _load(loader, indices, torch.Generator().manual_seed(seed))
+
+
+def load_later_batches(loader: DataLoader[Any], start: int) -> Iterator[Any]:
+    """Returns the loader's own batches from ``start`` on, and loads no example of the earlier ones."""
+    assert loader.batch_sampler is not None
+    return _load(loader, islice(loader.batch_sampler, start, None), loader.generator)
+
+
+def _load(
+    loader: DataLoader[Any], indices: Iterable[list[Any]], generator: torch.Generator | None
+) -> Iterator[Any]:
     options = {name: getattr(loader, name) for name in _LOADER_OPTIONS}
-    generator = torch.Generator().manual_seed(seed)
     return iter(DataLoader(loader.dataset, batch_sampler=indices, generator=generator, **options))

@@ -118,8 +118,12 @@ class Lockstep:
         self.in_step = True
 
     def end_step(self) -> None:
-        self.in_step = False
         self.state.steps_by_node.update(self.step_nodes)
+        self.cancel_step()
+
+    def cancel_step(self) -> None:
+        """Ends the step without counting it."""
+        self.in_step = False
         self.has_averaged = False
         self.step_nodes = ()
         self.rows = {}

@@ -3,13 +3,16 @@
 Each machine is a node. Its ranks add up their gradients at its delegate, which alone takes part in rounds.
 
     run           `ElasticRun`, which the script gets
-    worker        takes one rank through its steps
+    worker        takes one rank through its steps; `step` records the present one
     start         keeps a checkpoint that the script has loaded before attach
     models        finds the groups of parameters
     backward      finds the end of each backward pass, and keeps DDP from communicating
     averaging     takes the mean within the machine, and then in a round
-    division      which node reads which examples
-    reader        loads this rank's batches
+    division      the place in the data, and which node reads which examples
+    enumeration   the loop of `run.enumerate`; `own_reader` reads this rank's loader as it is
+    reader        loads this rank's batches for `run.batches`
+    agreement     ends nodes that read differently
+    sized         gives both loops a length
     collectives   the script's own small collectives
 
 Terms:

@@ -101,8 +101,9 @@ class Averaging:
             self._machine.add_up(grads)
         if len({each.signature for each in reports}) > 1:
             raise ValueError(
-                "attach: the ranks of this machine have different examples, or orders of them; give all the "
-                "same dataset and sampler, or loop over run.steps(total) and let each rank read its own data"
+                "attach: the ranks of this machine have different examples, or are at different batches. "
+                "run.batches needs the same dataset and sampler at all ranks. run.enumerate(loader) takes "
+                "any, but needs equally many batches; leave one out with run.skip_batch()"
             )
         return any_has_grads, Report(
             weight=weight,

@@ -17,6 +17,8 @@ Queue: TypeAlias = list[range]
 
 class DivisionState(TypedDict):
     epoch: int
+    index: int  # states that were saved without it are read as 0
+    ending_stage: int | None  # likewise as None
     size: int
     num_columns: int
     queues: dict[int, list[tuple[int, int]]]
@@ -42,12 +44,16 @@ class Division:
     """The progress of a run through its data.
 
     Attributes:
+        index: The batch with which the next step begins, if each rank reads its own loader.
+        ending_stage: The ``stop`` of the loop over epochs that the nodes are leaving, if any.
         size: The positions of the epoch; 0 until it is open.
         num_columns: The nodes that have opened it.
     """
 
     def __init__(self) -> None:
         self.epoch = 0
+        self.index = 0
+        self.ending_stage: int | None = None
         self.size = 0
         self.num_columns = 1
         self._queues: dict[int, Queue] = {}
@@ -69,6 +75,7 @@ class Division:
 
     def go_to_epoch(self, epoch: int) -> None:
         self.epoch = epoch
+        self.index = 0
         self.size = 0
         self._queues = {}
 
@@ -121,6 +128,8 @@ class Division:
     def state_dict(self) -> DivisionState:
         return DivisionState(
             epoch=self.epoch,
+            index=self.index,
+            ending_stage=self.ending_stage,
             size=self.size,
             num_columns=self.num_columns,
             queues={
@@ -131,6 +140,8 @@ class Division:
 
     def load_state_dict(self, state: DivisionState) -> None:
         self.epoch = state["epoch"]
+        self.index = state.get("index", 0)
+        self.ending_stage = state.get("ending_stage")
         self.size = state["size"]
         self.num_columns = state["num_columns"]
         self._queues = {node: [range(*ends) for ends in queue] for node, queue in state["queues"].items()}

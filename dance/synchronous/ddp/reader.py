@@ -6,9 +6,9 @@ import math
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, count, islice, tee
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 
-from torch.utils.data import BatchSampler, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SequentialSampler
 
 from dance.distributed.members import Machine
 from dance.synchronous.ddp import division
@@ -35,16 +35,18 @@ class QueueReader:
 
     Attributes:
         num_examples: Those of the last batch.
+        total_batches: Those that it has read so far.
     """
 
     def __init__(self, loader: Iterable[Any], machine: Machine, node: int, seed: int = 0) -> None:
         self.num_examples = 0
+        self.total_batches = 0
         self._loader = unwrap_loader(loader)
         if is_stream(self._loader):
             raise ValueError(
                 "attach: only a dataset with indices, read in batches, can be divided among changing nodes. "
-                "Give each rank its own stream, and loop over run.steps(total); for a trainer, call "
-                "dance.integrations.attach(trainer, members=members)"
+                "Give each rank its own stream, and loop over run.enumerate(loader) or run.steps(total); for "
+                "a trainer, call dance.integrations.attach(trainer, members=members)"
             )
         sampler = self._loader.batch_sampler
         self._plain_sampler = sampler if type(sampler) is BatchSampler else None
@@ -80,6 +82,28 @@ class QueueReader:
         """Whether this step alone has read more than a whole epoch."""
         return self._num_read > len(self._order)
 
+    def list_ignored(self) -> list[str]:
+        """Returns what the loader would do by itself, and does not do here."""
+        ignored = []
+        if type(self._loader).__iter__ is not DataLoader.__iter__:
+            ignored.append(f"does not call {type(self._loader).__name__}.__iter__")
+        if self._loader.persistent_workers:
+            ignored.append("starts new workers despite persistent_workers")
+        sampler = self._loader.batch_sampler if self._plain_sampler is None else self._plain_sampler.sampler
+        if not (_is_distributed(sampler) or isinstance(sampler, (SequentialSampler, Sequence))):
+            ignored.append(
+                f"takes the sampler {type(sampler).__name__} for the order of all ranks together, and seeds "
+                "it by the epoch instead of the script's seed"
+            )
+        return ignored
+
+    def describe_mismatch(self) -> str:
+        return (
+            "have other examples, or another order or drop_last. Give all the same dataset and sampler. For "
+            "a sampler or data of each rank, loop over run.enumerate(loader) or run.steps(total), or call "
+            "dance.integrations.attach(trainer, members=members)"
+        )
+
     def begin_step(self, shared: Division, nodes: Sequence[int]) -> None:
         if shared.epoch != self._epoch:
             self._epoch = shared.epoch
@@ -107,10 +131,16 @@ class QueueReader:
         indices = self._find_indices(self._queue, self._num_read, size)
         self._num_read += size
         self._num_batches += 1
+        self.total_batches += 1
         if next(self._plan, None) != indices:
             self._restart(indices)
         self.num_examples = len(indices)
         return next(self._batches)
+
+    def close(self) -> None:
+        """Ends the workers. Their plan refers to this reader, so they would await the garbage collector."""
+        self._plan = iter(())
+        self._batches = iter(())
 
     def _choose_size(self) -> int:
         """The last step of an epoch has smaller batches, but as many as the script accumulates."""
@@ -152,10 +182,23 @@ class QueueReader:
             if self._plain_sampler is None:
                 return [list(indices) for indices in self._loader.batch_sampler or ()]
             sampler: Iterable[Any] = self._plain_sampler.sampler
-            if (
-                isinstance(sampler, DistributedSampler)
-                and type(sampler).__iter__ is DistributedSampler.__iter__
-            ):
+            if _is_distributed(sampler):
                 sampler = DistributedSampler(sampler.dataset, 1, 0, sampler.shuffle, sampler.seed)
                 sampler.set_epoch(self._epoch)
             return list(sampler)
+
+
+def count_batches(loader: Iterable[Any], world_size: int) -> int:
+    """Returns the batches of each rank in an epoch, if all ranks are present and read alike."""
+    plain_loader = unwrap_loader(loader)
+    batch_sampler = plain_loader.batch_sampler
+    if type(batch_sampler) is BatchSampler:
+        if _is_distributed(batch_sampler.sampler):
+            return len(plain_loader)
+        if batch_sampler.drop_last:
+            return len(plain_loader) // world_size
+    return math.ceil(len(plain_loader) / world_size)
+
+
+def _is_distributed(sampler: object) -> TypeGuard[DistributedSampler[Any]]:
+    return isinstance(sampler, DistributedSampler) and type(sampler).__iter__ is DistributedSampler.__iter__

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import logging
 import math
+import operator
 import os
-from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequence
-from contextlib import AbstractContextManager
+import sys
+import traceback
+from collections.abc import Generator, Iterable, Iterator, Mapping, MutableMapping, Sequence, Sized
+from contextlib import AbstractContextManager, closing, suppress
+from functools import partial
 from typing import Any, TypeVar, cast
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -20,13 +25,21 @@ from dance.lowrank.look_ahead import Length, LookAhead
 from dance.lowrank.settings import may_be_late
 from dance.synchronous.attachment import check_arguments
 from dance.synchronous.compression import parse_codec
+from dance.synchronous.ddp.enumeration import enumerate_epoch
 from dance.synchronous.ddp.models import find_models
-from dance.synchronous.ddp.reader import QueueReader
+from dance.synchronous.ddp.reader import QueueReader, count_batches
+from dance.synchronous.ddp.sized import SizedGenerator, SizedIterable
 from dance.synchronous.ddp.worker import Worker, WorkerState
 from dance.synchronous.training_state import Stateful
 
 _LOG = logging.getLogger("dance")
 _VERSION = 1
+_LONGER_EPOCH = (
+    "this epoch of run.batches has more batches than its length, since it takes over examples of other "
+    "machines or completes an accumulation. A schedule by steps may end early; under run.enumerate(loader) "
+    "an epoch always has the same steps"
+)
+_Batch = TypeVar("_Batch")
 _Metric = TypeVar("_Metric", float, Tensor)
 
 
@@ -71,8 +84,6 @@ class _SharedValues:
 
 
 def register_objects(worker: Worker, objects: Mapping[str, object]) -> None:
-    if worker.has_started:
-        raise ValueError("attach: call register before the loop")
     for name, target in objects.items():
         if isinstance(target, dict):
             target = _SharedValues(target)
@@ -97,11 +108,23 @@ class ElasticRun:
         self.members = worker.members
         self._worker = worker
         self._epoch: int | None = None  # that `epochs` has yielded
+        self._last_stop = 0  # of the script's earlier loops over epochs
+        self._last_total = 0  # of those over steps
+        self._warnings: set[str] = set()
 
     @property
     def step(self) -> int:
-        """The number of the run's steps before the present one, equal at all ranks."""
+        """The number of the run's steps before the present one, equal at all ranks.
+
+        Set it before the loop, to continue from a checkpoint of plain DDP.
+        """
         return self._worker.state.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        if self._worker.has_started or step < 0:
+            raise ValueError(f"attach: set run.step before the loop, and to at least 0; got {step!r}")
+        self._worker.state.step = operator.index(step)
 
     @property
     def nodes(self) -> tuple[int, ...]:
@@ -112,7 +135,7 @@ class ElasticRun:
     def weight(self) -> float | None:
         """This rank's share in the mean; set it before ``backward()``, such as to the tokens of the step.
 
-        With None it is the number of examples from `batches`, and 1 in a loop over `steps`.
+        With None it is the number of examples from `batches`, and 1 in the other loops.
         """
         return self._worker.weight
 
@@ -125,41 +148,104 @@ class ElasticRun:
         self._worker.weight = None if weight is None else float(weight)
 
     def register(self, **objects: object) -> None:
-        """Names further state that a returning machine copies. Call it before the loop.
+        """Names further state that a returning machine copies. Call it before a loop, or between two.
 
         Args:
             **objects: Schedulers, a GradScaler, a moving average, or a dict of values such as the best loss.
         """
+        if self._epoch is not None or self._worker.is_in_step:
+            raise ValueError("attach: call register before the loop")
         register_objects(self._worker, objects)
 
     def epochs(self, start: int, stop: int | None = None) -> Iterator[int]:
         """Yields the run's epochs, like ``range``. They jump at a machine that returns.
 
         A loaded checkpoint may start them later. At their end all ranks have equal weights and buffers.
+        A further stage counts on: ``run.epochs(3, 5)`` follows ``run.epochs(3)``.
         """
         worker = self._worker
         division = worker.division
         if stop is None:
             start, stop = 0, start
+        if start < min(stop, self._last_stop):
+            self._warn_once(
+                "each epoch of a run passes only once, so a further loop over run.epochs leaves out those of "
+                "earlier loops. Number the epochs of all stages in a row, as in run.epochs(3, 5)"
+            )
+        self._last_stop = max(self._last_stop, stop)
+        worker.end_accumulation()
         if division.epoch < start:
             division.go_to_epoch(start)
         if not worker.has_started:
             worker.meet()
-        while division.epoch < stop:
+        while division.epoch < stop or not self._end_stage(stop):
             self._epoch = division.epoch
             try:
                 yield division.epoch
             finally:
                 last_epoch = self._epoch
                 self._epoch = None
+            worker.end_accumulation()
             if division.epoch == last_epoch:
                 division.go_to_epoch(last_epoch + 1)
-        worker.meet()
-        while not worker.equalize(self.step):
-            worker.meet()
         worker.report_pace()
 
-    def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
+    def _end_stage(self, stop: int) -> bool:
+        """Equalizes the tensors, unless the others are elsewhere. Returns whether ``stop`` is reached."""
+        worker = self._worker
+        division = worker.division
+        division.ending_stage = stop
+        worker.meet()  # a machine that returns takes the others' value
+        while division.ending_stage == stop and not worker.equalize(self.step):
+            worker.meet()
+        division.ending_stage = None
+        return division.epoch >= stop
+
+    def enumerate(self, loader: Iterable[_Batch], start: int = 0) -> SizedIterable[tuple[int, _Batch]]:
+        """Like ``enumerate``, for the training data of this rank. Loop over it once in each pass of `epochs`.
+
+        The batches of an absent machine are left out, so an epoch always has the same steps. A machine that
+        returns continues at the index of the others. Outside of `epochs`, each loop is the run's next epoch.
+
+        Args:
+            loader: Any iterable. As under DDP, all ranks need equally many batches.
+            start: The index of the epoch's first batch.
+
+        Returns:
+            The pairs of index and batch, with the length of ``loader`` if that has one.
+
+        Raises:
+            ValueError: The epoch has had its loop, or ranks are at different batches.
+
+        Example:
+            >>> for epoch in run.epochs(90):
+            ...     loader.sampler.set_epoch(epoch)
+            ...     for index, batch in run.enumerate(loader):
+            ...         train(batch)
+        """
+        return SizedIterable(partial(self._enumerate, loader, start), partial(len, cast(Sized, loader)))
+
+    def _enumerate(self, loader: Iterable[_Batch], start: int) -> Iterator[tuple[int, _Batch]]:
+        worker = self._worker
+        worker.end_accumulation()
+        if worker.is_in_step or self._epoch not in (None, worker.division.epoch):
+            raise ValueError(
+                "attach: run.enumerate reads one epoch of the training data; loop over it once in each pass "
+                "of run.epochs, and not within run.steps. Join several loaders with itertools.chain, and "
+                "read validation data with a plain loop"
+            )
+        if self._epoch is not None:
+            yield from enumerate_epoch(worker, loader, start)
+            return
+        if worker.division.epoch > self._last_stop:
+            self._warn_once(
+                f"the run is in epoch {worker.division.epoch}, so that many loops over run.enumerate stay "
+                "empty. If the script leaves out finished epochs itself, loop over run.epochs(start, stop)"
+            )
+        for _ in self.epochs(self._last_stop, self._last_stop + 1):
+            yield from enumerate_epoch(worker, loader, start)
+
+    def batches(self, loader: Iterable[Any]) -> SizedGenerator[Any]:
         """Yields this rank's batches of the present epoch. Call it once in each pass of `epochs`.
 
         The machines that are present divide the examples that nobody has read yet, and all end together. Each
@@ -168,9 +254,18 @@ class ElasticRun:
         Args:
             loader: A DataLoader over the whole dataset, with or without a DistributedSampler.
 
+        Returns:
+            The batches. Their length is that of an epoch in which all ranks are present, and read alike.
+
         Raises:
             ValueError: The loader reads a stream, the machines have different data, or no optimizer steps.
         """
+        return SizedGenerator(self._read_loader(loader), partial(self._count_batches, loader))
+
+    def _count_batches(self, loader: Iterable[Any]) -> int:
+        return count_batches(loader, dist.get_world_size() if dist.is_initialized() else len(self.nodes))
+
+    def _read_loader(self, loader: Iterable[Any]) -> Generator[Any, None, None]:
         worker = self._worker
         epoch = self._epoch
         if epoch != worker.division.epoch:
@@ -180,11 +275,19 @@ class ElasticRun:
             )
         assert epoch is not None
         reader = QueueReader(loader, worker.machine, self.members.node)
-        while not worker.division.is_over(drops_last=reader.drops_last):
-            worker.meet()
-            if worker.division.epoch != epoch:  # the others have gone on while this machine was away
-                return
-            yield from self._read_step(reader)
+        for ignored in reader.list_ignored():
+            self._warn_once(f"run.batches {ignored}; run.enumerate(loader) reads a loader as it is")
+        length = math.inf
+        with suppress(TypeError, NotImplementedError):  # a sampler need not have a length
+            length = self._count_batches(loader)
+        with closing(reader):
+            while not worker.division.is_over(drops_last=reader.drops_last):
+                worker.meet()
+                if worker.division.epoch != epoch:  # the others have gone on while this machine was away
+                    return
+                yield from self._read_step(reader)
+                if reader.total_batches > length:
+                    self._warn_once(_LONGER_EPOCH)
         worker.division.go_to_epoch(epoch + 1)
 
     def _read_step(self, reader: QueueReader) -> Iterator[Any]:
@@ -207,12 +310,23 @@ class ElasticRun:
         They jump at a machine that returns. At their end all ranks have equal weights and buffers.
         """
         worker = self._worker
+        if 0 < total <= min(self._last_total, self.step):
+            self._warn_once(
+                f"run.steps({total}) is empty, since each step of a run passes only once. Give a further "
+                "stage the total of all stages so far"
+            )
+        self._last_total = total
         while worker.begin_step(total):
             try:
                 yield self.step
                 worker.catch_skipped_step()
             finally:
                 worker.end_step()
+
+    def _warn_once(self, message: str) -> None:
+        if self._worker.machine.is_delegate and message not in self._warnings:
+            self._warnings.add(message)
+            _LOG.warning("dance: %s", message)
 
     def no_sync(self) -> AbstractContextManager[None]:
         """Returns a context in which backward passes only accumulate. A DDP module's own works too."""
@@ -226,6 +340,9 @@ class ElasticRun:
         Args:
             model: The one whose pass is left out, if the models have separate passes.
         """
+        error = sys.exc_info()[1]
+        if isinstance(error, torch.cuda.OutOfMemoryError):  # its frames hold the activations
+            traceback.clear_frames(error.__traceback__)
         self._worker.skip_batch(model)
 
     def mean(self, value: _Metric, weight: float = 1.0) -> _Metric:
@@ -257,7 +374,8 @@ class ElasticRun:
     def state_dict(self) -> dict[str, Any]:
         """Returns the step, the place in the data and the unsent gradients, to be saved with the model.
 
-        The first rank of any machine may call it alone. A step counts once its gradients are averaged.
+        The first rank of any machine may call it alone. A step counts once its gradients are averaged;
+        under `enumerate`, once the optimizer has stepped.
         """
         return {"version": _VERSION, "node": (self._worker.state_dict(),)}  # no library flattens a tuple
 

@@ -7,7 +7,7 @@ import logging
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TypedDict, cast
+from typing import Any, TypeAlias, TypedDict, cast
 
 import torch
 import torch.distributed as dist
@@ -18,13 +18,16 @@ from dance.base.patching import PatchSet
 from dance.distributed.members import Members, World
 from dance.lowrank.look_ahead import LookAhead
 from dance.synchronous.compression import GradientCodec
+from dance.synchronous.ddp.agreement import check_signatures
 from dance.synchronous.ddp.averaging import Averaging, Report
 from dance.synchronous.ddp.backward import BackwardWatch
 from dance.synchronous.ddp.collectives import ScriptCollectives
 from dance.synchronous.ddp.division import Division, DivisionState
 from dance.synchronous.ddp.models import Models, ModelState
+from dance.synchronous.ddp.own_reader import OwnReader
 from dance.synchronous.ddp.reader import QueueReader, Reading
 from dance.synchronous.ddp.start import OwnStart
+from dance.synchronous.ddp.step import Step
 from dance.synchronous.lockstep import Lockstep, LockstepState
 from dance.synchronous.loop import Loop, Quorum
 from dance.synchronous.state_transfer import give_state, take_state
@@ -33,8 +36,9 @@ from dance.synchronous.training_state import Snapshot, list_params
 _LOG = logging.getLogger("dance.synchronous")
 _ADVICE = (
     ". Decide by values from run.mean or dist.all_reduce, call these at all ranks, and leave out a batch "
-    "with run.skip_batch()"
+    "with run.skip_batch(). Under run.enumerate all ranks need equally many batches"
 )
+Reader: TypeAlias = QueueReader | OwnReader[Any]
 
 
 class WorkerState(TypedDict):
@@ -50,6 +54,7 @@ class Worker:
 
     Attributes:
         weight: This rank's share in the mean; None counts the examples from the reader.
+        reader: That of the present step.
         nodes: Those that train now.
         last_nodes: Those whose gradients the last step has used; none if the others took it without this one.
     """
@@ -66,7 +71,7 @@ class Worker:
         self.models = models
         self.machine = members.machine
         self.weight: float | None = None
-        self._reader: QueueReader | None = None  # of the present step
+        self.reader: Reader | None = None
         self.nodes: tuple[int, ...] = (members.node,)
         self.last_nodes: tuple[int, ...] = ()
         self._num_tokens = 0
@@ -77,7 +82,7 @@ class Worker:
         )
         self.state.objects["dance_data"] = self.division
         self._patches = PatchSet()
-        self._step: _Step | None = None
+        self._step: Step | None = None
         self._needs_state = True  # whether the delegate must give its state to its ranks
         self._own_start: OwnStart | None = None
         self._has_warned = False
@@ -124,14 +129,26 @@ class Worker:
         return self.collectives.has_started
 
     @property
+    def is_in_step(self) -> bool:
+        return self._step is not None
+
+    @property
     def total_tokens(self) -> int:
         """The sum of the tokens that the ranks of the last round have told."""
         return round(sum(report.num_tokens for report in self._averaging.reports.values()))
 
     @property
     def steps_done(self) -> int:
-        """The steps that a checkpoint would have now. One counts once its gradients are averaged."""
-        return self.state.step + (self._step is not None and bool(self._step.averaged_groups))
+        """The steps that a checkpoint would have now."""
+        step = self._step
+        if step is None:
+            return self.state.step
+        return self.state.step + (self.has_updated if step.needs_update else bool(step.averaged_groups))
+
+    @property
+    def has_just_joined(self) -> bool:
+        """Whether the others wait for this node's first step. Only a delegate knows."""
+        return self._loop is not None and self._loop.lockstep.team.has_just_joined
 
     @property
     def has_used_gradients(self) -> bool:
@@ -143,8 +160,18 @@ class Worker:
             and (step.has_update or not self._averaging.is_finite)
         )
 
+    @property
+    def has_updated(self) -> bool:
+        """Like `has_used_gradients`, but after an overflow a step goes on until the GradScaler acts."""
+        step = self._step
+        if step is None or not self.has_used_gradients:
+            return False
+        scale = step.overflowed_scale
+        return step.has_update or scale is None or scale != self.state.read_loss_scale()
+
     def meet(self) -> None:
         """Lets nodes leave and join, between two steps. The step and the epoch may jump."""
+        self.end_accumulation()
         gives_state = self._needs_state
         self._needs_state = False
         if self._loop is not None:
@@ -157,6 +184,8 @@ class Worker:
                 team.finish_late()
             self._loop.meet()
             gives_state |= team.arrived is not None
+            if not team.has_just_joined:  # its script is where the others' are, so its next changes count
+                team.arrived = None
         self.collectives.has_started = True
         self._follow_delegate(gives_state=gives_state)
 
@@ -177,14 +206,24 @@ class Worker:
             self._follow_delegate(gives_state=True)
         return is_done
 
-    def open_step(self, reader: QueueReader | None) -> None:
+    def open_step(self, reader: Reader | None) -> None:
         """Begins a step, just after `meet`. With a ``reader`` it uses that one's batches."""
-        self._reader = reader
-        if self._reader is not None:
-            self._reader.begin_step(self.division, self.nodes)
+        self.reader = reader
+        self.division.ending_stage = None
+        if isinstance(reader, QueueReader):
+            reader.begin_step(self.division, self.nodes)
         if self._loop is not None:
             self._loop.lockstep.begin_step()
-        self._step = _Step()
+        self._step = Step(needs_update=isinstance(reader, OwnReader))
+
+    def release_reader(self) -> None:
+        """Keeps the present step open beyond its epoch, until `end_accumulation`."""
+        self.reader = None
+
+    def end_accumulation(self) -> None:
+        """Ends a step that a loop over the rank's own loader has left open."""
+        if self._step is not None and self._step.needs_update:
+            self.end_step()
 
     def tell_tokens(self, num_tokens: int) -> None:
         """Makes the rounds of this step tell the others how many tokens this rank has."""
@@ -208,29 +247,26 @@ class Worker:
     def end_step(self) -> None:
         """It sends nothing."""
         step = self._step
+        reader = self.reader
+        is_void = step is not None and step.needs_update and not self.has_updated
         self._step = None
-        has_reader = self._reader is not None
-        self._reader = None
+        self.reader = None
         if step is None:
             return
+        if is_void:
+            if self._loop is not None:
+                self._loop.lockstep.cancel_step()
+            return
         reports = self._averaging.reports if step.averaged_groups else {}
+        earlier_nodes = self.division.readers if isinstance(reader, QueueReader) else self.last_nodes
         self.last_nodes = tuple(reports)
         if self._loop is None:
             self.state.step += 1
         else:
             self._loop.end_step()
-        if has_reader and reports:
-            self._check_data(reports)
-            _advance(self.division, reports)
-
-    def _check_data(self, reports: Mapping[int, Report]) -> None:
-        first_node = next((node for node in self.division.readers if node in reports), min(reports))
-        if reports[self.members.node].signature != reports[first_node].signature:
-            raise ValueError(
-                f"attach: node {self.members.node} has other examples than node {first_node}, or another "
-                "order or drop_last. Give all the same dataset and sampler. For different data, loop over "
-                "run.steps(total), or call dance.integrations.attach(trainer, members=members)"
-            )
+        if reader is not None and reports:
+            check_signatures(reports, self.members.node, earlier_nodes, reader.describe_mismatch())
+            _advance(self.division, reader, reports)
 
     def _follow_delegate(self, *, gives_state: bool) -> None:
         """Tells the other ranks of the machine who is present, and gives them the tensors that they lack."""
@@ -265,12 +301,12 @@ class Worker:
             name for name, params in self.models.params.items() if any(each.requires_grad for each in params)
         ]
 
-    def _require_step(self, action: str) -> _Step:
+    def _require_step(self, action: str) -> Step:
         if self._step is None:
             raise ValueError(
                 f"attach: {action} is outside of a step, where the other machines cannot take part. Train in "
-                "`for batch in run.batches(loader)` or `for step in run.steps(total)`, and put any other "
-                "pass under run.no_sync()"
+                "a loop over run.enumerate(loader), run.batches(loader) or run.steps(total), which nothing "
+                "may read ahead of, and put any other pass under run.no_sync()"
             )
         return self._step
 
@@ -279,8 +315,8 @@ class Worker:
             return
         step = self._require_step("a backward pass")
         step.passed_groups.update(is_synced_by_group)
-        if self._reader is not None:
-            step.count_batch(self._reader.reading.num_read, self._reader.num_examples)
+        if isinstance(self.reader, QueueReader):
+            step.count_batch(self.reader.reading.num_read, self.reader.num_examples)
         for name, is_synced in is_synced_by_group.items():
             if is_synced:
                 self._average(step, name)
@@ -315,7 +351,7 @@ class Worker:
         for name in names:
             self._average(self._step, name, is_missed=True)
 
-    def _average(self, step: _Step, name: str, *, is_missed: bool = False) -> None:
+    def _average(self, step: Step, name: str, *, is_missed: bool = False) -> None:
         params = self.models.params[name]
         is_own = [param in self._model_params or param in self.watch.trained_params for param in params]
         has_grads = [own and param.grad is not None for param, own in zip(params, is_own, strict=True)]
@@ -326,10 +362,12 @@ class Worker:
                 if has_grad:
                     param.grad = None
             has_grads = [False] * len(params)
-        reading = Reading() if self._reader is None else self._reader.reading
+        reading = Reading() if self.reader is None else self.reader.reading
         report = Report(weight, *reading, num_missed=is_missed, num_tokens=self._num_tokens)
         self._averaging.average(name, params, has_grads, report)
         step.averaged_groups.add(name)
+        if not self._averaging.is_finite:
+            step.overflowed_scale = self.state.read_loss_scale()
         self._read_reports(self._averaging.reports)
 
     def _read_reports(self, reports: Mapping[int, Report]) -> None:
@@ -354,9 +392,11 @@ class Worker:
     def state_dict(self) -> WorkerState:
         """Returns the state after `steps_done`."""
         division = copy.deepcopy(self.division)
-        if self._reader is not None and self.steps_done > self.state.step and self._averaging.reports:
-            _advance(division, self._averaging.reports)
+        if self.reader is not None and self.steps_done > self.state.step and self._averaging.reports:
+            _advance(division, self.reader, self._averaging.reports)
         lockstep = None if self._loop is None else self._loop.snapshot()
+        if lockstep is not None:
+            lockstep["method"]["step"] = self.steps_done
         return WorkerState(node=self.members.node, data=division.state_dict(), lockstep=lockstep)
 
     def load_state_dict(self, saved: WorkerState) -> None:
@@ -383,34 +423,16 @@ class Worker:
         self._averaging.pace.end()
 
     def close(self) -> None:
-        self._reader = None
+        self.reader = None
         self._patches.undo()
         if self._loop is not None:
             self._loop.close(finished=sys.exc_info()[1] is None)
         self.machine.close()
 
 
-class _Step:
-    """What has happened in the present step.
-
-    Attributes:
-        num_examples: Of the batches that have had a backward pass.
-    """
-
-    def __init__(self) -> None:
-        self.passed_groups: set[str] = set()
-        self.averaged_groups: set[str] = set()
-        self.has_update = False
-        self.num_examples = 0
-        self._counted_position = -1
-
-    def count_batch(self, position: int, num_examples: int) -> None:
-        """Counts the batch that ends at ``position`` once, however many passes it has."""
-        if position != self._counted_position:
-            self._counted_position = position
-            self.num_examples += num_examples
-
-
-def _advance(division: Division, reports: Mapping[int, Report]) -> None:
+def _advance(division: Division, reader: Reader, reports: Mapping[int, Report]) -> None:
+    if isinstance(reader, OwnReader):
+        division.index = reader.index + 1
+        return
     read_counts = {node: int(report.num_read) for node, report in reports.items()}
     division.advance(read_counts, {node: int(report.appetite) for node, report in reports.items()})

@@ -1,0 +1,74 @@
+"""`OwnReader`: reads a rank's own loader, and passes over the batches that the rank has missed."""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Generic, TypeVar
+
+from torch.utils.data import DataLoader
+
+from dance.synchronous.ddp.reader import Reading
+from dance.synchronous.loading import is_stream, load_later_batches
+
+_LOG = logging.getLogger("dance.synchronous")
+_Batch = TypeVar("_Batch")
+
+
+class OwnReader(Generic[_Batch]):
+    """One epoch of any iterable. It never reads ahead.
+
+    Attributes:
+        index: That of ``batch``; -1 before the first.
+    """
+
+    batch: _Batch
+
+    def __init__(self, loader: Iterable[_Batch], epoch: int) -> None:
+        self.index = -1
+        self._loader = loader
+        self._epoch = epoch
+        self._batches: Iterator[_Batch] | None = None
+
+    @property
+    def reading(self) -> Reading:
+        return Reading(signature=zlib.crc32(repr((self._epoch, self.index)).encode()))
+
+    def describe_mismatch(self) -> str:
+        return (
+            f"are not at batch {self.index} of epoch {self._epoch}. Under run.enumerate all ranks need "
+            "equally many batches, and the same accumulation; leave out a batch with run.skip_batch()"
+        )
+
+    def seek(self, index: int) -> bool:
+        """Reads the batch of ``index``, and returns whether the loader has one."""
+        if index == self.index:
+            return True
+        if index != self.index + 1:
+            self._batches = self._skip_to(index)
+        elif self._batches is None:
+            self._batches = iter(self._loader)
+        try:
+            self.batch = next(self._batches)
+        except StopIteration:
+            return False
+        self.index = index
+        return True
+
+    def _skip_to(self, index: int) -> Iterator[_Batch]:
+        loader = self._loader
+        if type(loader) is DataLoader and not is_stream(loader):
+            return load_later_batches(loader, index)
+        _LOG.warning("dance: this rank reads its loader up to batch %d, where the run continues", index)
+        if self._batches is None:
+            return islice(loader, index, None)
+        if index > self.index:
+            return islice(self._batches, index - self.index - 1, None)
+        if isinstance(loader, Iterator):
+            raise ValueError(
+                f"attach: the run continues at batch {index}, but this rank's iterator has reached batch "
+                f"{self.index} and cannot go back; start this machine again"
+            )
+        return islice(loader, index, None)

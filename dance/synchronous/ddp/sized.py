@@ -1,0 +1,42 @@
+"""Gives the loops of a run a length, for schedules and progress bars."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from typing import Any, Generic, TypeVar
+
+_Item = TypeVar("_Item")
+
+
+class SizedIterable(Generic[_Item]):
+    """Calls ``iterate`` for each loop over it, and ``count`` for its length."""
+
+    def __init__(self, iterate: Callable[[], Iterator[_Item]], count: Callable[[], int]) -> None:
+        self._iterate = iterate
+        self._count = count
+
+    def __iter__(self) -> Iterator[_Item]:
+        return self._iterate()
+
+    def __len__(self) -> int:
+        return self._count()
+
+
+class SizedGenerator(Generator[_Item, None, None]):
+    """Acts as ``generator``, and calls ``count`` for its length."""
+
+    def __init__(self, generator: Generator[_Item, None, None], count: Callable[[], int]) -> None:
+        self._generator = generator
+        self._count = count
+
+    def send(self, value: None, /) -> _Item:
+        return self._generator.send(value)
+
+    def throw(self, *error: Any) -> _Item:
+        return self._generator.throw(*error)
+
+    def __len__(self) -> int:
+        return self._count()
+
+    def __bool__(self) -> bool:
+        return True
