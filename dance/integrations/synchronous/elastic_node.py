@@ -106,5 +106,7 @@ class ElasticNode(Node):
         self.go_to(state["step"], float(Fraction(*state["schedule"]["epoch"])))
 
     def close(self) -> None:
-        self._reader = None  # ends its workers
+        if self._reader is not None:
+            self._reader.close()
+        self._reader = None
         super().close()
