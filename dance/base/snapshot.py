@@ -9,12 +9,14 @@ This module must import without torch, so functions import it when they need it.
 from __future__ import annotations
 
 import hashlib
+import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
 
 from dance.errors import PeerError
 
+_LOG = logging.getLogger("dance")
 _COPY_PREFIX = (
     "part of rank "  # with the rank's number, this is the key of the copy that `wrap_snapshot` adds
 )
@@ -67,14 +69,42 @@ def check_snapshot_rank(state: Mapping[str, Any], caller: str) -> None:
 
     A process without a process group may load any state.
     """
+    saved_place = find_other_place(state)
+    if saved_place is not None:
+        check_rank_and_world(saved_place, rank_and_world(), caller)
+
+
+def find_other_place(state: Mapping[str, Any]) -> tuple[int, int] | None:
+    """Returns the (rank, world size) that saved ``state``; None if this process can take it as its own."""
     if _get_distributed() is None:
-        return
+        return None
     for key, value in state.items():
         if _is_copy_key(key):
             saved_rank = int(key.removeprefix(_COPY_PREFIX))
             _copy, saved_world = value
-            if saved_world > 1:
-                check_rank_and_world((saved_rank, saved_world), rank_and_world(), caller)
+            if saved_world > 1 and (saved_rank, saved_world) != rank_and_world():
+                return saved_rank, saved_world
+    return None
+
+
+def admit_other_place(
+    saved_place: tuple[int, int], current_place: tuple[int, int], caller: str, reshard: str = ""
+) -> None:
+    """Logs what is lost where ranks with equal models load the snapshot of one of them.
+
+    After a change of the world size only that of rank 0 is admitted. Another one raises ValueError, because
+    several ranks have then saved, and resharding loses nothing.
+    """
+    saved_rank, saved_world = saved_place
+    _, world = current_place
+    if saved_rank != 0 and saved_world != world:
+        check_rank_and_world(saved_place, current_place, caller, reshard)
+    _LOG.warning(
+        "dance: rank %d of %d resumes from the snapshot of rank %d of %d, which lacks the residuals (unsent "
+        "gradients) of all other ranks; to keep them, save full_state_dict(), which all ranks call",
+        *current_place,
+        *saved_place,
+    )
 
 
 def check_rank_and_world(

@@ -160,6 +160,11 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
     return dict(new_state.to_snapshot(snapshots[0]["codec"]))
 
 
+def drop_arrays(snapshot: Mapping[str, Any]) -> FeedbackSnapshot:
+    """Returns the part of ``snapshot`` that is equal at all ranks: the codec, and the counts of encodes."""
+    return FeedbackState({}, {}, slots_of(snapshot, "steps", "steps")).to_snapshot(snapshot["codec"])
+
+
 def _sum_arrays(snapshots: Sequence[Mapping[str, Any]], name: str) -> dict[str | None, Array]:
     """Returns for each key the sum of its "residual" or "velocity" (``name``) over ``snapshots``."""
     totals: dict[str | None, Array] = {}

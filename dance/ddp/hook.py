@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from dance.codecs import DTYPES
 from dance.ddp.algorithm import Algorithm, warn_if_harmful
+from dance.ddp.broadcast_buffers import warn_of_broadcast_buffers
 from dance.ddp.buckets import Batch, Bucket, strides_in_bucket
 from dance.ddp.futures import run_after
 from dance.ddp.low_rank import announce_bucket, uses_low_rank
@@ -109,6 +110,7 @@ def attach(
     connect_ahead(ddp.process_group, state.codec, device, hierarchical=state.hierarchical, sites=state.sites)
     _register_hook(ddp, state)
     state.bind(ddp)
+    warn_of_broadcast_buffers(ddp, state.codec)
     return state
 
 

@@ -11,10 +11,10 @@ from typing import Any, TypeAlias, TypedDict, cast
 
 import torch
 
-from dance.base.snapshot import check_rank_and_world, reshard_snapshots, unwrap_snapshot
+from dance.base.snapshot import admit_other_place, reshard_snapshots, unwrap_snapshot
 from dance.batch_norm import NormState
 from dance.codecs import feedback as error_feedback
-from dance.codecs.feedback_snapshot import FeedbackSnapshot
+from dance.codecs.feedback_snapshot import FeedbackSnapshot, drop_arrays
 from dance.ddp.buckets import is_permuted
 from dance.ddp.powersgd import LowRankSnapshot
 from dance.lowrank.look_ahead import LookAheadSnapshot
@@ -79,10 +79,8 @@ class SnapshotOrigin:
         rank_and_world = (snapshot["rank"], snapshot["world"]) if snapshot["world"] else None
         return cls(rank_and_world, sizes, rank_states)
 
-    def check(self, rank_and_world: tuple[int, int], model_sizes: Mapping[str, int]) -> None:
-        """Raises ValueError if the rank, the world size or the parameters differ from the saved ones."""
-        if self.rank_and_world is not None:
-            check_rank_and_world(self.rank_and_world, rank_and_world, "CompressionState", "dance.ddp.reshard")
+    def check(self, model_sizes: Mapping[str, int]) -> None:
+        """Raises ValueError if the parameters differ from the saved ones."""
         for name, saved_numel in self.sizes.items():
             if name not in model_sizes:
                 raise _make_model_error(name, "is no parameter here")
@@ -95,6 +93,22 @@ def _make_model_error(name: str, problem: str) -> ValueError:
         f"CompressionState: the snapshot is of another model: its {name!r} {problem}; load it "
         "around the model that it was saved with"
     )
+
+
+def adopt_snapshot(snapshot: RankSnapshot, rank: int, world: int) -> RankSnapshot:
+    """Returns ``snapshot`` for ``rank`` of ``world``. Only the rank that saved the residuals gets them."""
+    saved_place = (snapshot["rank"], snapshot["world"])
+    if snapshot["world"] == 0 or saved_place == (rank, world):
+        return snapshot
+    admit_other_place(saved_place, (rank, world), "CompressionState", "dance.ddp.reshard")
+    adopted = snapshot.copy()
+    adopted["rank"] = rank
+    adopted["world"] = world
+    if snapshot["rank"] != rank:
+        adopted["residuals"] = drop_arrays(snapshot["residuals"])
+    if snapshot["world"] != world:  # otherwise the saver keeps it, and all ranks need the same layout
+        adopted.pop("batch_norm", None)
+    return adopted
 
 
 def reorder(residuals: error_feedback.ErrorFeedback, parameters: Mapping[str, torch.Tensor]) -> None:

@@ -36,7 +36,15 @@ from dance.ddp.layout import Layout
 from dance.ddp.parameters import ModuleRef, Rules, named_parameters
 from dance.ddp.powersgd import LowRank, LowRankSnapshot
 from dance.ddp.powersgd_settings import PowerSGD
-from dance.ddp.snapshot import RankSnapshot, RankStates, SnapshotOrigin, reorder, reshard, unpack_snapshot
+from dance.ddp.snapshot import (
+    RankSnapshot,
+    RankStates,
+    SnapshotOrigin,
+    adopt_snapshot,
+    reorder,
+    reshard,
+    unpack_snapshot,
+)
 from dance.distributed import CallStats, Work
 from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.connections import link_stats
@@ -323,7 +331,9 @@ class CompressionState(HasRankState):
         if rank_states is not None and self._unchecked_origin.rank_and_world != (rank, world):
             self._load(reshard(rank_states, rank, world), rank_states)
         sizes = {name: param.numel() for name, param in named_parameters(ddp).items()}
-        self._unchecked_origin.check((rank, world), sizes)
+        self._unchecked_origin.check(sizes)
+        if self._unchecked_origin.rank_and_world not in (None, (rank, world)):
+            self._load(adopt_snapshot(unpack_snapshot(self.state_dict()), rank, world), rank_states=None)
 
     def begin(self, parameter: torch.Tensor | None = None) -> None:
         """Begins the reduction of a bucket that has ``parameter``; without one, gradients count as cleared.
@@ -486,9 +496,12 @@ class CompressionState(HasRankState):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot of this rank, or of all ranks (`full_state_dict`), and copies its tensors.
 
-        The run resumes bit-exactly. Raises ValueError, with nothing changed, if the snapshot is of another
-        model, rank or world size (see `reshard`), or has lost residuals; without a DDP module to compare
-        with, `attach` raises it later. The state of a policy is dropped if there is none now.
+        The run resumes bit-exactly. With the snapshot of another rank, this rank logs a warning and starts
+        with zero residuals. The state of a policy is dropped if there is none now.
+
+        Raises ValueError, with nothing changed, if the snapshot is of another model, has lost residuals, or
+        is of another world size and not of rank 0 (see `reshard`). Without a DDP module to compare with,
+        `attach` raises it later.
         """
         rank_states = state.get("ranks") if isinstance(state, Mapping) else None
         group = self.module.group if self.module.is_bound else None
@@ -501,7 +514,8 @@ class CompressionState(HasRankState):
         snapshot = unpack_snapshot(state)
         origin = SnapshotOrigin.from_snapshot(snapshot, rank_states)
         if self.module.is_bound:
-            origin.check(rank_and_world(self.module.group), self.module.sizes)
+            origin.check(self.module.sizes)
+            snapshot = adopt_snapshot(snapshot, *rank_and_world(self.module.group))
 
         self.norms.load_state_dict(*snapshot.get("batch_norm", ()))
         self.residuals.load_state_dict(snapshot["residuals"])

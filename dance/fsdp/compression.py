@@ -16,7 +16,6 @@ from dance.base.patching import PatchSet
 from dance.base.say import say
 from dance.base.snapshot import (
     HasRankState,
-    check_snapshot_rank,
     rank_and_world,
     unwrap_snapshot,
     wrap_snapshot,
@@ -31,6 +30,7 @@ from dance.distributed.staging import copy_to_host
 from dance.fsdp.low_rank import describe_shards, make_budget, make_peers, make_team
 from dance.fsdp.message import GradientMessage, find_gradient_messages
 from dance.fsdp.replicas import ReplicaGroup, get_replica_group
+from dance.fsdp.snapshot import adopt_snapshot
 from dance.lowrank.look_ahead import Length, Optimizers, make_look_ahead, require_look_ahead
 from dance.lowrank.outlook import make_outlook
 from dance.lowrank.peers import route_late_parts
@@ -387,7 +387,8 @@ class Compression(HasRankState):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot of this rank or of all ranks.
 
-        Raises ValueError, with nothing changed, for other parameters, another rank and lost residuals.
+        Raises ValueError, with nothing changed, for other parameters and lost residuals. The snapshot of
+        another rank is treated as by `dance.ddp.CompressionState.load_state_dict`.
         """
         if "ranks" in state:  # a result of `full_state_dict`
             rank_states = state["ranks"]
@@ -396,8 +397,7 @@ class Compression(HasRankState):
                 state = error_feedback.reshard([part for part in rank_states if part], rank, world)
             else:  # saved without feedback
                 state = rank_states[rank] if len(rank_states) == world else {}
-        check_snapshot_rank(state, "fsdp")
-        state = unwrap_snapshot(state)
+        state = adopt_snapshot(state, get_replica_group(self.messages[0]))
         if state.keys() <= {"shards"}:
             self._load_shards(state)
             return

@@ -1,4 +1,4 @@
-"""Finds what a program sends beside the compressed messages: collectives, buffers, and bytes of any kind."""
+"""Finds what a program sends beside the compressed messages: collectives, and bytes of any kind."""
 
 from __future__ import annotations
 
@@ -6,17 +6,13 @@ import time
 from collections.abc import Sequence
 
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 
 from dance.base.tcp.connection import tcp_connections
 from dance.distributed.torch_internals import count_collectives, gloo_listeners
-from dance.integrations.patching import warn
 from dance.local_sgd import LocalSGD
-from dance.local_sgd.overheads import NEGLIGIBLE_NBYTES
 
 _MIN_MESSAGE_WAIT_S = 2.0
 _STEPS_IN_A_ROW = 3  # with collectives; fewer may have been those of a start, an evaluation or a log
-_LARGE_BUFFER_SHARE = 0.1  # of the bytes of the uncompressed gradients
 
 
 class CollectiveWatch:
@@ -79,17 +75,3 @@ class SocketCounter:
             if counters is not None:
                 self._totals[connection] = counters.delivered_bytes
         return sum(self._totals.values()) - self._initial_nbytes
-
-
-def warn_of_broadcast_buffers(ddp: DistributedDataParallel) -> None:
-    """Warns if ``ddp`` broadcasts large buffers before every forward pass."""
-    if not ddp.will_sync_module_buffers():  # type: ignore[no-untyped-call]
-        return
-    buffer_nbytes = sum(buffer.nbytes for buffer in ddp.modules_buffers)
-    grad_nbytes = sum(param.nbytes for param in ddp.parameters() if param.requires_grad)
-    if buffer_nbytes > max(NEGLIGIBLE_NBYTES, _LARGE_BUFFER_SHARE * grad_nbytes):
-        warn(
-            f"DDP broadcasts {buffer_nbytes:,} bytes of buffers in every step, uncompressed; pass "
-            "broadcast_buffers=False to DDPStrategy or DistributedDataParallelKwargs, or "
-            "ddp_broadcast_buffers=False to TrainingArguments"
-        )

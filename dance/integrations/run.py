@@ -32,7 +32,7 @@ from dance.integrations.attachment import Attachment
 from dance.integrations.averaging import Averaging
 from dance.integrations.division import Division
 from dance.integrations.options import check_gradient_options
-from dance.integrations.overheads import CollectiveWatch, SocketCounter, warn_of_broadcast_buffers
+from dance.integrations.overheads import CollectiveWatch, SocketCounter
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.overheads import describe_sharding
 
@@ -170,7 +170,6 @@ class Run(Attachment):
             sharded.check_spans_all(model)
             return dance.fsdp.attach(model, **options)
         ddp = find_ddp_module(model)
-        warn_of_broadcast_buffers(ddp)
         tensors = ModelTensors.from_parameters("attach", ddp.module).without(ddp.parameters_to_ignore)
         byte_counts = tensors.synchronize(
             tensors.trained,

@@ -231,13 +231,12 @@ def _curves(rank: int, algorithm: str, folder: str) -> list[list[float]]:
     return [whole, *(begun + run(world, BREAK, STEPS) for world in groups if rank < world)]
 
 
-def test_a_snapshot_of_another_rank_or_world_is_refused() -> None:
+def test_a_snapshot_of_a_higher_rank_of_another_world_is_refused() -> None:
     for messages in run_ranks(_refuse, 2):
-        assert "of rank 1 of 2, this is rank 0 of 2" in messages[0] or "of rank 0 of 2" in messages[0]
-        assert "of rank 0 of 3" in messages[1]
-        assert "dance.ddp.reshard" in messages[1]
-        assert "one rank's of 2, the group has 1" in messages[2]
-        assert "of 2, this is rank 0 of 1" in messages[3]
+        assert "of rank 1 of 3" in messages[0]
+        assert "dance.ddp.reshard" in messages[0]
+        assert "one rank's of 2, the group has 1" in messages[1]
+        assert "of rank 1 of 2, this is rank 0 of 1" in messages[2]
 
 
 def _refuse(rank: int) -> list[str]:
@@ -253,16 +252,15 @@ def _refuse(rank: int) -> list[str]:
     state = dance.ddp.attach(ddp, "int8")
     backward(ddp, coefficients(rank, 0))
     snapshot = state.state_dict()
-    note(state.load_state_dict, {**snapshot, "rank": 1 - rank})
-    note(state.load_state_dict, {**snapshot, "rank": 0, "world": 3})
+    note(state.load_state_dict, {**snapshot, "rank": 1, "world": 3})
     single = wrap(Terms(), process_group=alone)
     dance.ddp.attach(single, state=state)
     note(backward, single, coefficients(rank, 1))
 
     # Loaded before there is a module, whose group alone tells.
     early = CompressionState("int8", min_bytes=0)
-    early.load_state_dict(snapshot)
-    assert early.state_dict()["rank"] == rank
+    early.load_state_dict({**snapshot, "rank": 1})
+    assert early.state_dict()["rank"] == 1
     single = wrap(Terms(), process_group=alone)
     note(partial(dance.ddp.attach, single, state=early))
     assert not single._comm_hooks

@@ -101,6 +101,24 @@ def train_and_resume(rank):
     return torch.cat([weights, other_mesh.train(range(3), rank)])
 
 
+def resume_from_the_snapshot_of_rank_0(rank):
+    script, resumed = (Script(codec="lowrank:bits=1,wait=0.25") for _ in range(2))
+    script.train(range(3), rank)
+    file = [script.state.state_dict()]
+    torch.distributed.broadcast_object_list(file)
+    resumed.model.load_state_dict(script.model.state_dict())
+    resumed.state.load_state_dict(file[0])
+    snapshot = resumed.state.state_dict()
+    assert bool(snapshot["residuals"]) == (rank == 0)
+    assert ("shards" in snapshot) == (rank in (0, 2))
+    return resumed.train(range(3, 6), rank)
+
+
+def test_replicas_that_load_the_snapshot_of_rank_0_stay_equal():
+    first, *others = run_ranks(resume_from_the_snapshot_of_rank_0, 4)
+    assert all(torch.equal(weights, first) for weights in others)
+
+
 def train_late_and_resume(rank):
     codec = "lowrank:bits=1,wait=0.25"
     script = Script(codec=codec)

@@ -106,7 +106,9 @@ def test_every_residual_comes_back(tmp_path: Path) -> None:
         for kind, (owes, restored, refused) in answers.items():
             assert owes or kind == "ddp auto", (rank, kind)  # which may have sent all of it
             assert all(restored.values()), (rank, kind, restored)
-            assert "full_state_dict" in refused or rank == 0, (rank, kind, refused)
+            has_equal_models = kind.startswith(("ddp", "fsdp"))
+            assert bool(refused) == (rank != 0 and not has_equal_models), (rank, kind, refused)
+            assert not refused or "full_state_dict" in refused, (rank, kind, refused)
 
 
 def _come_back(rank: int, folder: str) -> dict[str, tuple[bool, dict[str, bool], str]]:

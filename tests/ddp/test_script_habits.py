@@ -1,0 +1,105 @@
+"""Two habits of DDP scripts: one rank saves the checkpoint for all, and the model has large buffers."""
+
+import copy
+import logging
+import warnings
+from functools import partial
+from unittest import mock
+
+import pytest
+import simulated_gpu
+import torch
+import torch.distributed as dist
+from lowrank_scripts import Script
+from processes import run_ranks
+from simulated_ranks import on_gpu
+from torch import nn
+
+import dance
+from dance.base.snapshot import unwrap_snapshot
+
+pytestmark = pytest.mark.processes
+LATE = "lowrank:bits=1,wait=0.25"
+slow = partial(pytest.param, marks=pytest.mark.slow)
+
+
+def resume(script, snapshots):
+    with mock.patch.object(logging.getLogger("dance"), "warning") as warning:
+        for part, snapshot in zip(script.list_parts(), copy.deepcopy(snapshots), strict=True):
+            part.load_state_dict(snapshot)
+    return script.train(range(3, 6)), warning.call_count
+
+
+def resume_from_one_file(habit, codec, saver, rank):
+    """The oracle loads each rank's own snapshot, with zeros in place of the residuals that were not saved."""
+    script = Script(habit, codec)
+    script.train(range(3))
+    own, *others = [part.state_dict() for part in script.list_parts()]
+    file = [copy.deepcopy(own)]
+    dist.broadcast_object_list(file, src=saver)
+    if rank != saver:
+        for residual in own["residuals"]["residuals"].values():
+            residual.zero_()
+    expected, _ = resume(Script(habit, codec), [own, *others])
+    weights, num_warnings = resume(Script(habit, codec), [*file, *others])
+    assert torch.equal(weights, expected)
+    assert num_warnings == (rank != saver)
+
+    early = dance.ddp.CompressionState("int8")
+    early.load_state_dict(file[0])
+    dance.ddp.attach(nn.parallel.DistributedDataParallel(copy.deepcopy(script.model)), state=early)
+    assert early.state_dict()["rank"] == rank
+    assert early.step == 3
+    assert early.residuals.has_residual("head.weight") == (rank == saver)
+    if saver == 0:
+        of_another_world = unwrap_snapshot(file[0]) | {"world": 5}
+        weights, num_warnings = resume(Script(habit, codec), [of_another_world, *others])
+        assert torch.equal(weights, expected)
+        assert num_warnings == 1
+    return weights
+
+
+@pytest.mark.parametrize(
+    ("habit", "codec", "saver", "world"),
+    [
+        ("plain", LATE, 0, 2),
+        slow("bfloat16", "int8", 2, 3),
+        slow("two optimizers", "powersgd:rank=2", 0, 2),
+        slow("sites", LATE, 0, 3),
+        slow("gpu", LATE, 1, 2),
+    ],
+)
+def test_all_ranks_resume_from_the_snapshot_of_one(habit, codec, saver, world):
+    run = partial(resume_from_one_file, habit, codec, saver)
+    if habit == "gpu":
+        simulated_gpu.require()
+        run = partial(on_gpu, run)
+    first, *others = run_ranks(run, world)
+    assert all(torch.equal(weights, first) for weights in others)
+
+
+def attach_with_mask(numel, codec="recommended", is_ignored=False, **options):
+    model = nn.Linear(512, 512)
+    model.register_buffer("mask", torch.ones(numel), persistent=False)
+    model._ddp_params_and_buffers_to_ignore = ["mask"] if is_ignored else []
+    ddp = nn.parallel.DistributedDataParallel(model, **options)
+    with torch.no_grad():
+        ddp(torch.ones(1, 512))  # DDP skips one broadcast after an evaluation
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        dance.attach(ddp, torch.optim.AdamW(ddp.parameters()), codec=codec)
+    return [str(warning.message) for warning in caught]
+
+
+def check_buffer_warnings(rank):
+    [text] = attach_with_mask(10_000)
+    assert all(words in text for words in ("40,000 bytes", "'mask'", "broadcast_buffers=False"))
+    assert attach_with_mask(10_000, "int4")
+    assert not attach_with_mask(10_000, "none")
+    assert not attach_with_mask(1_000)
+    assert not attach_with_mask(10_000, broadcast_buffers=False)
+    assert not attach_with_mask(10_000, is_ignored=True)
+
+
+def test_buffers_that_add_much_to_the_compressed_gradients_are_reported():
+    run_ranks(check_buffer_warnings, 2)
