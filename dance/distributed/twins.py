@@ -1,4 +1,4 @@
-"""*Twins*: further groups of the same ranks, for messages that travel while the program goes on.
+"""Twins of a process group, for messages that travel while the program goes on.
 
 Such messages need gloo. NCCL demands one order for the calls of all its communicators,
 `torch.cuda.synchronize` waits for them, and the end of a process aborts them.
