@@ -20,11 +20,7 @@ def leave_default_group(accelerator: Accelerator, index: int = 0) -> None:
 
     ``index`` is that of the process within its node; only the first is a main process.
     """
-    if accelerator.distributed_type.value in ("FSDP", "DEEPSPEED", "MEGATRON_LM"):
-        raise ValueError(
-            f"attach: with members every node holds the whole model, got {accelerator.distributed_type.value}"
-            "; leave members out, and restart with torchrun --max-restarts from the last checkpoint"
-        )
+    check_whole_model(accelerator)
     trainer_group.release()
     if trainer_group.is_late():
         warn(
@@ -38,6 +34,18 @@ def leave_default_group(accelerator: Accelerator, index: int = 0) -> None:
     # Without a default group, the group of the nodes would become it, and only its rank 0 would save.
     if not dist.is_initialized():
         trainer_group.init_own_group()
+    make_single_process(accelerator, index)
+
+
+def check_whole_model(accelerator: Accelerator) -> None:
+    if accelerator.distributed_type.value in ("FSDP", "DEEPSPEED", "MEGATRON_LM"):
+        raise ValueError(
+            f"attach: with members every node holds the whole model, got {accelerator.distributed_type.value}"
+            "; leave members out, and restart with torchrun --max-restarts from the last checkpoint"
+        )
+
+
+def make_single_process(accelerator: Accelerator, index: int) -> None:
     for state in (PartialState(), AcceleratorState()):
         vars(state).update(num_processes=1, process_index=index, local_process_index=index)
         vars(state).update(distributed_type=DistributedType.NO)

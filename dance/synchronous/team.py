@@ -256,6 +256,15 @@ class Team:
         """Makes new nodes wait for the next `meet`."""
         self.is_between_steps = False
 
+    def follow_regrouping(self) -> None:
+        """Joins the next group, if other nodes have asked for one. A node may call it alone."""
+        if self._recovery is None or self.is_away or not self._recovery.members.is_called():
+            return
+        self.defer_joins()
+        self.finish_late()
+        if not self.is_away and self._recovery.members.is_called():
+            self._recover(None)
+
     def begin_step(self) -> None:
         self.defer_joins()
         self.arrived = None

@@ -42,6 +42,7 @@ def with_trainer(rank, older=False, victim=None, returns=False, unequal=True, **
         def on_step_end(self, args, state, control, **_):
             if (rank, state.global_step) == (victim, KILLED_IN):
                 os.kill(os.getpid(), signal.SIGKILL)
+            trainer.accelerator.check_trigger()
             if returns and rank == 0 and state.global_step == AWAITED_IN:
                 Path("awaited").touch()
                 wait_for(lambda: "copies the state" in Path("log1").read_text())
@@ -95,7 +96,9 @@ def test_the_older_entrance_warns_of_unequal_batches():
 
 
 def lose_and_return(launcher):
-    saving = {"save_strategy": "steps", "save_steps": 2}
+    saving = {"save_strategy": "steps", "save_steps": 2, "load_best_model_at_end": True}
+    saving |= {"max_steps": -1, "num_train_epochs": STEPS / 15}  # 240 examples, 16 in a step
+    saving |= {"eval_steps": 2}
     launcher.start_machines(with_trainer, [0, 1], (1, 2), victim=2, returns=True, **saving)
     launcher.wait_for_file("awaited")
     launcher.join(1, 2)

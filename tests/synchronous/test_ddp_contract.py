@@ -402,8 +402,8 @@ def refuse(rank):
     values = torch.zeros(2)
     with pytest.raises(ValueError, match="remove init_process_group"):
         dance.Members.per_machine()
-    with pytest.raises(ValueError, match="only within the training loop"):
-        dist.all_reduce(values)
+    with pytest.raises(ValueError, match="no connections for send"):
+        dist.recv(values)
     with pytest.raises(ValueError, match="remove static_graph"):
         script.attach(static_graph=True)
     script.attach()
@@ -411,10 +411,7 @@ def refuse(rank):
     loader = DataLoader(range(8))
     for action, remedy in [
         (lambda: script.compute_loss(0).backward(), r"run\.steps\(total\)"),
-        (lambda: dist.broadcast(values, 0), "compute the value by itself"),
-        (lambda: dist.all_gather([values], values), r"or run\.mean"),
-        (lambda: dist.all_gather_into_tensor(values, values), r"or run\.mean"),
-        (lambda: dist.all_reduce(torch.zeros(1 << 19)), "reduce metrics"),
+        (lambda: run.mean(torch.zeros(1 << 19)), "reduce metrics"),
         (lambda: run.register(best=1.0), "into a dict"),
         (lambda: list(run.batches(loader)), r"run\.epochs"),
         (lambda: [list(run.batches(loader)) for _ in run.epochs(1)], "use it only for training"),

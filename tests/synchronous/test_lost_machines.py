@@ -71,11 +71,12 @@ def run_script(
     saves=False,
     stop_after=None,
     on_gpu=False,
+    gpu=0,
     sgd=False,
 ):
     members = dance.Members.per_machine(timeout_s=3.0 if fate == "paused" else 20.0)
     logging.basicConfig(filename=f"said{members.node}", level=logging.INFO)
-    device = "cuda:0" if on_gpu else "cpu"
+    device = f"cuda:{gpu}" if on_gpu else "cpu"
     torch.manual_seed(dist.get_rank())
     net = nn.Sequential(nn.Linear(48, 96), nn.Tanh(), nn.Linear(96, 48)).to(device, dtype)
     model = net if on_gpu else DistributedDataParallel(net)
@@ -205,10 +206,11 @@ def test_a_paused_machine_finishes_its_step_alone_and_returns():
     assert "the others have gone on without node 1" in said
 
 
-def on_gpu(rank, has_nccl):
+def on_gpu(rank, num_gpus):
     simulated_ranks.start(default_device=False)
-    groups = simulated_nccl.stand_in() if has_nccl else []
-    result = run_script(rank, on_gpu=True)
+    groups = simulated_nccl.stand_in()
+    torch.cuda.set_device(rank % num_gpus)
+    result = run_script(rank, on_gpu=True, gpu=rank % num_gpus)
     assert simulated_gpu.faults() == []
     return result | {"used_nccl": any(group.has_run for group in groups)}
 
@@ -217,9 +219,10 @@ def on_gpu(rank, has_nccl):
 def test_machines_of_simulated_gpus_end_with_equal_weights_over_gloo_and_nccl():
     """Node 1 has ranks 1 and 2, which are not their numbers within it."""
     simulated_gpu.require()
-    over_gloo = direct(run_machines, on_gpu, (1, 2), {"has_nccl": False})
-    over_nccl = direct(run_machines, on_gpu, (1, 2), {"has_nccl": True})
+    over_gloo = direct(run_machines, on_gpu, (1, 2), {"num_gpus": 1})
+    over_nccl = direct(run_machines, on_gpu, (1, 2), {"num_gpus": 2})
     check_equal(over_gloo + over_nccl)
+    assert not any(result["used_nccl"] for result in over_gloo)  # NCCL refuses ranks that share a GPU
     assert [result["used_nccl"] for result in over_nccl] == [False, True, True]
 
 

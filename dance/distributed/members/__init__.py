@@ -16,6 +16,11 @@ interface      the network interface on which groups listen
 spares         stores that replace a lost one
 machine        the ranks that form one node
 world          the default process group of a run whose nodes are machines
+operations     its collectives, and their results when ranks are absent
+checkpointing  the ranks that torch.distributed.checkpoint sees
+board          exchanges their data through the store
+presence       which ranks may still make a call
+progress       how far a rank has come in its script
 
 Terms:
 
@@ -38,6 +43,7 @@ with needed_by(__name__):
     from dance.distributed.members.seat import Group
     from dance.distributed.members.spares import SpareStores as SpareStores
     from dance.distributed.members.world import World as World
+    from dance.distributed.members.world import find_world as find_world
     from dance.distributed.store_logging import without_store_logging as without_store_logging
 
 __all__ = ["Group", "Members", "OutlierError", "outliers", "size_of"]

@@ -16,7 +16,9 @@ from collections.abc import Callable
 from datetime import timedelta
 
 from dance.base.launch import SHORT_DNS_TIMEOUT_ENV
+from dance.distributed.backends import read_appended
 from dance.distributed.members.connection import Meeting
+from dance.distributed.members.presence import BEATS_KEY
 from dance.distributed.torch_internals import Store, TCPStore
 
 _CONNECT_TIMEOUT = timedelta(minutes=5)  # machines may start one after the other
@@ -52,6 +54,7 @@ def serve(port: int, on_listening: Callable[[], None] = lambda: None) -> None:
     store = Meeting(server, timeout_s=_POLL_S).connect()  # a client with the prefix of the members' keys
     on_listening()
     heartbeats: list[bytes] = []
+    rank_beat = b""  # ranks still need the store for their collectives when the run has ended
     idle_s = 0.0
     while idle_s < (_ENDED_S if set(heartbeats) == {b"left"} else _IDLE_S):
         time.sleep(_POLL_S)
@@ -64,7 +67,9 @@ def serve(port: int, on_listening: Callable[[], None] = lambda: None) -> None:
         keys = list(key_by_node.values())
         previous_heartbeats = heartbeats
         heartbeats = store.multi_get(keys) if keys else []
-        if heartbeats == previous_heartbeats:
+        previous_rank_beat = rank_beat
+        rank_beat = read_appended(store, BEATS_KEY)
+        if heartbeats == previous_heartbeats and rank_beat == previous_rank_beat:
             idle_s += _POLL_S
         else:
             idle_s = 0.0

@@ -6,6 +6,7 @@ import hashlib
 import os
 import socket
 import time
+import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -88,7 +89,6 @@ class Machine:
         self._store = store
         self._host_group: dist.ProcessGroup | None = None
         self._gpu_group: dist.ProcessGroup | None = None
-        self._num_barriers = 0
 
     @classmethod
     def meet(cls, placement: Placement) -> Machine:
@@ -113,7 +113,7 @@ class Machine:
         return self.index == 0
 
     def connect(self, device: torch.device) -> None:
-        """Forms the machine's groups: over gloo, and for a GPU also over NCCL."""
+        """Forms the machine's groups: over gloo, and also over NCCL if each rank has its own GPU."""
         if self._store is None or self._host_group is not None:
             return
         rank = self._ranks[self.index]
@@ -122,7 +122,7 @@ class Machine:
             self._host_group = lifetime.make_group(
                 self._store, "dance/machine", self._ranks, rank, connect_s=_TIMEOUT.seconds, timeout=_TIMEOUT
             )
-            if device.type == "cuda" and dist.is_nccl_available():
+            if device.type == "cuda" and dist.is_nccl_available() and not self._shares_gpus(device):
                 self._gpu_group = lifetime.make_nccl_group(self._store, "dance/gpus", self._ranks, rank)
                 lifetime.open_communicator(self._gpu_group, device)
         finally:
@@ -134,18 +134,28 @@ class Machine:
         assert self._host_group is not None
         return Group(generation=0, nodes=tuple(range(self.size)), process_group=self._host_group)
 
-    def wait_for_all(self) -> None:
-        """A barrier that works before `connect`."""
-        if self._store is None:
-            return
-        self._num_barriers += 1
-        key = f"barrier/{self._num_barriers}"
-        if self._store.add(key, 1) == self.size:
-            self._store.set(f"{key}/open", "")
-        self._store.wait([f"{key}/open"], _TIMEOUT)
-        self._store.set(f"{key}/passed/{self.index}", "")
+    def draw_start_id(self) -> str:
+        """Returns a name for this start of the machine, once all of its ranks have called it."""
+        start_id = uuid.uuid4().hex[:8]
+        with _explain_loss():
+            return start_id if self._store is None else self._gather_texts("start", start_id)[0]
+
+    def _shares_gpus(self, device: torch.device) -> bool:
+        """NCCL refuses two ranks on one GPU."""
+        gpus = self._gather_texts("gpu", str(torch.cuda.get_device_properties(device).uuid))
+        return len(set(gpus)) < self.size
+
+    def _gather_texts(self, topic: str, text: str) -> list[str]:
+        """Returns the ``text`` of each rank. It works before `connect`."""
+        assert self._store is not None
+        keys = [f"{topic}/{index}" for index in range(self.size)]
+        self._store.set(keys[self.index], text)
+        self._store.wait(keys, _MEETING)
+        texts = [value.decode() for value in self._store.multi_get(keys)]
+        self._store.set(f"{keys[self.index]}/read", "")
         if self.is_delegate:  # the store ends with its process, which may have nothing left to do
-            self._store.wait([f"{key}/passed/{index}" for index in range(self.size)], _TIMEOUT)
+            self._store.wait([f"{key}/read" for key in keys], _MEETING)
+        return texts
 
     def tell(self, news: object = None) -> Any:
         """Returns the delegate's ``news``, which are small and of the types that `pack` takes."""

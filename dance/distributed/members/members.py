@@ -20,8 +20,11 @@ from dance.base import slurm
 from dance.base.launch import check_launcher_variables
 from dance.base.patching import PatchSet
 from dance.base.site_names import get_withdrawn_ranks
+from dance.distributed.members.board import Board
 from dance.distributed.members.connection import Notes
 from dance.distributed.members.machine import Machine, Placement
+from dance.distributed.members.presence import Presence
+from dance.distributed.members.progress import Position, Progress
 from dance.distributed.members.proposal import Expulsion, Proposer
 from dance.distributed.members.records import History
 from dance.distributed.members.seat import Group, Seat, pause_polling
@@ -73,6 +76,7 @@ class Members:
             raise ValueError(f"members: node {node} is none of {sorted(nodes)}; pass joins=True to add it")
         self.node = node
         self.machine = Machine()
+        self.progress = Progress(nodes)
         self._nodes = frozenset(nodes)
         self._timeout_s = timeout_s
         self._num_rounds = 0
@@ -130,11 +134,14 @@ class Members:
         check_launcher_variables()
         placement = Placement.from_env()
         machine = Machine.meet(placement)
+        store = host.join(placement.rank)
         members: Members = _Follower(placement.node)
         if machine.is_delegate:
-            members = Members(host.join(placement.rank), placement.node, placement.nodes, timeout_s=timeout_s)
+            members = Members(store, placement.node, placement.nodes, timeout_s=timeout_s)
         members.machine = machine
-        init_world(placement, machine)
+        members.progress = Progress(placement.nodes)
+        start_id = machine.draw_start_id()  # only now, since the members refuse a node that is running
+        init_world(Board(Presence(store, placement, members.progress, start_id, timeout_s)))
         return members
 
     @property
@@ -250,6 +257,8 @@ class Members:
         If no live node has the running model, it waits up to 12 heartbeat timeouts for all nodes, and beyond
         that for those with the newest work. Raises RunEndedError if the run has ended without this node.
         """
+        if self.progress.position == Position():  # only `dance.attach` tells where its ranks are
+            self.progress.has_left = True
         proposer = Proposer(
             self._nodes,
             min_nodes=least if min_nodes is None else min_nodes,

@@ -3,23 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import torch
 from accelerate import Accelerator
-from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType, send_to_device
 from torch import nn
 
 from dance.integrations import report
-from dance.integrations.members import leave_default_group
 from dance.integrations.patching import check_library
 from dance.integrations.synchronous import checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
 from dance.integrations.synchronous.elastic_node import ElasticNode
 from dance.integrations.synchronous.node import Node, Options
+from dance.integrations.synchronous.ranks import Ranks, View
 
 _REQUIRED_ATTRIBUTES = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects", "step")
 
@@ -32,12 +31,9 @@ def install(accelerator: Accelerator, options: Options, node_type: type[Node]) -
             "attach: prepare has tied a model or a loader to ranks that may be lost; with members, call "
             "attach before prepare"
         )
-    rank = accelerator.process_index
-    world_size = accelerator.num_processes
-    leave_default_group(accelerator, options.members.machine.index)
     attachment = _AcceleratorAttachment(accelerator, options, node_type)
     if node_type is ElasticNode:
-        attachment.keep_ranks(rank, world_size)
+        attachment.keep_ranks()
     else:
         report.say(
             "this Accelerator is now a single process, so device_specific seeds are equal at all nodes, and "
@@ -53,6 +49,9 @@ class _AcceleratorAttachment(SynchronousAttachment):
     def __init__(self, accelerator: Accelerator, options: Options, node_type: type[Node]) -> None:
         super().__init__(options, node_type)
         self._accelerator = accelerator
+        self._ranks = Ranks(accelerator, options.members.machine.index, node_type)
+        self._shards_loaders = False
+        self._whole_loaders: dict[int, Iterable[Any]] = {}  # by the id of their prepared shard
         self._number = options.members.node
         self._has_looped = False
         self._num_optimizers = 0  # of the node
@@ -68,23 +67,58 @@ class _AcceleratorAttachment(SynchronousAttachment):
         self.patches.wrap(accelerator, "backward", self._backward)
         self.patches.before(accelerator, "end_training", self._leave)
 
-    def keep_ranks(self, rank: int, world_size: int) -> None:
-        """Lets seeds and schedulers see the launcher's ranks, and `prepare` give all equal weights."""
+    def keep_ranks(self) -> None:
+        """Lets the script see and reach the launcher's ranks, and `prepare` give all equal weights."""
         accelerator = self._accelerator
-        _set_ranks(rank, world_size)
+        ranks = self._ranks
+        ranks.connected.apply()
         self.patches.set(accelerator.dataloader_config, "dispatch_batches", False)  # only rank 0 would read
-        self.patches.wrap(accelerator, "prepare_data_loader", self._prepare_whole_loader)
+        self.patches.wrap(accelerator, "prepare_data_loader", self._prepare_loader)
         self.patches.after(accelerator, "prepare", self._join_when_prepared)
+        if ranks.world is None:
+            return
+        ranks.connect(self.patches)
+        for name in ("prepare", "prepare_model"):  # they would wrap the model in DDP
+            ranks.keep_local(self.patches, accelerator, name)
+        self.patches.before(accelerator.gradient_state, "_add_dataloader", self._begin_loader)
+        self.patches.after(accelerator, "end_training", ranks.launched.disconnect().apply)
+        self.patches.on_undo(ranks.launched.disconnect().apply)
 
-    def _prepare_whole_loader(
-        self, original: Callable[..., object], *args: object, **kwargs: object
+    def shard_loaders(self) -> None:
+        if self._ranks.world is None or self._accelerator._dataloaders:
+            raise ValueError(
+                "attach: call shard_loaders() before prepare, on the result of "
+                "dance.attach(accelerator, members=dance.Members.per_machine())"
+            )
+        self._shards_loaders = True
+
+    def _prepare_loader(
+        self, original: Callable[..., Any], data_loader: Iterable[Any], *args: object, **kwargs: object
     ) -> object:
-        """Each rank evaluates all examples, and `batches` divides those of training."""
-        with _as_single_process():
-            return original(*args, **kwargs)
+        """`batches` needs the whole loader, which it divides among the machines that are present."""
+        if self._shards_loaders:
+            shard = original(data_loader, *args, **kwargs)
+            self._whole_loaders.setdefault(id(shard), data_loader)
+            return shard
+        if self._ranks.world is not None and self._ranks.world.size() > 1 and self.notices.is_first("whole"):
+            report.say(
+                f"a prepared loader is {self._ranks.world.size()} times as long as under DDP, and so is a "
+                "loop that counts by its length. Each rank evaluates all examples, and Accelerate's gathers "
+                "and sums then stay local until the next step. For the lengths and collectives of "
+                "DDP, call attached.shard_loaders() before prepare"
+            )
+        with View().applied():
+            loader = original(data_loader, *args, **kwargs)
+        loader.rng_types = None  # it would take the random state of rank 0
+        return loader
+
+    def _begin_loader(self) -> None:
+        """Results from a whole loader are complete, and a gather or a sum would repeat them."""
+        self._ranks.is_local = not self._shards_loaders
 
     def _join_when_prepared(self) -> None:
         accelerator = self._accelerator
+        self._ranks.keep_saving()
         if self._node is None and accelerator._models and accelerator._optimizers:
             self._start()
         elif self._node is not None and len(accelerator._optimizers) != self._num_optimizers:
@@ -109,7 +143,8 @@ class _AcceleratorAttachment(SynchronousAttachment):
     def steps(self, total: int) -> Iterator[int]:
         for step in self._loop(total):
             yield step
-            if self._accelerator.gradient_state.in_dataloader and not self._settings.own_data:
+            is_divided = self._settings.own_data or self._shards_loaders
+            if self._accelerator.gradient_state.in_dataloader and not is_divided:
                 self.notices.warn_once(
                     "with members a prepared loader is not divided, so nodes may train on equal batches; "
                     "loop over attached.batches(loader, steps), or pass own_data=True if their data differs"
@@ -120,7 +155,8 @@ class _AcceleratorAttachment(SynchronousAttachment):
         node = self._start()
         if self._has_looped:
             raise ValueError("attach: a run has one loop over batches(); evaluate and save within it")
-        node.open_data(loader, accelerator.dataloader_config.data_seed or 0)
+        whole_loader = self._whole_loaders.get(id(loader), loader)
+        node.open_data(whole_loader, accelerator.dataloader_config.data_seed or 0)
         for _ in self._loop(steps):
             batches = node.read_batches()
             device = getattr(loader, "device", None)  # a prepared loader has one
@@ -136,6 +172,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
             self._has_looped = True
         while node.begin_step(total):
             accelerator.step = 0  # counts the batches that `accumulate` has seen
+            self._ranks.is_local = False
             try:
                 yield node.run.step
                 node.catch_skipped_step()
@@ -169,7 +206,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
             return Path(output_dir or self._accelerator.project_dir)
         if output_dir is not None:
             checkpoints.remove(output_dir)
-        with _as_single_process():
+        with View().applied():
             folder = original(output_dir, *args, **kwargs)
         node = self._start()
         node.write_checkpoint(folder)
@@ -188,7 +225,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
             folders = [folder, *folder.glob(checkpoints.NODE_FOLDERS)]
             input_dir = str(checkpoints.find_latest(folders, self._number) or folder)
         random_state = torch.get_rng_state()
-        with _as_single_process():
+        with View().applied():
             original(input_dir, *args, **kwargs)
         if self._has_looped:  # as when the script returns to its best model
             return
@@ -204,18 +241,3 @@ class _AcceleratorAttachment(SynchronousAttachment):
         if not is_own and self._accelerator.num_processes > 1:  # or two ranks would draw equal noise
             torch.set_rng_state(random_state)
             torch.manual_seed(int(torch.randint(1 << 62, ())) + state["step"])
-
-
-def _set_ranks(rank: int, world_size: int) -> None:
-    for state in (PartialState(), AcceleratorState()):
-        vars(state).update(process_index=rank, num_processes=world_size)
-
-
-@contextmanager
-def _as_single_process() -> Iterator[None]:
-    ranks = PartialState().process_index, PartialState().num_processes
-    _set_ranks(0, 1)
-    try:
-        yield
-    finally:
-        _set_ranks(*ranks)

@@ -56,6 +56,13 @@ class SynchronousAttachment(Attachment):
         """
         raise ValueError("attach: batches() is for a loop under Accelerate; call trainer.train()")
 
+    def shard_loaders(self) -> None:
+        """Under Accelerate, makes ``prepare`` give each rank its share of a loader, as under DDP.
+
+        Lengths, and the schedules computed from them, are then those of DDP. Call it before ``prepare``.
+        """
+        raise ValueError("attach: shard_loaders() is for an Accelerator; a Trainer needs no such call")
+
     def stats(self) -> dict[str, Any]:
         """Returns `dance.synchronous.SynchronousRun.stats`, ``ddp_bytes``, and the last step's ``ranks``."""
         return {} if self._node is None else self._node.stats()

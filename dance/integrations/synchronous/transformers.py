@@ -7,7 +7,7 @@ unknown length, and is told when an epoch has ended, since that depends on how m
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sized
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -20,14 +20,18 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
+from dance.base.patching import PatchSet
+from dance.distributed.members import find_world
 from dance.integrations import report
-from dance.integrations.members import leave_default_group
 from dance.integrations.patching import check_library
-from dance.integrations.synchronous import checkpoints
+from dance.integrations.synchronous import agreements, checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
+from dance.integrations.synchronous.elastic_node import ElasticNode
 from dance.integrations.synchronous.node import Node, Options
+from dance.integrations.synchronous.ranks import Ranks
 
 _REQUIRED_ATTRIBUTES = (
+    "_finalize_training",
     "_save_checkpoint",
     "_load_optimizer_and_scheduler",
     "get_batch_samples",
@@ -40,18 +44,24 @@ _Batches = tuple[list[Any], Any]  # and the number of their tokens, if the loss 
 def install(trainer: Trainer, options: Options, node_type: type[Node]) -> SynchronousAttachment:
     check_library("transformers", trainer, _REQUIRED_ATTRIBUTES)
     _check_arguments(trainer.args, options)
-    leave_default_group(trainer.accelerator, options.members.machine.index)
+    if node_type is not ElasticNode or find_world() is None:
+        _check_without_world(trainer.args)
     return _TrainerAttachment(trainer, options, node_type)
 
 
-def _check_arguments(args: TrainingArguments, options: Options) -> None:
+def _check_without_world(args: TrainingArguments) -> None:
+    remedy = "or call dance.attach(trainer, members=dance.Members.per_machine())"
     if args.max_steps <= 0:
-        raise ValueError("attach: with members all nodes must end at the same step; set max_steps")
+        raise ValueError(f"attach: with members all nodes must end at the same step; set max_steps, {remedy}")
     if args.load_best_model_at_end:
         raise ValueError(
             "attach: load_best_model_at_end=True fails at a node that was away at the best step; set only "
-            "metric_for_best_model, and load the checkpoint of trainer.state.best_global_step yourself"
+            "metric_for_best_model, and load the checkpoint of trainer.state.best_global_step yourself, "
+            f"{remedy}"
         )
+
+
+def _check_arguments(args: TrainingArguments, options: Options) -> None:
     if args.auto_find_batch_size:
         raise ValueError(
             "attach: auto_find_batch_size=True would restart one node alone; set per_device_train_batch_size"
@@ -66,6 +76,7 @@ class _TrainerAttachment(SynchronousAttachment):
     def __init__(self, trainer: Trainer, options: Options, node_type: type[Node]) -> None:
         super().__init__(replace(options, save=self._save_for_quorum), node_type)
         self._trainer = trainer
+        self._ranks = Ranks(trainer.accelerator, options.members.machine.index, node_type)
         self._checkpoint: str | None = None
         self._is_in_step = False
         self._has_own_weights = False  # since the others have taken the last step without this node
@@ -77,15 +88,41 @@ class _TrainerAttachment(SynchronousAttachment):
         self.patches.insert(trainer.callback_handler, "callbacks", 0, _Callback(self._start, self._end_step))
         self.patches.after(trainer.callback_handler, "on_step_end", self._skip_own_weights)
         self.patches.wrap(trainer, "train", self._train)
-        self.patches.wrap(
-            trainer, "set_initial_training_values", lambda original, args, _: original(args, iter(()))
-        )
+        self.patches.wrap(trainer, "set_initial_training_values", self._plan_steps)
         self.patches.wrap(trainer, "get_resumed_dataloader", lambda _, loader, _num_batches: loader)
         self.patches.wrap(trainer, "get_batch_samples", self._get_batch_samples)
         self.patches.wrap(trainer, "_load_optimizer_and_scheduler", self._load_optimizer)
         self.patches.wrap(trainer, "_save_checkpoint", self._save_checkpoint)
         self.patches.wrap(trainer, "log", self._log)
         self.patches.wrap(trainer.accelerator, "backward", self._backward)
+        if self._ranks.world is not None:
+            self._connect_ranks()
+
+    def _connect_ranks(self) -> None:
+        """The script and its callbacks reach all ranks, while the trainer computes as a single process."""
+        trainer = self._trainer
+        self._ranks.connect(self.patches)
+        self.patches.wrap(trainer.accelerator, "wait_for_everyone", self._wait_for_everyone)
+        for name in ("training_step", "evaluation_loop", "_track_num_input_tokens"):
+            self._ranks.keep_local(self.patches, trainer, name)
+        if self._settings.members.machine.is_delegate:
+            report.say(
+                "each rank's Trainer evaluates all examples, and each machine saves. Within its training "
+                "step and its evaluation, only torch.distributed reaches other ranks, not trainer.accelerator"
+            )
+        if trainer.args.load_best_model_at_end:
+            self.patches.before(trainer, "_finalize_training", self._forget_others_checkpoint)
+            self.patches.before(trainer.callback_handler, "on_train_end", self._share_best_model)
+
+    def _wait_for_everyone(self, original: Callable[[], None]) -> None:
+        with self._ranks.connected.applied():
+            original()
+
+    def _plan_steps(self, original: Callable[..., object], args: TrainingArguments, loader: Sized) -> object:
+        with PatchSet() as patches:
+            if args.max_steps <= 0 and self._ranks.world is not None:
+                patches.set(args, "max_steps", agreements.count_steps(args, loader, self._ranks.world))
+            return original(args, iter(()))
 
     @property
     def _started_node(self) -> Node:
@@ -265,6 +302,15 @@ class _TrainerAttachment(SynchronousAttachment):
         self._node.write_checkpoint(folder)
         original(model, trial)
         self._node.record_checkpoint()
+
+    def _forget_others_checkpoint(self) -> None:
+        """A further rank of a machine knows only the best checkpoint from before its last resume."""
+        if not self._settings.members.machine.is_delegate:
+            self._trainer.state.best_model_checkpoint = None
+
+    def _share_best_model(self) -> None:
+        assert self._ranks.world is not None
+        agreements.share_best_model(self._trainer, self._ranks.world, self._settings.members.machine)
 
     def _save_for_quorum(self, _step: int) -> None:
         trainer = self._trainer

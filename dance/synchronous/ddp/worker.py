@@ -81,6 +81,7 @@ class Worker:
             models.root, optimizers, groups, codec=codec, look_ahead=look_ahead, advice=_ADVICE
         )
         self.state.objects["dance_data"] = self.division
+        self.state.objects["dance_progress"] = members.progress
         self._patches = PatchSet()
         self._step: Step | None = None
         self._needs_state = True  # whether the delegate must give its state to its ranks
@@ -93,12 +94,14 @@ class Worker:
         self._loop = self._make_loop()
         lockstep = None if self._loop is None else self._loop.lockstep
         self._averaging = Averaging(self.state, self.machine, lockstep)
-        self.collectives = ScriptCollectives(self.machine, lockstep, self._averaging.pace.clock)
+        self.collectives = ScriptCollectives(members, lockstep, self._averaging.pace.clock)
         self.watch = BackwardWatch(models.called, models.params, self._after_backward)
         self._patches.on_undo(self.watch.close)
         self._model_params = set(models.root.parameters())
         if isinstance(dist.group.WORLD, World):
             self._patches.set(dist.group.WORLD, "collectives", self.collectives)
+            self._patches.set(dist.group.WORLD.board, "on_stall", self.collectives.follow_regrouping)
+            self._patches.set(dist.group.WORLD.board, "time_wait", self.collectives.time_wait)
         self._connect()
 
     def _list_groups(self, optimizer: Optimizer) -> list[str]:
@@ -115,6 +118,7 @@ class Worker:
         return Loop(lockstep, self.members, Quorum())
 
     def _connect(self) -> None:
+        self.members.progress.count_wait()
         self.machine.connect(next(iter(self.state.params.values())).device)
         if self._loop is not None:
             self._loop.connect()
@@ -172,6 +176,7 @@ class Worker:
     def meet(self) -> None:
         """Lets nodes leave and join, between two steps. The step and the epoch may jump."""
         self.end_accumulation()
+        self.members.progress.count_wait()
         gives_state = self._needs_state
         self._needs_state = False
         if self._loop is not None:
@@ -188,6 +193,7 @@ class Worker:
                 team.arrived = None
         self.collectives.has_started = True
         self._follow_delegate(gives_state=gives_state)
+        self.members.progress.end_meeting(self.nodes)
 
     def begin_step(self, total: float, reader: QueueReader | None = None) -> bool:
         """Begins the run's step, if that is below ``total``. If not, all ranks end with equal tensors."""
@@ -215,6 +221,7 @@ class Worker:
         if self._loop is not None:
             self._loop.lockstep.begin_step()
         self._step = Step(needs_update=isinstance(reader, OwnReader))
+        self.members.progress.open_step()
 
     def release_reader(self) -> None:
         """Keeps the present step open beyond its epoch, until `end_accumulation`."""
@@ -364,11 +371,13 @@ class Worker:
             has_grads = [False] * len(params)
         reading = Reading() if self.reader is None else self.reader.reading
         report = Report(weight, *reading, num_missed=is_missed, num_tokens=self._num_tokens)
+        self.members.progress.count_wait()
         self._averaging.average(name, params, has_grads, report)
         step.averaged_groups.add(name)
         if not self._averaging.is_finite:
             step.overflowed_scale = self.state.read_loss_scale()
         self._read_reports(self._averaging.reports)
+        self.members.progress.nodes = self.nodes
 
     def _read_reports(self, reports: Mapping[int, Report]) -> None:
         if not reports:
@@ -425,6 +434,7 @@ class Worker:
     def close(self) -> None:
         self.reader = None
         self._patches.undo()
+        self.members.progress.close(finished=sys.exc_info()[1] is None)
         if self._loop is not None:
             self._loop.close(finished=sys.exc_info()[1] is None)
         self.machine.close()

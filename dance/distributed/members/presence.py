@@ -1,0 +1,253 @@
+"""`Presence`: tells through the store which ranks may still make a collective call.
+
+Unlike the heartbeats of the members, it covers every rank, from the start of its script to the end.
+
+A *launch* lasts until all machines have ended. A machine that starts again within a launch is *returning*,
+until its first step.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from typing import NamedTuple, TypeVar
+
+from dance.distributed.members.connection import Meeting
+from dance.distributed.members.machine import Placement
+from dance.distributed.members.progress import Position, Progress
+from dance.distributed.store_logging import without_store_logging
+from dance.distributed.torch_internals import Store
+
+BEATS_KEY = "ranks/beats"
+_LAUNCH_KEY = "ranks/launch"
+_HURRY_KEY = "ranks/hurry"
+_BEATS_PER_TIMEOUT = 5
+_MAX_INTERVAL_S = 1.0
+_POLL_S = 0.02
+_START_S = 600.0  # for a machine to start; both limits are those of the members
+_RESTART_TIMEOUTS = 12.0
+_T = TypeVar("_T")
+
+
+class Verdict(Enum):
+    """What to expect of a rank that has not made a call."""
+
+    AWAITED = auto()
+    ABSENT = auto()
+    GONE_ON = auto()
+
+
+class Sign(NamedTuple):
+    """What a rank writes about itself. ``start_id`` and ``ranks`` are those of its machine."""
+
+    launch: int
+    node: int
+    start_id: str
+    ranks: Sequence[int]
+    beat: int
+    position: Position
+    is_returning: bool
+    has_left: bool
+
+
+class Client:
+    """One thread's connection to the store, at which the ``keys`` exist. It follows a restarted store."""
+
+    def __init__(self, meeting: Meeting, keys: Sequence[str]) -> None:
+        self._meeting = meeting
+        self._keys = keys
+        self._store: Store | None = None
+
+    def call(self, request: Callable[[Store], _T]) -> _T:
+        """Tries ``request`` on a new connection if the old one fails. Raises RuntimeError if both do."""
+        with without_store_logging():
+            if self._store is not None:
+                with suppress(RuntimeError):
+                    return request(self._store)
+            self._store = None
+            if self._meeting.is_gone:
+                self._meeting = self._meeting.reopen()
+            self._store = self._meeting.connect(again=True)
+            for key in self._keys:
+                self._store.append(key, "")  # type: ignore[attr-defined]
+            return request(self._store)
+
+
+class Presence:
+    """Writes the sign of this rank in a thread, and judges those of the others.
+
+    Attributes:
+        keys: Those of the signs, by rank.
+        garbage: Keys that the thread deletes, since each takes a round trip.
+    """
+
+    def __init__(
+        self, store: Store, placement: Placement, progress: Progress, start_id: str, timeout_s: float
+    ) -> None:
+        self.placement = placement
+        self.progress = progress
+        self.start_id = start_id
+        self.launch = 1
+        self.keys = [f"ranks/{rank}" for rank in range(placement.world_size)]
+        self.garbage: deque[str] = deque()
+        self._meeting = Meeting(store, timeout_s)
+        self._timeout_s = timeout_s
+        self._interval_s = min(timeout_s / _BEATS_PER_TIMEOUT, _MAX_INTERVAL_S)
+        self._has_restarted = False
+        self._is_hurried = False
+        self._beat = 0
+        self._last_seen: dict[int, tuple[object, float]] = {}  # by rank: its latest beat, and since when
+        self._is_ready = threading.Event()
+        self._is_closed = threading.Event()
+        self._thread = threading.Thread(target=self._keep_signing, name="dance-presence", daemon=True)
+        self._thread.start()
+        atexit.register(self.close)
+
+    @property
+    def is_returning(self) -> bool:
+        return self._has_restarted and not self.progress.has_stepped
+
+    def make_client(self) -> Client:
+        return Client(self._meeting, [*self.keys, _LAUNCH_KEY, _HURRY_KEY])
+
+    def await_launch(self) -> None:
+        """Returns once `launch` and `is_returning` are known."""
+        self._is_ready.wait()
+
+    def hurry_all(self, store: Store) -> None:
+        """Makes all ranks tell each new position at once, for a script that leaves out calls."""
+        store.set(_HURRY_KEY, str(self.launch))
+
+    def close(self) -> None:
+        atexit.unregister(self.close)
+        self.progress.has_left = True
+        self._is_closed.set()
+        self._thread.join(self._timeout_s)
+
+    # ----------------------------------------------------------------------------------------------- judging
+
+    def judge(self, rank: int, signs: Mapping[int, Sign]) -> Verdict:
+        position = self.progress.position
+        if not self._is_expected(rank, signs):
+            self._last_seen.pop(rank, None)
+            return Verdict.ABSENT
+        sign = signs.get(rank)
+        is_sibling = rank in self.placement.ranks
+        if sign is None:
+            return self._judge_silence(rank, None, _START_S if position.is_before_loop else self._timeout_s)
+        if sign.launch != self.launch or (is_sibling and sign.start_id != self.start_id):
+            return self._judge_silence(rank, sign.start_id, _RESTART_TIMEOUTS * self._timeout_s)
+        if sign.has_left or sign.position > position:
+            return Verdict.GONE_ON
+        if not is_sibling and position.is_before_loop and sign.is_returning:
+            return Verdict.ABSENT
+        # Either that sign is about to be replaced, or the rank waits to be admitted to the run.
+        is_outside = sign.is_returning or (sign.position.is_before_loop and not position.is_before_loop)
+        beat = None if is_outside and not is_sibling else sign.beat
+        return self._judge_silence(rank, (sign.start_id, beat), self._timeout_s)
+
+    def _is_expected(self, rank: int, signs: Mapping[int, Sign]) -> bool:
+        nodes = set(self.progress.nodes)
+        for sign in signs.values():
+            if sign.launch == self.launch:
+                if rank in sign.ranks:
+                    return sign.node in self.progress.nodes
+                nodes.discard(sign.node)
+        return bool(nodes)  # it may belong to a machine that has not started yet
+
+    def _judge_silence(self, rank: int, beat: object, limit_s: float) -> Verdict:
+        now_s = time.monotonic()
+        if rank not in self._last_seen or self._last_seen[rank][0] != beat:
+            self._last_seen[rank] = (beat, now_s)
+        return Verdict.AWAITED if now_s - self._last_seen[rank][1] < limit_s else Verdict.ABSENT
+
+    # ----------------------------------------------------------------------------------------------- signing
+
+    def _keep_signing(self) -> None:
+        client = self.make_client()
+        with suppress(RuntimeError):
+            client.call(self._join_launch)
+            client.call(self._sign)
+        self._is_ready.set()
+        has_left = False
+        while not has_left:
+            position = self.progress.position
+            has_left = self.progress.has_left
+            with suppress(RuntimeError):
+                client.call(self._sign)
+            self._pause(client, position)
+
+    def _pause(self, client: Client, signed_position: Position) -> None:
+        due_s = time.monotonic() + self._interval_s
+        while (left_s := due_s - time.monotonic()) > 0.0 and not self.progress.has_left:
+            if self._is_hurried and self.progress.position != signed_position:
+                return
+            if not self.garbage:
+                self._is_closed.wait(_POLL_S if self._is_hurried else left_s)
+                continue
+            with suppress(RuntimeError):
+                client.call(lambda store: store.delete_key(self.garbage[0]))
+            self.garbage.popleft()
+
+    def _join_launch(self, store: Store) -> None:
+        """Joins the latest launch, or begins the next if the store has outlived all its machines."""
+        self.launch = int(store.compare_set(_LAUNCH_KEY, "", "1"))
+        first_signs = self._read_launch(store)
+        is_late = any(not sign.position.is_before_loop for sign in first_signs.values())
+        if self.placement.rank not in first_signs and not is_late:
+            return
+        signs = first_signs
+        deadline_s = time.monotonic() + self._timeout_s
+        while time.monotonic() < deadline_s and (ranks := self._list_running_ranks(signs)):
+            if any(signs[rank] != first_signs.get(rank) for rank in ranks):
+                self._has_restarted = True
+                return
+            if self._is_closed.wait(self._interval_s / _BEATS_PER_TIMEOUT):
+                return
+            signs = self._read_launch(store)
+        self.launch = int(store.compare_set(_LAUNCH_KEY, str(self.launch), str(self.launch + 1)))
+
+    def _read_launch(self, store: Store) -> dict[int, Sign]:
+        """Returns the signs of `launch`; none if another launch has begun."""
+        launch, *texts = store.multi_get([_LAUNCH_KEY, *self.keys])
+        signs = parse_signs(texts)
+        return {rank: sign for rank, sign in signs.items() if sign.launch == self.launch == int(launch)}
+
+    def _list_running_ranks(self, signs: Mapping[int, Sign]) -> list[int]:
+        return [
+            rank
+            for rank, sign in signs.items()
+            if rank not in self.placement.ranks
+            and not (sign.has_left or sign.is_returning or sign.position.is_closed)
+        ]
+
+    def _sign(self, store: Store) -> None:
+        self._beat += 1
+        sign = Sign(
+            launch=self.launch,
+            node=self.placement.node,
+            start_id=self.start_id,
+            ranks=list(self.placement.ranks),
+            beat=self._beat,
+            position=self.progress.position,
+            is_returning=self.is_returning,
+            has_left=self.progress.has_left,
+        )
+        text = json.dumps(sign, separators=(",", ":"))
+        store.set(self.keys[self.placement.rank], text)
+        store.set(BEATS_KEY, f"{self.start_id} {self._beat}")
+        launch, hurried_launch = store.multi_get([_LAUNCH_KEY, _HURRY_KEY])
+        self.launch = int(launch or store.compare_set(_LAUNCH_KEY, "", str(self.launch)))
+        self._is_hurried = hurried_launch == launch
+
+
+def parse_signs(texts: Sequence[bytes]) -> dict[int, Sign]:
+    """Returns the signs in the values of `Presence.keys`, by rank."""
+    signs = {rank: Sign(*json.loads(text)) for rank, text in enumerate(texts) if text}
+    return {rank: sign._replace(position=Position(*sign.position)) for rank, sign in signs.items()}

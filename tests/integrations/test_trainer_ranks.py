@@ -1,0 +1,164 @@
+"""Ranks, collectives and epochs of trainers after `Members.per_machine()`. Plain DDP is the oracle."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import nn
+from torch.utils.data import DataLoader
+from trainer_nodes import direct, run_machines
+from trainers import arguments, weights
+
+import dance
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+KEPT_OBJECTS = []  # plain DDP can deadlock if it is freed after its group
+
+
+def compare(launcher, script, options):
+    launcher.is_torchrun = True
+    expected = run_machines(launcher, script, (2, 1), options | {"under_ddp": True})
+    launcher.renew_store()
+    return expected, run_machines(launcher, script, (2, 1), options | {"under_ddp": False})
+
+
+def make_calls(accelerator, rank):
+    total = torch.tensor(rank + 1)
+    results = [accelerator.reduce(total, "sum").item(), accelerator.gather(total).tolist()]
+    dist.all_reduce(total)
+    if rank == 1:
+        accelerator.set_trigger()
+    accelerator.wait_for_everyone()
+    return [*results, total.item(), accelerator.check_trigger(), dist.get_rank()]
+
+
+def prepare(under_ddp=False, shards=False):
+    from accelerate import Accelerator
+
+    members = None if under_ddp else dance.Members.per_machine(timeout_s=20.0)
+    accelerator = Accelerator(cpu=True)
+    attached = None if under_ddp else dance.attach(accelerator, members=members)
+    if shards and not under_ddp:
+        attached.shard_loaders()
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    loader = DataLoader(torch.arange(11.0)[:, None], 2, shuffle=True)
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, 2 * len(loader))
+    model, optimizer, scheduler, loader = accelerator.prepare(model, optimizer, scheduler, loader)
+    KEPT_OBJECTS.append(model)
+
+    def learn(batch):
+        accelerator.backward(model(batch).mean())
+        optimizer.step()
+        scheduler.step()
+        return scheduler.get_last_lr()
+
+    return accelerator, attached, loader, learn
+
+
+def evaluate(accelerator, loader):
+    return sorted(torch.cat([accelerator.gather_for_metrics(batch) for batch in loader]).flatten().tolist())
+
+
+def with_sharded_loaders(rank, under_ddp):
+    accelerator, attached, loader, learn = prepare(under_ddp, shards=True)
+    results = [make_calls(accelerator, rank)]
+    for batch in [*loader, *loader] if under_ddp else attached.batches(loader, 2 * len(loader)):
+        results += [learn(batch), make_calls(accelerator, rank)]
+    return results, evaluate(accelerator, loader)
+
+
+def test_accelerate_has_the_collectives_and_the_lengths_of_ddp():
+    expected, results = direct(compare, with_sharded_loaders, {})
+    assert results == expected
+
+
+def with_habits_of_single_processes(rank):
+    from accelerate.utils import gather_object
+
+    accelerator, attached, loader, learn = prepare()
+    assert len(loader) == 6
+    for batch in attached.batches(loader, 2):
+        learn(batch)
+        if accelerator.is_main_process:
+            assert accelerator.gather(torch.ones(1)).tolist() == [1]
+            assert accelerator.reduce(torch.ones(1), "sum") == 1
+            assert gather_object([5]) == [5]
+            accelerator.save_state("saved")
+        accelerator.wait_for_everyone()
+        assert evaluate(accelerator, loader) == list(range(11))
+        assert accelerator.reduce(torch.tensor(11), "sum") == 11
+        assert gather_object([5]) == [5]
+    if accelerator.is_local_main_process:
+        state = {name: torch.ones(1) for name in "abc"}
+        dcp.save(state, checkpoint_id=f"now{rank}")
+        dcp.async_save(state, checkpoint_id=f"later{rank}").result()
+        for folder in ("now", "later"):
+            dcp.load(state, checkpoint_id=f"{folder}{rank}", no_dist=True)
+        accelerator.wait_for_everyone()
+    accelerator.end_training()
+    accelerator.wait_for_everyone()
+
+
+@pytest.mark.released
+def test_whole_loaders_and_calls_at_some_ranks_keep_their_results():
+    direct(run_machines, with_habits_of_single_processes, (2, 1), {})
+
+
+def make_trainer(under_ddp, callback, **options):
+    from transformers import GPT2Config, GPT2LMHeadModel, Trainer
+
+    members = None if under_ddp else dance.Members.per_machine(timeout_s=20.0)
+    args = arguments(max_steps=-1, per_device_train_batch_size=2, logging_steps=1, **options)
+    model = GPT2LMHeadModel(GPT2Config(vocab_size=32, n_positions=4, n_embd=8, n_layer=1, n_head=1))
+    data = [dict.fromkeys(("input_ids", "labels"), torch.full((4,), index)) for index in range(17)]
+    trainer = Trainer(model, args, None, data, data[:2], callbacks=[callback])
+    KEPT_OBJECTS.append(trainer)
+    if not under_ddp:
+        dance.attach(trainer, members=members)
+    return trainer
+
+
+def count_in_epochs(rank, under_ddp, **options):
+    from transformers import TrainerCallback
+
+    class Calls(TrainerCallback):
+        def on_log(self, *_, logs, **_objects):
+            results.append((logs.get("learning_rate"), make_calls(trainer.accelerator, rank)))
+
+    results = []
+    options |= {"num_train_epochs": 1.5, "gradient_accumulation_steps": 2, "lr_scheduler_type": "linear"}
+    trainer = make_trainer(under_ddp, Calls(), **options)
+    return trainer.train().global_step, results, make_calls(trainer.accelerator, rank)
+
+
+@pytest.mark.parametrize("drops_last", [False, True])
+def test_a_trainer_has_the_steps_rates_and_collectives_of_ddp(drops_last):
+    expected, results = direct(compare, count_in_epochs, {"dataloader_drop_last": drops_last})
+    assert results == expected
+
+
+def load_best_model(rank):
+    from transformers import TrainerCallback
+
+    class Scores(TrainerCallback):
+        def on_evaluate(self, args, state, control, metrics, model, **_):
+            metrics["eval_loss"] = abs(state.global_step - 2)
+            history.append(weights(model))
+            control.should_save = rank == 2 or state.global_step != 2  # as if machine 0 were away
+
+    history = []
+    options = {"eval_strategy": "steps", "eval_steps": 1, "save_strategy": "steps", "save_steps": 1}
+    trainer = make_trainer(False, Scores(), num_train_epochs=1, load_best_model_at_end=True, **options)
+    trainer.train()
+    assert weights(trainer.model) == history[1] != history[2]
+    trainer.save_model(f"final{rank}")
+    return Path(f"final{rank}/model.safetensors").exists()
+
+
+def test_all_ranks_get_the_best_model_and_each_machine_saves():
+    assert direct(run_machines, load_best_model, (2, 1), {}) == [True, False, True]
