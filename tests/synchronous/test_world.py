@@ -167,11 +167,11 @@ def call_alone(rank, caller):
     if rank == caller:
         assert add_up(1) == 3
     dist.barrier()
-    for _ in run.steps(2):
+    for _ in run.enumerate(range(2)):
+        script.learn()
         assert gather(rank) == [0, 1, 2]
         if rank == caller:
             assert gather(rank) == [rank] * 3
-        script.learn()
     return "goes on without ranks" in Path(f"said{rank}").read_text()
 
 
@@ -194,7 +194,7 @@ def prepare_and_train(rank, start):
     run = script.attach()
     total = add_up(10**rank)
     history = []
-    for step in run.steps(5):
+    for step, _ in run.enumerate(range(5)):
         script.learn()
         if (start, step) == ("first", 1) and rank:
             wait_for(Path("learned").exists)

@@ -47,6 +47,7 @@ def _fetch_next(worker: Worker, reader: OwnReader[_Batch]) -> bool:
     """Reads the first batch of the next step, and returns whether there is one."""
     division = worker.division
     has_batch = reader.seek(division.index)
+    worker.members.progress.count_wait()
     has_batches = worker.machine.gather(torch.tensor([has_batch], dtype=torch.uint8, device="cpu"))
     if not has_batches.all() and (has_batches.any() or worker.has_just_joined):
         raise ValueError(
