@@ -38,6 +38,7 @@ with needed_by(__name__):
     from dance.distributed.members.interface import agree_on_interface as agree_on_interface
     from dance.distributed.members.machine import Machine as Machine
     from dance.distributed.members.members import Members
+    from dance.distributed.members.operations import Operations as Operations
     from dance.distributed.members.outliers import OutlierError, outliers, size_of
     from dance.distributed.members.seat import DroppedError as DroppedError
     from dance.distributed.members.seat import Group

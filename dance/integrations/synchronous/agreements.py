@@ -9,8 +9,7 @@ from fractions import Fraction
 import torch
 from transformers import Trainer, TrainingArguments
 
-from dance.distributed.members import Machine, World
-from dance.distributed.members.operations import Operations, fill
+from dance.distributed.members import Machine, Operations, World
 from dance.distributed.model_tensors import group_by_size
 from dance.errors import PeerError
 from dance.integrations.patching import warn
@@ -48,7 +47,7 @@ def share_best_model(trainer: Trainer, world: World, machine: Machine) -> None:
             if 0 not in copies:
                 raise PeerError(f"attach: rank {source} was lost with the best model; load its checkpoint")
             for tensor, values in zip(bucket, copies[0], strict=True):
-                fill(tensor, values)
+                tensor.detach().copy_(values)
     machine.broadcast(tensors)
     best_step = trainer.state.best_global_step
     if best_step is not None and steps.get(source) != best_step:
