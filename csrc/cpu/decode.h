@@ -5,9 +5,9 @@
 #pragma once
 
 #include "codecs/operation.h"
-#include "cpu/cache_line.h"
 #include "cpu/elements.h"
 #include "cpu/packing.h"
+#include "cpu/prefetch.h"
 #include "cpu/rotate.h"
 
 namespace dance::cpu {
@@ -39,6 +39,22 @@ inline void decode_codes(const CodeOf<Codec>* __restrict codes, float scale, flo
   }
 }
 
+// Like decode_codes, with prefetching if the size is fixed.
+template <class Codec, bool add, uint32_t kFixedSize>
+inline void decode_block(const CodeOf<Codec>* codes, float scale, float weight, float* out, uint32_t n) {
+  if constexpr (kPrefetches && kFixedSize != kRuntimeSize) {
+    constexpr uint32_t kStep = kFixedSize < kPrefetchStep ? kFixedSize : kPrefetchStep;
+#pragma GCC unroll 1
+    for (uint64_t i = 0; i < kFixedSize; i += kStep) {
+      prefetch_ahead(codes + i, kStep);
+      prefetch_ahead(out + i, kStep);
+      decode_codes<Codec, add, kStep>(codes + i, scale, weight, out + i, kStep);
+    }
+  } else {
+    decode_codes<Codec, add, kFixedSize>(codes, scale, weight, out, n);
+  }
+}
+
 // Codes of 1, 2 or 4 bits in a block of 32 or 256 are decoded in two steps, which invert encode_lanes. This first one
 // gives lane l a word with the codes of elements l, l + 32, ..., the first in its lowest bits. Codes of other lanes may
 // remain between them.
@@ -59,6 +75,7 @@ inline void decode_lanes(const uint32_t* __restrict lane, float scale, float wei
   // Elements are written in order, because stores that skip cache lines take up to 3 times as long from memory.
 #pragma GCC unroll 8
   for (uint32_t stripe = 0; stripe < kFixedSize / kLanes; ++stripe) {
+    prefetch_ahead(out + stripe * kLanes, kLanes);
     for (uint32_t l = 0; l < kLanes; ++l) {
       float* target = out + stripe * kLanes + l;
       *target =
@@ -85,11 +102,13 @@ inline void decode_group(const DecodeJob& job, uint64_t b, uint32_t num_blocks, 
   } else if constexpr (packs_words<Codec> && !Codec::kVariableBits && kFixedSize != 0) {
     // All blocks are spread before any is decoded, because a wide load that directly follows narrow stores stalls.
     alignas(64) uint32_t lane[kGroupNumel / kFixedSize * kLanes];
-    const uint32_t* words = reinterpret_cast<const uint32_t*>(job.codes) + b * (kFixedSize * Codec::bits / 32);
+    constexpr uint32_t kBlockWords = kFixedSize * Codec::bits / 32;
+    const uint32_t* words = reinterpret_cast<const uint32_t*>(job.codes) + b * kBlockWords;
     for (uint32_t i = 0; i < num_blocks; ++i) {
-      spread_words<Codec, kFixedSize>(words + i * (kFixedSize * Codec::bits / 32), lane + i * kLanes);
+      spread_words<Codec, kFixedSize>(words + i * kBlockWords, lane + i * kLanes);
     }
     for (uint32_t i = 0; i < num_blocks; ++i) {
+      prefetch_ahead(words + i * kBlockWords, kBlockWords);
       decode_lanes<Codec, add, kFixedSize>(lane + i * kLanes, load_scale<Codec>(job, b + i), job.weight,
                                            out + i * kFixedSize);
     }
@@ -107,13 +126,7 @@ inline void decode_group(const DecodeJob& job, uint64_t b, uint32_t num_blocks, 
           continue;
         }
       }
-#if defined(DANCE_HAS_VECTORS)
-      // The hardware prefetcher does not run far enough ahead in the output. This is 1.2 times as fast from memory.
-      for (uint32_t e = 0; add && e < kFixedSize; e += kLineFloats) {
-        __builtin_prefetch(out + i * n + 2 * kDefaultBlock + e);
-      }
-#endif
-      decode_codes<Codec, add, kFixedSize>(codes, load_scale<Codec>(job, b + i), job.weight, out + i * n, n);
+      decode_block<Codec, add, kFixedSize>(codes, load_scale<Codec>(job, b + i), job.weight, out + i * n, n);
     }
   }
 }

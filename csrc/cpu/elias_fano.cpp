@@ -1,6 +1,8 @@
 // Indices in the code of Elias and Fano: writing, checking and reading them.
 #include "cpu/elias_fano.h"
 
+#include <algorithm>
+
 #include "cpu/parallel.h"
 
 namespace dance::cpu {
@@ -53,27 +55,36 @@ void write_low(const EliasFano& code, const uint32_t* indices, uint64_t first, u
 // Writes the words of the bit vector that belong to indices [first, last). A word belongs to the range that holds its
 // first one, so that threads never share a word.
 void write_high(const EliasFano& code, const uint32_t* indices, uint64_t first, uint64_t last, uint8_t* high) {
+  const uint64_t count = code.count;
+  const uint32_t low_bits = code.low_bits;
   // The bit that index i sets. It increases with i.
-  const auto position = [&](uint64_t i) { return (uint64_t{indices[i]} >> code.low_bits) + i; };
+  const auto position = [&](uint64_t i) { return (uint64_t{indices[i]} >> low_bits) + i; };
   const uint64_t first_word = first == 0 ? 0 : position(first - 1) / 32 + 1;
-  const uint64_t end_word = last == code.count ? code.high_words : position(last - 1) / 32 + 1;
+  const uint64_t end_word = last == count ? code.high_words : position(last - 1) / 32 + 1;
   if (first_word >= end_word) return;
-  std::memset(high + 4 * first_word, 0, 4 * (end_word - first_word));
   uint64_t i = first;
   // Skips the ones that fall into the last word of an earlier range.
-  while (i < code.count && position(i) / 32 < first_word) ++i;
-  uint64_t w = first_word;
-  uint32_t word = 0;
-  // Adds the one of index i to `word`, which starts afresh in a new word w. Storing it every time avoids a branch.
-  const auto set_bit = [&] {
-    const uint64_t bit = position(i);
-    word = (bit / 32 == w ? word : 0) | 1u << bit % 32;
-    w = bit / 32;
-    std::memcpy(high + 4 * w, &word, 4);
-  };
-  for (; i < last; ++i) set_bit();
-  // Adds the ones of later indices that fall into this range's last word.
-  for (; i < code.count && position(i) / 32 < end_word; ++i) set_bit();
+  while (i < count && position(i) / 32 < first_word) ++i;
+  // Each bit of a tile is first a byte, so that no index waits for the previous one.
+  constexpr uint64_t kTileBits = 4096;
+  constexpr uint64_t kBatch = 8;
+  uint8_t flags[kTileBits];
+  for (uint64_t begin = 32 * first_word; begin < 32 * end_word; begin += kTileBits) {
+    const uint64_t num_bits = std::min(kTileBits, 32 * end_word - begin);
+    std::memset(flags, 0, num_bits);
+    // A batch is loaded first, because stores to data-dependent addresses would delay the following loads.
+    for (; i + kBatch <= count && position(i + kBatch - 1) - begin < num_bits; i += kBatch) {
+      uint64_t offsets[kBatch];
+      for (uint64_t j = 0; j < kBatch; ++j) offsets[j] = position(i + j) - begin;
+      for (const uint64_t offset : offsets) flags[offset] = 1;
+    }
+    for (; i < count && position(i) - begin < num_bits; ++i) flags[position(i) - begin] = 1;
+    for (uint64_t byte = 0; byte < num_bits / 8; ++byte) {
+      uint64_t eight_flags;
+      std::memcpy(&eight_flags, flags + 8 * byte, 8);
+      high[begin / 8 + byte] = static_cast<uint8_t>(eight_flags * 0x0102040810204080u >> 56);  // a bit of each byte
+    }
+  }
 }
 
 }  // namespace

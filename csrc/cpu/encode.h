@@ -291,7 +291,7 @@ inline bool encode_rotated(const EncodeJob& job, const Signs& signs, float sum, 
   }
   if constexpr (op == Operation::difference) {
     alignas(64) float decoded[kRotatedBlock];
-    decode_full_into<Codec>(signs, words, coder.scale, decoded);
+    decode_full_into<Codec>(signs, words, coder.scale, decoded, Prefetch<op>{x, state});
     for (uint32_t i = 0; i < kRotatedBlock; ++i) state[i] = next_state<op>(state[i], 0.0f, decoded[i]);
   }
   return true;

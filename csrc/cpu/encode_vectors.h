@@ -10,6 +10,7 @@
 #include "codecs/operation.h"
 #include "cpu/cache_line.h"
 #include "cpu/elements.h"
+#include "cpu/prefetch.h"
 #include "cpu/shuffle.h"
 
 namespace dance::cpu {
@@ -20,7 +21,7 @@ template <class Codec, class = void>
 constexpr bool takes_vectors = false;
 
 // The two passes over a block for such a codec: compute_statistic and encode.
-template <class Codec, Operation op>
+template <class Codec, Operation op, class = void>
 struct VectorLoops;
 
 #if defined(DANCE_HAS_VECTORS)
@@ -89,7 +90,7 @@ inline __attribute__((always_inline)) void store_bytes(__m256i bytes, uint8_t* o
 }
 // NOLINTEND(portability-simd-intrinsics)
 
-template <class Codec, Operation op>
+template <class Codec, Operation op, class>
 struct VectorLoops {
   // Returns the statistic of a block, which is infinite or NaN if an element is. With a state it also writes v.
   static inline float compute_statistic(const float* x, const float* state, float* v) {
@@ -204,6 +205,58 @@ struct VectorLoops {
     }
   }
 };
+
+#if defined(__AVX512BW__)
+// Stochastic rounding to bytes is bound by arithmetic and not by memory, so it takes vectors of 512 bits.
+// NOLINTBEGIN(portability-simd-intrinsics)
+template <class Codec>
+struct VectorLoops<Codec, Operation::encode,
+                   std::enable_if_t<Codec::kStochastic && Codec::bits == 8 && Codec::statistic == Statistic::max_abs>> {
+  static constexpr uint32_t kWideFloats = 16;
+  static constexpr uint32_t kWideStep = kStepVectors * kWideFloats;
+
+  static inline float compute_statistic(const float* x, const float*, float*) {
+    __m512i largest{};
+    for (uint32_t i = 0; i < kDefaultBlock; i += kWideFloats) {
+      largest = _mm512_max_epu32(largest, _mm512_loadu_si512(x + i) & _mm512_set1_epi32(kMagnitudeMask));
+    }
+    return bits_float(_mm512_reduce_max_epu32(largest));
+  }
+
+  // Returns 16 codes, not yet clamped. The compiler turns the loop into one step on vectors.
+  static inline __m512i round_vector(typename Codec::Coder coder, const float* x, const uint16_t* noise) {
+    alignas(64) uint32_t wide_noise[kWideFloats];
+    alignas(64) float scaled[kWideFloats];
+    _mm512_store_si512(wide_noise, _mm512_cvtepu16_epi32(_mm256_loadu_si256(reinterpret_cast<const __m256i*>(noise))));
+#pragma GCC unroll 1
+    for (uint32_t l = 0; l < kWideFloats; ++l) scaled[l] = Codec::scaled(coder, x[l], wide_noise[l]);
+    return _mm512_cvtps_epi32(_mm512_load_ps(scaled));
+  }
+
+  static inline void encode(typename Codec::Coder coder, uint32_t prefetch_distance, const float* x, const float*,
+                            float*, const uint16_t* noise, uint8_t* codes) {
+    const __m512i high = _mm512_set1_epi8(static_cast<char>(coder.bound));
+    const __m512i low = _mm512_set1_epi8(static_cast<char>(-coder.bound));
+    // Narrowing works within each 128 bits, and this permutation restores the order.
+    const __m512i order = _mm512_setr_epi32(0, 4, 8, 12, 1, 5, 9, 13, 2, 6, 10, 14, 3, 7, 11, 15);
+    for (uint64_t i = 0; i < kDefaultBlock; i += kWideStep) {
+      __builtin_prefetch(x + prefetch_distance + i / 2);
+      __builtin_prefetch(x + prefetch_distance + i / 2 + kLineFloats);
+      prefetch_ahead(codes + i, kWideStep);
+      __m512i rounded[kStepVectors];
+#pragma GCC unroll 4
+      for (uint32_t k = 0; k < kStepVectors; ++k) {
+        rounded[k] = round_vector(coder, x + i + k * kWideFloats, noise + i + k * kWideFloats);
+      }
+      const __m512i bytes =
+          _mm512_packs_epi16(_mm512_packs_epi32(rounded[0], rounded[1]), _mm512_packs_epi32(rounded[2], rounded[3]));
+      const __m512i clamped = _mm512_max_epi8(_mm512_min_epi8(bytes, high), low);
+      _mm512_storeu_si512(codes + i, _mm512_permutexvar_epi32(order, clamped));
+    }
+  }
+};
+// NOLINTEND(portability-simd-intrinsics)
+#endif
 #endif
 
 }  // namespace

@@ -124,14 +124,8 @@ void drop_nonfinite(const SelectKernels& table, const Request& request, Part& pa
 // magnitude below `safe_key`, which may turn out not to be sent.
 void restore_states(const SelectJob& job, Part& part, uint32_t safe_key = kInfinityBits) {
   if (part.sent_threshold >= safe_key) return;
-  const uint32_t sent_threshold = part.sent_threshold;
-  const float* values = part.values.data();
-  for (uint64_t i = 0; i < part.num_candidates; ++i) {
-    // One unsigned comparison tests sent_threshold <= magnitude < safe_key.
-    if (magnitude(values[i]) - sent_threshold < safe_key - sent_threshold) {
-      static_cast<float*>(job.state)[part.indices.data()[i]] = values[i];
-    }
-  }
+  select_kernels().restore_between(part.indices.data(), part.values.data(), part.num_candidates, part.sent_threshold,
+                                   safe_key, static_cast<float*>(job.state));
   part.sent_threshold = safe_key;
 }
 

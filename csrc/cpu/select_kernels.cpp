@@ -92,12 +92,13 @@ const float* load_chunk(const SelectJob& job, uint64_t first, uint32_t n, bool w
 // Prefetches later elements for `scan`. Each of its two loops requests half of them, so that memory is never idle.
 template <uint32_t num_arrays>
 struct Prefetcher {
+  static constexpr uint64_t kStepsAhead = num_arrays == 2 ? 1 : 2;  // more would crowd the L1 cache
   const float* arrays[2];
 
-  // For the mask of the 64 elements at `offset`, this requests 32 elements of the step after the next. They
+  // For the mask of the 64 elements at `offset`, this requests 32 elements of a later step. They
   // lie in the first half of that step if `loop` is 0, and in its second half if it is 1.
   inline __attribute__((always_inline)) void operator()(uint64_t offset, uint32_t loop) const {
-    const uint64_t ahead = 2 * kStep + offset / kStep * kStep + loop * kStep / 2 + offset % kStep / 2;
+    const uint64_t ahead = kStepsAhead * kStep + offset / kStep * kStep + loop * kStep / 2 + offset % kStep / 2;
     for (uint32_t i = 0; i != num_arrays; ++i) {
       __builtin_prefetch(arrays[i] + ahead);
       __builtin_prefetch(arrays[i] + ahead + kLineFloats);
@@ -364,6 +365,25 @@ uint64_t keep_largest(uint32_t* indices, float* values, uint64_t n, uint32_t key
   return num_kept + compact(indices + cut, values + cut, n - cut, key + 1, indices + num_kept, values + num_kept);
 }
 
+// SelectKernels::restore_between and zero_between.
+template <bool zeroes>
+void scatter_between(const uint32_t* indices, const float* values, uint64_t n, uint32_t low, uint32_t high,
+                     float* state) {
+  uint64_t i = 0;
+  for (; i + kMaskBits <= n; i += kMaskBits) {
+    uint64_t mask = threshold_mask(values + i, low) & ~threshold_mask(values + i, high);
+    for (; mask != 0; mask &= mask - 1) {
+      const uint64_t hit = i + static_cast<uint32_t>(__builtin_ctzll(mask));
+      // The cache misses of prefetches overlap, unlike those of stores.
+      __builtin_prefetch(state + indices[hit]);
+      state[indices[hit]] = zeroes ? 0.0f : values[hit];
+    }
+  }
+  for (; i < n; ++i) {
+    if (magnitude(values[i]) >= low && magnitude(values[i]) < high) state[indices[i]] = zeroes ? 0.0f : values[i];
+  }
+}
+
 // Raises each of n maxima to the key of the matching value. The loop is flat, because GCC 12 unrolls an inner
 // loop over a constant number of lanes into scalar code, which is 4 times as slow.
 inline __attribute__((noinline)) void update_maxima(const float* __restrict v, uint32_t n,
@@ -427,6 +447,8 @@ constexpr SelectKernels table = {
     draw_strata,
     find_kth_key,
     keep_largest,
+    scatter_between</*zeroes=*/false>,
+    scatter_between</*zeroes=*/true>,
     {topk_of_block<Operation::encode>, topk_of_block<Operation::feedback>, topk_of_block<Operation::difference>}};
 
 }  // namespace

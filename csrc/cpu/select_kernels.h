@@ -35,6 +35,11 @@ struct SelectKernels {
   // Returns their number. `key` is below kInfinityBits.
   uint64_t (*keep_largest)(uint32_t* indices, float* values, uint64_t n, uint32_t key, uint64_t ties);
 
+  // Both set state[index] for those of n elements whose magnitude, as bits, is in [low, high): to their value, or to 0.
+  using Scatter = void (*)(const uint32_t* indices, const float* values, uint64_t n, uint32_t low, uint32_t high,
+                           float* state);
+  Scatter restore_between, zero_between;
+
   // Writes the indices and values of the `count` largest among n <= kMaxScope elements from `first` on, in order of
   // index. With feedback it stores v as the state of every finite element. Returns the first non-finite index, or -1.
   // `scratch` has room for kBlockScratch floats.

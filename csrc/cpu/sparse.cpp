@@ -328,14 +328,19 @@ void update_sent_states(const EncodeRequest& request, const Chosen& chosen, cons
                         const uint8_t* payload) {
   const bool feedback = request.operation == Operation::feedback;
   parallel_for(chosen.count, kValueGrain, [&](uint32_t, uint64_t first, uint64_t last) {
+    if (chosen.zeroed_from < kInfinityBits) {
+      // The values are sent exactly, and the selection has zeroed nearly all of their residuals.
+      select_kernels().zero_between(chosen.indices + first, chosen.values + first, last - first, /*low=*/0,
+                                    chosen.zeroed_from, static_cast<float*>(request.state));
+      return;
+    }
     ValueReader decoded(layout, payload, request.seed, chosen.count, 1.0f);
     if (feedback && request.state_dtype == Dtype::float32) {
       auto* state = static_cast<float*>(request.state);
       for (uint64_t i = first; i < last; ++i) {
-        // Skips states that the selection has zeroed, and non-finite values, whose magnitude exceeds any key. The
-        // branch is predictable, since it is taken nearly always or nearly never.
         const float v = chosen.values[i];
-        if (magnitude(v) >= chosen.zeroed_from) continue;
+        if (!is_finite(v)) continue;
+        __builtin_prefetch(state + chosen.indices[i]);  // lets the cache misses overlap
         state[chosen.indices[i]] = saturate(next_state<Operation::feedback>(0.0f, v, decoded(i)));
       }
       return;
