@@ -64,9 +64,10 @@ GAN_LINES = {  # colour, style and width
 def kernels(results: Path) -> Figure:
     """Returns bars of the speed of each kernel relative to its fastest peer, from the newest measurement."""
     stored = max(map(_read, sorted(results.glob("cpu_*.json"))), key=lambda run: run["machine"]["date"])
-    by_size = _grouped(stored["records"], "numel")
-    names = list(_grouped(stored["records"], "kernel"))
-    figure = _figure("Speed of each kernel on one CPU thread, relative to its fastest peer", stored, 4.4)
+    plotted = [record for record in stored["records"] if record.get("network") is None]
+    by_size = _grouped(plotted, "numel")
+    names = list(_grouped(plotted, "kernel"))
+    figure = _figure("Speed of each kernel on one CPU thread, relative to its fastest peer", stored, 4.8)
     panels = figure.subplots(1, len(by_size), sharex=True, sharey=True, squeeze=False)[0]
     for axes, (numel, records) in zip(panels, by_size.items(), strict=True):
         for kernel, rows in _grouped(records, "kernel").items():

@@ -1,10 +1,10 @@
-"""The speed of twelve kernels on one CPU thread, beside the other libraries that are installed.
+"""The speed of the main kernels on one CPU thread, beside the other libraries that are installed.
 
-    python -m benchmarks.kernels.performance    one or two minutes
+    python -m benchmarks.kernels.performance    about two minutes
 
-It stores the measurements of `dance bench --peers` for the manual's plot, with a table, in
-benchmarks/results/cpu_<name of the CPU>_<instruction set>. `dance bench` itself covers the other codecs,
-16-bit input and several threads.
+It stores the measurements of `dance bench --peers` for the manual's plot, and those of `--ac-gan`, with
+tables, in benchmarks/results/cpu_<name of the CPU>_<instruction set>. `dance bench` itself covers the other
+codecs, 16-bit input and several threads.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import contextlib
 import re
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from unittest import mock
 
 import dance
@@ -35,8 +35,19 @@ KERNELS = {
     ("sign", "encode_feedback"): "sign, encode with feedback",
     ("qsgd", "encode"): "qsgd, encode",
     ("topk", "encode"): "top 1 %, encode",
+    ("topk", "encode_feedback"): "top 1 %, encode with feedback",
+    ("-", "mix"): "gossip, mix",
 }
 """Titles by codec and operation."""
+AC_GAN_KERNELS = {
+    ("int4", "encode"): "images in int4, encode",
+    ("int4", "decode"): "images in int4, decode",
+    ("eden", "encode"): "feedback in 2-bit eden, encode",
+    ("eden", "decode"): "feedback in 2-bit eden, decode",
+    ("eden", "encode_difference"): "gossip in 3-bit eden, encode the difference",
+    ("eden", "decode_add"): "gossip in 3-bit eden, decode and add",
+    ("-", "mix"): "gossip, mix",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,35 +62,70 @@ class Config:
     """Count CPU time instead of elapsed time, for a machine that has other load."""
 
 
-def measure(config: Config) -> list[bench.Measurement]:
-    """Returns a measurement for each size, kernel and library."""
+def measure(config: Config, results: Findings) -> None:
+    """Adds a record for each size, kernel and library."""
     cases = []
-    for size in config.numel:
-        numel = bench.elements(size)
-        for codec, operation in KERNELS:
-            cases.append(bench.Case(codec=str(dance.codec(codec)), operation=operation, numel=numel))
+    for numel in map(bench.elements, config.numel):
+        cases += [bench.Case(codec=codec, operation=operation, numel=numel) for codec, operation in KERNELS]
+    flags = bench.BenchConfig(repetitions=config.repetitions, peers=True)
     with contextlib.ExitStack() as stack:
         if config.cpu_time:
             stack.enter_context(mock.patch("time.perf_counter", time.process_time))
-        run = bench.measure(bench.BenchConfig(repetitions=config.repetitions, peers=True), chosen=cases)
-    return run.results
+        _record(results, bench.measure(flags, chosen=cases), network=None)
+        for network in ("dcgan", "stylegan"):
+            _record(results, bench.measure(replace(flags, ac_gan=(network,))), network)
+
+
+def _record(results: Findings, run: bench.Measurements, network: str | None) -> None:
+    titles = KERNELS if network is None else AC_GAN_KERNELS
+    for measurement in run.results:
+        case = measurement.case
+        if measurement.peer is not None and measurement.peer.endswith("nothing sent"):
+            continue  # a bare addition, which encodes nothing
+        results.records.append(
+            {
+                "network": network,
+                "kernel": titles[case.codec.partition(":")[0], case.operation],
+                "library": measurement.peer or "dance",
+                "numel": case.numel,
+                "gb_s": measurement.gb_s,
+                "roof_share": measurement.roof_share,
+                "error": measurement.relative_error,
+            }
+        )
 
 
 def tabulate(results: Findings) -> str:
-    """Returns a table with a row for each kernel and library, and a column for each size."""
-    sizes = results.values("numel")
+    """Returns a table with a row for each kernel and library, and two columns for each size."""
+    sizes = list(dict.fromkeys(record["numel"] for record in results.of(network=None)))
     rows = []
-    for kernel in results.values("kernel"):
-        for record in results.of(kernel=kernel, numel=sizes[0]):
-            library = record["library"]
-            speeds = {
-                run["numel"]: f"{run['gb_s']:.2f}" for run in results.of(kernel=kernel, library=library)
-            }
-            names = [kernel, "**dance**"] if library == "dance" else ["", library]
-            error = "" if record["error"] is None else f"{record['error']:.1e}"
-            rows.append([*names, *(speeds.get(numel, "") for numel in sizes), error])
-    columns = [f"{bench.sized(numel)}, GB/s" for numel in sizes]
+    for record in results.of(network=None, numel=sizes[0]):
+        kernel, library = record["kernel"], record["library"]
+        row = [kernel, "**dance**"] if library == "dance" else ["", library]
+        for numel in sizes:
+            runs = results.of(network=None, kernel=kernel, library=library, numel=numel)
+            row += [f"{runs[0][name]:.2f}" if runs else "" for name in ("gb_s", "roof_share")]
+        rows.append([*row, "" if record["error"] is None else f"{record['error']:.1e}"])
+    columns = [title for numel in sizes for title in (f"{bench.sized(numel)}, GB/s", "x bare pass")]
     return table(["kernel", "library", *columns, "relative error"], rows, left=2)
+
+
+def tabulate_ac_gan(results: Findings) -> str:
+    """Returns a table of the time of each kernel of AC-GAN, beside its fastest peer."""
+    rows = []
+    for record in results.of(library="dance"):
+        network, kernel, numel = record["network"], record["kernel"], record["numel"]
+        if network is None:
+            continue
+        speeds = {run["library"]: run["gb_s"] for run in results.of(network=network, kernel=kernel)}
+        gb_s = speeds.pop("dance")
+        peer = max(speeds, key=speeds.__getitem__, default="")
+        speedup = f"{gb_s / speeds[peer]:.2f}" if peer else ""
+        call_us = 4e-3 * numel / gb_s
+        figures = [f"{numel:,}", f"{call_us:,.0f}", f"{record['roof_share']:.2f}", speedup]
+        rows.append([network, kernel, peer, *figures])
+    columns = ["network", "kernel", "fastest peer", "elements", "dance, µs", "x bare pass", "x peer"]
+    return table(columns, rows, left=3)
 
 
 def main() -> int:
@@ -90,25 +136,13 @@ def main() -> int:
     path = RESULTS / f"cpu_{cpu}_{dance.info()['cpu_target']}.json"
     peers = bench.load_peers()
     with findings(MODULE, path) as results:
-        for measurement in measure(config):
-            case = measurement.case
-            if measurement.peer is not None and measurement.peer.endswith("nothing sent"):
-                continue  # a bare addition, which encodes nothing
-            results.records.append(
-                {
-                    "kernel": KERNELS[dance.codec(case.codec).name, case.operation],
-                    "library": measurement.peer or "dance",
-                    "numel": case.numel,
-                    "gb_s": measurement.gb_s,
-                    "error": measurement.relative_error,
-                }
-            )
+        measure(config, results)
         results.failures += [f"{name} ({reason})" for name, reason in peers.FAILURES.items()]
     if not results.records:
         return 1
     versions = ", ".join(f"{name} {version}" for name, version in peers.versions().items() if version)
     note = f"Medians of {config.repetitions} rounds on one thread, with Gaussian input. Peers: {versions}."
-    parts = heading(results), note, tabulate(results)
+    parts = heading(results), note, tabulate(results), "## A step of AC-GAN", tabulate_ac_gan(results)
     print(*parts, sep="\n\n")
     write_page(path, f"Kernels on {cpu_name()}", *parts)
     return 0 if results.complete else 1

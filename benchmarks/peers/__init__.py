@@ -2,6 +2,7 @@
 
     pip install torch numpy pypiquant==4.1.0 bitsandbytes==0.50.2 torchao==0.18.0 hivemind==1.1.12
     pip install --no-deps fbgemm-gpu-cpu==1.8.0
+    pip install --no-build-isolation srrcomp==0.1.3
 
 A peer works on the same arrays as we do, its outputs allocated beforehand where it allows that; where it does
 not, `recycle_memory` keeps its outputs from touching fresh pages. A peer's residual is reset as ours is.
@@ -53,9 +54,11 @@ PACKAGES = {
     "bitsandbytes": "bitsandbytes",
     "hivemind": "hivemind",
     "torchao": "torchao",
+    "srrcomp": "srrcomp",
     "cupy": "cupy",
 }
 FAILURES: dict[str, str] = {}  # what is installed and yet does not work -> why
+_OF_ANY_SIZE = ("eden", "-")  # the peers of other codecs need whole blocks
 _threads = 1
 
 
@@ -107,19 +110,24 @@ def prepared(
 ) -> list[Ready]:
     """Returns the peers of an operation of a codec (as text), ready to run on the arrays of a bench.Bed.
 
-    Only the one of that name, if ``only`` is given; none where the input is not float32, not a multiple of
-    256 elements, or the codec's options are not those of the peers.
+    Only the one of that name, if ``only`` is given; none where the input is not float32, or where its size or
+    the codec's options are not those of the peers. The codec of `mix` is "-".
     """
-    if codec == "-" or bed.numel % BLOCK or bed.input_nbytes != 4 * bed.numel or installed("torch") is None:
+    if bed.input_nbytes != 4 * bed.numel or installed("torch") is None:
         return []
-    ours = dance.codec(codec)
-    fits = [p for p in PEERS if (p.codec, p.operation) == (ours.name, operation) and device in p.devices]
+    ours = None if codec == "-" else dance.codec(codec)
+    name = "-" if ours is None else ours.name
+    if bed.numel % BLOCK and name not in _OF_ANY_SIZE:
+        return []
+    fits = [p for p in PEERS if (p.codec, p.operation) == (name, operation) and device in p.devices]
     fits = [p for p in fits if only is None or p.name == only]
-    if not fits or not _comparable(ours):
+    if not fits or (ours is not None and not _comparable(ours)):
         return []
     _recycle_memory()
     arrays = _arrays(bed, ours)
-    before = bed.reset if operation == "encode_feedback" else None
+    before = bed.reset if operation in ("encode_feedback", "encode_difference") else None
+    if operation == "mix":
+        before = bed.machine.copy(bed.state, bed.target)
     found = []
     for one in fits:
         if installed(one.package) is None:
@@ -138,7 +146,9 @@ def prepared(
 
 
 def _comparable(codec: Any) -> bool:
-    """Peers have our default options, but for ratio and value, which they take from the codec."""
+    """Peers have our default options, but for ratio, value and eden's bits, which are the codec's."""
+    if codec.name == "eden":
+        return True
     options = {key: getattr(codec, key) for key in ("ratio", "value") if hasattr(codec, key)}
     return bool(codec == type(codec)(**options))
 

@@ -114,7 +114,10 @@ def _compiled(operation: str) -> Any:
     def decode_add(target: Any, codes: Any, scale: Any) -> None:
         target.add_(codes.float() * scale, alpha=2.0**-20)
 
-    found = {"encode": encode, "encode_feedback": encode_feedback, "decode_add": decode_add}
+    def mix(x: Any, neighbour_sum: Any, reference: Any) -> None:
+        x.add_(neighbour_sum - reference, alpha=0.5)
+
+    found = {"encode": encode, "encode_feedback": encode_feedback, "decode_add": decode_add, "mix": mix}
     return torch.compile(found[operation], dynamic=True)
 
 
@@ -143,3 +146,14 @@ for _operation in ("encode", "encode_feedback", "decode_add"):
     peer("torch.compile", "int8", _operation, package="torch.compile", devices=EVERYWHERE)(
         _torch_compiled(_operation)
     )
+
+
+@peer("torch, in place", "-", "mix")
+def _mix(a: Arrays) -> Step:
+    return Step(call=lambda: a.target.add_(a.state, alpha=0.5).sub_(a.x, alpha=0.5))
+
+
+@peer("torch.compile", "-", "mix", package="torch.compile")
+def _compiled_mix(a: Arrays) -> Step:
+    function = _compiled("mix")
+    return Step(call=lambda: function(a.target, a.state, a.x))

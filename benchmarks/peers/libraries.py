@@ -1,9 +1,10 @@
-"""piquant, bitsandbytes, hivemind and torchao: one scale a tensor, or formats of their own."""
+"""piquant, bitsandbytes, hivemind, srrcomp and torchao: one scale a tensor, or formats of their own."""
 
 from __future__ import annotations
 
 import importlib
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from .peer import BLOCK, EVERYWHERE, Arrays, Step, peer
@@ -130,6 +131,30 @@ def _hivemind(kind: str, operation: str) -> Callable[[Arrays], Step]:
 for _operation in ("encode", "decode"):
     for _codec, _kind in (("int8", "Uniform8BitQuantization"), ("fp16", "Float16Compression")):
         peer(f"hivemind {_kind}", _codec, _operation, package="hivemind")(_hivemind(_kind, _operation))
+
+
+def _srrcomp(operation: str) -> Callable[[Arrays], Step]:
+    """EDEN by its authors. It rotates whole tensors, and its estimates are unbiased."""
+
+    def make(a: Arrays) -> Step:
+        eden = importlib.import_module("srrcomp").Eden(gpuacctype="torch")
+        encode = partial(eden.compress, nbits=a.codec.bits, seed=0)
+        message = encode(a.x)
+        decode = partial(eden.decompress, message)
+        calls: dict[str, Callable[[], object]] = {
+            "encode": lambda: encode(a.x),
+            "encode_difference": lambda: a.state.add_(eden.decompress(encode(a.x - a.state))),
+            "decode": decode,
+            "decode_add": lambda: a.target.add_(decode(), alpha=2.0**-20),
+        }
+        nbytes = sum(part["packed_bins"].nbytes + part["scale"].nbytes for part in message)
+        return Step(call=calls[operation], nbytes=nbytes, decoded=decode)
+
+    return make
+
+
+for _operation in ("encode", "encode_difference", "decode", "decode_add"):
+    peer("srrcomp", "eden", _operation, package="srrcomp")(_srrcomp(_operation))
 
 
 @peer("torchao quantize_affine", "int8", "encode", package="torchao", devices=EVERYWHERE)

@@ -82,9 +82,10 @@ examples:
   dance bench
   dance bench --codec int8 topk:ratio=0.01 --operation encode encode_feedback --numel 64Ki 16Mi
   dance bench --peers --codec int8    # with torch, fbgemm, piquant, bitsandbytes ... if installed
+  dance bench --ac-gan dcgan stylegan # the kernels of a step of AC-GAN
   dance bench --device cuda --numel 64Mi --json > bench.json
   dance bench --device cuda --llama   # only that step"""
-    arguments = merge_repeats(arguments, ("--codec", "--operation", "--numel"))
+    arguments = merge_repeats(arguments, ("--codec", "--operation", "--numel", "--ac-gan"))
     config = parse(bench.BenchConfig, "dance bench", description, arguments)
 
     if config.json:
@@ -96,7 +97,7 @@ examples:
         if config.includes_llama:
             print(bench.measure_llama(config).describe(), end="\n" if config.llama else "\n\n")
     finally:
-        if measurements is not None:
+        if measurements is not None and not config.ac_gan:
             print(bench.summarize(config, measurements))
     return 0
 

@@ -392,6 +392,28 @@ def test_the_peers_of_cupy_compute_what_those_of_torch_do(
         torch.testing.assert_close(ours, theirs, rtol=1e-6, atol=1e-6)
 
 
+def test_the_cases_of_ac_gan_have_the_codecs_of_its_messages(capsys):
+    pytest.importorskip("torch")
+    from dance.gan.attached.methods.pipelined_ac_gan.tuning import LEVELS, MEAN_CODEC, STANDARD_LEVEL
+
+    code, out, _ = run_cli(capsys, "--ac-gan", "dcgan", "--repetitions", "1", "--json")
+    codecs = LEVELS[STANDARD_LEVEL]["image"], LEVELS[STANDARD_LEVEL]["feedback"], MEAN_CODEC
+    assert code == 0
+    assert {row["codec"] for row in json.loads(out)["results"]} == {"-", *map(str, map(dance.codec, codecs))}
+    assert "leave out --codec" in run_cli(capsys, "--ac-gan", "dcgan", "--codec", "int8")[2]
+    assert not BenchConfig(device="cuda", ac_gan=("dcgan",)).includes_llama
+
+
+def test_the_peer_of_mix_moves_halfway_by_the_difference():
+    pytest.importorskip("torch")
+    bed = bench.Bed(bench.CpuMachine(), 100)
+    (peer,) = bench.load_peers().prepared("-", "mix", bed, only="torch, in place")
+    peer.work.before()
+    peer.work.call()
+    # Each side rounds twice, by at most 2^-22 for values below 8.
+    np.testing.assert_allclose(bed.target, bed.other + 0.5 * (bed.other - bed.x), rtol=0, atol=2**-20)
+
+
 def test_without_peers_the_table_says_why(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -413,7 +435,7 @@ def test_the_remedy_for_missing_peers_helps(flags, capsys):
 def test_every_peer_stands_for_an_operation_and_a_codec_of_ours() -> None:
     peers = bench.load_peers()
     designed = {"none", "fp16", "bf16", "fp8", "mxfp8", "mxfp4", "int8", "int4", "int2", "qsgd", "sign"}
-    designed |= {"ternary", "topk", "randk", "threshold", "dgc"}
+    designed |= {"ternary", "topk", "randk", "threshold", "dgc", "eden", "-"}
     for peer in peers.PEERS:
         assert peer.operation in bench.OPERATIONS
         assert peer.codec in designed

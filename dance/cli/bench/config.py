@@ -17,6 +17,8 @@ STEP = "step"  # the only operation of "lowrank"
 _UNITS = {"Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30}
 # Codecs that have no default for an option: on Gaussian data this sends about 1 % of the elements.
 _EXAMPLES = {"threshold": "threshold:value=2.5758"}
+# The elements of a site's batch of 8 images, and roughly those of one slice of its discriminator.
+_AC_GAN_NUMELS = {"dcgan": (8 * 28 * 28, 9400), "stylegan": (8 * 3 * 256 * 256, 1408 * 1024)}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,13 +49,17 @@ class BenchConfig:
     llama: bool = False
     """Time only a step of lowrank on the shapes of a Llama of 1.24 billion weights; it needs --device cuda.
     A GPU gets that step after the codecs, unless you name codecs, operations or sizes."""
+    ac_gan: tuple[Literal["dcgan", "stylegan"], ...] = ()
+    """Time only the kernels of a step of the pipelined AC-GAN, at the sizes of these networks: int4 for
+    images, eden:bits=2 for feedback, and eden:bits=3 and mix for gossip."""
+
+    @property
+    def names_cases(self) -> bool:
+        return bool(self.codec) or self.operation != OPERATIONS or self.numel != BenchConfig.numel
 
     @property
     def includes_llama(self) -> bool:
-        has_default_cases = (
-            not self.codec and self.operation == OPERATIONS and self.numel == BenchConfig.numel
-        )
-        return self.llama or (self.device == "cuda" and has_default_cases)
+        return self.llama or (self.device == "cuda" and not self.names_cases and not self.ac_gan)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,6 +84,30 @@ def cases(config: BenchConfig) -> list[Case]:
     if config.llama and config.device != "cuda":
         raise ValueError(f"bench: --llama: expected a GPU, got --device {config.device}; pass --device cuda")
     element_nbytes(config.dtype)  # raises for an unknown dtype
+    if not config.ac_gan:
+        return _list_codec_cases(config)
+    if config.names_cases or config.llama:
+        raise ValueError(
+            f"bench: --ac-gan {' '.join(config.ac_gan)} chooses its own cases; "
+            "leave out --codec, --operation, --numel and --llama"
+        )
+    return [case for network in config.ac_gan for case in _list_ac_gan_cases(network)]
+
+
+def _list_ac_gan_cases(network: str) -> list[Case]:
+    batch_numel, slice_numel = _AC_GAN_NUMELS[network]
+    return [
+        Case(codec="int4:block=256", operation="encode", numel=batch_numel),
+        Case(codec="int4:block=256", operation="decode", numel=batch_numel),
+        Case(codec="eden:bits=2", operation="encode", numel=batch_numel),
+        Case(codec="eden:bits=2", operation="decode", numel=batch_numel),
+        Case(codec="eden:bits=3", operation="encode_difference", numel=slice_numel),
+        Case(codec="eden:bits=3", operation="decode_add", numel=slice_numel),
+        Case(codec="-", operation="mix", numel=slice_numel),
+    ]
+
+
+def _list_codec_cases(config: BenchConfig) -> list[Case]:
     codec_texts = list(config.codec)
     if not codec_texts:
         codec_texts = list(default_codecs())

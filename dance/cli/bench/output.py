@@ -54,7 +54,8 @@ def print_table(config: BenchConfig, run: Measurements) -> None:
     if run.gpu:
         for note in gpu_notes(run):
             console.print(note, markup=False)
-    if config.peers and all(result.peer is None for result in run.results):
+    codec_results = [result for result in run.results if result.case.operation != "mix"]
+    if config.peers and all(result.peer is None for result in codec_results or run.results):
         console.print(f"no peers: {_explain_missing_peers(config)}")
     names_by_reason: dict[str, list[str]] = {}
     for case, reason in run.not_built:

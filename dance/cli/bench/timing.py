@@ -31,6 +31,10 @@ if TYPE_CHECKING:
 _MIN_TIMING_S = 1e-3
 _MIN_CALL_S = 1e-8
 _MAX_CALLS_PER_TIMING = 10_000
+# A single call on arrays that fit into a CPU's cache would depend on what the previous case has left there.
+_CACHED_INPUT_NBYTES = 8 << 20
+_MIN_CACHED_CALLS = 3
+_SLOW_CALL_S = 0.02  # a cold cache adds little to such a call
 _CACHES = 4  # on a GPU, calls cycle through this many times its L2 cache
 _MAX_CACHES = 96  # the memory of such a cycle; packets of varying size allocate far more than they touch
 _MAX_TURNS = 2048  # sets of arrays in such a cycle; each is a few nodes of a CUDA graph
@@ -208,9 +212,11 @@ def _time_rows(machine: Machine, rows: Sequence[_Row], rounds: int) -> None:
     schedule: list[tuple[list[float], Callable[[], float]]] = []  # a list of times, and its timer
     for row in rows:
         result = row.result
-        schedule.append((result.copies_s, _Timer(machine, row.memcpy).measure))
-        schedule.append((result.bare_s, _Timer(machine, row.bare).measure))
-        timer = _Timer(machine, row.work)
+        is_cached = isinstance(machine, CpuMachine) and result.input_nbytes <= _CACHED_INPUT_NBYTES
+        min_calls = _MIN_CACHED_CALLS if is_cached else 1
+        schedule.append((result.copies_s, _Timer(machine, row.memcpy, min_calls).measure))
+        schedule.append((result.bare_s, _Timer(machine, row.bare, min_calls).measure))
+        timer = _Timer(machine, row.work, min_calls)
         schedule.append((result.rounds_s, timer.measure))
         if isinstance(machine, CudaMachine):
             result.timing = "eager" if timer.measure_graph is None else "graph"
@@ -223,8 +229,8 @@ def _time_rows(machine: Machine, rows: Sequence[_Row], rounds: int) -> None:
 class _Timer:
     """Measures the seconds per operation of one call: eagerly, or on a GPU also from a CUDA graph."""
 
-    def __init__(self, machine: Machine, work: TimedCall) -> None:
-        num_calls = _choose_num_calls(machine, work)
+    def __init__(self, machine: Machine, work: TimedCall, min_calls: int) -> None:
+        num_calls = _choose_num_calls(machine, work, min_calls)
         self.measure_eager = partial(machine.seconds, work, num_calls)
         self.measure_graph = machine.recorded(work, num_calls) if isinstance(machine, CudaMachine) else None
 
@@ -233,14 +239,16 @@ class _Timer:
         return self.measure_eager() if self.measure_graph is None else self.measure_graph()
 
 
-def _choose_num_calls(machine: Machine, work: TimedCall) -> int:
+def _choose_num_calls(machine: Machine, work: TimedCall, min_calls: int) -> int:
     """Warms the call up, and returns how often it must be repeated to last `_MIN_TIMING_S`."""
     machine.seconds(work, 1)
     operation_s = machine.seconds(work, 1)
+    if operation_s > _SLOW_CALL_S:
+        return 1
     if operation_s * work.turns < _MIN_TIMING_S:
         operation_s = max(machine.seconds(work, 3), _MIN_CALL_S)
     num_calls = int(_MIN_TIMING_S / (operation_s * work.turns))
-    return max(1, min(_MAX_CALLS_PER_TIMING, num_calls))
+    return max(min_calls, min(_MAX_CALLS_PER_TIMING, num_calls))
 
 
 @lru_cache(maxsize=1)
