@@ -67,3 +67,23 @@ def test_a_checkpoint_of_the_inner_optimizer_alone_loads(tmp_path):
     wrapper = train(WarmUp, tmp_path, 2)
     assert wrapper.steps == 3
     assert wrapper.state_dict()["state"][0]["step"] == 6
+
+
+class UnloadableWarmUp(WarmUp):
+    """Like many copies of Lookahead, it calls a method that needs the skipped constructor."""
+
+    def load_state_dict(self, state):
+        torch.optim.Optimizer.load_state_dict(self, state)
+
+
+class UnsavableWarmUp(WarmUp):
+    def state_dict(self):
+        return super().state_dict() | {"state": {"schedule": self.step}}
+
+
+@pytest.mark.parametrize("wrap", [UnloadableWarmUp, UnsavableWarmUp])
+def test_the_inner_optimizer_resumes_if_its_wrapper_cannot(tmp_path, wrap):
+    with pytest.warns(UserWarning, match=f"only the optimizer inside of {wrap.__name__}"):
+        _, wrapper = (train(wrap, tmp_path, epochs) for epochs in (1, 2))
+    assert wrapper.steps == 3
+    assert wrapper.inner.state_dict()["state"][0]["step"] == 6

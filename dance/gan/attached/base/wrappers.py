@@ -22,8 +22,9 @@ def save_wrapper(wrapper: Optimizer) -> StateDict:
         return {}
     try:
         state = wrapper.state_dict()
-        own_entries = {key: value for key, value in state.items() if key not in _TORCH_KEYS}
-        pack(own_entries, "its state")
+        if state.keys() <= _TORCH_KEYS:
+            return {}
+        pack(state, "its state")
     except Exception as error:  # the wrapper is the script's
         warnings.warn(
             f"attach: only the optimizer inside of {type(wrapper).__name__} is saved, because of {error!r}; "
@@ -31,17 +32,28 @@ def save_wrapper(wrapper: Optimizer) -> StateDict:
             stacklevel=1,
         )
         return {}
-    return {_KEY: state, _TYPE_KEY: type(wrapper).__name__} if own_entries else {}
+    return {_KEY: state, _TYPE_KEY: type(wrapper).__name__}
 
 
 def load_wrapper(wrapper: Optimizer, state: StateDict) -> None:
     """Gives ``wrapper`` its part of a saved ``state``. Load the inner optimizer afterwards."""
     if state.get(_TYPE_KEY) == type(wrapper).__name__:
-        wrapper.load_state_dict(dict(state[_KEY]))
+        _load_or_warn(wrapper, state[_KEY])
         return
     own_keys = save_wrapper(wrapper).get(_KEY, {}).keys()
     if own_keys and own_keys <= state.keys():  # version 0.7
+        _load_or_warn(wrapper, state)
+
+
+def _load_or_warn(wrapper: Optimizer, state: StateDict) -> None:
+    try:
         wrapper.load_state_dict(dict(state))
+    except Exception as error:  # the wrapper is the script's
+        warnings.warn(
+            f"attach: only the optimizer inside of {type(wrapper).__name__} resumes, because of {error!r}; "
+            "let its load_state_dict accept the result of its state_dict",
+            stacklevel=1,
+        )
 
 
 def drop_wrapper(state: StateDict) -> StateDict:
