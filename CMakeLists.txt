@@ -42,6 +42,7 @@ add_library(
   csrc/lowrank/threads.cpp
   csrc/lowrank/tiling.cpp
   csrc/messages/columns.cpp
+  csrc/messages/pair.cpp
   csrc/patches/arrays.cpp)
 target_include_directories(dance_core PUBLIC csrc .)  # the root, for "cuda/..."
 target_compile_options(dance_core PUBLIC $<$<COMPILE_LANGUAGE:CXX>:${DANCE_MATH_FLAGS} -Wall -Wextra>)

@@ -1,4 +1,4 @@
-// Binds the calls that encode or decode the tensors of many messages at once; dance/_core.pyi describes their jobs.
+// Binds the calls that encode or decode whole messages; dance/_core.pyi describes their arguments.
 #include <pybind11/stl.h>
 
 #include <array>
@@ -8,6 +8,7 @@
 
 #include "bindings/bindings.h"
 #include "messages/columns.h"
+#include "messages/pair.h"
 
 namespace py = pybind11;
 
@@ -15,6 +16,7 @@ namespace dance {
 namespace {
 
 using messages::Form;
+using messages::PairCoder;
 using Shape = std::array<uint64_t, 3>;  // before, count and after of messages::Columns
 using EncodeTensorJob = std::tuple<uintptr_t, Shape, uint8_t, bool, CodecSpec, uint64_t>;
 using DecodeTensorJob = std::tuple<uintptr_t, Shape, uint8_t, std::string_view>;
@@ -74,11 +76,31 @@ std::vector<bool> decode_tensors(const std::vector<DecodeTensorJob>& jobs) {
   return successes;
 }
 
+PairCoder make_pair_coder(const CodecSpec& codec, uint8_t dtype, uint64_t numel, uint32_t rank, bool mean) {
+  return {codec, dtype_of(dtype), numel, rank, mean};
+}
+
+int64_t encode_message(PairCoder& coder, uintptr_t x, uint64_t seed, uint32_t round, uintptr_t message) {
+  py::gil_scoped_release release;
+  return coder.encode(reinterpret_cast<const void*>(x), seed, round, reinterpret_cast<uint8_t*>(message));
+}
+
+bool add_messages(const PairCoder& coder, uintptr_t message, uintptr_t peer_message, uintptr_t out) {
+  py::gil_scoped_release release;
+  return coder.add(reinterpret_cast<const uint8_t*>(message), reinterpret_cast<const uint8_t*>(peer_message),
+                   reinterpret_cast<void*>(out));
+}
+
 }  // namespace
 
 void bind_messages(py::module_& module) {
   module.def("encode_tensors", encode_tensors, py::arg("jobs"));
   module.def("decode_tensors", decode_tensors, py::arg("jobs"));
+  py::class_<PairCoder>(module, "PairCoder")
+      .def(py::init(&make_pair_coder), py::arg("codec"), py::arg("dtype"), py::arg("numel"), py::arg("rank"),
+           py::arg("mean"))
+      .def("encode", encode_message, py::arg("x"), py::arg("seed"), py::arg("round"), py::arg("message"))
+      .def("add", add_messages, py::arg("message"), py::arg("peer_message"), py::arg("out"));
 }
 
 }  // namespace dance

@@ -27,6 +27,7 @@ LowRankSource = _core.LowRankSource
 LowRankLayout = _core.LowRankLayout
 LowRankPasses = _core.LowRankPasses
 choose_prompt_rank = _core.choose_prompt_rank
+PairCoder = _core.PairCoder
 Reduction = _core.Reduction
 Meter = _core.Meter
 codecs = _core.codecs

@@ -19,11 +19,12 @@ from dance.codecs import Codec
 from dance.distributed.buffers import EncodeBuffer, make_placeholder
 from dance.distributed.direct import Direct
 from dance.distributed.execution import Execution, find_call_hierarchy
+from dance.distributed.gloo.pair import plan_pair_sum
 from dance.distributed.gloo.transport import Gloo
 from dance.distributed.group import GroupState, get_group_and_state, get_state
 from dance.distributed.hierarchy import GroupLike, process_group
 from dance.distributed.profiling import is_profiling
-from dance.distributed.request import Request, is_policy, make_bundle
+from dance.distributed.request import CallId, Request, is_policy, make_bundle
 from dance.distributed.timeouts import add_likely_causes
 from dance.distributed.work import CallStats
 
@@ -84,6 +85,9 @@ class _Repeat:
         self._codec = execution.bundles[0].codec
         self._keys = execution.bundles[0].keys
         self._stats = asdict(execution.stats)
+        self._wire = execution.state.wire
+        buffer = EncodeBuffer(self._codec, self._request.first_tensor)
+        self._pair_sum = None if self._is_direct else plan_pair_sum(self._wire, self._request, buffer)
 
     def run(self, vector: torch.Tensor, group: dist.ProcessGroup, state: GroupState) -> None:
         stats = CallStats(**self._stats)
@@ -101,7 +105,7 @@ class _Repeat:
         buffer.step = call.number
         buffer.rank = state.rank
         errors: list[BaseException] = []
-        state.worker.run(partial(self._send, Gloo(state.wire, call, stats), buffer, errors))
+        state.worker.run(partial(self._send, call, buffer, stats, errors))
         state.totals.add(stats, failed=bool(errors))
         if errors:
             raise errors.pop()
@@ -123,11 +127,14 @@ class _Repeat:
         stats.seconds = state.direct_timer.duration_s(start_s, time.monotonic(), stats.raw_bytes)
         state.totals.add(stats, failed=False)
 
-    def _send(self, transport: Gloo, buffer: EncodeBuffer, errors: list[BaseException]) -> None:
+    def _send(
+        self, call: CallId, buffer: EncodeBuffer, stats: CallStats, errors: list[BaseException]
+    ) -> None:
         """Runs the all-reduce. An error goes into ``errors``, as this may run on the group's thread."""
         start_s = time.monotonic()
         try:
-            transport.run(self._request, [buffer], buffer.values)
+            if self._pair_sum is None or not self._pair_sum.run(call, buffer, stats):
+                Gloo(self._wire, call, stats).run(self._request, [buffer], buffer.values)
         except BaseException as error:
             errors.append(error)
-        transport.stats.seconds = time.monotonic() - start_s
+        stats.seconds = time.monotonic() - start_s

@@ -84,6 +84,9 @@ def packets_keep_their_bits(rank: int, group: Any) -> None:
                 dd.all_reduce(x, group=ranks, codec=codec, min_bytes=0)
             assert torch.equal(near, far)
             assert torch.equal(near_part, far_part)
+            dd.all_gather_into_tensor(near, near_part, codec=codec, min_bytes=0)
+            dd.all_gather_into_tensor(far, far_part, group=group, codec=codec, min_bytes=0)
+            assert torch.equal(near, far)
 
 
 def faulty_calls_raise_and_leave_the_group_usable(rank: int, group: Any) -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
+from itertools import product
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -13,6 +15,7 @@ from processes import HANGS_S, run_ranks
 
 import dance
 import dance.distributed as dd
+from dance.distributed.gloo.call import WireCall
 from dance.distributed.gloo.messages import Outgoing
 from dance.distributed.group import get_group_and_state
 from dance.errors import FrameError, NonFiniteError, PeerError
@@ -129,6 +132,47 @@ def _other_tensors(rank: int, world: int) -> None:
         dd.all_reduce(x, codec="bf16")
         assert earlier.is_completed()
         assert torch.equal(x, torch.full_like(x, world))
+
+
+def _mixed_paths(rank: int, world: int) -> None:
+    """Rank 0 adds in the core, while its peer sends whole, announced, non-finite or corrupt messages."""
+    cases = product(("int8", "sign", "fp16", "fp8"), (torch.float32, torch.bfloat16), (False, True))
+    for codec, dtype, mean in cases:
+        op = dist.ReduceOp.AVG if mean else dist.ReduceOp.SUM
+        for step in range(8):
+            inputs = torch.randn(2, 40001, generator=torch.Generator().manual_seed(step)).to(dtype)
+            if step in (5, 6):
+                inputs[step % 2, 7] = torch.inf
+            expected = dance.reduce([dance.encode(x, codec, nonfinite="zero") for x in inputs], mean=mean)
+            num_nonfinite = dd.stats()["nonfinite"]
+            announces = rank == 1 and step == 4
+            with patch("dance.distributed.gloo.sender._ANNOUNCE_EVERY", 1 if announces else 16):
+                work = dd.all_reduce(inputs[rank], op, async_op=rank == 1, codec=codec, nonfinite="zero")
+                if work is not None:
+                    work.wait()
+            assert torch.equal(inputs[rank], expected), (codec, dtype, mean, step)
+            assert dd.stats()["nonfinite"] == num_nonfinite + (step in (5, 6))
+
+    group, mark_whole = _group(), Outgoing.mark_whole
+    for _ in range(3):
+        dd.all_reduce(torch.ones(NUMEL), group=group)
+    for position in (20, 5000):  # in the header, in the payload
+
+        def corrupt(message: Outgoing, position: int = position) -> torch.Tensor:
+            message.buffer[position] ^= 1
+            return mark_whole(message)
+
+        x = torch.ones(NUMEL)
+        with patch.object(Outgoing, "mark_whole", corrupt), pytest.raises(FrameError, match="checksum"):
+            dd.all_reduce(x, group=group)
+        assert torch.equal(x, torch.ones(NUMEL))
+    with patch.object(WireCall, "run", side_effect=AssertionError("left the fast path")):
+        dd.all_reduce(x, group=group)
+    assert torch.equal(x, torch.full_like(x, 2))
+
+
+def test_two_ranks_need_not_take_the_same_path() -> None:
+    run_ranks(_mixed_paths, 2, 2)
 
 
 def _work(rank: int, world: int) -> None:

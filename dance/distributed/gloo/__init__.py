@@ -3,6 +3,7 @@
 transport    `Gloo` turns a request into one of the two algorithms
 all_reduce   the algorithm of the reductions: which rank receives and sums which part
 schedule     the messages of that algorithm, cached for repeated calls
+pair         a repeated all-reduce of one packet between two ranks, in two calls of the core
 gather       the algorithm of the collectives that add nothing up
 stager       moves the packets of CUDA tensors between the GPU and the messages
 call         the protocol of one call, which has a `sender`, a `receiver` and a `checker`
@@ -15,7 +16,7 @@ broadcasts   long uncompressed broadcasts within a site
 distance     whether a group is distant, so that its calls save round trips
 exact        the uncompressed reduction of a distant group, in place of gloo's ring
 
-In a distant group, reductions post all receives at once, and `dance.ddp.overlap` lets buckets travel
+In a distant group, eager calls post all receives at once, and `dance.ddp.overlap` lets buckets travel
 together. `dance.distributed.connections` finds a group's sockets. `dance.base.tcp` reads their rate, round
 trip and loss, and selects BBR where loss is random. If the kernel refuses BBR, the spreader takes over, also
 for exchanges.
@@ -27,6 +28,6 @@ Terms:
 - A large call is sent in *windows*, one after another. They reuse the same memory, the wire's *arenas*.
 - A message is *announced* if its first header travels alone, and is checked before the rest is received.
   Otherwise it is sent *whole*.
-- In an *eager* call payloads do not wait for that check. The reductions of a distant group are eager.
+- In an *eager* call payloads do not wait for that check. `call` says which calls are eager.
 - A received packet that fails its checks is *refused*.
 """

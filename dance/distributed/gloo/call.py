@@ -14,8 +14,9 @@ Announcing costs a round trip. So a small message that repeats an earlier one, a
 phase, is sent whole (`OpeningBuffer`). It cannot be timed, so every 16th is still announced, and all are in a
 call that a policy learns from, or that has windows, as those of training methods that tune themselves do.
 
-The reductions of a distant group are eager instead: all receives are posted at the start, and a payload
-follows its header at once. Its tag depends on the sizes of the call, so a mismatched one finds no receive.
+Reductions and all-gathers are eager instead, if the group is distant, or if they are large and nothing learns
+from their time: all receives are posted at the start, and a payload follows its header at once. Its tag
+depends on the sizes of the call, so a mismatched one finds no receive.
 
 A rank that has no data for a peer sends it an empty header instead. So of any two ranks that make different
 calls both notice it at once.
@@ -105,6 +106,12 @@ class WireCall:
             idle_peers = [peer for peer in self.wire.peers if peer not in targets]
             if idle_peers:
                 self.sender.send_empty_header(idle_peers, number)
+        self.receiver.start(accept)
+
+    def resume(self, accept: Callable[[Incoming], None]) -> None:
+        """Like `start`, but what each source sends first is already in its `OpeningBuffer`."""
+        self._is_in_flight = True
+        self.receiver.assign_openings()
         self.receiver.start(accept)
 
     def next_window(self) -> None:

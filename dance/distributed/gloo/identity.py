@@ -96,8 +96,8 @@ def describe_difference(local_bits: int, peer_bits: int) -> str:
     if (local_bits ^ peer_bits) >> _DIGEST_SHIFT & 0xFFFF:
         argument = "src or key" if collective == "broadcast" else "key"
         return (
-            f"it passes another {argument} than this rank, or another number of tensors or elements; pass "
-            "the same, in the same order, at all ranks"
+            f"it passes another {argument} than this rank, or another number of tensors or elements, or "
+            "another codec; pass the same, in the same order, at all ranks"
         )
     return ""
 

@@ -113,6 +113,7 @@ class Message:
         self.buffer = memory[_LEAD_NBYTES:]
         self.rest = self.buffer[HEADER_NBYTES:]
         self.bytes = self.buffer.numpy().data
+        self.address = self.buffer.data_ptr()
         self.packets: list[Packet] = []
         for spec, offset, num_bytes in zip(layout.specs, layout.offsets, layout.payload_sizes, strict=True):
             payload = self.rest[offset : offset + num_bytes]
@@ -163,7 +164,6 @@ class Inbox(Message):
         # Separate memory: a receive that a faulty peer leaves open outlives the call.
         self.header = _allocate_bytes(HEADER_NBYTES)
         self.header_bytes = self.header.numpy().data
-        self._address = self.buffer.data_ptr()
 
     def filled_nbytes(self) -> int:
         """Returns the size of the message that has arrived; the largest possible if its header is damaged."""
@@ -181,7 +181,7 @@ class Inbox(Message):
             return Packet.of_header(parse_header(fields["raw"]), payload, packet.codec, packet.shape)
         if packet.numel >= packet.codec.parallel_numel:  # large enough to be checked by several threads
             _native.sync_threads_with_torch(packet.numel)
-        _native.payload_check(fields["raw"], self._address + start, self.layout.payload_sizes[index])
+        _native.payload_check(fields["raw"], self.address + start, self.layout.payload_sizes[index])
         packet.seed = fields["seed"]
         return packet
 

@@ -99,6 +99,11 @@ class Receiver:
         begins_phase = not messages or messages[-1].phase != phase
         messages.append(Incoming(source, phase, index, self._wire.recv_arena.take(layout), begins_phase))
 
+    def assign_openings(self) -> None:
+        """Has the first message of each source read from that source's `OpeningBuffer`."""
+        for source, messages in self._expected.items():
+            messages[0].opening = self._wire.openings[source]
+
     def post_headers(self, *, expects_empty: bool) -> None:
         """Posts the receives of all announcements; with ``expects_empty`` every peer sends one in phase 0."""
         wire = self._wire
@@ -108,8 +113,8 @@ class Receiver:
                 if not messages or messages[0].phase > 0:
                     inbox = wire.recv_arena.take(EMPTY_LAYOUT)
                     messages.insert(0, Incoming(peer, 0, 0, inbox, is_announced=True, is_empty=True))
+        self.assign_openings()
         for source, messages in self._expected.items():
-            messages[0].opening = wire.openings[source]
             for message in messages:
                 if message.is_announced:
                     buffer = message.inbox.header if message.opening is None else message.opening.buffer
@@ -256,10 +261,10 @@ class Receiver:
 
     def _wait_for_header(self, message: Incoming) -> float:
         """Waits for the announcement of ``message``; returns the time of its arrival."""
-        assert message.header_work is not None
         start_s = time.monotonic()
         collective = self._identity.collective
-        self._wire.wait_for_message(message.header_work, collective, "message from", message.source)
+        if message.header_work is not None:  # in a resumed call it has arrived
+            self._wire.wait_for_message(message.header_work, collective, "message from", message.source)
         end_s = time.monotonic()
         self._sizes.append(HEADER_NBYTES)
         if message.opening is None:

@@ -46,7 +46,7 @@ class Sender:
         self._identity = identity
         self._checker = checker
         self._stats = stats
-        self._always_announces = always_announces or _is_link_slow(wire)
+        self._always_announces = always_announces or is_link_slow(wire)
         self._lock = threading.Lock()
         self._errors: list[PeerError] = []
         self.announced_at_s: dict[int, float] = {}
@@ -68,10 +68,10 @@ class Sender:
         """
         data = self._finalize(message)
         num_bytes = data.numel()
-        message.times_sent += 1
         fills_buffer = data is message.buffer  # packets of varying size take only a part
         can_go_whole = is_only and num_bytes <= WHOLE_NBYTES and fills_buffer
-        must_announce = self._always_announces or message.times_sent % _ANNOUNCE_EVERY == 1
+        must_announce = self._always_announces or is_announcement_due(message)
+        message.times_sent += 1
         for target in targets:
             if can_go_whole and not must_announce:
                 # A mark in front tells the receiver that this is more than a header.
@@ -175,6 +175,11 @@ class Sender:
             self._errors.append(error)
 
 
-def _is_link_slow(wire: Wire) -> bool:
+def is_announcement_due(message: Outgoing) -> bool:
+    """Returns whether the next send of a small message is one of those that measure the link."""
+    return message.times_sent % _ANNOUNCE_EVERY == 0
+
+
+def is_link_slow(wire: Wire) -> bool:
     """Returns whether the last payload took long, and not only because one machine was busy."""
     return wire.last_delivery_s >= _SLOW_DELIVERY_S and estimate_path(group=None) is not None

@@ -18,6 +18,7 @@ from dance.distributed.group import get_state
 from dance.distributed.request import CallId, Request
 from dance.distributed.transport import Transport, make_output
 from dance.distributed.work import CallStats
+from dance.plan import CHUNK_NUMEL
 
 
 class Gloo(Transport):
@@ -56,7 +57,7 @@ class Gloo(Transport):
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
         self._wire.update_timeout(request.timeout_s)
-        eager = request.op is not None and self._wire.is_distant
+        eager = self._is_eager(request, buffers)
         call_id = _with_sizes(self._call, request, buffers) if eager else self._call
         call = WireCall(
             self._wire, call_id, self.stats, request.nonfinite, must_measure=self._must_measure, eager=eager
@@ -66,6 +67,16 @@ class Gloo(Transport):
             Gather(call, request, buffers[0], output or buffers[0]).run()
         else:
             AllReduce(call, request, buffers, output).run()
+
+    def _is_eager(self, request: Request, buffers: Sequence[EncodeBuffer]) -> bool:
+        """Returns whether payloads follow their headers at once. All ranks decide alike."""
+        numel = sum(buffer.values.numel() for buffer in buffers)
+        if request.collective == "all_gather":
+            numel *= self._wire.world
+        elif request.op is None:
+            return False
+        # Small calls are faster in whole messages, and payloads that wait are timed more precisely.
+        return self._wire.is_distant or (numel > CHUNK_NUMEL and not self._must_measure)
 
     def gather_number(self, number: int) -> list[int]:
         """Exchanges ``number`` in headers without payloads, and records which rank came last."""
@@ -79,7 +90,7 @@ class Gloo(Transport):
 
 
 def _with_sizes(call: CallId, request: Request, buffers: Sequence[EncodeBuffer]) -> CallId:
-    """Adds all that the sizes of its messages depend on to the identity of a reduction."""
+    """Adds all that the sizes of its messages depend on to the identity of an eager call."""
     sizes: list[object] = [request.two_hops, request.star, request.window_nbytes]
     for buffer in buffers:
         numel = buffer.values.numel()
