@@ -1,5 +1,6 @@
 """The choices of a pipeline's tuner, for links whose times are given."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -35,7 +36,14 @@ def test_the_lag_is_near_the_best_of_a_simulated_pipeline(present_lag):
             assert costs[choose_lag([circuit] * 7, present_lag)] <= 2 ** (1 / 6) * 1.05 * min(costs)
 
 
-def tune(phases, pipeline="auto", time_g_node=lambda lag: 0.002):
+def tune(
+    phases,
+    pipeline="auto",
+    time_g_node=lambda lag: 0.002,
+    images=IMAGES,
+    wait_ms=lambda lag: 0,
+    num_weights=300_000,
+):
     """Each phase has the rates of three sites and their round trip. Returns the settings after each."""
     options = SimpleNamespace(
         choice=SimpleNamespace(pipeline=pipeline),
@@ -43,16 +51,17 @@ def tune(phases, pipeline="auto", time_g_node=lambda lag: 0.002):
         every=None,
         codecs=Codecs("auto"),
     )
-    discriminators = SimpleNamespace(trained_parameters=lambda: [torch.zeros(300_000)])
+    discriminators = SimpleNamespace(trained_parameters=lambda: [torch.zeros(num_weights)])
     links = SimpleNamespace(assign_codecs=lambda *_: None, get_clock_offset_s=lambda _: 1000.0)
     tuner = Tuner(SimpleNamespace(options=options, discriminators=discriminators), links)
-    feedback = Gradients([[(0, 0)]], True, 1.0, [], [[IMAGES]])
+    feedback = Gradients([[(0, 0)]], True, 1.0, [], [[images]])
     for rates, round_trip_s in phases:
         estimates = {site: LinkEstimate(rate_mbps=rate, latency_s=0) for site, rate in enumerate(rates, 1)}
         links.estimate_to = links.estimate_from = estimates.get
         report = StepReport(None, [], 30_000, 0, round_trip_s - 1000.0, False, None, [feedback], {})
         for _ in range(150):
-            tuner.record_samples(dict.fromkeys(estimates, CallResult(IMAGES, [0], None)))
+            report = replace(report, wait_ms=report.wait_ms + wait_ms(tuner.lag))
+            tuner.record_samples(dict.fromkeys(estimates, CallResult(images, [0], None)))
             tuner.record_round(dict.fromkeys(estimates, report), time_g_node(tuner.lag))
         yield [tuner.tune(site) for site in estimates]
 
@@ -74,3 +83,15 @@ def test_a_lag_is_given_up_if_overlapping_nodes_slow_each_other():
     near = [([10_000] * 3, 0.0)]
     assert next(tune(near, time_g_node=lambda lag: 0.03))[0].lag == 1
     assert next(tune(near, time_g_node=lambda lag: 0.06 if lag else 0.03))[0].lag == 0
+
+
+@pytest.mark.parametrize(("wait_ms", "lag"), [(140 - 30, 0), (140 + 70 + 2, 1)], ids=["bucket", "serial"])
+def test_a_slow_near_link_gets_a_lag_only_if_it_idles_without_one(wait_ms, lag):
+    """The samples take 140 ms, the feedback 70 ms, a site 30 ms and the G-Node 2 ms."""
+    [[tuning, *_]] = tune(
+        [([0.19] * 3, 0.0)],
+        images=IMAGES[:8],
+        wait_ms=lambda lag: 140 - 30 if lag else wait_ms,
+        num_weights=1000,
+    )
+    assert tuning.lag == lag

@@ -41,6 +41,7 @@ from dance.gan.noise.sectors import Sectors
 _FIRST_ROUNDS = 2  # are slow, and are not measured
 _FIRST_WINDOW_ROUNDS = 4
 _MEMORY_ROUNDS = 500  # for which the compute times at another lag stay valid
+_TRIAL_PAUSE_ROUNDS = 150
 _WINDOW_ROUNDS = 10  # between two choices
 _ROUND_TRIP_WINDOWS = 30  # the least round trip of so many is without the pipeline's own queue
 _LAG_COST = 0.25  # so many more steps does each step of lag need for the same quality
@@ -80,6 +81,35 @@ def choose_lag(circuits: Sequence[Circuit], lag: int) -> int:
     return lag if costs_s[lag] <= _MIN_GAIN * min(costs_s) else least_lag
 
 
+class _BucketTrial:
+    """Tries lag 0 in place of lag 1, and keeps it while the steps take about as long.
+
+    A token bucket refills while the nodes compute, so short messages can fill a slow link without any lag.
+    The link's estimate does not show that.
+    """
+
+    def __init__(self) -> None:
+        self._late_step_s: float | None = None  # as measured at lag 1; None outside of a trial
+        self._step_s = 0.0  # a moving average, since a slice of gossip slows single windows
+        self._earliest_round = 0
+
+    def begin(self, step_s: float, round_: int) -> None:
+        if round_ >= self._earliest_round:
+            self._late_step_s = step_s
+            self._step_s = step_s
+
+    def continues(self, step_s: float, round_: int) -> bool:
+        if self._late_step_s is None:
+            return False
+        self._step_s = (self._step_s + step_s) / 2
+        shorter_s, longer_s = sorted([self._step_s, self._late_step_s])
+        if longer_s <= (1 + _LAG_COST) * shorter_s:
+            return True
+        self._late_step_s = None  # the lag pays, or the link has changed
+        self._earliest_round = round_ + _TRIAL_PAUSE_ROUNDS
+        return False
+
+
 @dataclass(frozen=True)
 class _ComputeTimes:
     """Per step, at one lag. Nodes that share a processor slow each other the more their work overlaps."""
@@ -94,6 +124,7 @@ class _SiteWindow:
     """The sums of one site since the last choice. Elements are counted by their kind."""
 
     busy_s: float = 0.0
+    waits_ms: list[int] = field(default_factory=list)  # the site's total after each round
     clock_offset_s: float | None = None
     numels_up: Counter[str] = field(default_factory=Counter)
     numels_down: Counter[str] = field(default_factory=Counter)
@@ -117,6 +148,7 @@ class Tuner:
         self._gossip_choice = CodecChoice()
         self._round_trips_s: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=_ROUND_TRIP_WINDOWS))
         self._num_rounds = 0
+        self._bucket_trial = _BucketTrial()
         self.restart()
 
     @property
@@ -158,6 +190,7 @@ class Tuner:
         for site, report in reports.items():
             window = self._windows[site]
             window.busy_s += report.busy_us / 1e6
+            window.waits_ms.append(report.wait_ms)
             window.clock_offset_s = report.clock_offset_s
             _count(window.numels_up, [call.inputs for call in report.calls.values()], "input")
             feedback = [update.feedback for update in report.updates if isinstance(update, Gradients)]
@@ -172,7 +205,7 @@ class Tuner:
         circuits = self._predict_circuits()
         is_automatic = self._options.choice.pipeline == "auto"
         if is_automatic:
-            self.lag = choose_lag(circuits, self.lag)
+            self.lag = self._choose_lag(circuits)
         step_s = circuits[self.lag].predict_step_s(self.lag)
         for site in self._windows:
             if self._links.estimate_to(site) is not None:
@@ -183,9 +216,27 @@ class Tuner:
             index = self._gossip_choice.choose(times_s, _GOSSIP_SHARE * step_s, self._num_rounds)
             self._affordable_gossip_every = GOSSIP_INTERVALS[index]
 
+    def _choose_lag(self, circuits: Sequence[Circuit]) -> int:
+        site = max(self._windows, key=self._time_busier_direction)
+        window = self._windows[site]
+        wait_s = (window.waits_ms[-1] - window.waits_ms[0]) / 1e3 / (self._window_rounds - 1)
+        step_s = window.busy_s / self._window_rounds + wait_s
+        is_link_slow = 2 * self._time_busier_direction(site) > circuits[0].total_s
+        if self.lag == 1 and is_link_slow and self._fits_bucket(site):
+            self._bucket_trial.begin(step_s, self._num_rounds)
+        if self._bucket_trial.continues(step_s, self._num_rounds):
+            return 0
+        return choose_lag(circuits, self.lag)
+
+    def _time_busier_direction(self, site: int) -> float:
+        return max(self._time_bytes(site, self._site_levels[site]))
+
+    def _fits_bucket(self, site: int) -> bool:
+        return self._count_bytes(self._windows[site].numels_down, STANDARD_LEVEL) < _BUCKET_NBYTES
+
     def _choose_level(self, site: int, step_s: float) -> int:
         loads_s = [sum(self._time_bytes(site, level)) / share for level, share in enumerate(_LEVEL_SHARES)]
-        if self._count_bytes(self._windows[site].numels_down, STANDARD_LEVEL) < _BUCKET_NBYTES:
+        if self._fits_bucket(site):
             loads_s[0] = math.inf
         return self._level_choices[site].choose(loads_s, step_s, self._num_rounds)
 
