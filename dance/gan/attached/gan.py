@@ -10,9 +10,8 @@ import atexit
 import sys
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence, Sized
 from contextlib import closing
-from copy import deepcopy
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 from weakref import WeakSet
 
 import torch
@@ -24,13 +23,10 @@ from dance.base.patching import PatchSet
 from dance.distributed.connections import link_stats
 from dance.errors import PeerError
 from dance.gan.attached.base.arguments import find_averaged_optimizer
-from dance.gan.attached.base.model_set import ModelState
-from dance.gan.attached.base.rng import RandomState, get_random_state, set_random_state
 from dance.gan.attached.base.role import LOG, MAIN_RANK, Role
 from dance.gan.attached.base.sampler import Sampler
 from dance.gan.attached.batches import Batches, LoaderLengths
 from dance.gan.attached.cluster.attendance import Attendance
-from dance.gan.attached.diagnostics.advice import log_method_change
 from dance.gan.attached.diagnostics.habits import (
     warn_about_idle_loop,
     warn_about_repeated_epochs,
@@ -40,34 +36,18 @@ from dance.gan.attached.diagnostics.habits import (
 from dance.gan.attached.diagnostics.report import Report
 from dance.gan.attached.diagnostics.watch import ScriptWatch
 from dance.gan.attached.loop import Loop
-from dance.gan.attached.methods import check_can_continue, make_spec
+from dance.gan.attached.methods import make_spec
 from dance.gan.attached.methods.spec import MethodSpec
 from dance.gan.attached.saving.resumption import Stateful
-from dance.gan.noise.sectors import SectorState
+from dance.gan.attached.state import GanState, capture_state, check_state, restore_state
 
 if TYPE_CHECKING:
     from dance.gan.attached.saving.checkpoints import Checkpoints
 
-_VERSION = 1
 # The errors of a script whose loop had no batch: an unset variable, len(None), None.dataset, the mean of no
 # losses, and the last of them.
 _EMPTY_LOOP_ERRORS = (NameError, TypeError, AttributeError, ZeroDivisionError, IndexError)
 _T = TypeVar("_T")
-
-
-class _GanState(TypedDict):
-    """The contents of `AttachedGan.state_dict`."""
-
-    version: int
-    layout: str
-    rank: int
-    epoch: int
-    step: int
-    sectors: SectorState  # missing in states from before `AttachedGan.randn` existed
-    random: RandomState
-    role: ModelState
-    batch_counts: dict[str, int]  # missing before version 0.6
-    method: dict[str, object]  # missing before version 0.7
 
 
 class AttachedGan:
@@ -428,19 +408,7 @@ class AttachedGan:
             ValueError: It was called inside the loop over `batches`.
         """
         self._ensure_between_epochs("state_dict")
-        state = _GanState(
-            version=_VERSION,
-            layout=self._layout,
-            rank=self.rank,
-            epoch=self._progress.epoch,
-            step=self._progress.step,
-            sectors=self._role.sectors.state_dict(),
-            random=get_random_state(self._role.models.device),
-            role=deepcopy(self._role.state_dict()),
-            batch_counts=self._loop.batch_counts.state_dict(),
-            method=self._role.method.to_dict(),
-        )
-        return dict(state)
+        return dict(capture_state(self._role, self._loop, self._layout, self.rank))
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resumes from this rank's `state_dict`; bit for bit, unless the codec is "auto".
@@ -454,33 +422,8 @@ class AttachedGan:
                 continue.
         """
         self._ensure_between_epochs("load_state_dict")
-        expected_values = {"version": _VERSION, "layout": self._layout, "rank": self.rank}
-        for name, value in expected_values.items():
-            if state.get(name) != value:
-                raise ValueError(
-                    f"attach: the state has {name} {state.get(name)!r}, expected {value!r}; load what "
-                    "gan.state_dict() returned at this rank, with the same layout"
-                )
-        saved_method = state.get("method", {})
-        check_can_continue(self._spec, saved_method.get("name"))
-        log_method_change(saved_method, self._role.choice)
-        self._load_state(cast(_GanState, state))
-
-    def _load_state(self, state: _GanState) -> None:
-        """Loads a checked state. A rank that has joined a run in progress cannot move ahead of that run."""
-        role = self._role
-        if "sectors" in state:
-            role.sectors.load_state_dict(state["sectors"])
-        role.load_state_dict(deepcopy(state["role"]))
-        self._loop.batch_counts.load_state_dict(state.get("batch_counts", {}))
-        set_random_state(state["random"], role.models.device)
-        # `run_epoch` is the epoch of the other ranks when this one joined them; it skips earlier epochs.
-        if role.has_joined:
-            self._progress.epoch = min(state["epoch"], role.run_epoch)
-        else:
-            self._progress.epoch = state["epoch"]
-            self._progress.step = state["step"]
-            role.run_epoch = 0
+        check_state(state, self._spec, self._layout, self.rank)
+        restore_state(cast(GanState, state), self._role, self._loop)
 
     def _ensure_between_epochs(self, name: str) -> None:
         """Completes an epoch that the script has left, or refuses the method ``name`` inside the loop."""
