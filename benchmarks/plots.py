@@ -50,7 +50,13 @@ STYLE = {
     "svg.hashsalt": "dance",  # equal results give equal files
 }
 NOTHING_MB = 1e-3  # what a method that sends nothing may spend on barriers
-LINKS = {"10mbit": "10\nMbit/s", "100mbit": "100\nMbit/s", "1gbit": "1\nGbit/s", "loopback": "loopback"}
+LINKS = {
+    "10mbit": "10\nMbit/s",
+    "100mbit": "100\nMbit/s",
+    "1gbit": "1\nGbit/s",
+    "10gbit": "10\nGbit/s",
+    "loopback": "loopback",
+}
 GAN_LINES = {  # colour, style and width
     gans.AC_GAN: (OURS[0], "-", 2.6),
     gans.WAITING_AC_GAN: (OURS[3], "--", 1.4),
@@ -97,23 +103,28 @@ def time_by_link(results: Path) -> Figure:
     """Returns curves of the median time of `all_reduce` over the rate of the link, for each codec."""
     stored = _read(results / "collectives.json")
     worlds = _grouped(stored["records"], "ranks")
-    figure = _figure("Time of all_reduce by link speed", stored, 4.2)
+    figure = _figure("Time of all_reduce by link speed; a dash marks the limit of the link", stored, 4.2)
     panels = figure.subplots(1, len(worlds), sharey=True, squeeze=False)[0]
     for axes, (ranks, records) in zip(panels, worlds.items(), strict=True):
-        colours = cycle(OURS)
-        for codec, own in _grouped(records, "codec").items():
-            own = sorted(
-                (each for each in own if each["link"] in LINKS), key=lambda r: [*LINKS].index(r["link"])
-            )
-            ms_per_mb = [1e3 * statistics.median(each["seconds"]) / (4e-6 * each["numel"]) for each in own]
-            look = {"color": OTHERS[0], "ls": "--"} if codec.startswith("torch") else {"color": next(colours)}
-            axes.plot([LINKS[each["link"]] for each in own], ms_per_mb, marker="o", label=codec, **look)
-        axes.set(title=f"{ranks} ranks", yscale="log")
+        ours, others = cycle(OURS), cycle(OTHERS)
+        records = [record for link in LINKS for record in records if record["link"] == link]
+        for method, runs in _grouped(records, "codec").items():
+            links = [LINKS[run["link"]] for run in runs]
+            times_ms = [1e3 * statistics.median(run["seconds"]) for run in runs]
+            limits_ms = [1e3 * (run["limit_s"] or np.nan) for run in runs]
+            is_rival = method.startswith(("torch", "hivemind"))
+            colour = next(others if is_rival else ours)
+            label = f"{method} ({max(run['relative_error'] for run in runs):.2g})"
+            axes.plot(links, times_ms, "o--" if is_rival else "o-", ms=4, color=colour, label=label)
+            axes.scatter(links, limits_ms, s=300, marker="_", color=colour)
+        title = f"{ranks} ranks, {4 * records[0]['numel'] / 2**20:g} MiB of float32"
+        axes.set(title=title, yscale="log")
+        axes.set_ylim(bottom=1)
         _plain(axes.yaxis)
         axes.tick_params(axis="x", labelsize=9)
         axes.grid()
-    panels[0].set_ylabel("milliseconds per MB of float32")
-    panels[-1].legend(loc="upper left", bbox_to_anchor=(1.02, 1))
+    panels[0].set_ylabel("milliseconds")
+    panels[-1].legend(title="method (relative error)", loc="upper left", bbox_to_anchor=(1.02, 1))
     return figure
 
 

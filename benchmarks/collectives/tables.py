@@ -28,30 +28,25 @@ def collectives(found: Findings) -> str:
             here = found.of(ranks=ranks, link=link)
             base = next((record for record in here if record["codec"] == FLOAT32), None)
             rows += [_collective(record, base) for record in here if base is not None]
-        columns = ["link", "MB", "codec", "time", "x float32", "coding", "checks", "MB sent", "rel. error"]
-        parts.append(f"## {ranks} ranks\n\n" + table(columns, rows, left=3))
+        columns = ["link", "method", "time", "speedup over float32", "limit", "relative error"]
+        parts.append(f"## {ranks} ranks\n\n" + table(columns, rows, left=2))
     parts.append(
-        "Coding: seconds in encoders and decoders at the slowest rank, as a share of the time. Checks: the "
-        "same for checksums and headers. Both go on beside the wire. MB sent: counted at the busiest rank, "
-        "headers included; for torch, which does not count, 2 (N - 1) / N of the tensor, as its ring sends."
+        "Times are medians, and speedups have their range over the rounds. The limit is the time of a "
+        "method's bytes at TCP's goodput. The error is that of one call, without error feedback; `auto` may "
+        "choose another codec in other calls."
     )
     return "\n\n".join(parts)
 
 
 def _collective(record: dict[str, Any], base: dict[str, Any]) -> list[str]:
     seconds = statistics.median(record["seconds"])
-    coding, checking = (statistics.median(record[name]) / seconds for name in ("coding_s", "checking_s"))
-    own = record["codec"] == FLOAT32
     return [
         record["link"],
-        f"{record['numel'] * 4 / 1e6:.3g}",
         record["codec"],
         seconds_of(seconds),
-        "" if own else spread(ratios(base, record)),
-        "" if own else f"{coding:.1%}",
-        "" if own else f"{checking:.1%}",
-        f"{record['bytes_sent'] / 1e6:.3g}",
-        "" if own else f"{record['relative_error']:.2g}",
+        "" if record is base else spread(ratios(base, record)),
+        "" if record["limit_s"] is None else seconds_of(record["limit_s"]),
+        f"{record['relative_error']:.2g}",
     ]
 
 
@@ -104,7 +99,7 @@ _METHOD = "[How it was measured](../../docs/results.md)."
 _PAGES = {
     "collectives": (
         "all_reduce with codecs on shaped links",
-        "Sums of a float32 tensor; Gaussian values, whose seed is the rank.",
+        "Means of 4 MiB of float32; Gaussian values, whose seed is the rank.",
         collectives,
     ),
     "auto_links": (

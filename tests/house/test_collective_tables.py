@@ -146,7 +146,7 @@ def test_a_run_keeps_what_was_measured_before_ctrl_c(tmp_path: Path) -> None:
     assert run.returncode == 1, said
     found = load(out)
     assert found is not None
-    assert [record["codec"] for record in found.records] == ["torch float32", "int8"]
+    assert [record["codec"] for record in found.records] == ["torch float32", "torch float16", "int8"]
     assert not found.complete
     assert "Interrupted" in printed
 

@@ -36,13 +36,13 @@ def test_bars_show_wins_and_losses_against_the_fastest_peer_in_the_newest_run(tm
     assert [text.get_text() for text in axes.texts] == ["3.0 x b", "0.50 x a"]
 
 
-def test_times_are_medians_per_megabyte_from_the_slowest_link_on(tmp_path):
-    row = {"ranks": 2, "codec": "int8"}
-    fast = {**row, "link": "1gbit", "numel": 1_000_000, "seconds": [0.008, 0.009, 0.001]}
-    slow = {**row, "link": "10mbit", "numel": 500_000, "seconds": [0.4]}
+def test_times_are_medians_from_the_slowest_link_on(tmp_path):
+    row = {"ranks": 2, "codec": "int8", "numel": 1000, "limit_s": None, "relative_error": 0.01}
+    fast = {**row, "link": "1gbit", "seconds": [0.008, 0.009, 0.001]}
+    slow = {**row, "link": "10mbit", "seconds": [0.4]}
     store(tmp_path / "collectives.json", records=[fast, slow])
     (line,) = plots.time_by_link(tmp_path).axes[0].lines
-    assert [*line.get_ydata()] == pytest.approx([200.0, 2.0])
+    assert [*line.get_ydata()] == pytest.approx([400.0, 8.0])
 
 
 def test_points_are_means_over_seeds_and_a_method_without_bytes_is_a_line(tmp_path):
