@@ -13,6 +13,7 @@ from benchmarks.paper.simulated import Simulated
 
 AC_GAN = "AC-GAN"
 CALM_AC_GAN = "AC-GAN at 0.003"
+STOCHASTIC_AC_GAN = "AC-GAN, stochastic int4"
 WAITING_AC_GAN = "AC-GAN, no pipeline"
 DATA_PARALLEL = "data parallel"
 FL_GAN = "FL-GAN"
@@ -32,6 +33,9 @@ _MD_GAN_CODECS = rivals.MdGanCodecs(
 METHODS: dict[str, Callable[[Run], Course]] = {
     AC_GAN: Attached(method="ac-gan", pipeline="auto"),
     **{name: Attached(method="ac-gan", pipeline=lag, codec=_CODECS) for name, lag in FIXED_LAGS.items()},
+    STOCHASTIC_AC_GAN: Attached(
+        method="ac-gan", pipeline="auto", codec={"image": "int4:rounding=stochastic"}
+    ),
     WAITING_AC_GAN: Attached(method="ac-gan"),
     DATA_PARALLEL: Attached(has_server=False, layout="data-parallel"),
     FL_GAN: Simulated(partial(rivals.train_fl_gan, codec="eden:bits=3"), round_trips=1 / rivals.FL_GAN_EVERY),

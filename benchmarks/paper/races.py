@@ -16,6 +16,7 @@ from benchmarks.paper.methods import (
     FLOWER,
     MD_GAN,
     POOLED,
+    STOCHASTIC_AC_GAN,
     WAITING_AC_GAN,
 )
 
@@ -65,7 +66,7 @@ _FIELD = {
     MD_GAN: 1,
     POOLED: 1,
 }
-_RATES = dict.fromkeys([AC_GAN, WAITING_AC_GAN, FL_GAN, MD_GAN, FLOWER, POOLED], 1e-2)
+_RATES = dict.fromkeys([AC_GAN, STOCHASTIC_AC_GAN, WAITING_AC_GAN, FL_GAN, MD_GAN, FLOWER, POOLED], 1e-2)
 _ON_TRACE = Race(task=TASK, seeds=_FIELD, mbps=None, round_trip_ms=50, seconds=90, learning_rates=_RATES)
 _LONG_TASK = replace(TASK, steps=3000, snapshot_percents=(40, 80, 90, 100))
 _LONG = Race(task=_LONG_TASK, seeds={AC_GAN: 1, CENTRAL: 1}, mbps=2, round_trip_ms=100)
@@ -81,7 +82,7 @@ _CHOICE = Race(
     has_kid=False,
 )
 RACES = {
-    "mnist": replace(_ON_TRACE, task=replace(TASK, data="mnist")),
+    "mnist": replace(_ON_TRACE, task=replace(TASK, data="mnist"), seeds={**_FIELD, STOCHASTIC_AC_GAN: 1}),
     "fashion-mnist": replace(_ON_TRACE, seeds={**_FIELD, FLOWER: 1}),
     "steady": Race(task=TASK, seeds={AC_GAN: 1, WAITING_AC_GAN: 1}, mbps=2, round_trip_ms=100, seconds=108),
     "long-mnist": replace(_LONG, task=replace(_LONG_TASK, data="mnist")),
