@@ -89,8 +89,8 @@ def _faulty(rank: int, world: int, policy: bool) -> None:
         elif world > 2:  # who sent it hears of it: the others depended on it
             with pytest.raises(PeerError, match="refuse"):
                 dd.all_reduce(x, codec=codec, min_bytes=0)
-        else:
-            dd.all_reduce(x, codec=codec, min_bytes=0)
+        else:  # in a repeated synchronous call the core would write the header
+            dd.all_reduce(x, codec=codec, min_bytes=0, async_op=True).wait()
         Outgoing.finalize = _SEAL  # type: ignore[method-assign]
         _works(world)
     before = dd.stats()["failed"]
