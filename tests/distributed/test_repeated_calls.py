@@ -153,6 +153,11 @@ def _mixed_paths(rank: int, world: int) -> None:
             assert torch.equal(inputs[rank], expected), (codec, dtype, mean, step)
             assert dd.stats()["nonfinite"] == num_nonfinite + (step in (5, 6))
 
+    for _ in range(3):  # only rank 0 is eager, because a policy's payloads wait
+        x = torch.ones(1 << 20)
+        dd.all_reduce(x, codec=_Always("bf16") if rank else "bf16")
+        assert torch.equal(x, torch.full_like(x, 2))
+
     group, mark_whole = _group(), Outgoing.mark_whole
     for _ in range(3):
         dd.all_reduce(torch.ones(NUMEL), group=group)

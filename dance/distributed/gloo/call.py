@@ -52,14 +52,16 @@ class WireCall:
         nonfinite: str,
         *,
         must_measure: bool = True,
-        eager: bool = False,
+        may_be_eager: bool = False,
     ) -> None:
         if wire.broken is not None:
             raise LostPeerError(wire.broken)
         self.wire = wire
         self._stats = stats
         self._raises_nonfinite = nonfinite == "raise"
-        self._identity = CallIdentity(call, is_eager=eager)
+        # A payload that waits is timed more precisely. Near ranks need not agree on that.
+        eager = may_be_eager and (wire.is_distant or not must_measure)
+        self._identity = CallIdentity(call, has_own_tags=may_be_eager, is_eager=eager)
         self._checker = Checker(self._identity)
         self.sender = Sender(
             wire, self._identity, self._checker, stats, always_announces=must_measure or eager

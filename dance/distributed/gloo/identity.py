@@ -4,8 +4,8 @@ The `round` field of every packet's header holds a `CallId` and two flags, so th
 refuse each other's packets. Tags follow from the number of the call, so that a later call never receives the
 stray messages of a faulty peer. The first message of a phase has the same tag in every collective.
 
-The payload tags of an eager call depend on its identity, so that the payload of a different call finds no
-receive.
+A call that may be eager has its own payload tags. They depend on its identity, so that the payload of a
+different call finds no receive.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ _EAGER_TAG_PERIOD = 1 << 17
 class CallIdentity:
     """The header ``bits`` and the tags of a call."""
 
-    def __init__(self, call: CallId, *, is_eager: bool) -> None:
+    def __init__(self, call: CallId, *, has_own_tags: bool = False, is_eager: bool = False) -> None:
         self.collective = call.collective
         self.number = call.number
         self.bits = encode_call_id(call)
         self.is_eager = is_eager
         self._first_header_tag = _FIRST_TAG + call.number % _TAG_PERIOD * _TAGS_PER_CALL
         self._first_payload_tag = self._first_header_tag
-        if is_eager:
+        if has_own_tags:
             digest = zlib.crc32(repr((call.number, self.bits)).encode())
             slot = digest * CHANNELS + call.number % CHANNELS  # differs among the calls in flight
             self._first_payload_tag = _FIRST_EAGER_TAG + slot % _EAGER_TAG_PERIOD * _TAGS_PER_CALL

@@ -64,7 +64,7 @@ class PairSum:
         if self._may_use_threads:
             _native.sync_threads_with_torch(2 * self._numel)
         start_s = time.monotonic()
-        self._exchange(CallIdentity(call_id, is_eager=False), buffer, address, message)
+        self._exchange(CallIdentity(call_id), buffer, address, message)
         stats.bytes_sent = self._layout.nbytes
         if buffer.nonfinite_at < 0 and self._add(message, address, stats):
             stats.encode_s = buffer.encode_s

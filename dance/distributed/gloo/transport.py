@@ -57,10 +57,15 @@ class Gloo(Transport):
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
         self._wire.update_timeout(request.timeout_s)
-        eager = self._is_eager(request, buffers)
-        call_id = _with_sizes(self._call, request, buffers) if eager else self._call
+        may_be_eager = self._may_be_eager(request, buffers)
+        call_id = _with_sizes(self._call, request, buffers) if may_be_eager else self._call
         call = WireCall(
-            self._wire, call_id, self.stats, request.nonfinite, must_measure=self._must_measure, eager=eager
+            self._wire,
+            call_id,
+            self.stats,
+            request.nonfinite,
+            must_measure=self._must_measure,
+            may_be_eager=may_be_eager,
         )
         output = make_output(request, buffers[0], out)  # None if the results replace the input
         if request.op is None:  # data is only moved, not reduced
@@ -68,15 +73,18 @@ class Gloo(Transport):
         else:
             AllReduce(call, request, buffers, output).run()
 
-    def _is_eager(self, request: Request, buffers: Sequence[EncodeBuffer]) -> bool:
-        """Returns whether payloads follow their headers at once. All ranks decide alike."""
+    def _may_be_eager(self, request: Request, buffers: Sequence[EncodeBuffer]) -> bool:
+        """Returns whether payloads may follow their headers at once. All ranks decide alike."""
         numel = sum(buffer.values.numel() for buffer in buffers)
         if request.collective == "all_gather":
             numel *= self._wire.world
         elif request.op is None:
             return False
-        # Small calls are faster in whole messages, and payloads that wait are timed more precisely.
-        return self._wire.is_distant or (numel > CHUNK_NUMEL and not self._must_measure)
+        if self._wire.is_distant:
+            return True
+        # Small calls are faster in whole messages. An empty payload would need both ends to be eager.
+        is_large = numel > CHUNK_NUMEL and not request.window_nbytes
+        return is_large and all(buffer.codec.fixed_size for buffer in buffers)
 
     def gather_number(self, number: int) -> list[int]:
         """Exchanges ``number`` in headers without payloads, and records which rank came last."""
