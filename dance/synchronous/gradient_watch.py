@@ -142,6 +142,17 @@ class GradientWatch:
             if param.grad is not None and not param.grad.any():
                 param.grad = None
 
+    def keep_assigned(self, params: Collection[Tensor]) -> bool:
+        """Keeps the finite gradients that the script has put in place of zeros; returns whether it has."""
+        has_assigned = False
+        for param in self._placeholders.keys() & params:
+            grad = param.grad
+            is_assigned = grad is not self._placeholders[param]
+            if grad is not None and is_assigned and grad.any() and grad.isfinite().all():
+                del self._placeholders[param]
+                has_assigned = True
+        return has_assigned
+
     def skip_unused(self, params: Collection[Tensor]) -> bool:
         """Lets an optimizer skip those of ``params`` that no rank has used in the round that has just ended.
 

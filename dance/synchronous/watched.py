@@ -156,6 +156,11 @@ class WatchedLockstep(Lockstep):
             self._average_late(name, subject)
         if watch.is_left_over:
             self._waiting_groups.add(name)
+        if watch.keep_assigned(self._params[index]):
+            self._report(
+                f"the script has replaced the zeros that stood in for missing gradients of {name}, so the "
+                "optimizer steps parameters that no rank has used. To skip them, change gradients in place"
+            )
         if watch.skip_unused(self._params[index]):
             self._report(
                 f"the script has changed the zeros that stood in for missing gradients of {name}. No rank "

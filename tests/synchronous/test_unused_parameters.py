@@ -1,4 +1,4 @@
-"""A parameter that no rank uses in a step stays as it is, whatever the script does to its gradients."""
+"""A parameter that no rank uses in a step stays as it is, unless the script assigns its gradient."""
 
 import pytest
 import torch
@@ -10,6 +10,7 @@ import dance.gan
 EDITS = {
     "decay in place": lambda param: param.grad.add_(param.detach(), alpha=0.1),
     "normalization": lambda param: param.grad / param.grad.norm(),
+    "decay of all": lambda param: 0.1 * param.detach() + (0 if param.grad is None else param.grad),
 }
 
 
@@ -29,7 +30,7 @@ def train(edit, rank, *, set_to_none):
         heads[step % 2](rows).square().mean().backward()
         nn.utils.clip_grad_norm_(heads.parameters(), 0.5)
         for param in heads.parameters():
-            if param.grad is not None:
+            if param.grad is not None or edit == "decay of all":
                 param.grad = EDITS[edit](param)
         sgd.step()
     if rank is not None:
@@ -38,7 +39,7 @@ def train(edit, rank, *, set_to_none):
 
 
 def compare_with_plain_training(rank):
-    for edit, set_to_none in [("decay in place", True), ("normalization", True), ("decay in place", False)]:
+    for edit, set_to_none in [*((edit, True) for edit in EDITS), ("decay in place", False)]:
         expected = train(edit, None, set_to_none=set_to_none)
         torch.testing.assert_close(train(edit, rank, set_to_none=set_to_none), expected)
 
