@@ -78,7 +78,7 @@ def test_accelerate_has_the_collectives_and_the_lengths_of_ddp():
 
 
 def with_habits_of_single_processes(rank):
-    from accelerate.utils import gather_object
+    from accelerate.utils import broadcast_object_list, gather_object
 
     accelerator, attached, loader, learn = prepare()
     assert len(loader) == 6
@@ -89,6 +89,9 @@ def with_habits_of_single_processes(rank):
             assert accelerator.reduce(torch.ones(1), "sum") == 1
             assert gather_object([5]) == [5]
             accelerator.save_state("saved")
+        accelerator.wait_for_everyone()
+        if rank == 2:  # as at a machine that resumes while the others train
+            assert broadcast_object_list(["saved"]) == ["saved"]
         accelerator.wait_for_everyone()
         assert evaluate(accelerator, loader) == list(range(11))
         assert accelerator.reduce(torch.tensor(11), "sum") == 11
@@ -162,3 +165,24 @@ def load_best_model(rank):
 
 def test_all_ranks_get_the_best_model_and_each_machine_saves():
     assert direct(run_machines, load_best_model, (2, 1), {}) == [True, False, True]
+
+
+def predict_with_further_trainer(rank):
+    from transformers import Trainer, TrainerCallback
+
+    trainer = make_trainer(False, TrainerCallback(), num_train_epochs=0.2)
+    trainer.train()
+    copies = [torch.tensor(-1) for _ in range(trainer.args.world_size)]
+    dist.all_gather(copies, torch.tensor(rank))
+    assert copies[trainer.args.process_index] == rank
+    further = Trainer(trainer.model, arguments())
+    if rank == 0:
+        assert further.predict(trainer.train_dataset).label_ids[:, 0].tolist() == list(range(17))
+    assert trainer.predict(trainer.train_dataset).label_ids[:, 0].tolist() == list(range(17))
+    trainer.save_model(f"final{rank}")
+    return Path(f"final{rank}/model.safetensors").exists()
+
+
+@pytest.mark.released
+def test_further_arguments_leave_each_trainer_a_single_process():
+    assert direct(run_machines, predict_with_further_trainer, (1, 1), {}) == [True, True]

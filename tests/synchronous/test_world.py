@@ -11,12 +11,14 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+import torch.distributed.nn.functional as differentiable
 from processes import wait_for
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from trainer_nodes import direct, run_machines
 
 import dance
+import dance.synchronous
 from benchmarks.faults.phases import set_trap
 from dance.distributed.members import world
 
@@ -266,3 +268,57 @@ def leave_within_a_gather(rank):
 def test_a_rank_may_be_lost_between_the_sizes_and_the_bytes_of_objects():
     (own, stand_in), _ = direct(run_machines, leave_within_a_gather, (1, 1), {})
     assert stand_in == own
+
+
+def outlive_rank_0(rank, leaves_within):
+    script = Script(rank)
+    run = script.attach()
+    for _ in run.steps(1):
+        script.learn()
+    if rank == 0:
+        if leaves_within:
+            dist.broadcast(torch.tensor([100, 5]), 0)  # the sizes of two objects
+        run.close()
+        return dist.destroy_process_group()
+    objects = [{"rank": rank}, "a text"]
+    dist.broadcast_object_list(objects)
+    features = torch.ones(1, requires_grad=True)
+    torch.cat(differentiable.all_gather(features)).sum().backward()
+    return objects, features.grad.item()
+
+
+@slow
+@pytest.mark.filterwarnings("ignore:.*all_gather is deprecated")
+@pytest.mark.parametrize(("leaves_within", "text"), [(False, "a text"), (True, None)])
+def test_objects_and_gradients_of_gathers_have_a_stand_in(leaves_within, text):
+    _, *results = direct(run_machines, outlive_rank_0, (1, 2), {"leaves_within": leaves_within})
+    assert results == [([{"rank": 1}, text], 3.0)] * 2
+
+
+def gather_before_learning_of_a_return(rank):
+    script = Script(rank)
+    dist.barrier()
+    if rank == 1:  # as if node 0 had admitted node 2 after this node began its step
+        script.members.progress.nodes = (0, 1)
+    return gather(rank)
+
+
+@slow
+def test_ranks_agree_on_a_machine_that_has_just_returned():
+    assert direct(run_machines, gather_before_learning_of_a_return, (1, 1, 1), {}) == [[0, 1, 2]] * 3
+
+
+def make_impossible_calls(rank):
+    script = Script(rank)
+    with pytest.raises(ValueError, match="get_world_size"):
+        dist.all_gather([torch.zeros(1)], torch.ones(1))
+    for _ in dance.synchronous.attach(script.net, script.optimizer, members=script.members).steps(1):
+        script.learn()
+        dist.barrier()
+        with pytest.raises(ValueError, match=r"only under dance\.attach"):
+            add_up(rank)
+
+
+@slow
+def test_a_short_list_and_a_sum_under_another_method_are_refused():
+    direct(run_machines, make_impossible_calls, (1, 1), {})

@@ -17,6 +17,7 @@ spares         stores that replace a lost one
 machine        the ranks that form one node
 world          the default process group of a run whose nodes are machines
 operations     its collectives, and their results when ranks are absent
+objects        lets any rank stand in for the source of a broadcast of objects
 checkpointing  the ranks that torch.distributed.checkpoint sees
 board          exchanges their data through the store
 presence       which ranks may still make a call

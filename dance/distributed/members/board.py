@@ -42,6 +42,7 @@ class _Entry(NamedTuple):
     node: int
     name: str = ""
     keys: Sequence[str] = ()
+    nodes: Sequence[int] = ()  # that train, as far as the rank knows
 
 
 @dataclass(frozen=True)
@@ -86,6 +87,12 @@ class Board:
         parts = {self._placement.rank: data}
         if len(ranks) == 1:
             return parts
+        if self._progress.is_untracked and name != BARRIER:
+            raise ValueError(
+                f"members: once training has begun, {name.split()[0]} reaches the other machines only under "
+                "dance.attach(model, optimizer, members=members); use that, or let each rank compute the "
+                "value by itself"
+            )
         with self._lock, self.time_wait():
             try:
                 if not self._progress.has_left:
@@ -165,11 +172,13 @@ class Board:
         start_s = time.monotonic()
         while True:
             text, *sign_texts = self._request(partial(_read, keys=[key], existing_keys=self.presence.keys))
-            entries, is_closed = self._parse_entries(text, ranks)
+            written = [_Entry(*json.loads(line)) for line in text.splitlines()]
+            nodes = self._find_nodes(written)
+            entries, is_closed = _select_entries(written, ranks, nodes)
             signs = parse_signs(sign_texts)
             # A rank that only reads the turn also waits for the others to close it.
             open_ranks = [rank for rank in ranks if rank not in (unawaited or entries)]
-            verdicts = {rank: self.presence.judge(rank, signs) for rank in open_ranks}
+            verdicts = {rank: self.presence.judge(rank, signs, nodes) for rank in open_ranks}
             if is_closed or len(entries) == len(ranks):
                 chosen = _choose_call(list(entries.values()))
                 return _Turn(chosen, len(chosen) < len(entries) or Verdict.GONE_ON in verdicts.values())
@@ -183,17 +192,10 @@ class Board:
                 self._warn_once(f"{name.split()[0]} has waited a minute for ranks {awaited}")
             time.sleep(min(max(_MIN_POLL_S, waited_s / 10), _MAX_POLL_S))
 
-    def _parse_entries(self, text: bytes, ranks: Collection[int]) -> tuple[dict[int, _Entry], bool]:
-        """Returns the entries of a turn by rank, and whether it is closed. A dropped node has no say."""
-        entries: dict[int, _Entry] = {}
-        for line in text.splitlines():
-            entry = _Entry(*json.loads(line))
-            if entry.rank not in ranks or entry.node not in self._progress.nodes:
-                continue
-            if not entry.name:
-                return entries, True
-            entries.setdefault(entry.rank, entry)
-        return entries, False
+    def _find_nodes(self, written: Sequence[_Entry]) -> set[int]:
+        """Returns the nodes that train. Another may have admitted one since this rank began its step."""
+        known_nodes = set(self._progress.nodes)
+        return known_nodes.union(*(entry.nodes for entry in written if entry.node in known_nodes))
 
     def _keep(self, series: str, turn_key: str, entry: _Entry) -> None:
         """Deletes the keys of older calls, except of those before the loop."""
@@ -223,7 +225,8 @@ class Board:
 
         if data:
             self._request(write)
-        return _Entry(self._placement.rank, self._placement.node, name, list(starts))
+        nodes = sorted(self._progress.nodes)
+        return _Entry(self._placement.rank, self._placement.node, name, list(starts), nodes)
 
     def _download(self, entries: Sequence[_Entry]) -> dict[int, bytes]:
         """Returns the data of ``entries`` by rank, except what has been deleted."""
@@ -246,6 +249,20 @@ class Board:
 
 class _StoreError(Exception):
     """The store is gone."""
+
+
+def _select_entries(
+    written: Sequence[_Entry], ranks: Collection[int], nodes: Collection[int]
+) -> tuple[dict[int, _Entry], bool]:
+    """Returns the entries of a turn by rank, and whether it is closed. A dropped node has no say."""
+    entries: dict[int, _Entry] = {}
+    for entry in written:
+        if entry.rank not in ranks or entry.node not in nodes:
+            continue
+        if not entry.name:
+            return entries, True
+        entries.setdefault(entry.rank, entry)
+    return entries, False
 
 
 def _choose_call(entries: Sequence[_Entry]) -> list[_Entry]:

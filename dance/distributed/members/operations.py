@@ -71,6 +71,11 @@ class Operations:
 
     def gather(self, outputs: Sequence[Tensor], values: Tensor) -> None:
         """Fills any ``outputs``. The first rank that is present stands in for the absent ones."""
+        if len(outputs) not in (0, len(self.ranks)):
+            raise ValueError(
+                f"members: a gather needs {len(self.ranks)} outputs, got {len(outputs)}; count the ranks "
+                "with dist.get_world_size"
+            )
         parts = self.exchange(f"gather {_describe(values)}", [values])
         sources = [index if index in parts else min(parts) for index in range(len(outputs))]
         for output, source in zip(outputs, sources, strict=True):
@@ -89,8 +94,7 @@ class Operations:
     def broadcast(self, values: Tensor, source: int, *, takes_stand_in: bool) -> Tensor:
         name = f"broadcast {source} {_describe(values)}"
         parts = self.exchange(name, [values] if self.index == source else [])
-        # Only the source has objects; the tensors of the other ranks are uninitialized.
-        if source not in parts and takes_stand_in and not is_called_by(f"{_C10D}.broadcast_object_list"):
+        if source not in parts and takes_stand_in:
             return self.broadcast(values, min(parts), takes_stand_in=True)
         return self._get_source(parts, source, "broadcast")[0]
 
@@ -101,6 +105,8 @@ class Operations:
     def all_to_all(self, inputs: Sequence[Tensor]) -> list[Tensor]:
         parts = self.exchange(f"all_to_all {inputs[0].dtype}", inputs)
         sources = range(len(self.ranks))
+        if is_called_by("torch.distributed.nn.functional.backward"):  # it adds up the gradients of a gather
+            return [parts.get(source, inputs)[self.index].cpu() for source in sources]
         return [self._get_source(parts, source, "all_to_all")[self.index] for source in sources]
 
     def _get_source(self, parts: dict[int, list[Tensor]], source: int, collective: str) -> list[Tensor]:

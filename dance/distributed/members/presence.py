@@ -13,7 +13,7 @@ import json
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple, TypeVar
@@ -132,9 +132,10 @@ class Presence:
 
     # ----------------------------------------------------------------------------------------------- judging
 
-    def judge(self, rank: int, signs: Mapping[int, Sign]) -> Verdict:
+    def judge(self, rank: int, signs: Mapping[int, Sign], nodes: Collection[int]) -> Verdict:
+        """Only the ranks of ``nodes`` can be awaited."""
         position = self.progress.position
-        if not self._is_expected(rank, signs):
+        if not self._is_expected(rank, signs, nodes):
             self._last_seen.pop(rank, None)
             return Verdict.ABSENT
         sign = signs.get(rank)
@@ -152,14 +153,14 @@ class Presence:
         beat = None if is_outside and not is_sibling else sign.beat
         return self._judge_silence(rank, (sign.start_id, beat), self._timeout_s)
 
-    def _is_expected(self, rank: int, signs: Mapping[int, Sign]) -> bool:
-        nodes = set(self.progress.nodes)
+    def _is_expected(self, rank: int, signs: Mapping[int, Sign], nodes: Collection[int]) -> bool:
+        unseen_nodes = set(nodes)
         for sign in signs.values():
             if sign.launch == self.launch:
                 if rank in sign.ranks:
-                    return sign.node in self.progress.nodes
-                nodes.discard(sign.node)
-        return bool(nodes)  # it may belong to a machine that has not started yet
+                    return sign.node in nodes
+                unseen_nodes.discard(sign.node)
+        return bool(unseen_nodes)  # it may belong to a machine that has not started yet
 
     def _judge_silence(self, rank: int, beat: object, limit_s: float) -> Verdict:
         now_s = time.monotonic()

@@ -45,6 +45,11 @@ class Progress:
         self.has_left = False
         self._num_opened = 0
 
+    @property
+    def is_untracked(self) -> bool:
+        """Whether the members serve a method that does not tell its position."""
+        return self.has_left and self.position == Position()
+
     def count_wait(self) -> None:
         """Call it before the run waits for other ranks, which may be waiting for this one."""
         self.position = self.position._replace(num_waits=self.position.num_waits + 1)

@@ -16,6 +16,7 @@ from torch.torch_version import TorchVersion
 
 from dance.distributed.members.board import Board
 from dance.distributed.members.checkpointing import CheckpointRanks
+from dance.distributed.members.objects import offer_own_objects
 from dance.distributed.members.operations import Operations, fill, is_called_by
 from dance.distributed.torch_internals import Store, work_of_future
 
@@ -132,6 +133,8 @@ class World(dist.ProcessGroup):
         is_before_loop = self.board.presence.progress.position.is_before_loop
         takes_stand_in = self.serves_trainer or (opts.rootRank == 0 and not is_before_loop)
         for values in () if _is_ddp_being_built() else tensors:
+            if takes_stand_in and self.rank() != opts.rootRank:
+                offer_own_objects(values)
             if opts.rootRank == 0 and (rounds := self._find_rounds(values)):
                 rounds.broadcast(values)
             else:
@@ -140,7 +143,8 @@ class World(dist.ProcessGroup):
 
     def allgather(self, outputs: Sequence[_Tensors], inputs: _Tensors, opts: object = None) -> dist.Work:  # type: ignore[override]
         for copies, values in zip(outputs, inputs, strict=True):
-            if _is_ddp_being_built():
+            is_single = self.serves_trainer and len(copies) == 1  # a Trainer's world_size is 1
+            if is_single or _is_ddp_being_built():
                 for copy in copies:
                     copy.copy_(values)
             else:
@@ -148,7 +152,10 @@ class World(dist.ProcessGroup):
         return _make_ended_work(outputs[0])
 
     def all_gather_single(self, output: Tensor, values: Tensor, opts: object = None) -> dist.Work:
-        self.operations.gather(output.view(-1).tensor_split(self.size()), values)
+        if self.serves_trainer and output.numel() == values.numel():
+            fill(output, values)
+        else:
+            self.operations.gather(output.view(-1).tensor_split(self.size()), values)
         return _make_ended_work([output])
 
     _allgather_base = all_gather_single  # type: ignore[assignment]

@@ -10,11 +10,12 @@ from typing import NamedTuple
 
 import torch.distributed as dist
 from accelerate import Accelerator
-from accelerate.state import AcceleratorState, PartialState
+from accelerate.state import AcceleratorState, PartialState, is_initialized
 from accelerate.utils import DistributedType, operations
 
 from dance.base.patching import FOR_PROCESS, PatchSet
 from dance.distributed.members import World, find_world
+from dance.integrations import report
 from dance.integrations.members import check_whole_model, leave_default_group, make_single_process
 from dance.integrations.synchronous.elastic_node import ElasticNode
 from dance.integrations.synchronous.node import Node
@@ -37,8 +38,9 @@ class View(NamedTuple):
         return self._replace(distributed_type=DistributedType.NO)
 
     def apply(self) -> None:
-        for state in (PartialState(), AcceleratorState()):
-            vars(state).update(self._asdict())
+        vars(PartialState()).update(self._asdict())
+        if is_initialized():  # new TrainingArguments empty that state, until the next Accelerator
+            vars(AcceleratorState()).update(self._asdict())
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -124,6 +126,20 @@ class Ranks:
         if self.world.board.num_skipped == num_skipped:
             return result
         return self._call(True, original, *args, **kwargs)
+
+
+@cache
+def keep_single_process(arguments_type: type) -> None:
+    """New TrainingArguments reset the view of all trainers, to the ranks of the default group."""
+
+    def restore_view() -> None:
+        world = find_world()
+        if world is None or not world.serves_trainer:
+            return
+        View(process_index=PartialState().local_process_index).apply()
+        report.say("a further Trainer is a single process: it reads all examples, and averages no gradients")
+
+    FOR_PROCESS.after(arguments_type, "__post_init__", restore_view)
 
 
 @cache

@@ -28,7 +28,7 @@ from dance.integrations.synchronous import agreements, checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
 from dance.integrations.synchronous.elastic_node import ElasticNode
 from dance.integrations.synchronous.node import Node, Options
-from dance.integrations.synchronous.ranks import Ranks
+from dance.integrations.synchronous.ranks import Ranks, keep_single_process
 
 _REQUIRED_ATTRIBUTES = (
     "_finalize_training",
@@ -102,13 +102,16 @@ class _TrainerAttachment(SynchronousAttachment):
         """The script and its callbacks reach all ranks, while the trainer computes as a single process."""
         trainer = self._trainer
         self._ranks.connect(self.patches)
+        keep_single_process(TrainingArguments)
         self.patches.wrap(trainer.accelerator, "wait_for_everyone", self._wait_for_everyone)
         for name in ("training_step", "evaluation_loop", "_track_num_input_tokens"):
             self._ranks.keep_local(self.patches, trainer, name)
         if self._settings.members.machine.is_delegate:
             report.say(
                 "each rank's Trainer evaluates all examples, and each machine saves. Within its training "
-                "step and its evaluation, only torch.distributed reaches other ranks, not trainer.accelerator"
+                "step and its evaluation, only torch.distributed reaches other ranks, not "
+                "trainer.accelerator. args.world_size and num_processes are 1, so divide a sum over the "
+                "ranks by dist.get_world_size()"
             )
         if trainer.args.load_best_model_at_end:
             self.patches.before(trainer, "_finalize_training", self._forget_others_checkpoint)
