@@ -90,7 +90,7 @@ def kernels(results: Path) -> Figure:
             label = f"{ratio:.{2 if ratio < 2 else 1}f} x {library}"
             axes.text(1.08 * max(ratio, 1), position, label, va="center", fontsize=9, color=colour)
         axes.axvline(1, color="black", linewidth=0.8)
-        axes.set(title=f"{4 * numel / 2**20:g} MiB of float32", xscale="log", xlim=(0.6, 70))
+        axes.set(title=f"{4 * numel / 2**20:g} MiB of float32", xscale="log", xlim=(0.6, 130))
         axes.set_xticks((1, 2, 5, 10, 20))
         axes.minorticks_off()
         _plain(axes.xaxis)
