@@ -49,6 +49,7 @@ class AllReduce:
         self._output = output
         self._rank = call.wire.rank
         self._peers = call.wire.peers
+        self._send_order = call.wire.send_order
         self._divisor = call.wire.world if request.mean else 1
         self._stager = make_stager(buffers)
         vectors = [
@@ -128,7 +129,9 @@ class AllReduce:
         if part := row.parts[self._rank]:
             message, packets = self._encode_part(part)
             self._addends[index][self._rank] = packets
-            self._call.sender.send(message, self._peers, _INPUT_PHASE, index, is_only=len(self._rows) == 1)
+            self._call.sender.send(
+                message, self._send_order, _INPUT_PHASE, index, is_only=len(self._rows) == 1
+            )
 
     def _send_shards(self, index: int, row: Row) -> None:
         """Encodes each rank's part of two-shot chunks and sends it there.
@@ -143,8 +146,11 @@ class AllReduce:
         local_part = row.parts[self._rank]
         if local_part and self._output is not None:
             self._keep_local_part(index, local_part, self._call.wire.send_arena, feedback=True)
-        for peer, message in messages.items():
-            self._call.sender.send(message, [peer], _INPUT_PHASE, index, is_only=len(self._rows) == 1)
+        for peer in self._send_order:
+            if peer in messages:
+                self._call.sender.send(
+                    messages[peer], [peer], _INPUT_PHASE, index, is_only=len(self._rows) == 1
+                )
 
     def _encode_part(self, part: Part) -> tuple[Outgoing, Sequence[Packet]]:
         """Returns the message of ``part``, and its packets on the device of the buffers."""
@@ -215,7 +221,7 @@ class AllReduce:
             buffer.encode_sum(self._collect_addends(index, position), span, sums[position], seed)
         self._flag_nonfinite(part, self._stager.download(sums, message))
         self._call.decode_times_s.append(time.perf_counter() - start_s)
-        self._call.sender.send(message, self._peers, _SUM_PHASE, index)
+        self._call.sender.send(message, self._send_order, _SUM_PHASE, index)
         self._decode_sums(part, sums)
 
     def _collect_addends(self, index: int, position: int) -> list[Packet]:

@@ -79,7 +79,7 @@ class Gather:
             return [_Transfer(chunks(codec, self._request.send_spans[peer]), [peer]) for peer in peers]
         spans = chunks(codec, (0, self._buffer.values.numel()))
         if self._local_span is not None:  # an all-gather, or the source of a broadcast
-            return [_Transfer(spans, peers)]
+            return [_Transfer(spans, self._call.wire.send_order)]
         if self._request.send_spans:  # an exchange with neighbours
             return [_Transfer(spans, list(self._request.send_spans))]
         return []

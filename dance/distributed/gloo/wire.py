@@ -39,6 +39,8 @@ class Wire:
         self.rank = group.rank()
         self.world = group.size()
         self.peers = [rank for rank in range(self.world) if rank != self.rank]
+        # Each rank begins with another peer, so that the first messages do not queue at one receiver.
+        self.send_order = self.peers[self.rank :] + self.peers[: self.rank]
         self._group = weakref.ref(group)
         self.timeout_s = get_timeout(group).total_seconds()
         self.broken: str | None = None  # why the group cannot be used any more
