@@ -51,7 +51,12 @@ def attach(
 
 @overload
 def attach(
-    model: object, *, members: Members, codec: str | Codec = "recommended", look_ahead: Length = "auto"
+    model: object,
+    *,
+    members: Members,
+    codec: str | Codec = "recommended",
+    look_ahead: Length = "auto",
+    connect_ranks: bool | None = None,
 ) -> dance.integrations.SynchronousAttachment: ...
 
 
@@ -68,6 +73,7 @@ def attach(
     members: Members | None = None,
     codec: str | Codec = "recommended",
     look_ahead: Length = "auto",
+    connect_ranks: bool | None = None,
 ) -> dance.ddp.CompressionState | dance.fsdp.Compression | dance.integrations.Attachment | ElasticRun:
     """Compresses the gradients of a model or a trainer, so that training over a slow link saves time.
 
@@ -84,6 +90,9 @@ def attach(
         codec: The recommended one is "lowrank:wait=auto", which follows the link. It needs replicas, so a
             model that FSDP2 shards over all ranks gets "int8".
         look_ahead: The number of updates by which the weights are ahead; 0 leaves the optimizer alone.
+        connect_ranks: For a trainer with ``members``: whether torch.distributed has all ranks, or each
+            process is alone in its default group. None connects them, except under a transformers Trainer
+            that has ``max_steps`` and does not load its best model.
 
     Returns:
         What the `attach` of `dance.ddp`, `dance.fsdp` or `dance.integrations` returns; these have further
@@ -96,8 +105,12 @@ def attach(
     Example:
         >>> state = dance.attach(DistributedDataParallel(model), optimizer)
     """
+    if connect_ranks is not None and (members is None or optimizer is not None):
+        raise ValueError(
+            f"attach: connect_ranks={connect_ranks!r} is for a trainer with members; leave it out"
+        )
     if members is not None:
-        return _attach_members(model, optimizer, members, codec, look_ahead)
+        return _attach_members(model, optimizer, members, codec, look_ahead, connect_ranks)
     if not isinstance(model, torch.nn.Module):
         if optimizer is not None:
             raise ValueError(
@@ -118,7 +131,12 @@ def attach(
 
 
 def _attach_members(
-    model: object, optimizer: Optimizers | None, members: Members, codec: str | Codec, look_ahead: Length
+    model: object,
+    optimizer: Optimizers | None,
+    members: Members,
+    codec: str | Codec,
+    look_ahead: Length,
+    connect_ranks: bool | None,
 ) -> dance.integrations.SynchronousAttachment | ElasticRun:
     if not isinstance(members, Members):
         raise ValueError(f"attach: expected members from dance.Members.per_machine(), got {members!r}")
@@ -127,7 +145,8 @@ def _attach_members(
     if isinstance(model, Sequence):
         model = torch.nn.ModuleList(model)
     if optimizer is None and not isinstance(model, torch.nn.Module):
-        return attach_node(model, Options(members=members, codec=codec, look_ahead=look_ahead), ElasticNode)
+        options = Options(members=members, codec=codec, look_ahead=look_ahead, connect_ranks=connect_ranks)
+        return attach_node(model, options, ElasticNode)
     if optimizer is None or not isinstance(model, torch.nn.Module):
         raise ValueError(
             "attach: expected a model with its optimizer, or a trainer without one, got "

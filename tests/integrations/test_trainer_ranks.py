@@ -82,6 +82,7 @@ def with_habits_of_single_processes(rank):
 
     accelerator, attached, loader, learn = prepare()
     assert len(loader) == 6
+    assert accelerator.on_main_process(lambda: True)() == (None if rank == 1 else True)
     for batch in attached.batches(loader, 2):
         learn(batch)
         if accelerator.is_main_process:
@@ -112,17 +113,17 @@ def test_whole_loaders_and_calls_at_some_ranks_keep_their_results():
     direct(run_machines, with_habits_of_single_processes, (2, 1), {})
 
 
-def make_trainer(under_ddp, callback, **options):
+def make_trainer(under_ddp, callback, max_steps=-1, connect_ranks=None, **options):
     from transformers import GPT2Config, GPT2LMHeadModel, Trainer
 
     members = None if under_ddp else dance.Members.per_machine(timeout_s=20.0)
-    args = arguments(max_steps=-1, per_device_train_batch_size=2, logging_steps=1, **options)
+    args = arguments(max_steps=max_steps, per_device_train_batch_size=2, logging_steps=1, **options)
     model = GPT2LMHeadModel(GPT2Config(vocab_size=32, n_positions=4, n_embd=8, n_layer=1, n_head=1))
     data = [dict.fromkeys(("input_ids", "labels"), torch.full((4,), index)) for index in range(17)]
     trainer = Trainer(model, args, None, data, data[:2], callbacks=[callback])
     KEPT_OBJECTS.append(trainer)
     if not under_ddp:
-        dance.attach(trainer, members=members)
+        dance.attach(trainer, members=members, connect_ranks=connect_ranks)
     return trainer
 
 
@@ -186,3 +187,17 @@ def predict_with_further_trainer(rank):
 @pytest.mark.released
 def test_further_arguments_leave_each_trainer_a_single_process():
     assert direct(run_machines, predict_with_further_trainer, (1, 1), {}) == [True, True]
+
+
+def sum_after_steps(rank, connect_ranks):
+    from transformers import TrainerCallback
+
+    make_trainer(False, TrainerCallback(), max_steps=2, connect_ranks=connect_ranks).train()
+    total = torch.tensor(rank + 1)
+    dist.all_reduce(total)
+    return [dist.get_rank(), total.item()]
+
+
+@pytest.mark.parametrize(("connect_ranks", "expected"), [(None, [[0, 1], [0, 2]]), (True, [[0, 3], [1, 3]])])
+def test_a_trainer_with_max_steps_connects_its_ranks_on_request(connect_ranks, expected):
+    assert direct(run_machines, sum_after_steps, (1, 1), {"connect_ranks": connect_ranks}) == expected

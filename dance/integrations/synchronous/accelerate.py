@@ -49,7 +49,7 @@ class _AcceleratorAttachment(SynchronousAttachment):
     def __init__(self, accelerator: Accelerator, options: Options, node_type: type[Node]) -> None:
         super().__init__(options, node_type)
         self._accelerator = accelerator
-        self._ranks = Ranks(accelerator, options.members.machine.index, node_type)
+        self._ranks = Ranks(accelerator, options)
         self._shards_loaders = False
         self._whole_loaders: dict[int, Iterable[Any]] = {}  # by the id of their prepared shard
         self._number = options.members.node
@@ -78,6 +78,9 @@ class _AcceleratorAttachment(SynchronousAttachment):
         if ranks.world is None:
             return
         ranks.connect(self.patches)
+        self.patches.set(
+            accelerator, "on_main_process", accelerator.on_local_main_process
+        )  # each machine saves
         for name in ("prepare", "prepare_model"):  # they would wrap the model in DDP
             ranks.keep_local(self.patches, accelerator, name)
         self.patches.before(accelerator.gradient_state, "_add_dataloader", self._begin_loader)

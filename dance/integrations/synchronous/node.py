@@ -36,11 +36,12 @@ class Options:
     save: Callable[[int], object] | None = None
     own_data: bool | None = None
     equal_buffers: bool | None = None
+    connect_ranks: bool | None = False  # only `dance.attach` offers it
 
     @classmethod
     def parse(cls, codec: Like | None, options: Mapping[str, Any]) -> Options:
         """Raises ValueError for what can be judged without a model."""
-        valid_names = [field.name for field in fields(cls)]
+        valid_names = [field.name for field in fields(cls) if field.name != "connect_ranks"]
         for name in options:
             if name not in valid_names:
                 raise ValueError(

@@ -17,8 +17,7 @@ from dance.base.patching import FOR_PROCESS, PatchSet
 from dance.distributed.members import World, find_world
 from dance.integrations import report
 from dance.integrations.members import check_whole_model, leave_default_group, make_single_process
-from dance.integrations.synchronous.elastic_node import ElasticNode
-from dance.integrations.synchronous.node import Node
+from dance.integrations.synchronous.node import Options
 
 
 class View(NamedTuple):
@@ -61,8 +60,11 @@ class Ranks:
         is_local: Whether the accelerator's gathers and reductions leave out the other ranks now.
     """
 
-    def __init__(self, accelerator: Accelerator, index: int, node_type: type[Node]) -> None:
-        self.world: World | None = find_world() if node_type is ElasticNode else None
+    def __init__(self, accelerator: Accelerator, options: Options) -> None:
+        index = options.members.machine.index
+        self.world: World | None = None if options.connect_ranks is False else find_world()
+        if options.connect_ranks and self.world is None:
+            raise ValueError("attach: connect_ranks=True needs members from dance.Members.per_machine()")
         self.launched = View.read()
         self.is_local = False
         self._accelerator = accelerator

@@ -26,7 +26,6 @@ from dance.integrations import report
 from dance.integrations.patching import check_library
 from dance.integrations.synchronous import agreements, checkpoints
 from dance.integrations.synchronous.attachment import SynchronousAttachment
-from dance.integrations.synchronous.elastic_node import ElasticNode
 from dance.integrations.synchronous.node import Node, Options
 from dance.integrations.synchronous.ranks import Ranks, keep_single_process
 
@@ -44,13 +43,21 @@ _Batches = tuple[list[Any], Any]  # and the number of their tokens, if the loss 
 def install(trainer: Trainer, options: Options, node_type: type[Node]) -> SynchronousAttachment:
     check_library("transformers", trainer, _REQUIRED_ATTRIBUTES)
     _check_arguments(trainer.args, options)
-    if node_type is not ElasticNode or find_world() is None:
+    needs_world = trainer.args.max_steps <= 0 or trainer.args.load_best_model_at_end
+    if options.connect_ranks is None and find_world() is not None and not needs_world:
+        # Such a script may save at each rank 0, or divide its sums by `args.world_size`, which is 1.
+        options = replace(options, connect_ranks=False)
+        report.say(
+            "each Trainer is a single process: dist.get_rank() is 0, and collectives stay local. For the "
+            "ranks and collectives of DDP, pass connect_ranks=True to dance.attach; False hides this line"
+        )
+    if options.connect_ranks is False or find_world() is None:
         _check_without_world(trainer.args)
     return _TrainerAttachment(trainer, options, node_type)
 
 
 def _check_without_world(args: TrainingArguments) -> None:
-    remedy = "or call dance.attach(trainer, members=dance.Members.per_machine())"
+    remedy = "or call dance.attach(trainer, members=dance.Members.per_machine(), connect_ranks=True)"
     if args.max_steps <= 0:
         raise ValueError(f"attach: with members all nodes must end at the same step; set max_steps, {remedy}")
     if args.load_best_model_at_end:
@@ -76,7 +83,7 @@ class _TrainerAttachment(SynchronousAttachment):
     def __init__(self, trainer: Trainer, options: Options, node_type: type[Node]) -> None:
         super().__init__(replace(options, save=self._save_for_quorum), node_type)
         self._trainer = trainer
-        self._ranks = Ranks(trainer.accelerator, options.members.machine.index, node_type)
+        self._ranks = Ranks(trainer.accelerator, options)
         self._checkpoint: str | None = None
         self._is_in_step = False
         self._has_own_weights = False  # since the others have taken the last step without this node
