@@ -116,7 +116,7 @@ def time_by_link(results: Path) -> Figure:
             colour = next(others if is_rival else ours)
             label = f"{method} ({max(run['relative_error'] for run in runs):.2g})"
             axes.plot(links, times_ms, "o--" if is_rival else "o-", ms=4, color=colour, label=label)
-            axes.scatter(links, limits_ms, s=300, marker="_", color=colour)
+            axes.plot(links, limits_ms, "_", ms=18, color=colour)
         title = f"{ranks} ranks, {4 * records[0]['numel'] / 2**20:g} MiB of float32"
         axes.set(title=title, yscale="log")
         axes.set_ylim(bottom=1)

@@ -41,7 +41,7 @@ def test_times_are_medians_from_the_slowest_link_on(tmp_path):
     fast = {**row, "link": "1gbit", "seconds": [0.008, 0.009, 0.001]}
     slow = {**row, "link": "10mbit", "seconds": [0.4]}
     store(tmp_path / "collectives.json", records=[fast, slow])
-    (line,) = plots.time_by_link(tmp_path).axes[0].lines
+    line, _limits = plots.time_by_link(tmp_path).axes[0].lines
     assert [*line.get_ydata()] == pytest.approx([400.0, 8.0])
 
 
