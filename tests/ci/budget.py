@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from ci import durations, outcomes
-from ci.change import Priority, Relevance, read_change
+from ci.change import Priority, Relevance, has_same_sources, read_change
 from ci.outcomes import LEFT_OUT
 from ci.sampling import draw_turns, get_seed
 
@@ -62,6 +62,7 @@ class Budget:
         self._end_s = math.inf
         self._change = read_change(root)
         self._chosen: set[str] = set()
+        self._required: set[str] = set()
 
     def pytest_report_header(self) -> str:
         return f"budget: {self._budget_s} s, DANCE_CI_BASE={self._change.base}"
@@ -72,8 +73,9 @@ class Budget:
         for item in items:
             if item.get_closest_marker("native") and self._budget_s < _NATIVE_BUILD_S:
                 costs_s[item.nodeid] += _NATIVE_BUILD_S
-        relevances = {item.nodeid: self._change.find_relevance(item.nodeid) for item in items}
         stored = outcomes.read(self._root / outcomes.STORED)
+        relevances = {node_id: self._find_relevance(node_id, stored.get(node_id)) for node_id in costs_s}
+        self._required = {node_id for node_id in costs_s if relevances[node_id].priority == Priority.REQUIRED}
         pass_times = {test: outcome.time for test, outcome in stored.items() if outcome.result == "passed"}
         self._chosen = choose(costs_s, relevances, pass_times, _PLANNED_SHARE * self._budget_s, get_seed())
         # A worker takes a whole file. The most relevant files begin first, and of those the longest.
@@ -84,6 +86,15 @@ class Budget:
                 file_relevances[item.path] = min(file_relevances[item.path], relevances[item.nodeid])
                 file_costs_s[item.path] += costs_s[item.nodeid]
         items.sort(key=lambda item: (file_relevances[item.path], -file_costs_s[item.path]))
+
+    def _find_relevance(self, node_id: str, outcome: outcomes.Outcome | None) -> Relevance:
+        """A test is no longer required once it has passed on the present sources."""
+        relevance = self._change.find_relevance(node_id)
+        if relevance.priority != Priority.REQUIRED or outcome is None or outcome.result != "passed":
+            return relevance
+        return (
+            Relevance(Priority.OTHER) if has_same_sources(self._root, node_id, outcome.commit) else relevance
+        )
 
     def pytest_collection_finish(self) -> None:
         self._end_s = time.monotonic() + self._budget_s
@@ -103,7 +114,7 @@ class Budget:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
-        if self._change.find_relevance(item.nodeid).priority == Priority.REQUIRED:
+        if item.nodeid in self._required:
             return
         if item.nodeid not in self._chosen or time.monotonic() > self._end_s:
             pytest.skip(LEFT_OUT)

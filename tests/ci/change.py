@@ -123,3 +123,13 @@ def read_change(root: Path) -> Change:
         elif function := re.match(r"\+def (test_\w+)", line):
             new_tests.add(f"{path}::{function[1]}")
     return Change(base, frozenset(paths), frozenset(new_tests), read_importers(root))
+
+
+def has_same_sources(root: Path, node_id: str, commit: str) -> bool:
+    """Returns whether a required test and its sources are as in ``commit``; False for an unknown commit."""
+    paths = [node_id.partition("::")[0]]
+    for test, sources in REQUIRED.items():
+        if node_id.startswith(test):
+            paths += [f"{source}*" for source in sources]
+    command = ["git", "diff", "--quiet", commit, "--", *paths]
+    return subprocess.run(command, cwd=root, stderr=subprocess.DEVNULL, check=False).returncode == 0

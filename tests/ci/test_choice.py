@@ -1,6 +1,7 @@
 """Which tests a change, a budget and a seed choose."""
 
 import re
+import subprocess
 from datetime import timedelta
 from pathlib import Path
 
@@ -8,7 +9,7 @@ import pytest
 
 from ci import budget, change, durations, gate, outcomes, smoke
 from ci.budget import choose
-from ci.change import Change, Priority, Relevance
+from ci.change import Change, Priority, Relevance, has_same_sources
 from ci.durations import Duration
 from ci.sampling import draw_turns
 
@@ -142,3 +143,16 @@ def test_an_unmeasured_test_is_estimated_by_its_nearest_slow_neighbours(function
 
 def test_the_stored_durations_give_an_estimate():
     assert durations.estimate("tests/new/x.py::f", durations.read(ROOT / durations.STORED)).cpu_s > 0
+
+
+def test_a_pass_of_a_required_test_holds_until_its_sources_change(tmp_path):
+    source = tmp_path / "csrc" / "cpu" / "decode.h"
+    source.parent.mkdir(parents=True)
+    source.write_text("old")
+    for words in ("init", "add .", "-c user.name=a -c user.email=a@example.org commit -m first"):
+        subprocess.run(["git", *words.split()], cwd=tmp_path, check=True, capture_output=True)
+    test = "tests/codecs/test_bits.py::test_all"
+    assert has_same_sources(tmp_path, test, "HEAD")
+    assert not has_same_sources(tmp_path, test, "HEAD-dirty")
+    source.write_text("new")
+    assert not has_same_sources(tmp_path, test, "HEAD")
