@@ -77,6 +77,15 @@ class _AcceleratorAttachment(SynchronousAttachment):
         self.patches.after(accelerator, "prepare", self._join_when_prepared)
         if ranks.world is None:
             return
+        if (
+            ranks.world.rank() > 0
+            and self._settings.connect_ranks is None
+            and accelerator.is_local_main_process
+        ):
+            report.say(
+                f"dist.get_rank() is {ranks.world.rank()} here, as under DDP. To save at each machine, test "
+                "accelerator.is_local_main_process, or pass connect_ranks=False to dance.attach"
+            )
         ranks.connect(self.patches)
         self.patches.set(
             accelerator, "on_main_process", accelerator.on_local_main_process
