@@ -8,6 +8,7 @@ from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType
 
 from dance.distributed import trainer_group
+from dance.distributed.members import find_world
 from dance.distributed.torch_internals import Store, get_store
 from dance.integrations.patching import warn
 
@@ -29,7 +30,8 @@ def leave_default_group(accelerator: Accelerator, index: int = 0) -> None:
         )
     if dist.is_initialized() and dist.get_world_size() > 1:
         _STORES.append(get_store())
-        dist.barrier()
+        if find_world() is None:  # that group has no connections, and its machines may be absent
+            dist.barrier()
         dist.destroy_process_group()
     # Without a default group, the group of the nodes would become it, and only its rank 0 would save.
     if not dist.is_initialized():
