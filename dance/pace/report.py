@@ -12,9 +12,9 @@ from dance.base.say import say
 from dance.distributed.meters import GroupLink
 from dance.pace.clock import StepClock, Times
 
-# A lone machine can also take more steps with a smaller batch. Below this progress, two machines gained at
-# most a tenth over that in `benchmarks.lowrank.wall_time`, and mostly lost (`benchmarks.lowrank.verdicts`).
-MIN_PAYING_PROGRESS = 1.2
+# A lone machine can also take more steps with a smaller batch: in `benchmarks.lowrank.wall_time`, twice the
+# batch needs 1.3 times the examples. `benchmarks.lowrank.verdicts` compares this rule with the races.
+MIN_PAYING_PROGRESS = 1.3
 _SMALL_BATCH_GAIN = 2.0  # of a lone rank in `benchmarks.lowrank.fixed_batch`
 
 _LOG = logging.getLogger("dance.pace")
@@ -177,7 +177,7 @@ def _judge_progress(times: Times, team: Team) -> Iterator[str]:
     progress = _estimate_progress(times, team)
     if times.lost_steps:
         yield (
-            f"After the price of compression and lateness, they make about {progress:.2f} times its progress "
+            f"After the price of compression and lateness, they make up to {progress:.2f} times its progress "
             "at the same global batch"
         )
     if progress < 1.0:

@@ -141,7 +141,7 @@ def test_fewer_bits_and_lateness_lower_the_worth_of_a_step(floor_bits):
 def test_the_verdict_follows_the_progress_and_not_the_examples(lost_steps, progress, verdict):
     line = format_pace(Times(10, 3.0, 1.0, lost_steps), TEAM, None)
     assert "1.50 times as many examples" in line
-    assert line.endswith(f"about {progress} times its progress at the same global batch{verdict}")
+    assert line.endswith(f"up to {progress} times its progress at the same global batch{verdict}")
 
 
 def test_the_clock_divides_steps_and_leaves_out_a_pause(monkeypatch):
