@@ -27,7 +27,7 @@ class _Call:
 STEP = {
     "between steps": _Call(team.Team, "meet", "before"),
     "before the round": _Call(LiveRound, "_all_reduce", "before"),
-    "within the round": _Call(Sender, "send", "within"),  # only the first peer has its message
+    "within the round": _Call(Sender, "send", "within"),  # only the lowest peer has its message
     "after the round": _Call(LiveRound, "_all_reduce", "after"),
     "before the update": _Call(Lockstep, "_prepare_step", "after"),
 }
@@ -79,6 +79,7 @@ def set_trap(phase: str, is_due: Callable[[], bool], strike: Callable[[], None])
         nonlocal num_single_sends
         num_single_sends = 0 if len(targets) > 1 else num_single_sends + 1
         if (len(targets) > 1 or num_single_sends > _MAX_SINGLE_SENDS) and is_due():
+            targets = sorted(targets)
             original(sender, message, targets[:1], *args, **kwargs)
             strike()
             targets = targets[1:]
