@@ -78,7 +78,7 @@ def make_calls(rank, folder):
     at_root, scattered = [None] * 3 if rank == 1 else None, [None]
     dist.gather_object("x" * rank, at_root, 1)
     dist.scatter_object_list(scattered, ["a", "bb", "ccc"], 2)
-    pair = dist.new_group([1, 2], backend="gloo")
+    pair = dist.new_group([1, 2], backend="gloo" if torch.__version__ >= "2.13" else None)
     Path(f"{folder}{rank}").touch()
     dist.barrier()
     return [

@@ -18,7 +18,8 @@ from dance.distributed.members.board import Board
 from dance.distributed.members.operations import Operations, is_called_by
 
 _PACKAGE = "torch.distributed.checkpoint"
-_SAVE, _LOAD = "_save_state_dict", "_load_state_dict"
+_SAVE = "_save_state_dict"
+_LOADS = ("_load_state_dict", "_all_gather_keys")  # torch 2.6 compares the keys before it loads
 
 
 class CheckpointRanks:
@@ -37,7 +38,7 @@ class CheckpointRanks:
         arguments = frame.f_locals
         if arguments.get("no_dist") or arguments.get("process_group") not in (None, dist.group.WORLD):
             return None
-        if frame.f_code.co_name == _LOAD or threading.current_thread() is not threading.main_thread():
+        if frame.f_code.co_name in _LOADS or threading.current_thread() is not threading.main_thread():
             return self._alone
         if is_called_by(f"{_PACKAGE}.utils.__init__"):  # a save first asks for its rank there
             place = str(getattr(arguments.get("storage_writer"), "checkpoint_id", ""))
@@ -55,6 +56,6 @@ class CheckpointRanks:
 
 def _find_frame() -> FrameType | None:
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if frame.f_code.co_name in (_SAVE, _LOAD) and frame.f_globals.get("__package__") == _PACKAGE:
+        if frame.f_code.co_name in (_SAVE, *_LOADS) and frame.f_globals.get("__package__") == _PACKAGE:
             return frame
     return None
