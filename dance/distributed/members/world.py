@@ -18,7 +18,7 @@ from dance.distributed.members.board import Board
 from dance.distributed.members.checkpointing import CheckpointRanks
 from dance.distributed.members.objects import offer_own_objects
 from dance.distributed.members.operations import Operations, fill, is_called_by
-from dance.distributed.torch_internals import Store, work_of_future
+from dance.distributed.torch_internals import Store, is_registered, work_of_future
 
 _BACKEND = "dance"
 _DELEGATES_GROUPS = TorchVersion(torch.__version__) >= "2.13"  # torch then calls `World.new_group`
@@ -73,7 +73,8 @@ class World(dist.ProcessGroup):
                 "members: async_save makes collective calls in another thread, which cannot follow the "
                 "machines that come and go; call torch.distributed.checkpoint.save"
             )
-        return [torch.device("cpu")]
+        # While torch 2.16 builds a group that has devices, it looks for their native backends.
+        return [torch.device("cpu")] if is_registered(self) else []
 
     def getBackendName(self) -> str:  # noqa: N802
         return _BACKEND
