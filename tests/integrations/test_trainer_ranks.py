@@ -127,17 +127,24 @@ def make_trainer(under_ddp, callback, max_steps=-1, connect_ranks=None, **option
     return trainer
 
 
+def ask_trainer(trainer, rank):
+    from accelerate.utils import gather_object
+
+    ranks = [trainer.args.world_size, trainer.args.process_index, trainer.accelerator.num_processes]
+    return ranks, gather_object([rank]), make_calls(trainer.accelerator, rank)
+
+
 def count_in_epochs(rank, under_ddp, **options):
     from transformers import TrainerCallback
 
     class Calls(TrainerCallback):
         def on_log(self, *_, logs, **_objects):
-            results.append((logs.get("learning_rate"), make_calls(trainer.accelerator, rank)))
+            results.append((logs.get("learning_rate"), ask_trainer(trainer, rank)))
 
     results = []
     options |= {"num_train_epochs": 1.5, "gradient_accumulation_steps": 2, "lr_scheduler_type": "linear"}
     trainer = make_trainer(under_ddp, Calls(), **options)
-    return trainer.train().global_step, results, make_calls(trainer.accelerator, rank)
+    return ask_trainer(trainer, rank), trainer.train().global_step, results, ask_trainer(trainer, rank)
 
 
 @pytest.mark.parametrize("drops_last", [False, True])
@@ -160,6 +167,7 @@ def load_best_model(rank):
     trainer = make_trainer(False, Scores(), num_train_epochs=1, load_best_model_at_end=True, **options)
     trainer.train()
     assert weights(trainer.model) == history[1] != history[2]
+    assert trainer.is_world_process_zero() == trainer.args.should_save == (rank != 1)
     trainer.save_model(f"final{rank}")
     return Path(f"final{rank}/model.safetensors").exists()
 

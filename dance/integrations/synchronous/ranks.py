@@ -67,6 +67,7 @@ class Ranks:
             raise ValueError("attach: connect_ranks=True needs members from dance.Members.per_machine()")
         self.launched = View.read()
         self.is_local = False
+        self._single = View(process_index=index)
         self._accelerator = accelerator
         if self.world is None:
             leave_default_group(accelerator, index)
@@ -96,6 +97,16 @@ class Ranks:
         """Makes a method of ``owner`` work without the other ranks."""
         patches.wrap(owner, name, partial(self._call, True))
 
+    def show(self, patches: PatchSet, owner: object, name: str) -> None:
+        """Lets the script, and whatever a method of ``owner`` calls, see and reach the launcher's ranks."""
+        self.connected.apply()
+        patches.on_undo(self._single.apply)
+        patches.wrap(owner, name, partial(self._call, False))
+
+    def hide(self, patches: PatchSet, owner: object, name: str) -> None:
+        """Makes a method of ``owner`` see a single process, also after `show`."""
+        patches.wrap(owner, name, self._call_alone)
+
     def keep_saving(self) -> None:
         """Lets ``save_pretrained`` write at each machine, and not only at rank 0."""
         modeling = sys.modules.get("transformers.modeling_utils")
@@ -113,6 +124,10 @@ class Ranks:
                 return original(*args, **kwargs)
         finally:
             self.is_local = was_local
+
+    def _call_alone(self, original: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+        with self._single.applied():
+            return original(*args, **kwargs)
 
     def _gather(self, original: Callable[[object], object], values: object) -> object:
         assert self.world is not None
@@ -139,7 +154,10 @@ def keep_single_process(arguments_type: type) -> None:
         if world is None or not world.serves_trainer:
             return
         View(process_index=PartialState().local_process_index).apply()
-        report.say("a further Trainer is a single process: it reads all examples, and averages no gradients")
+        report.say(
+            "a further Trainer is a single process: it reads all examples, and averages no gradients. "
+            "From here on args.world_size is 1, so ask torch.distributed for ranks"
+        )
 
     FOR_PROCESS.after(arguments_type, "__post_init__", restore_view)
 

@@ -37,6 +37,18 @@ _REQUIRED_ATTRIBUTES = (
     "get_resumed_dataloader",
     "set_initial_training_values",
 )
+# They would wrap the model in DDP, divide the data among all ranks, or save only at rank 0.
+_SINGLE_PROCESS_METHODS = (
+    "train",
+    "evaluate",
+    "predict",
+    "get_train_dataloader",
+    "get_eval_dataloader",
+    "get_test_dataloader",
+    "save_model",
+    "_save_checkpoint",
+    "is_world_process_zero",
+)
 _Batches = tuple[list[Any], Any]  # and the number of their tokens, if the loss is divided by it
 
 
@@ -92,7 +104,8 @@ class _TrainerAttachment(SynchronousAttachment):
         self._shared_folder = Path(args.output_dir)
         node_folder = checkpoints.get_node_folder(args.output_dir, options.members.node)
         self.patches.set(args, "output_dir", str(node_folder))
-        self.patches.insert(trainer.callback_handler, "callbacks", 0, _Callback(self._start, self._end_step))
+        self._callback = _Callback(self._start, self._end_step)
+        self.patches.insert(trainer.callback_handler, "callbacks", 0, self._callback)
         self.patches.after(trainer.callback_handler, "on_step_end", self._skip_own_weights)
         self.patches.wrap(trainer, "train", self._train)
         self.patches.wrap(trainer, "set_initial_training_values", self._plan_steps)
@@ -113,12 +126,17 @@ class _TrainerAttachment(SynchronousAttachment):
         self.patches.wrap(trainer.accelerator, "wait_for_everyone", self._wait_for_everyone)
         for name in ("training_step", "evaluation_loop", "_track_num_input_tokens"):
             self._ranks.keep_local(self.patches, trainer, name)
+        self._ranks.show(self.patches, trainer.callback_handler, "call_event")
+        self._ranks.hide(self.patches, self._callback, "on_train_begin")
+        for name in _SINGLE_PROCESS_METHODS:
+            self._ranks.hide(self.patches, trainer, name)
+        self.patches.set(trainer.args, "save_on_each_node", True)  # for scripts that test `args.should_save`
         if self._settings.members.machine.is_delegate:
             report.say(
                 "each rank's Trainer evaluates all examples, and each machine saves. Within its training "
                 "step and its evaluation, only torch.distributed reaches other ranks, not "
-                "trainer.accelerator. args.world_size and num_processes are 1, so divide a sum over the "
-                "ranks by dist.get_world_size()"
+                "trainer.accelerator. There args.world_size and num_processes are 1, so divide a sum over "
+                "the ranks by dist.get_world_size()"
             )
         if trainer.args.load_best_model_at_end:
             self.patches.before(trainer, "_finalize_training", self._forget_others_checkpoint)
