@@ -40,6 +40,11 @@ def _all_reduce(rank: int) -> Call:
     return partial(dd.all_reduce, torch.zeros(NUMEL), codec="fp16")
 
 
+def _repeated_pair_sum(rank: int) -> Call:
+    """The victim dies in about the eighth call, which takes the path of `PairSum`."""
+    return partial(dd.all_reduce, torch.zeros(PART_NBYTES // 15), codec="fp16")
+
+
 def _two_levels(rank: int) -> Call:
     output = torch.zeros(NUMEL)
     return partial(
@@ -87,7 +92,8 @@ def _call_until_failure(rank: int, store: str, make_call: Callable[[int], Call],
 
 
 @pytest.mark.parametrize(
-    ("make_call", "world"), [(_all_reduce, 3), (_two_levels, 4), (_exchange, 3), (_intercepted_send, 2)]
+    ("make_call", "world"),
+    [(_all_reduce, 3), (_repeated_pair_sum, 2), (_two_levels, 4), (_exchange, 3), (_intercepted_send, 2)],
 )
 def test_all_survivors_fail(make_call: Callable[[int], Call], world: int, tmp_path: Path) -> None:
     context = forkserver()

@@ -142,6 +142,46 @@ def test_a_synchronous_run_survives_a_site_that_then_catches_up(sites: Sites) ->
     sites.kill("hub")
 
 
+_PER_MACHINE = """
+import pathlib, torch, dance
+import torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+
+def gather(value):
+    values = [None] * dist.get_world_size()
+    dist.all_gather_object(values, value)
+    dist.barrier()
+    return values
+
+members = dance.Members.per_machine(timeout_s=20.0)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+run = dance.attach(model, optimizer, members=members)
+data = torch.arange(6.0)[:, None]
+loader = DataLoader(data, sampler=DistributedSampler(data, shuffle=False))
+results = [gather(dist.get_rank())]
+for epoch in run.epochs(0, 1):
+    for index, batch in run.enumerate(loader):
+        model(batch).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        results.append(gather(int(batch)))
+results.append(len(set(gather(model.weight.item()))))
+pathlib.Path(f"{dist.get_rank()}.json").write_text(str(results))
+"""
+
+
+def test_gathers_and_barriers_reach_all_ranks_of_all_machines(sites: Sites) -> None:
+    """The second site is node 2, since a site has the number of its first rank."""
+    Path("program.py").write_text(_PER_MACHINE)
+    main(["invite", sites.address, "a", "--ranks", "hub=2"])
+    for name in ("a", "hub"):
+        sites.start(name, "join", f"{name}.invitation", "program.py")
+    assert sites.codes("a", "hub") == [0, 0], logs()
+    for rank in range(3):
+        assert json.loads(Path(f"{rank}.json").read_text()) == [[0, 1, 2], [0, 1, 2], [3, 4, 5], 1]
+
+
 def test_a_hub_without_torch_ends_with_an_error(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
     main(["invite", sites.address, "a"])
     Path("torch.py").write_text("raise ImportError('no torch here')")
