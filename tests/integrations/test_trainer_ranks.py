@@ -197,10 +197,33 @@ def test_further_arguments_leave_each_trainer_a_single_process():
     assert direct(run_machines, predict_with_further_trainer, (1, 1), {}) == [True, True]
 
 
+def evaluate_in_other_ways(rank):
+    from transformers import Trainer, TrainerCallback
+
+    trainer = make_trainer(False, TrainerCallback(), max_steps=1, connect_ranks=True)
+    trainer.train()
+    expected_loss = trainer.evaluate()["eval_loss"]
+    output = trainer.evaluation_loop(trainer.get_eval_dataloader(), "evaluation")
+    assert output.metrics["eval_loss"] == pytest.approx(expected_loss)
+    shard = trainer.accelerator.prepare(DataLoader(range(7), 2))
+    assert evaluate(trainer.accelerator, shard) == list(range(7))
+    further = Trainer(trainer.model, trainer.args)
+    if rank == 0:
+        assert further.predict(trainer.train_dataset).label_ids[:, 0].tolist() == list(range(17))
+    assert trainer.args.world_size == 2
+
+
+def test_an_evaluation_loop_and_a_trainer_with_the_same_arguments_are_single_processes():
+    direct(run_machines, evaluate_in_other_ways, (1, 1), {})
+
+
 def sum_after_steps(rank, connect_ranks):
     from transformers import TrainerCallback
 
-    make_trainer(False, TrainerCallback(), max_steps=2, connect_ranks=connect_ranks).train()
+    trainer = make_trainer(False, TrainerCallback(), max_steps=2, connect_ranks=connect_ranks)
+    trainer.save_state()  # no checkpoint has made the folder of this node
+    assert Path(trainer.args.output_dir, "trainer_state.json").exists()
+    trainer.train()
     total = torch.tensor(rank + 1)
     dist.all_reduce(total)
     return [dist.get_rank(), total.item()]

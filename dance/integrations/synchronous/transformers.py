@@ -37,11 +37,12 @@ _REQUIRED_ATTRIBUTES = (
     "get_resumed_dataloader",
     "set_initial_training_values",
 )
-# They would wrap the model in DDP, divide the data among all ranks, or save only at rank 0.
+# They would wrap the model in DDP, divide the data or scale the loss by the ranks, or save only at rank 0.
 _SINGLE_PROCESS_METHODS = (
     "train",
     "evaluate",
     "predict",
+    "evaluation_loop",
     "get_train_dataloader",
     "get_eval_dataloader",
     "get_test_dataloader",
@@ -104,6 +105,8 @@ class _TrainerAttachment(SynchronousAttachment):
         self._shared_folder = Path(args.output_dir)
         node_folder = checkpoints.get_node_folder(args.output_dir, options.members.node)
         self.patches.set(args, "output_dir", str(node_folder))
+        for name in ("save_state", "save_metrics"):  # they expect the folder, also before any checkpoint
+            self.patches.before(trainer, name, self._make_folder)
         self._callback = _Callback(self._start, self._end_step)
         self.patches.insert(trainer.callback_handler, "callbacks", 0, self._callback)
         self.patches.after(trainer.callback_handler, "on_step_end", self._skip_own_weights)
@@ -130,6 +133,7 @@ class _TrainerAttachment(SynchronousAttachment):
         self._ranks.hide(self.patches, self._callback, "on_train_begin")
         for name in _SINGLE_PROCESS_METHODS:
             self._ranks.hide(self.patches, trainer, name)
+            self._ranks.hide(self.patches, Trainer, name)  # a further Trainer may share the arguments
         self.patches.set(trainer.args, "save_on_each_node", True)  # for scripts that test `args.should_save`
         if self._settings.members.machine.is_delegate:
             report.say(
@@ -281,6 +285,10 @@ class _TrainerAttachment(SynchronousAttachment):
         original(logs, *args, **kwargs)
 
     # ------------------------------------------------------------------------------------------- checkpoints
+
+    def _make_folder(self) -> None:
+        if self._trainer.is_world_process_zero():
+            Path(self._trainer.args.output_dir).mkdir(parents=True, exist_ok=True)
 
     def _find_checkpoint(self) -> str | None:
         """Returns the latest complete checkpoint of any node that this one can see; of several, its own."""
