@@ -42,13 +42,15 @@ class Config:
     """What is measured."""
 
     links: tuple[float, ...] = (0.07, 0.3, 1.0)
-    """The lone steps that a message takes at the floor. DDP and the paper's DiLoCo race only on the first."""
+    """The lone steps that a message takes at the floor. The paper's DiLoCo races only on the first."""
     seeds: tuple[int, ...] = (1, 2, 3)
     """Of one rank, dance.attach, local SGD, and the best rival on the first link. Others take the first."""
     round_trip_s: float = 0.01
     """Of the links."""
     seconds: float = 24.0
     """The length of each run of two ranks."""
+    report_only: bool = False
+    """Race only dance.attach and one rank, to check the report; pass --out too."""
     resume: bool = False
     """Keep the runs that the results file has, and add the others."""
     out: Path = RESULTS / "lowrank_fixed_batch.json"
@@ -91,7 +93,14 @@ class _Race:
             self._run_pairs(first_link, seed, self._find_best_rival(first_link, first_seed))
         self._run_pairs(UNLIMITED, first_seed, methods.ATTACH)
         for link in other_links:
-            self._run_pairs(link, first_seed, methods.POWERSGD, methods.TUNED_DILOCO)
+            self._run_pairs(link, first_seed, methods.POWERSGD, methods.TUNED_DILOCO, methods.DDP)
+
+    def run_without_rivals(self) -> None:
+        for seed in self._config.seeds:
+            self._time_cores(seed)
+            self._run_alone(seed)
+            for link in self._config.links:
+                self._run_pairs(link, seed, methods.ATTACH)
 
     def _find_best_rival(self, link: float, seed: int) -> str:
         rivals = [run for run in self._results.of(link=link, seed=seed) if run["method"] != methods.ATTACH]
@@ -146,7 +155,11 @@ def main() -> int:
     earlier = load(config.out) if config.resume else None
     with findings(MODULE, config.out) as results:
         results.records = [] if earlier is None else earlier.records
-        _Race(config, results).run()
+        race = _Race(config, results)
+        if config.report_only:
+            race.run_without_rivals()
+        else:
+            race.run()
     if earlier is not None:
         results.seconds += earlier.seconds
         save(results, config.out)

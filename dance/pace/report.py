@@ -16,6 +16,9 @@ from dance.pace.clock import StepClock, Times
 # batch needs 1.3 times the examples. `benchmarks.lowrank.verdicts` compares this rule with the races.
 MIN_PAYING_PROGRESS = 1.3
 _SMALL_BATCH_GAIN = 2.0  # of a lone rank in `benchmarks.lowrank.fixed_batch`
+# Of the time that counts as computing, what a lone machine would spend on each member's batch. The rest is
+# the update, DDP's copies, and the threads that send during the backward pass (benchmarks/lowrank/README.md).
+GRADIENT_SHARE = 0.9
 
 _LOG = logging.getLogger("dance.pace")
 _SETTLED_STEPS = 12  # DDP has regrouped its buckets, and the setting has followed the link
@@ -144,7 +147,10 @@ def _compute_speedup(times: Times, team: Team) -> float:
 
 def _estimate_progress(times: Times, team: Team) -> float:
     """Returns the speed to a loss, relative to one member that accumulates the batches of all."""
-    return _compute_speedup(times, team) * (1.0 - times.lost_steps / max(times.steps, 1))
+    if not times.steps:
+        return 1.0
+    worth = 1.0 - times.lost_steps / times.steps
+    return GRADIENT_SHARE * worth * _compute_speedup(times, team)
 
 
 def format_pace(times: Times, team: Team, reading: Reading | None, *, is_late: bool = False) -> str:

@@ -188,7 +188,9 @@ def test_a_machine_is_lost_and_returns_as_a_whole(case):
     results, examples, said = direct(lose_and_return, sizes, victim, options)
     check_equal(results)
     if "codec" not in options:
-        assert results[0]["stats"]["progress"] == pytest.approx(0.8 / 1.21 * results[0]["stats"]["speedup"])
+        assert results[0]["stats"]["progress"] == pytest.approx(
+            0.9 * 0.8 / 1.21 * results[0]["stats"]["speedup"]
+        )
     # A rank that is struck within its round has trained on a batch that it has not noted.
     if "phase" not in options:
         check_examples(examples, most_repeats=6)

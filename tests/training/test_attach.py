@@ -108,7 +108,7 @@ def measure_worths(rank, world, is_sharded):
             optimizer = torch.optim.AdamW(model.parameters())
         state = dance.attach(model, optimizer, codec=codec)
         train(model, optimizer, 4)
-        worths.append(state.stats()["progress"] / state.stats()["speedup"])
+        worths.append(state.stats()["progress"] / state.stats()["speedup"] / 0.9)
         state.close()
     return worths
 
@@ -133,9 +133,9 @@ def test_fewer_bits_and_lateness_lower_the_worth_of_a_step(floor_bits):
 @pytest.mark.parametrize(
     ("lost_steps", "progress", "verdict"),
     [
-        (1, "1.35", ". With a smaller one, this machine alone may still be faster"),
-        (3, "1.05", ". This machine alone is probably faster, with a smaller global batch"),
-        (5, "0.75", ". This machine alone is probably faster"),
+        (0.2, "1.32", ". With a smaller one, this machine alone may still be faster"),
+        (2, "1.08", ". This machine alone is probably faster, with a smaller global batch"),
+        (4, "0.81", ". This machine alone is probably faster"),
     ],
 )
 def test_the_verdict_follows_the_progress_and_not_the_examples(lost_steps, progress, verdict):
@@ -174,7 +174,7 @@ def test_steps_without_the_other_machine_do_not_count_as_its_gain(monkeypatch, c
         now_s[0] += 3
         pace.begin_step()
     pace.end()
-    assert pace.stats() == {"compute_s": 7 * 3, "wait_s": 4, "speedup": 2 * 3 / (3 + 1), "progress": 0.75}
+    assert pace.stats() == {"compute_s": 7 * 3, "wait_s": 4, "speedup": 2 * 3 / (3 + 1), "progress": 0.675}
     assert re.search("in the last 2 steps, .* 1.50 times", capsys.readouterr().err)
 
 
