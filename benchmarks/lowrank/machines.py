@@ -6,6 +6,7 @@ Two machines train the task "scratch" of `benchmarks.lowrank.wall_time` under `d
 With kills, the second gets SIGKILL every minute and starts again 5 s later. A pause is what a step at the
 first takes beyond three times the median; under DiLoCo that includes the rounds. In the runs with unequal
 speeds the second sleeps for twice the time that it computes, and the first may follow the report's advice.
+torchft 0.2 imports with opentelemetry-sdk 1.39, but not with the latest one.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, field, replace
+from datetime import timedelta
 from functools import partial
 from itertools import count, pairwise
 from pathlib import Path
@@ -42,6 +44,7 @@ _FIRST_KILL_S = 20.0
 _KILL_EVERY_S = 60.0
 _RESTART_S = 5.0
 _DILOCO_EVERY = 70  # as in the race
+_DILOCO_TIMEOUT = timedelta(seconds=6)  # a round takes 3.6 s; only this ends one that a kill has interrupted
 _TIMED_STEPS = 12
 
 
@@ -139,7 +142,9 @@ def _train_ours(task: FromScratch, trial: Trial, rank: int, clock: training.Shar
 
 def _train_torchft(task: FromScratch, trial: Trial, rank: int, clock: training.SharedClock) -> Result:
     learner = _Learner(task, trial, rank)
-    method = methods.set_up_diloco(learner.model, learner.optimizer, _DILOCO_EVERY, rank=rank, min_ranks=1)
+    method = methods.set_up_diloco(
+        learner.model, learner.optimizer, _DILOCO_EVERY, rank=rank, min_ranks=1, timeout=_DILOCO_TIMEOUT
+    )
     for step in count():
         progress = clock.measure_s() / trial.seconds
         if progress >= 1.0:

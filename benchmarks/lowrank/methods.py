@@ -6,6 +6,7 @@ import os
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 from unittest import mock
 
@@ -112,7 +113,13 @@ def _set_up_powersgd(model: torch.nn.Module, rank: int) -> Method:
 
 
 def set_up_diloco(
-    model: torch.nn.Module, optimizer: torch.optim.Optimizer, every: int, *, rank: int, min_ranks: int
+    model: torch.nn.Module,
+    optimizer: torch.optim.Optimizer,
+    every: int,
+    *,
+    rank: int,
+    min_ranks: int,
+    timeout: timedelta = dist.default_pg_timeout,
 ) -> Method:
     """Rank 0 hosts the lighthouse. torchft listens on all interfaces, so this runs only in a testbed."""
     from torchft import Manager, ProcessGroupGloo
@@ -127,7 +134,7 @@ def set_up_diloco(
     if dist.is_initialized():
         dist.barrier()
     manager = Manager(
-        ProcessGroupGloo(timeout=dist.default_pg_timeout),
+        ProcessGroupGloo(timeout=timeout),
         load_state_dict=lambda state: model.load_state_dict(state),
         state_dict=lambda: model.state_dict(),
         min_replica_size=min_ranks,
