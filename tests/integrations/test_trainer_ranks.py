@@ -205,6 +205,9 @@ def evaluate_in_other_ways(rank):
     expected_loss = trainer.evaluate()["eval_loss"]
     output = trainer.evaluation_loop(trainer.get_eval_dataloader(), "evaluation")
     assert output.metrics["eval_loss"] == pytest.approx(expected_loss)
+    for loader in (trainer.get_eval_dataloader, trainer.get_test_dataloader):
+        labels = (batch["labels"][:, 0] for batch in loader(trainer.train_dataset))
+        assert evaluate(trainer.accelerator, labels) == list(range(17))
     shard = trainer.accelerator.prepare(DataLoader(range(7), 2))
     assert evaluate(trainer.accelerator, shard) == list(range(7))
     further = Trainer(trainer.model, trainer.args)

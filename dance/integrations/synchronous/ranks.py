@@ -7,11 +7,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from typing import NamedTuple
+from weakref import WeakSet
 
 import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState, PartialState, is_initialized
 from accelerate.utils import DistributedType, operations
+from torch.utils.data import DataLoader
 
 from dance.base.patching import FOR_PROCESS, PatchSet
 from dance.distributed.members import World, find_world
@@ -106,6 +108,22 @@ class Ranks:
     def hide(self, patches: PatchSet, owner: object, name: str) -> None:
         """Makes a method of ``owner`` see a single process, also after `show`."""
         patches.wrap(owner, name, self._call_alone)
+
+    def count_once(self, patches: PatchSet, owner: object, name: str) -> None:
+        """Keeps ``gather_for_metrics`` local within the whole loaders that a method of ``owner`` returns."""
+        loaders: WeakSet[object] = WeakSet()
+
+        @patches.around(owner, name)
+        def note_loader(original: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+            loader = original(*args, **kwargs)
+            if isinstance(loader, DataLoader):
+                loaders.add(loader)
+            return loader
+
+        @patches.around(self._accelerator, "gather_for_metrics")
+        def gather(original: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+            is_whole = self._accelerator.gradient_state.active_dataloader in loaders
+            return self._call(self.is_local or is_whole, original, *args, **kwargs)
 
     def keep_saving(self) -> None:
         """Lets ``save_pretrained`` write at each machine, and not only at rank 0."""

@@ -134,6 +134,8 @@ class _TrainerAttachment(SynchronousAttachment):
         for name in _SINGLE_PROCESS_METHODS:
             self._ranks.hide(self.patches, trainer, name)
             self._ranks.hide(self.patches, Trainer, name)  # a further Trainer may share the arguments
+        for name in ("get_eval_dataloader", "get_test_dataloader"):
+            self._ranks.count_once(self.patches, trainer, name)
         self.patches.set(trainer.args, "save_on_each_node", True)  # for scripts that test `args.should_save`
         if self._settings.members.machine.is_delegate:
             report.say(
