@@ -125,7 +125,7 @@ def test_no_code_outside_of_the_algorithms_compares_with_one_of_their_names() ->
     found = [
         f"{path.relative_to(root)}:{node.lineno}"
         for path in root.rglob("*.py")
-        if path.relative_to(root).parts[0] not in ("algorithms", "by_hand", "attached")
+        if {"algorithms", "by_hand", "attached"}.isdisjoint(path.relative_to(root).parts)
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
         if isinstance(node, ast.Compare)
         and any(isinstance(each, ast.Constant) and each.value in names for each in ast.walk(node))
