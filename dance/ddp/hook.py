@@ -9,6 +9,7 @@ first step of a resumed run follows it.
 # No `from __future__ import annotations`: DDP compares the annotations of a hook with these types.
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -167,16 +168,19 @@ def compress_hook(state: CompressionState, bucket: GradBucket) -> Future[torch.T
     parameters = bucket.parameters()
     description = _describe_bucket(state, bucket, parameters)
     device = parameters[0].device
-    _, group_state = get_group_and_state(state.group)
-    use_stream = group_state.use_side_stream  # on a GPU, the backward pass does not wait for the hook's work
     stall = begin_stall(state, device, is_first=bucket.index() == 0)
-    if uses_low_rank(state):
+    is_low_rank = uses_low_rank(state)
+    if is_low_rank:
         announce_bucket(state, bucket.buffer(), is_first=bucket.index() == 0)
-        if device.type == "cuda":  # nor does the link wait for the arithmetic of the next message
-            use_stream = state.low_rank.stream.run_after_current
-    with use_stream(device):
+    # On a GPU, the backward pass does not wait for the hook's work.
+    if is_low_rank and device.type == "cuda":  # nor does the link wait for the arithmetic of the next message
+        stream: AbstractContextManager[None] = state.low_rank.stream.run_after_current(device)
+    else:
+        _, group_state = get_group_and_state(state.group)
+        stream = group_state.use_side_stream(device)
+    with stream:
         # The first bucket begins the step. The parameter tells whether gradients are being accumulated.
-        if bucket.index() == 0 and not uses_low_rank(state):
+        if bucket.index() == 0 and not is_low_rank:
             state.low_rank.end_overlap()
         state.begin(parameters[0])
         if description is None:

@@ -74,6 +74,7 @@ class _Round:
 
     mesh: Mesh | None
     outcome: _Outcome | None = None
+    nodes: Sequence[int] = ()
     stats = _STATS
 
     def send(self, message: tuple[str, History]) -> None:
@@ -120,7 +121,7 @@ def make_substitutes() -> dict[str, object]:
     """Returns the substitutes by the names under which the product imports the originals."""
     numbers = itertools.count()
     return {
-        "LiveRound": lambda number, group, name, is_recorded: _Round(group.message_group),
+        "LiveRound": lambda number, group, name, is_recorded: _Round(group.message_group, nodes=group.nodes),
         "RecordedRound": lambda number, outcome: _Round(None, outcome),
         "gather_settings": lambda status, gather: gather(status),
         "get_state": lambda mesh: SimpleNamespace(skip_agreements=lambda is_distant: None),

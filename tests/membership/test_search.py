@@ -38,6 +38,11 @@ def test_schedules_that_once_failed_keep_all_invariants() -> None:
     _check_seeds(_ONCE_FAILED)
 
 
+def test_the_synchronous_program_fits_the_product() -> None:
+    """Its stand-ins must follow the product's classes, or the search finds only their faults."""
+    _check_seeds(range(5), "synchronous")
+
+
 def test_a_seed_replays_exactly() -> None:
     traces = [simulate(seed).trace for seed in (1, 2, 1)]
     assert traces[0] == traces[2] != traces[1]
