@@ -27,7 +27,7 @@ def offer_own_objects(values: Tensor) -> None:
     pickles = [_pickle(value) for value in frame.f_locals["object_list"]]
     sizes = frame.f_locals["object_sizes_tensor"]
     if values.dtype == sizes.dtype:
-        values.copy_(torch.tensor([len(data) for data in pickles]))
+        values.copy_(torch.tensor([len(data) for data in pickles], dtype=torch.int64, device="cpu"))
         return
     for part, own_data in zip(values.split_with_sizes(sizes.tolist()), pickles, strict=True):
         data = own_data if len(own_data) <= len(part) else _PICKLED_NONE  # the source may have set the sizes
