@@ -38,6 +38,10 @@ add_library(
   csrc/cpu/targets.cpp
   csrc/header/crc32c.cpp
   csrc/header/header.cpp
+  csrc/images/codec.cpp
+  csrc/images/entropy.cpp
+  csrc/images/huffman.cpp
+  csrc/images/rounding.cpp
   csrc/lowrank/layout.cpp
   csrc/lowrank/threads.cpp
   csrc/lowrank/tiling.cpp
@@ -58,6 +62,7 @@ pybind11_add_module(
   csrc/bindings/bind_calls.cpp
   csrc/bindings/bind_codec.cpp
   csrc/bindings/bind_header.cpp
+  csrc/bindings/bind_images.cpp
   csrc/bindings/bind_info.cpp
   csrc/bindings/bind_lowrank.cpp
   csrc/bindings/bind_messages.cpp

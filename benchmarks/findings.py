@@ -75,6 +75,10 @@ def load(path: Path) -> Findings | None:
     return Findings(**json.loads(path.read_text())) if path.exists() else None
 
 
+def describe_machine() -> str:
+    return "{cpu}, {cpus} CPUs, {cpu_target}, dance {dance}".format(**machine())
+
+
 def machine() -> dict[str, Any]:
     """What figures depend on; nothing that names the machine."""
     import torch

@@ -1,6 +1,7 @@
 // The CUDA backend of a build without nvcc: the same symbols, each saying what is missing.
 #include "base/error.h"
 #include "cuda/backend.h"
+#include "cuda/images.h"
 #include "cuda/lowrank.h"
 #include "cuda/patches.h"
 
@@ -24,6 +25,7 @@ void encode(const EncodeRequest&) { throw_unavailable(); }
 void decode(const DecodeRequest&) { throw_unavailable(); }
 void reduce(const ReduceRequest&) { throw_unavailable(); }
 void mix(void*, const void*, const void*, Dtype, float, uint64_t, Device) { throw_unavailable(); }
+void run_images(images::Pass, const images::Job&, int16_t*, Device) { throw_unavailable(); }
 void run_lowrank(lowrank::TilePass, const lowrank::Message&, Device) { throw_unavailable(); }
 void run_lowrank(lowrank::RowPass, const lowrank::Message&, const lowrank::Stack&, Device) { throw_unavailable(); }
 void encode_patch(const patches::Job&, uint8_t*, ChunkReport*, void*, Device) { throw_unavailable(); }

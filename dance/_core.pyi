@@ -195,13 +195,36 @@ def header_parse(buffer: Readable) -> HeaderFields: ...
 def payload_check(header: Readable, payload: int, payload_nbytes: int) -> None: ...
 def crc32c(buffer: Readable) -> int: ...
 def encode_tensors(
-    jobs: Sequence[tuple[int, tuple[int, int, int], int, bool, Spec, int]],
+    jobs: Sequence[tuple[int, tuple[int, int, int, bool], int, bool, Spec, int]],
 ) -> list[tuple[int, bytes]]:
     """Returns (form, bytes) for each (address, folded shape, form, may have labels, codec, seed)."""
 
-def decode_tensors(jobs: Sequence[tuple[int, tuple[int, int, int], int, bytes]]) -> list[bool]:
+def decode_tensors(jobs: Sequence[tuple[int, tuple[int, int, int, bool], int, memoryview]]) -> list[bool]:
     """Returns whether each (address, folded shape, form, bytes) was decoded; see csrc/messages/columns.h."""
 
+# The fields of `Images` in csrc/images/layout.h, and of `Rounding` in csrc/images/rounding.h.
+_Images: TypeAlias = tuple[int, int, Sequence[int], Sequence[int]]
+_Floats: TypeAlias = Sequence[float]
+_Rounding: TypeAlias = tuple[_Floats, _Floats, _Floats, _Floats, int, bool, bool]
+
+def encode_images(images: _Images, rounding: _Rounding, codes: int, /) -> bytes | None:
+    """Here and below, ``codes`` is the address of int16 codes, or 0; see csrc/images/codec.h."""
+
+def decode_images(data: memoryview, images: _Images, codes: int, /) -> None: ...
+def read_image_rounding(data: memoryview, channels: int, /) -> _Rounding: ...
+def make_image_constants(rounding: _Rounding, channels: int, /) -> bytearray | None: ...
+def count_image_codes(images: _Images, /) -> int: ...
+def run_image_pass(
+    number: int,
+    images: _Images,
+    constants: int,
+    seed: int,
+    is_stochastic: bool,
+    codes: int,
+    device: int,
+    stream: int,
+    /,
+) -> None: ...
 def lossless_digest(jobs: Sequence[Sequence[int]]) -> list[list[int]]: ...
 def lossless_encode(
     jobs: Sequence[Sequence[int]], out: int, capacity: int, digests: bool = True

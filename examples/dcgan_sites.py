@@ -75,6 +75,7 @@ gan.register_for_checkpointing(g_scheduler=g_scheduler, d_scheduler=d_scheduler)
 # gan.epoch is 0 unless the run has resumed. gan.samples repeats short loaders, so all sites take equal steps.
 for epoch in range(gan.epoch, options.epochs):
     for (real, digits), fake in gan.samples(loader, inputs=make_latents):
+        real = gan.match(real)  # rounds it like the samples, which a slow link may then make coarse
         d_optimizer.zero_grad()
         d_losses = softplus(-discriminator(real)) + softplus(discriminator(fake.detach()))
         d_losses.gather(1, digits[:, None]).mean().backward()

@@ -138,11 +138,11 @@ def run_rank(out: Path, epochs: int) -> None:
             network.mbps, network.round_trip_ms = LINKS[phase]
             history.append({**stats, "true_mbps": network.mbps, "true_round_trip_ms": network.round_trip_ms})
             if gan.is_main and stats["steps"] % 50 == 1:
-                # This is the name of the codec in which rank 0 sends generated images to rank 1.
-                codec = stats["links"][1]["codecs"]["image"].partition(":")[0]
+                bits = stats["links"][1]["coding"]["image"]["bits_per_value"]
                 link = f"{network.mbps:g} Mbit/s and {network.round_trip_ms} ms"
                 print(
-                    f"step {stats['steps']}: {link}, lag {stats['lag']}, samples in {codec}", file=sys.stderr
+                    f"step {stats['steps']}: {link}, lag {stats['lag']}, samples at {bits:.1f} bits",
+                    file=sys.stderr,
                 )
 
         d_optimizer.register_step_post_hook(record_step)

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from statistics import mode
+from statistics import median
 from typing import Any
 
 import torch
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure, SubFigure
 from torch.nn.functional import interpolate, pad
-
-import dance
 
 RUNS = {"site-0": "site 0 alone", "site-1": "site 1 alone", "site-2": "site 2 alone", "together": "together"}
 SAMPLES_PER_DIGIT = 80
@@ -46,14 +44,13 @@ def show(out: Path, script: dict[str, Any]) -> None:
     print(f"A digit counts if {PASS_MARK:.0%} of its samples pass. The noise is scaled by {NOISE_SCALE}.")
 
     # A history has `gan.stats()` of each step, and as "true_mbps" the rate of the emulated link. Its "links"
-    # hold, by peer, the estimated rate and the codec of each kind of message.
-    main_history = json.loads((out / "rank-0.json").read_text())
+    # hold, by peer, the estimated rate and the bits of each kind of message.
     site_history = json.loads((out / "rank-1.json").read_text())
-    draw_link(top, main_history, site_history)
+    draw_link(top, site_history)
     figure.savefig(out / "demo.png", dpi=90)
     method = site_history[-1]["method"]
     print(f'The method was "{method["name"]}", which has shared the discriminators by {method["sharing"]}.')
-    print_traffic(main_history, site_history)
+    print_traffic(site_history)
     print(f"No real image has left its site. The picture is {out / 'demo.png'}")
 
 
@@ -101,29 +98,27 @@ def draw_panel(axes: Axes, name: str, samples: torch.Tensor, is_drawn: torch.Ten
             axes.axvspan(digit - 0.5, digit + 0.5, color="firebrick", alpha=0.15, linewidth=0)
 
 
-def print_traffic(main_history: list[dict[str, Any]], site_history: list[dict[str, Any]]) -> None:
+def print_traffic(site_history: list[dict[str, Any]]) -> None:
     for rate in dict.fromkeys(stats["true_mbps"] for stats in site_history):
-        first, *_, last = (stats for stats in site_history if stats["true_mbps"] == rate)
+        phase = [stats for stats in site_history if stats["true_mbps"] == rate]
+        first, *_, last = phase
         nbytes = sum(last[name] - first[name] for name in ("bytes_sent", "bytes_received"))
         nbytes /= last["steps"] - first["steps"]
-        samples = find_usual_codec(main_history, rate, "1", "image")
-        feedback = find_usual_codec(site_history, rate, "0", "feedback")
+        samples = median(list_bits(phase, "image").values())
+        feedback = median(list_bits(phase, "feedback").values())
         print(
             f"At {rate:g} Mbit/s a site sent and received {nbytes / 1e3:.0f} kB per step, "
-            f"mostly samples in {samples} and feedback in {feedback}."
+            f"with samples at {samples:.1f} bits per value and feedback at {feedback:.1f}."
         )
 
 
-def find_usual_codec(history: list[dict[str, Any]], rate: float, peer: str, kind: str) -> str:
-    """Returns the most frequent codec of one ``kind`` of message to ``peer``, while the link had ``rate``."""
-    links = [stats["links"].get(peer, {}) for stats in history if stats["true_mbps"] == rate]
-    codec = mode(link.get("codecs", {}).get(kind, "none") for link in links)
-    return codec.partition(":block")[0]
+def list_bits(site_history: list[dict[str, Any]], kind: str) -> dict[int, float]:
+    """Returns by step the bits per value that one ``kind`` of tensor took between a site and rank 0."""
+    codings = {stats["steps"]: stats["links"]["0"]["coding"] for stats in site_history}
+    return {step: coding[kind]["bits_per_value"] for step, coding in codings.items() if kind in coding}
 
 
-def draw_link(
-    figure: SubFigure, main_history: list[dict[str, Any]], site_history: list[dict[str, Any]]
-) -> None:
+def draw_link(figure: SubFigure, site_history: list[dict[str, Any]]) -> None:
     rates, lags, bits = figure.subplots(3, 1, sharex=True)
     steps = [stats["steps"] for stats in site_history]
     rates.plot(steps, [stats["true_mbps"] for stats in site_history], color="gray", label="true rate")
@@ -140,28 +135,11 @@ def draw_link(
     distant_steps = [step for step, round_trip_ms in zip(steps, round_trips_ms, strict=True) if round_trip_ms]
     lags.axvspan(0, max(distant_steps), color="0.9", label=f"round trip of {max(round_trips_ms)} ms")
     lags.set(ylabel="steps", yticks=range(0, 7, 2))
-    bits.set_prop_cycle(color=["orange", "green", "purple"], linestyle=["-", "--", ":"], linewidth=[3, 2, 2])
-    for label, history, peer, kind in (
-        ("samples", main_history, "1", "image"),
-        ("feedback", site_history, "0", "feedback"),
-        ("discriminator", site_history, "2", "discriminator"),
-    ):
-        draw_codecs(bits, label, history, peer, kind)
+    for label, kind, color in (("samples", "image", "orange"), ("feedback", "feedback", "green")):
+        bits_by_step = list_bits(site_history, kind)
+        bits.plot(list(bits_by_step), list(bits_by_step.values()), color=color, label=label)
     ticks = [1, 2, 4, 8]
     bits.set_yscale("log", base=2)
-    bits.set(xlabel="step", ylabel="bits per element", yticks=ticks, yticklabels=ticks)
+    bits.set(xlabel="step", ylabel="bits per value", yticks=ticks, yticklabels=ticks)
     for axes in (rates, lags, bits):
         axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
-
-
-def draw_codecs(axes: Axes, label: str, history: list[dict[str, Any]], peer: str, kind: str) -> None:
-    """Draws the bits per element of one ``kind`` of message to ``peer``, step by step."""
-    codec_by_step = {}
-    for stats in history:
-        codecs = stats["links"].get(peer, {}).get("codecs", {})
-        if codecs.get(kind):
-            codec_by_step[stats["steps"]] = codecs[kind]
-    steps = list(codec_by_step)
-    numel = 1 << 16
-    bits = [8 * dance.codec(codec).packet_nbytes(numel) / numel for codec in codec_by_step.values()]
-    axes.step(steps, bits, where="post", label=label)

@@ -1,7 +1,6 @@
 // Binds the calls that encode or decode whole messages; dance/_core.pyi describes their arguments.
 #include <pybind11/stl.h>
 
-#include <array>
 #include <cstring>
 #include <tuple>
 #include <vector>
@@ -17,13 +16,14 @@ namespace {
 
 using messages::Form;
 using messages::PairCoder;
-using Shape = std::array<uint64_t, 3>;  // before, count and after of messages::Columns
+using Shape = std::tuple<uint64_t, uint64_t, uint64_t, bool>;  // the fields of messages::Columns after its address
 using EncodeTensorJob = std::tuple<uintptr_t, Shape, uint8_t, bool, CodecSpec, uint64_t>;
-using DecodeTensorJob = std::tuple<uintptr_t, Shape, uint8_t, std::string_view>;
+using DecodeTensorJob = std::tuple<uintptr_t, Shape, uint8_t, py::buffer>;
 
 messages::Columns view_columns(uintptr_t address, const Shape& shape) {
-  const messages::Columns columns{reinterpret_cast<float*>(address), shape[0], shape[1], shape[2]};
-  if (address == 0 || columns.numel() == 0) throw ArgumentError("a tensor has no memory");
+  const auto [before, count, after, is_interleaved] = shape;
+  const messages::Columns columns{reinterpret_cast<float*>(address), before, count, after, is_interleaved};
+  if (address == 0 || count_elements(columns) == 0) throw ArgumentError("a tensor has no memory");
   return columns;
 }
 
@@ -42,8 +42,8 @@ py::list encode_tensors(const std::vector<EncodeTensorJob>& jobs) {
 }
 
 // Fills a tensor from untrusted bytes. Returns false if they or their form are invalid.
-bool decode_tensor(const DecodeTensorJob& job) {
-  const auto& [address, shape, form, bytes] = job;
+bool decode_tensor(const DecodeTensorJob& job, std::string_view bytes) {
+  const auto& [address, shape, form, data] = job;
   try {
     const messages::Columns columns = view_columns(address, shape);
     switch (Form{form}) {
@@ -52,11 +52,11 @@ bool decode_tensor(const DecodeTensorJob& job) {
         decode_columns(bytes, Form{form}, columns);
         return true;
       case Form::raw:
-        if (bytes.size() != columns.numel() * sizeof(float)) return false;
+        if (bytes.size() != count_elements(columns) * sizeof(float)) return false;
         std::memcpy(columns.values, bytes.data(), bytes.size());
         return true;
       case Form::int8:
-        if (bytes.size() != columns.numel()) return false;
+        if (bytes.size() != count_elements(columns)) return false;
         for (std::size_t i = 0; i < bytes.size(); ++i) columns.values[i] = static_cast<int8_t>(bytes[i]);
         return true;
     }
@@ -69,10 +69,13 @@ bool decode_tensor(const DecodeTensorJob& job) {
 }
 
 std::vector<bool> decode_tensors(const std::vector<DecodeTensorJob>& jobs) {
+  std::vector<py::buffer_info> buffers;
+  buffers.reserve(jobs.size());
+  for (const DecodeTensorJob& job : jobs) buffers.push_back(std::get<py::buffer>(job).request());
   py::gil_scoped_release release;
   std::vector<bool> successes;
   successes.reserve(jobs.size());
-  for (const DecodeTensorJob& job : jobs) successes.push_back(decode_tensor(job));
+  for (std::size_t i = 0; i < jobs.size(); ++i) successes.push_back(decode_tensor(jobs[i], view_bytes(buffers[i])));
   return successes;
 }
 

@@ -5,6 +5,7 @@
 
 #include <exception>
 #include <string>
+#include <string_view>
 
 #include "base/dtype.h"
 #include "base/error.h"
@@ -14,6 +15,11 @@ namespace dance {
 inline Dtype dtype_of(uint8_t number) {
   if (number >= kNumDtypes) throw ArgumentError("dtype " + std::to_string(number) + " is unknown; choose 0 to 2");
   return static_cast<Dtype>(number);
+}
+
+inline std::string_view view_bytes(const pybind11::buffer_info& buffer) {
+  if (buffer.ndim != 1 || buffer.strides[0] != 1) throw ArgumentError("expected contiguous bytes");
+  return {static_cast<const char*>(buffer.ptr), static_cast<std::size_t>(buffer.size)};
 }
 
 // What receives the results of CUDA work that nobody waits for: an int64 for the first non-finite index, then an int64
@@ -31,6 +37,7 @@ void bind_calls(pybind11::module_& module);
 void bind_outer_step(pybind11::module_& module);
 void bind_codec(pybind11::module_& module);
 void bind_header(pybind11::module_& module);
+void bind_images(pybind11::module_& module);
 void bind_info(pybind11::module_& module);
 void bind_lowrank(pybind11::module_& module);
 void bind_messages(pybind11::module_& module);

@@ -46,6 +46,7 @@ PYBIND11_MODULE(_core, module, py::mod_gil_not_used()) {
   dance::bind_outer_step(module);
   dance::bind_codec(module);
   dance::bind_header(module);
+  dance::bind_images(module);
   dance::bind_info(module);
   dance::bind_lowrank(module);
   dance::bind_messages(module);

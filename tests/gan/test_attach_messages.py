@@ -18,19 +18,20 @@ from dance.bandwidth import LinkEstimate
 from dance.distributed.exchange import Channels, Meters
 from dance.errors import PeerError
 from dance.gan.attached.base import trees
-from dance.gan.attached.base.codecs import SAFE_CODECS, Codecs
+from dance.gan.attached.base.codecs import LIMITS, Codecs
 from dance.gan.attached.base.role import Progress
-from dance.gan.attached.links import tensors
+from dance.gan.attached.coding import torch_columns
+from dance.gan.attached.coding.columns import Leaf, decode_in_core, encode_all
+from dance.gan.attached.coding.headers import Arrival, allocate
 from dance.gan.attached.links.peer_links import Links, Part
-from dance.gan.attached.links.tensor_batches import Arrival, Leaf, decode_in_core, encode_all
 
 
 def through(tensor, kind, codec):
     [(header, data)] = encode_all([Leaf(tensor, kind, dance.codec(codec), 0)])
     header = json.loads(json.dumps(header))
-    arrival = Arrival(header, memoryview(data), tensors.allocate(header, tensor.device))
+    arrival = Arrival(header, memoryview(data), allocate(header, tensor.device))
     if decode_in_core([arrival]) == [False]:
-        tensors.fill(arrival.tensor, header, arrival.data)
+        torch_columns.fill(arrival.tensor, header, arrival.data)
     return arrival.tensor, len(data)
 
 
@@ -73,17 +74,19 @@ def test_the_core_gives_the_bytes_and_values_of_torchs_operations(kind, codec):
     originals += [table.log(), table * 8e37, table * 1e-40, torch.ones(1).expand(64, 30), noise(1, 300)]
     originals += [labels, labels * 1000, labels.long(), torch.cat([table, labels[:, :1]], 1), table[:2]]
     originals += [images, images.permute(0, 2, 3, 1), images.to(memory_format=torch.channels_last)]
+    for channels in (2, 3, 4, 5):
+        interleaved = noise(2, 11, 13, channels).permute(0, 3, 1, 2)
+        originals += [interleaved, interleaved.bfloat16(), interleaved.round(), interleaved.flatten(2)]
     leaves = [Leaf(original, kind, dance.codec(codec), seed) for seed, original in enumerate(originals)]
     encodings = encode_all(leaves)
-    assert encodings == tensors.to_bytes([tensors.Outgoing(*leaf) for leaf in leaves])
+    assert encodings == torch_columns.to_bytes([torch_columns.Outgoing(*leaf) for leaf in leaves])
     arrivals = [
-        Arrival(header, memoryview(data), tensors.allocate(header, table.device))
-        for header, data in encodings
+        Arrival(header, memoryview(data), allocate(header, table.device)) for header, data in encodings
     ]
     for (header, data, decoded), is_decoded in zip(arrivals, decode_in_core(arrivals), strict=True):
         assert is_decoded or header["form"] == "raw" or codec == "lossless"
-        expected = tensors.allocate(header, table.device)
-        tensors.fill(expected, header, data)
+        expected = allocate(header, table.device)
+        torch_columns.fill(expected, header, data)
         if is_decoded:
             torch.testing.assert_close(decoded, expected, rtol=0, atol=0, equal_nan=True)
 
@@ -113,14 +116,16 @@ def test_probabilities_labels_and_infinities_survive_compression():
     assert through(labels.long(), "input", "int8")[1] == labels.numel()
 
 
-@pytest.mark.parametrize("kind", SAFE_CODECS)
+@pytest.mark.parametrize("kind", LIMITS)
 def test_the_codec_is_the_finest_that_the_link_carries_in_its_share_of_a_step(kind):
-    for codec in map(dance.codec, SAFE_CODECS[kind]):
+    for codec in LIMITS[kind].ladder:
         mbps = 1.01 * codec.packet_nbytes(1 << 16) * 8 / 1e6 / 0.03
         links = {1: LinkEstimate(rate_mbps=1e6, latency_s=0), 2: LinkEstimate(rate_mbps=mbps, latency_s=0)}
         assert Codecs("auto").choose(kind, 1 << 16, links, 0, 1.0) == codec
     assert Codecs("auto").choose(kind, 1 << 16, {1: None}, 0, 1.0) == codec
-    assert Codecs("topk").choose(kind, 1 << 16, links, 0, 1.0) == codec
+    for coarse in ("topk", "threshold:value=0.5", "dgc"):
+        assert Codecs(coarse).choose(kind, 1 << 16, links, 0, 1.0) == codec
+    assert Codecs("lossless").get_coarsest(kind) == dance.codec("lossless")
     assert Codecs({kind: "sign"}).choose(kind, 1 << 16, links, 0, 1.0) == dance.codec("sign")
 
 

@@ -18,8 +18,9 @@ from benchmarks.gpu_counts import gans
 from dance.codecs import _native
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
 from dance.gan import attach
-from dance.gan.attached.links import tensors
-from dance.gan.attached.links.tensor_batches import Leaf, encode_all
+from dance.gan.attached.coding import torch_columns
+from dance.gan.attached.coding.columns import Leaf, encode_all
+from dance.gan.attached.coding.headers import allocate
 from dance.gan.builtin.nodes.node_data import NodeData
 from dance.gan.builtin.runner.regrouping import copy_state, rebuild_algorithm
 from dance.gossip import GossipNode, GossipOptions
@@ -107,10 +108,10 @@ def check_forms(rank):
 
     for (_, cpu_data), (header, data) in zip(encode_on(CPU), encode_on(GPU), strict=True):
         assert data == cpu_data
-        on_cpu = tensors.allocate(header, CPU)
-        on_gpu = tensors.allocate(header, GPU)
-        tensors.fill(on_cpu, header, memoryview(data))
-        tensors.fill(on_gpu, header, memoryview(data))
+        on_cpu = allocate(header, CPU)
+        on_gpu = allocate(header, GPU)
+        torch_columns.fill(on_cpu, header, memoryview(data))
+        torch_columns.fill(on_gpu, header, memoryview(data))
         torch.testing.assert_close(on_gpu, on_cpu.to(GPU), rtol=0, atol=0, equal_nan=True, check_stride=True)
 
 

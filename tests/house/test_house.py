@@ -26,11 +26,23 @@ ROOMS = {
     "cpu": {"base", "codecs", "codec_api"},
     "patches": {"base", "cpu"},
     "lowrank": {"base", "cpu"},
-    "cuda": {"base", "codecs", "codec_api", "patches", "lowrank"},
+    "images": {"base", "cpu", "header"},
+    "cuda": {"base", "codecs", "codec_api", "patches", "lowrank", "images"},
     "codec_api": {"base", "codecs", "cpu", "cuda"},
     "header": {"base", "codecs", "codec_api", "patches"},
     "messages": {"base", "cpu", "header", "codec_api"},
-    "bindings": {"base", "cpu", "cuda", "header", "codec_api", "patches", "lowrank", "messages", "bandwidth"},
+    "bindings": {
+        "base",
+        "cpu",
+        "cuda",
+        "header",
+        "codec_api",
+        "patches",
+        "lowrank",
+        "messages",
+        "bandwidth",
+        "images",
+    },
 }
 SOURCES = [path for top in ("csrc", "cuda") for path in sorted((ROOT / top).rglob("*")) if path.is_file()]
 
@@ -71,12 +83,12 @@ def test_includes_point_one_way(path: Path) -> None:
 
 def test_what_is_compiled_per_target_includes_no_containers_and_no_other_room() -> None:
     todo = {ROOT / "csrc" / "cpu" / name for name in ("kernels.cpp", "select_kernels.cpp")}
-    todo |= {ROOT / "csrc" / room / "kernels.cpp" for room in ("patches", "lowrank")}
+    todo |= {ROOT / "csrc" / room / "kernels.cpp" for room in ("patches", "lowrank", "images", "messages")}
     seen: set[Path] = set()
     while todo:
         path = todo.pop()
         seen.add(path)
-        assert room_of(path) in ("base", "codecs", "cpu", "patches", "lowrank"), path
+        assert room_of(path) in ("base", "codecs", "cpu", "patches", "lowrank", "images", "messages"), path
         for bracket, name in includes(path):
             if bracket == '"':
                 todo |= {ROOT / "csrc" / name} - seen
@@ -100,7 +112,7 @@ def test_objects_of_cpu_targets_have_no_weak_symbols() -> None:
     if build is None:
         pytest.skip("no build directory with objects: set DANCE_BUILD_DIR or make an editable install")
     objects = sorted(path for path in build.rglob("*kernels.cpp.o") if "dance_cpu_" in str(path))
-    assert len(objects) == 3 * len(_native.info()["cpu_targets"])  # dense codecs, selectors, low rank
+    assert len(objects) == 5 * len(_native.info()["cpu_targets"])  # the sources in cmake/cpu_targets.cmake
     for path in objects:
         listing = subprocess.run(["nm", str(path)], capture_output=True, text=True, check=True).stdout
         symbols = [line.split(maxsplit=2)[-2:] for line in listing.splitlines()]

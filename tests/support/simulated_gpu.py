@@ -392,7 +392,17 @@ def _replace_kernels() -> None:
             _launch("mix", device, stream, [(neighbours, size), (reference, size)], [(x, size)])
         core.mix(*given[:6], -1, 0)
 
+    run_image_pass_on_cpu = _native.run_image_pass
+
+    def run_image_pass(*given: Any) -> None:
+        number, (values, *_), constants, _, _, codes, device, stream = given
+        if device >= 0:
+            source, target = [(values, codes), (codes, values), (values, values)][number]
+            _launch("images", device, stream, [(constants, 4), (source, 2)], [(target, 2)])
+        run_image_pass_on_cpu(*given[:6], -1, 0)
+
     native: Any = _native
+    native.run_image_pass = run_image_pass
     native.LowRankPasses = _low_rank_passes(native.LowRankPasses)
     there = {"cuda_available": lambda: True, "cuda_built": lambda: True, "cuda_problem": lambda: ""}
     there["cuda_launch_problem"] = lambda: ""

@@ -52,6 +52,9 @@ class BenchConfig:
     ac_gan: tuple[Literal["dcgan", "stylegan"], ...] = ()
     """Time only the kernels of a step of the pipelined AC-GAN, at the sizes of these networks: int4 for
     images, eden:bits=2 for feedback, and eden:bits=3 and mix for gossip."""
+    images: bool = False
+    """Time only the codecs of a GAN's images, from tensors to bytes and back; it needs torch. They also follow
+    the other codecs with --ac-gan, or if you name no codecs, operations or sizes."""
 
     @property
     def names_cases(self) -> bool:
@@ -59,7 +62,11 @@ class BenchConfig:
 
     @property
     def includes_llama(self) -> bool:
-        return self.llama or (self.device == "cuda" and not self.names_cases and not self.ac_gan)
+        return self.llama or (self.device == "cuda" and not (self.names_cases or self.ac_gan or self.images))
+
+    @property
+    def includes_images(self) -> bool:
+        return self.images or (not self.names_cases and not self.llama and find_spec("torch") is not None)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,6 +91,11 @@ def cases(config: BenchConfig) -> list[Case]:
     if config.llama and config.device != "cuda":
         raise ValueError(f"bench: --llama: expected a GPU, got --device {config.device}; pass --device cuda")
     element_nbytes(config.dtype)  # raises for an unknown dtype
+    if config.images and (config.names_cases or config.llama or config.ac_gan or config.peers):
+        raise ValueError(
+            "bench: --images chooses its own cases; leave out --codec, --operation, --numel, --llama, "
+            "--ac-gan and --peers. `python -m benchmarks.images.speed` compares JPEG and zfp"
+        )
     if not config.ac_gan:
         return _list_codec_cases(config)
     if config.names_cases or config.llama:

@@ -31,7 +31,10 @@ _MAX_DELAY_S = 0.015  # of the scheduler; a message that takes this much longer 
 _MAX_STALLS = 2  # one more in a row shows a slower link, as does one beyond `_MIN_COLLAPSE_S`
 _SIMILAR_SHARE = 0.8  # a message of less than this share of the bytes may have fitted into a token bucket
 _MAX_SPEEDUP = 8.0  # small messages say little about much larger ones
-_MIN_TIMED_NBYTES = 1 << 10  # the time of shorter messages says nothing about a link's rate
+_LONG_NBYTES = 1 << 10  # shorter messages say less about a link's rate, and are timed only for lack of others
+_MIN_TIMED_NBYTES = 1 << 7  # about the size of the headers, which would take most of the time
+_RECENT_MESSAGES = 8
+_SHORT_PERIOD_MESSAGES = 7  # timing a short message costs far more CPU time than sending it
 _MAX_SKIPPED = 4  # messages unfit for timing, after which the sender frees the receiver's thread
 # After its first timings, a link is timed again after so many long messages. If they take twice as long as
 # the last time, the link may have collapsed, and is timed at once.
@@ -42,6 +45,7 @@ _SMALL_GROUP = 8  # nodes, which can afford to time all messages
 # A message that is this many times slower than the last timed one starts the first timings anew, because a
 # meter needs several to believe a change.
 _COLLAPSE_FACTOR = 4
+_RISE_FACTOR = 2  # likewise for a message that is faster than all recent ones
 _MIN_COLLAPSE_S = 0.05  # shorter delays come from the scheduler too
 
 
@@ -84,11 +88,24 @@ def estimate_speedup(duration_s: float, delay_s: float) -> float:
     return duration_s / (duration_s - delay_s)
 
 
+class _RecentSizes:
+    """Both ends see the same messages, and so agree on which are long enough."""
+
+    def __init__(self) -> None:
+        self._sizes = deque([2 * _LONG_NBYTES], maxlen=_RECENT_MESSAGES)
+
+    def add(self, num_bytes: int) -> bool:
+        """Returns whether this message is worth timing."""
+        self._sizes.append(num_bytes)
+        return num_bytes >= min(_LONG_NBYTES, max(_MIN_TIMED_NBYTES, max(self._sizes) // 2))
+
+
 class Prober:
     """The sender's side. Its methods raise RuntimeError if the peer is lost."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
+        self._sizes = _RecentSizes()
         self._slot = Slot(1)
         self._invitation: Transfer | None = None
         self._num_skipped = 0
@@ -98,11 +115,12 @@ class Prober:
 
         A message above ``capacity`` is not timed, because its rest waits for a round trip.
         """
+        is_long = self._sizes.add(num_bytes)
         if self._invitation is None:
             self._invitation = self._endpoint.receive(self._slot, _INVITATION_TAG)
         if not self._slot.memory[0]:
             return None
-        if not _MIN_TIMED_NBYTES <= num_bytes <= capacity:
+        if not is_long or num_bytes > capacity:
             self._num_skipped += 1
             if self._num_skipped <= _MAX_SKIPPED:
                 return None
@@ -126,6 +144,7 @@ class Stopwatch:
         self.clock_offset_s: float | None = None
         self._period = period if num_nodes <= _SMALL_GROUP else _PERIOD_MESSAGES
         self._seconds_per_byte = 0.0
+        self._recent_paces: deque[float] = deque(maxlen=_RECENT_TIMINGS)  # in seconds per byte
         self._offsets_s: deque[float] = deque(maxlen=_OFFSET_PROBES)  # arrival minus the sender's clock
         self._filter = DelayFilter()
         self._delays_s: deque[float] = deque(maxlen=_RECENT_TIMINGS)  # by the CPUs of both ends
@@ -133,6 +152,7 @@ class Stopwatch:
         self.speedup = 1.0
         """How many times faster than its timings the link may be, if the CPUs have delayed them."""
         self._endpoint = endpoint
+        self._sizes = _RecentSizes()
         self._is_busy = False
         self._num_timings = 0
         self._num_untimed = 0
@@ -141,11 +161,12 @@ class Stopwatch:
 
     def count_message(self, num_bytes: int) -> bool:
         """Notes a received message, and returns whether a thread must now call `measure`."""
-        if num_bytes < _MIN_TIMED_NBYTES or self._is_busy:
+        if not self._sizes.add(num_bytes) or self._is_busy:
             return False
         self._num_untimed += 1
         is_new_link = self._num_timings < _FIRST_TIMINGS
-        self._is_busy = is_new_link or self._num_untimed >= self._period or time.monotonic() > self._due_s
+        period = self._period if num_bytes >= _LONG_NBYTES else max(self._period, _SHORT_PERIOD_MESSAGES)
+        self._is_busy = is_new_link or self._num_untimed >= period or time.monotonic() > self._due_s
         return self._is_busy
 
     def measure(self) -> None:
@@ -183,3 +204,6 @@ class Stopwatch:
             if timing.seconds > max(_MIN_COLLAPSE_S, _COLLAPSE_FACTOR * expected_s):
                 self._num_timings = 1
             self._seconds_per_byte = timing.seconds / timing.num_bytes
+            if _RISE_FACTOR * self._seconds_per_byte < min(self._recent_paces, default=0.0):
+                self._num_timings = 0
+            self._recent_paces.append(self._seconds_per_byte)

@@ -7,6 +7,7 @@ It delegates to a `Role`, which does this rank's communication, a `Loop`, which 
 from __future__ import annotations
 
 import atexit
+import math
 import sys
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence, Sized
 from contextlib import closing
@@ -78,6 +79,7 @@ class AttachedGan:
         self._role = role
         self._generator = role.models.modules[0] if generator is None else generator
         self._inputs: object = None
+        self._match = torch.compiler.disable(role.match)  # type: ignore[no-untyped-call]
         self._spec = spec or make_spec(role.choice.name)
         self._progress = role.progress
         self._layout = layout
@@ -220,6 +222,40 @@ class AttachedGan:
         length = 0 if loader is None else _get_length(loader)
         batches = self._run_epoch(loader, length, sampler)
         return Batches(self._add_samples(batches, sampler), self._publish_length(loader, length))
+
+    def match(self, real: _T, *, max_error: float | None = None) -> _T:
+        """Gives real images the rounding that this step's samples had on their way, which allows coarse ones.
+
+        Call it in each step, after the generator, and use the result in all losses. The rounding then tells
+        the discriminator nothing, and a perfect sample has no reconstruction loss. Under ``codec="auto"``,
+        samples and feedback then take as few bits as the link needs, and may leave the range of the data.
+
+        Args:
+            real: A batch in the shape and the units of the samples. For several outputs, call it for each, or
+                pass a list, tuple or dict. Tensors that fit no output, such as labels, stay as they are.
+            max_error: Bounds the root mean square error of later samples, in the units of ``real``. A
+                perceptual loss needs about 1.5 % of the data's range.
+
+        Returns:
+            The rounded images, through which gradients pass unchanged; ``real`` itself if nothing was
+            rounded.
+
+        Raises:
+            ValueError: ``max_error`` is not positive.
+
+        Example::
+
+            for real, fake in gan.samples(loader, inputs=lambda real: gan.randn(len(real), 64)):
+                real = gan.match(real)
+        """
+        if max_error is not None and not max_error > 0:
+            raise ValueError(
+                f"attach: expected max_error to be positive, got {max_error!r}; for exact samples pass "
+                'codec={"image": "none"} to attach'
+            )
+        if not self._loop.in_body:
+            return real
+        return cast(_T, self._match(real, math.inf if max_error is None else float(max_error)))
 
     @property
     def inputs(self) -> Any:
@@ -443,7 +479,8 @@ class AttachedGan:
             ``nodes`` (the ranks that take part), ``bytes_sent``, ``raw_bytes`` (the same without
             compression), ``wait_s`` (seconds spent waiting for peers) and ``codecs`` (the last one for each
             kind of tensor). The model parallel layout adds ``bytes_received``, ``messages_sent`` and
-            ``links``: for each peer, the estimated ``mbps`` towards it and the ``codecs``. The data parallel
+            ``links``: for each peer, the estimated ``mbps`` towards it, the ``codecs``, and as ``coding``
+            each kind's ``format``, ``bits_per_value`` and ``rms_error`` in its own units. The data parallel
             layout adds ``skew``, once it is measured. ``link_mbps``, ``link_is_lower_bound``,
             ``round_trip_s`` and ``packet_loss`` describe the connections to other machines, or are None.
             A ``pipeline`` adds its present ``lag`` and ``gossip_every``, and at rank 0 ``site_wait_s``.

@@ -9,30 +9,68 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cache
 from typing import TypeAlias
 
 from dance.bandwidth import LinkEstimate
-from dance.codecs import Codec, Like, Uncompressed
+from dance.codecs import Codec, Like, Lossless, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.distributed.connections import estimate_path
 from dance.gan.attached.base.codec_choice import CodecChoice
 
 Setting: TypeAlias = "Like | Mapping[str, Like]"
 
-# From finest to coarsest. Samples with two or more spatial dimensions are images; tables and signals are not.
-SAFE_CODECS = {
-    "input": ("none", "fp16", "int8"),
-    "sample": ("none", "fp16", "int8"),
-    "image": ("none", "fp16", "int8", "int4"),
-    "feedback": ("none", "int8", "eden:bits=4", "eden:bits=2"),
-    "discriminator": ("none", "int8", "eden:bits=3", "eden:bits=1"),
+
+@dataclass(frozen=True)
+class Limits:
+    """The packet codecs that keep the quality of one kind of tensor."""
+
+    finer: tuple[Codec, ...]  # for sites that wait, on links that are faster still
+    fine: Codec
+    safe: Codec  # the coarsest, unless the link holds up a pipeline
+    congested: Codec
+
+    @property
+    def ladder(self) -> tuple[Codec, ...]:
+        return *self.finer, self.fine, self.safe
+
+
+def _parse_limits(*finer: str, fine: str, safe: str, congested: str | None = None) -> Limits:
+    return Limits(tuple(map(to_codec, finer)), to_codec(fine), to_codec(safe), to_codec(congested or safe))
+
+
+# Samples with two or more spatial dimensions are images; tables and signals are not.
+LIMITS = {
+    "input": _parse_limits("none", fine="fp16", safe="int8"),
+    "sample": _parse_limits("none", fine="fp16", safe="int8"),
+    "image": _parse_limits("none", "fp16", fine="int8", safe="int4"),
+    "feedback": _parse_limits(
+        "none", "int8", fine="eden:bits=4", safe="eden:bits=2", congested="eden:bits=1"
+    ),
+    "discriminator": _parse_limits("none", "int8", fine="eden:bits=3", safe="eden:bits=1"),
 }
+# The limits of images under `AttachedGan.match`, which `python -m benchmarks.images.training` tries.
+COARSEST_STEP = 0.75  # times the standard deviation of the real images
+FINEST_STEP = 1 / 512  # times their range; its error is that of int8
+_FEEDBACK_BITS_PER_ROW = 32  # from 1 bit per value at 32 pixels to half a bit at 64
 MODEL = "model"  # the kind of the data parallel layout, for which LocalSGD makes the choice
 _COARSEST_FOR_MODEL = "eden:bits=3"
-_KINDS = (*SAFE_CODECS, MODEL)
+_KINDS = (*LIMITS, MODEL)
 _STEP_TIME_SHARE = 0.03  # of a step's time, which the tensors of one kind may spend on a link
 _PACING_ROUND_TRIPS = 0.4  # TCP spreads even a short message over this time, so fewer bits gain nothing
 _COMPARISON_NUMEL = 1 << 16  # at which the sizes of codecs are compared
+
+
+def find_least_feedback_bits(side: float) -> float:
+    """Returns the bits per value for the feedback on matched images of ``side`` pixels."""
+    return min(max(_FEEDBACK_BITS_PER_ROW / side, 0.5), 1.0)
+
+
+@cache
+def count_bits(codec: Codec) -> float:
+    """Returns the most bits per value in a large packet."""
+    return 8 * codec.packet_nbytes(_COMPARISON_NUMEL) / _COMPARISON_NUMEL
 
 
 class Codecs:
@@ -41,7 +79,6 @@ class Codecs:
     def __init__(self, setting: Setting) -> None:
         self.fixed_codecs = _parse_setting(setting)
         """The codecs that the user has set, by kind. The others follow the speed of the link."""
-        self._candidates = {kind: [*map(to_codec, texts)] for kind, texts in SAFE_CODECS.items()}
         # By kind, octave of the size, and receivers.
         self._choices: dict[tuple[str, int, tuple[int, ...]], CodecChoice] = defaultdict(CodecChoice)
 
@@ -53,14 +90,14 @@ class Codecs:
     @property
     def is_exact(self) -> bool:
         """Whether nothing is compressed."""
-        return all(isinstance(self.fixed_codecs.get(kind), Uncompressed) for kind in SAFE_CODECS)
+        return all(isinstance(self.fixed_codecs.get(kind), Uncompressed) for kind in LIMITS)
 
     def get_coarsest(self, kind: str) -> Codec:
         """Returns the codec of ``kind`` on a slow link."""
         if kind in self.fixed_codecs:
             return self.fixed_codecs[kind]
-        if kind in SAFE_CODECS:
-            return to_codec(SAFE_CODECS[kind][-1])
+        if kind in LIMITS:
+            return LIMITS[kind].safe
         return to_codec(_COARSEST_FOR_MODEL)
 
     def choose(
@@ -79,7 +116,7 @@ class Codecs:
         path = estimate_path(group=None)  # the TCP measurements of the connections to other machines
         if path is not None and path.is_distant:
             budget_s = max(budget_s, _PACING_ROUND_TRIPS * path.round_trip_s)
-        candidates = self._candidates[kind]
+        candidates = LIMITS[kind].ladder
         sizes = [codec.packet_nbytes(numel) for codec in candidates]
         times_s = [max(link.predict_s(num_bytes) for link in estimates) for num_bytes in sizes]
         choice = self._choices[kind, numel.bit_length(), tuple(links)]
@@ -104,8 +141,8 @@ def _parse_setting(setting: Setting) -> dict[str, Codec]:
 def _limit_to_safe_codecs(codec: Codec) -> dict[str, Codec]:
     """Returns ``codec`` for every kind that tolerates it, and the coarsest safe codec for the others."""
     codecs = dict.fromkeys(_KINDS, codec)
-    for kind, safe_codecs in SAFE_CODECS.items():
-        coarsest_codec = to_codec(safe_codecs[-1])
-        if codec.packet_nbytes(_COMPARISON_NUMEL) < coarsest_codec.packet_nbytes(_COMPARISON_NUMEL):
-            codecs[kind] = coarsest_codec
+    may_drop_all = not codec.fixed_size and not isinstance(codec, Lossless)  # its size is only a bound
+    for kind, limits in LIMITS.items():
+        if may_drop_all or count_bits(codec) < count_bits(limits.safe):
+            codecs[kind] = limits.safe
     return codecs

@@ -148,6 +148,10 @@ class Role:
         """Returns the generated samples for the current ``batch``."""
         return sampler.draw(batch)
 
+    def match(self, real: object, max_error: float) -> object:
+        """Returns ``real`` with the rounding of this step's samples."""
+        return real
+
     def describe_choices(self) -> list[str]:
         """Returns phrases for the progress line: what this role has chosen beside the codecs."""
         return []

@@ -5,12 +5,21 @@ from __future__ import annotations
 from typing import TypedDict
 
 
+class CodingStats(TypedDict):
+    """How one kind of tensor has lately travelled."""
+
+    format: str  # "exact", "packet", "cosine" or "deflate"
+    bits_per_value: float
+    rms_error: float | None  # in the tensor's units; measured only for images under codec="auto"
+
+
 class LinkStats(TypedDict):
     """The estimated rate of the link to one peer, and the last codec on it for each kind of tensor."""
 
     mbps: float | None
     is_lower_bound: bool  # whether the link may be much faster
-    codecs: dict[str, str]
+    codecs: dict[str, str]  # images in another format take at most about their bytes
+    coding: dict[str, CodingStats]  # by kind, in both directions
 
 
 class _CommonStats(TypedDict):

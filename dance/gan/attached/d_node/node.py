@@ -105,7 +105,12 @@ class DNode(Role):
         self._cluster = cluster
         self._links = links
         self._generator = self._generator_class(
-            generator.modules[0], generator.optimizers[0], self, self.sectors, options.noise_only
+            generator.modules[0],
+            generator.optimizers[0],
+            self,
+            self.sectors,
+            options.noise_only,
+            links.matcher,
         )
         self.sharing = SharedDiscriminator(discriminator, links, options, self.sectors)
         self.norm = self.sharing.norms.offsets
@@ -395,6 +400,9 @@ class DNode(Role):
         [answer] = self._exchange(Done(is_done))
         self.progress.step = max(self.progress.step, self._run_step)
         return decode_answer(bool, answer)
+
+    def match(self, real: object, max_error: float) -> object:
+        return self._links.matcher.match(real, max_error)
 
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
         refuse_third_optimizer(optimizer)

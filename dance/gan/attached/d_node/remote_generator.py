@@ -31,6 +31,7 @@ from dance.gan.attached.base.rng import (
     set_random_state,
 )
 from dance.gan.attached.base.role import USE_DATA_PARALLEL
+from dance.gan.attached.coding.matching import Matcher
 from dance.gan.attached.d_node import stand_ins
 from dance.gan.attached.d_node.remote_gradients import RemoteGradients, RemoteGraph
 from dance.gan.attached.protocol.requests import (
@@ -100,7 +101,8 @@ class _Sample(torch.autograd.Function):
 class RemoteGenerator:
     """Turns ``generator`` and its ``optimizer`` into stubs that send ``requests``.
 
-    ``sectors`` draws the noise of `AttachedGan.randn`.
+    ``sectors`` draws the noise of `AttachedGan.randn`, and ``matcher`` learns which samples the script has
+    got.
     """
 
     def __init__(
@@ -110,7 +112,9 @@ class RemoteGenerator:
         requests: RequestQueue,
         sectors: Sectors,
         noise_only: bool,
+        matcher: Matcher,
     ) -> None:
+        self._matcher = matcher
         self._requests = requests
         self._optimizer = optimizer
         self._modes = Modes(generator)
@@ -179,6 +183,7 @@ class RemoteGenerator:
 
     def start_batch(self) -> None:
         """Takes the calls of the last batch as the forecast for this one, and drops unused replies."""
+        self._matcher.end_step()
         self._last_batch_specs = self._batch_specs
         self._batch_specs = []
         self._prefetched_replies = []
@@ -239,6 +244,7 @@ class RemoteGenerator:
     def _connect_to_autograd(self, reply: _Reply, differentiable_inputs: list[Tensor]) -> object:
         """Returns the output of a call, with tensors whose gradients become feedback."""
         structure, outputs = trees.split(reply.result.output)
+        self._matcher.adopt(outputs)
         inputs_need_grad = bool(differentiable_inputs)
         parameters = [self._parameters[index] for index in reply.graph.trainable_parameters]
         dependencies = [*differentiable_inputs, *parameters]

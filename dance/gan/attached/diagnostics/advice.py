@@ -17,8 +17,8 @@ from dance.gan.attached.base.codecs import MODEL, Codecs
 from dance.gan.attached.base.model_set import ModelSet
 from dance.gan.attached.base.role import LOG, EpochAndStep
 from dance.gan.attached.base.rules import AVERAGE_EVERY, MEAN_CODEC, Choice
+from dance.gan.attached.coding.headers import refine_kind
 from dance.gan.attached.diagnostics.module_hooks import add_global_forward_hook
-from dance.gan.attached.links import tensors
 from dance.plan import plan
 
 _RING_NEIGHBOURS = 2
@@ -170,7 +170,7 @@ class ModelParallelTrafficMeter:
                 self.nbytes += self._compute_packet_nbytes("input", tensor.numel())
             samples = trees.list_tensors(output)
             for sample in samples:
-                kind = tensors.refine_kind(sample, "sample")  # "image" if it has that shape
+                kind = refine_kind(sample, "sample")  # "image" if it has that shape
                 self.nbytes += self._compute_packet_nbytes(kind, sample.numel())
                 if sample.requires_grad:
                     self.nbytes += self._compute_packet_nbytes("feedback", sample.numel())

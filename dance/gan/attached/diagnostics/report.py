@@ -8,6 +8,7 @@ from collections.abc import Mapping
 
 from dance.gan.attached.base.role import LOG, Role
 from dance.gan.attached.base.rules import Method
+from dance.gan.attached.base.stats import CodingStats, RankStats
 
 INTERVAL_S = 30.0
 
@@ -41,7 +42,7 @@ class Report:
         stats = self._role.stats()
         rate = (step - self._last_line_step) / (now_s - self._last_line_s)
         parts = [f"step {step}", f"{rate:.2f} steps per second", f"{_format_bytes(stats['bytes_sent'])} sent"]
-        parts += [f"{kind} in {codec}" for kind, codec in stats["codecs"].items()]
+        parts += _describe_codecs(stats) + _describe_images(stats)
         parts += self._role.describe_choices()
         slowest_site = self._find_slowest_site(stats["nodes"])
         if slowest_site is not None:
@@ -77,8 +78,38 @@ class Report:
             _format_bytes(stats["bytes_sent"]),
             _format_bytes(stats["raw_bytes"]),
             _format_shares(step_shares, steps),
-            "".join(f"; {phrase}" for phrase in self._role.describe_choices()),
+            "".join(f"; {phrase}" for phrase in self._role.describe_choices() + _describe_images(stats)),
         )
+
+
+def _list_codings(stats: RankStats, kind: str) -> list[CodingStats]:
+    links = [link for peer, link in stats.get("links", {}).items() if peer in stats["nodes"]]
+    return [link["coding"][kind] for link in links if kind in link["coding"]]
+
+
+def _describe_codecs(stats: RankStats) -> list[str]:
+    """Leaves out the kinds that `_describe_images` has."""
+    return [
+        f"{kind} in {codec}" for kind, codec in stats["codecs"].items() if not _describe_kind(stats, kind)
+    ]
+
+
+def _describe_images(stats: RankStats) -> list[str]:
+    return [text for kind in ("input", "image", "feedback") if (text := _describe_kind(stats, kind))]
+
+
+def _describe_kind(stats: RankStats, kind: str) -> str:
+    """Returns the range of the bits and of the errors over all sites, if an error was measured."""
+    codings = _list_codings(stats, kind)
+    errors = [coding["rms_error"] or 0.0 for coding in codings]
+    if not any(errors):
+        return ""
+    bits = [coding["bits_per_value"] for coding in codings]
+    return f"{kind} at {_format_range(bits)} bits per value with an error of {_format_range(errors)}"
+
+
+def _format_range(values: list[float]) -> str:
+    return " to ".join(dict.fromkeys([f"{min(values):.3g}", f"{max(values):.3g}"]))
 
 
 def _format_shares(step_shares: Mapping[int, float], steps: str) -> str:

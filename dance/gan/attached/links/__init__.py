@@ -1,6 +1,6 @@
 """Messages between nodes as bytes, in codecs that suit the measured link.
 
 `peer_links` sends and receives them, and asks `base.codecs` for each codec. `wire` is their format.
-`tensor_batches` codes the tensors of all peers in one call of the core; `tensors` gives the same bytes on a
-GPU. `dance.distributed.exchange.Channels` carries the bytes, and times some of them for the `LinkMeter`.
+The package `coding` turns their tensors into bytes, within the budgets that `link_rates` derives.
+`dance.distributed.exchange.Channels` carries the bytes, and times some of them for the `LinkMeter`.
 """

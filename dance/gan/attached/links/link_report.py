@@ -16,10 +16,11 @@ class LinkReport:
     estimate: LinkEstimate
     is_lower_bound: bool
     speedup: float
+    share: float = 1.0  # of that rate, which the hub's other sites leave to this sender
 
     @property
     def is_plausible(self) -> bool:
-        has_rates = min(self.estimate.rate_mbps, self.estimate.peak_mbps) > 0
+        has_rates = min(self.estimate.rate_mbps, self.estimate.peak_mbps) > 0 and 0 < self.share <= 1
         return has_rates and math.isfinite(self.estimate.predict_s(1)) and 1 <= self.speedup < math.inf
 
     def assume(self) -> LinkEstimate:
@@ -41,13 +42,13 @@ class LinkReport:
 
     def to_numbers(self) -> list[float]:
         """Returns numbers of three digits, which are short in JSON."""
-        values = [*vars(self.estimate).values(), self.speedup]
+        values = [*vars(self.estimate).values(), self.speedup, self.share]
         return [*(float(f"{value:.3g}") for value in values), int(self.is_lower_bound)]
 
     @staticmethod
     def from_numbers(numbers: Sequence[float]) -> LinkReport:
         """Raises ValueError or TypeError unless ``numbers`` have the form of `to_numbers`."""
-        *values, speedup, is_lower_bound = map(float, numbers)
+        *values, speedup, share, is_lower_bound = map(float, numbers)
         names = [field.name for field in fields(LinkEstimate)]
         estimate = LinkEstimate(**dict(zip(names, values, strict=True)))
-        return LinkReport(estimate, bool(is_lower_bound), speedup)
+        return LinkReport(estimate, bool(is_lower_bound), speedup, share)

@@ -4,7 +4,8 @@ Requests and replies pass between the sites and the G-Node, and the gossip of di
 Both share one link if rank 0 is also a site.
 
 The last part of each message says whether it is gossip, and has a report: a new estimate of the opposite
-direction's speed, which only its receiver can measure, or None.
+direction's speed, which only its receiver can measure, or None. It also has a site's allowances for coarse
+images, if they have changed.
 """
 
 from __future__ import annotations
@@ -21,24 +22,28 @@ from typing import cast
 import torch
 from torch.distributed import ProcessGroup
 
-from dance.bandwidth import LinkEstimate
 from dance.base.interrupts import defer_interrupt
 from dance.codecs import Codec
 from dance.codecs.packet import derive_seed
-from dance.distributed.exchange import REQUEST_AND_REPLY, Cadence, Channels, Meters, Traffic
+from dance.distributed.exchange import REQUEST_AND_REPLY, Cadence, Channels, Traffic
 from dance.errors import PeerError
 from dance.gan.attached.base import trees
 from dance.gan.attached.base.codecs import Codecs
-from dance.gan.attached.base.role import Progress
+from dance.gan.attached.base.role import MAIN_RANK, Progress
 from dance.gan.attached.base.stats import LinkStats, RankStats
-from dance.gan.attached.links import tensors, wire
-from dance.gan.attached.links.link_report import LinkReport
-from dance.gan.attached.links.tensor_batches import Leaf, decode_in_core, encode_all
+from dance.gan.attached.coding.columns import Leaf, decode_in_core
+from dance.gan.attached.coding.encoder import Encoder, encode_messages
+from dance.gan.attached.coding.headers import Encoding, refine_kind
+from dance.gan.attached.coding.images import Shape
+from dance.gan.attached.coding.matching import Allowance, AllowanceRow, Matcher, read_allowances
+from dance.gan.attached.coding.tally import Tally
+from dance.gan.attached.links import wire
+from dance.gan.attached.links.link_rates import LinkRates
 
 _SPARE_UNREAD = 5  # messages of a peer that are accepted beyond the window
 _TIMED_STEPS = 9  # the duration of a step is the median of so many
 _CHOICE_STEPS = 64  # a codec is chosen anew after so many steps, or when a receiver reports on its link
-_LastPart = tuple[bool, list[float] | None]
+_LastPart = tuple[bool, list[float] | None, list[AllowanceRow] | None]
 
 
 @dataclass(frozen=True)
@@ -81,12 +86,14 @@ class Links:
         self.awaited_peer: int | None = None
         """The peer for whose message a thread is waiting."""
         self._progress = progress
-        self._meters = Meters()
-        self._reports: dict[int, LinkReport] = {}  # of outgoing links, by their receivers
+        self.rates = LinkRates(node)
+        self.matcher = Matcher()
+        self.tallies: dict[int, Tally] = defaultdict(Tally)
+        self._encoders: dict[int, Encoder] = {}
+        self._sent_allowances: dict[Shape, Allowance] = {}
         self._last_codecs: dict[int, dict[str, Codec]] = defaultdict(dict)
         self._codec_by_kind: dict[str, Codec] = {}  # the last one, to any peer
         self._choices: dict[int, dict[tuple[str, int], Codec]] = defaultdict(dict)  # by peer, kind and size
-        self._reported_counts: dict[int, int] = {}  # of each meter's observations, at its last report
         self._channels: Channels | None = None
         self._step_times_s: deque[float] = deque(maxlen=_TIMED_STEPS)
         self._step = -1  # the step that is being timed; -1 before the first
@@ -98,9 +105,11 @@ class Links:
 
     def connect(self, group: ProcessGroup, nodes: Sequence[int], peers: Iterable[int]) -> None:
         """Opens channels to ``peers`` in a new ``group``, whose members have the original ranks ``nodes``."""
-        self._channels = Channels(group, nodes, peers, self._meters, self._cadence)
+        self._encoders = {peer: Encoder(peer, self.codecs, self.matcher.allowances) for peer in peers}
+        self._channels = Channels(group, nodes, self._encoders, self.rates.meters, self._cadence)
         self._wires.clear()
-        self._reported_counts.clear()
+        self.rates.restart(self._encoders)
+        self._sent_allowances = {}
         self._inbox.clear()
         self._gossip_inbox.clear()
 
@@ -118,7 +127,8 @@ class Links:
         """Returns the codec for ``numel`` elements of ``kind`` that go to all of ``peers``."""
         self._time_step()
         step_s = median(self._step_times_s) if self._step_times_s else None
-        estimates = {peer: self._reports[peer].assume() if peer in self._reports else None for peer in peers}
+        reports = self.rates.reports
+        estimates = {peer: reports[peer].assume() if peer in reports else None for peer in peers}
         codec = self.codecs.choose(kind, numel, estimates, self._step, step_s)
         self.record_codec(kind, codec, peers)
         return codec
@@ -126,14 +136,6 @@ class Links:
     def assign_codecs(self, peer: int, codecs: Mapping[str, Codec]) -> None:
         """Sends to ``peer`` in these ``codecs``, by kind, in place of those of `choose_codec`."""
         self._assigned_codecs[peer] = codecs
-
-    def estimate_to(self, peer: int) -> LinkEstimate | None:
-        """Returns what ``peer`` has reported about the link to it."""
-        return self._reports[peer].estimate if peer in self._reports else None
-
-    def estimate_from(self, peer: int) -> LinkEstimate | None:
-        meter = self._meters.get((peer, self.node))
-        return None if meter is None or meter.is_provisional else meter.estimate()
 
     def get_clock_offset_s(self, peer: int) -> float | None:
         return self._require_channels().get_clock_offset_s(peer)
@@ -150,13 +152,16 @@ class Links:
             codecs.pop(kind, None)
 
     def _time_step(self) -> None:
-        """Records the duration of a step, if a new one has begun."""
+        """Records the duration of a step and renews the budgets, if a new step has begun."""
         step = self._progress.step
         if step == self._step:
             return
         now_s = time.monotonic()
         if step > self._step >= 0:
             self._step_times_s.append((now_s - self._step_began_s) / (step - self._step))
+            for peer, encoder in self._encoders.items():
+                if encoder.budget.count_steps(step - self._step):
+                    encoder.budget.renew(self.rates.find_fair_mbps(peer), median(self._step_times_s))
         if step // _CHOICE_STEPS != self._step // _CHOICE_STEPS:
             self._choices.clear()
         self._step = step
@@ -176,27 +181,34 @@ class Links:
         self._time_step()
         drafts = {}
         for peer, parts in messages.items():
-            last_part = Part([is_gossip, self._make_report(peer)])
+            report = self.rates.make_report(peer, channels.get_speedup(peer))
+            last_part = Part([is_gossip, report, self._list_new_allowances(peer)])
             drafts[peer] = self._draft(peer, [*parts, last_part])
-        encodings = encode_all([leaf for draft in drafts.values() for leaf in draft.leaves])
-        if self._device.type == "cpu" and not is_gossip:
-            # "on_cpu" keeps a tensor off the receiver's accelerator. This rank has all its tensors on the
-            # CPU, so their place says nothing about where the script wants them.
-            for header, _ in encodings:
-                header["on_cpu"] = False
-        remaining_encodings = iter(encodings)
+        leaves = {self._encoders[peer]: draft.leaves for peer, draft in drafts.items()}
         contents = {}
-        for peer, draft in drafts.items():
-            peer_encodings = list(islice(remaining_encodings, len(draft.leaves)))
-            description = wire.describe(draft.outlines, peer_encodings)
-            contents[peer] = (description, [data for _, data in peer_encodings])
+        for peer, encodings in zip(drafts, encode_messages(leaves, self._step), strict=True):
+            if self._device.type == "cpu" and not is_gossip:
+                # "on_cpu" keeps a tensor off the receiver's accelerator. This rank has all its tensors on the
+                # CPU, so their place says nothing about where the script wants them.
+                for header, _ in encodings:
+                    header["on_cpu"] = False
+            self.tallies[peer].record(encodings)
+            contents[peer] = (
+                wire.describe(drafts[peer].outlines, encodings),
+                [data for _, data in encodings],
+            )
         packed_messages = {}
         for peer, (description, payloads) in contents.items():  # no message can be refused from here on
             message = self._wires[peer].pack(description, payloads)
             tensors_nbytes = sum(leaf.tensor.nbytes for leaf in drafts[peer].leaves)
             raw_nbytes = len(message) - sum(map(len, payloads)) + tensors_nbytes + saved_nbytes
             self.traffic.sent(self.node, "", len(message), raw_nbytes)
+            if not is_gossip:
+                self.tallies[peer].sent_nbytes += len(message)
+                self._encoders[peer].budget.count_message(len(message))
             packed_messages[peer] = message
+        if MAIN_RANK in messages:
+            self._sent_allowances = dict(self.matcher.allowances)
         channels.send(packed_messages)
 
     def receive(self, peer: int, *, is_gossip: bool = False) -> list[object]:
@@ -268,21 +280,32 @@ class Links:
         for peer, message in parsed_messages.items():
             are_filled = list(islice(successes, len(message.arrivals)))
             try:
-                self._deliver(peer, message, are_filled)
+                self._deliver(peer, message, are_filled, len(messages[peer]))
             except wire.DECODING_ERRORS as error:
                 errors[peer] = error
         if errors:
             peer = min(errors)
             raise PeerError(f"node {peer} sent an invalid message: {errors[peer]!r:.200}") from errors[peer]
 
-    def _deliver(self, peer: int, message: wire.ParsedMessage, are_filled: Sequence[bool]) -> None:
-        values = message.build_values(are_filled)
-        is_gossip, report = cast(_LastPart, values.pop())  # anything else raises a decoding error
+    def _deliver(
+        self, peer: int, message: wire.ParsedMessage, are_filled: Sequence[bool], nbytes: int
+    ) -> None:
+        leaves = message.finish_tensors(are_filled)
+        values = message.build_values(leaves)
+        is_gossip, report, allowances = cast(_LastPart, values.pop())  # or it raises a decoding error
         inbox = self._gossip_inbox[peer] if is_gossip else self._inbox[peer]
         if len(inbox) >= self._cadence.window + _SPARE_UNREAD:
             raise ValueError(f"it follows {len(inbox)} messages that were not expected")
         if report is not None:
-            self._read_report(peer, report)
+            self.rates.read_report(peer, report)
+            self._choices[peer].clear()
+        if allowances is not None:
+            self._encoders[peer].allow(read_allowances(allowances))
+        if not is_gossip:
+            encodings = [Encoding(header, data) for header, data, _ in message.arrivals]
+            self.tallies[peer].record(encodings)
+            self.tallies[peer].received_nbytes += nbytes
+            self.matcher.record(leaves, encodings)
         inbox.append(values)
 
     def stats(self, nodes: tuple[int, ...]) -> RankStats:
@@ -290,11 +313,12 @@ class Links:
         traffic = self.traffic.of()  # the sum of all counts
         links = {}
         for peer, codecs in sorted(self._last_codecs.items()):
-            report = self._reports.get(peer)
+            report = self.rates.reports.get(peer)
             links[peer] = LinkStats(
                 mbps=None if report is None else report.estimate.rate_mbps,
                 is_lower_bound=report is None or report.is_lower_bound,
                 codecs={kind: str(codec) for kind, codec in codecs.items()},
+                coding=dict(self.tallies[peer].by_kind),
             )
         return {
             "bytes_sent": traffic.sent_bytes,
@@ -316,7 +340,7 @@ class Links:
             structure, part_tensors = trees.split(part.value)
             outlines.append(wire.Outline(structure, len(part_tensors)))
             for tensor in part_tensors:
-                kind = tensors.refine_kind(tensor, part.kind)
+                kind = refine_kind(tensor, part.kind)
                 tensors_with_kinds.append((tensor, kind))
                 numels[kind] += tensor.numel()
         if sum(numels.values()) > wire.MAX_NUMEL:
@@ -339,21 +363,7 @@ class Links:
             choices[kind, numel] = self.choose_codec(kind, numel, [peer])
         return choices[kind, numel]
 
-    def _make_report(self, peer: int) -> list[float] | None:
-        """Returns a `LinkReport` on the link from ``peer`` as numbers, if its meter has news."""
-        meter = self._meters.get((peer, self.node))
-        if meter is None or meter.is_provisional or meter.num_observations == self._reported_counts.get(peer):
+    def _list_new_allowances(self, peer: int) -> list[AllowanceRow] | None:
+        if peer != MAIN_RANK or self.matcher.allowances == self._sent_allowances:
             return None
-        self._reported_counts[peer] = meter.num_observations
-        estimate = meter.estimate()
-        if estimate is None:
-            return None
-        speedup = self._require_channels().get_speedup(peer)
-        return LinkReport(estimate, meter.is_lower_bound, speedup).to_numbers()
-
-    def _read_report(self, peer: int, numbers: Sequence[float]) -> None:
-        """Keeps the report on the link to ``peer``, if it is plausible."""
-        report = LinkReport.from_numbers(numbers)
-        if report.is_plausible:
-            self._reports[peer] = report
-            self._choices[peer].clear()
+        return [(shape, *allowance) for shape, allowance in self.matcher.allowances.items()]

@@ -19,8 +19,8 @@ from typing import NamedTuple
 import torch
 
 from dance.gan.attached.base import trees
-from dance.gan.attached.links import tensors
-from dance.gan.attached.links.tensor_batches import Arrival
+from dance.gan.attached.coding.headers import Arrival, Encoding, Header, allocate, count_elements
+from dance.gan.attached.coding.tensor_codec import find_codec
 
 MAX_DESCRIPTION_NBYTES = 1 << 20
 MAX_NUMEL = 1 << 28
@@ -40,7 +40,7 @@ _JSON = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 _CPU = torch.device("cpu")
 
 
-class _SizedHeader(tensors.Header):
+class _SizedHeader(Header):
     nbytes: int
 
 
@@ -57,7 +57,7 @@ class ParsedPart:
     def __init__(self, line: bytes) -> None:
         self._structure, headers = json.loads(line.decode())
         self.headers: list[_SizedHeader] = headers
-        self.numel = sum(map(tensors.count_elements, headers))
+        self.numel = sum(map(count_elements, headers))
         self._plain_value = None if headers else trees.join(self._structure, [])
 
     def build_value(self, leaves: Iterable[torch.Tensor]) -> object:
@@ -83,18 +83,22 @@ class ParsedMessage:
     arrivals: list[Arrival]
     devices: list[torch.device]  # on which the receiver wants the tensors
 
-    def build_values(self, are_filled: Sequence[bool]) -> list[object]:
-        """Fills the remaining tensors, and returns the value of each part."""
+    def finish_tensors(self, are_filled: Sequence[bool]) -> list[torch.Tensor]:
+        """Fills the remaining tensors, and returns all on their devices."""
         leaves = []
         for arrival, device, is_filled in zip(self.arrivals, self.devices, are_filled, strict=True):
             if not is_filled:
-                tensors.fill(arrival.tensor, arrival.header, arrival.data)
+                find_codec(arrival.header["form"]).decode(arrival)
             leaves.append(arrival.tensor if device == _CPU else arrival.tensor.to(device))
+        return leaves
+
+    def build_values(self, leaves: Sequence[torch.Tensor]) -> list[object]:
+        """Returns the value of each part."""
         remaining_leaves = iter(leaves)
         return [part.build_value(remaining_leaves) for part in self.parts]
 
 
-def describe(outlines: Iterable[Outline], encodings: Sequence[tuple[tensors.Header, bytes]]) -> bytes:
+def describe(outlines: Iterable[Outline], encodings: Sequence[Encoding]) -> bytes:
     """Returns the description of a message. Raises ValueError if it is too long."""
     headers = ({**header, "nbytes": len(data)} for header, data in encodings)
     lines = []
@@ -113,7 +117,7 @@ class Wire:
         self._compressor = zlib.compressobj(_LEVEL)
         self._decompressor = zlib.decompressobj()
 
-    def pack(self, description: bytes, payloads: Sequence[bytes]) -> bytearray:
+    def pack(self, description: bytes, payloads: Sequence[bytes | memoryview]) -> bytearray:
         """Returns a message, which must be sent, since later ones refer to it."""
         head = self._compressor.compress(description) + self._compressor.flush(zlib.Z_SYNC_FLUSH)
         return bytearray().join([len(head).to_bytes(_LENGTH_NBYTES, "little"), head, *payloads])
@@ -133,7 +137,7 @@ class Wire:
             for header in part.headers:
                 end = start + header["nbytes"]
                 target = _CPU if header["on_cpu"] else device
-                arrivals.append(Arrival(header, message[start:end], tensors.allocate(header, target)))
+                arrivals.append(Arrival(header, message[start:end], allocate(header, target)))
                 devices.append(target)
                 start = end
         return ParsedMessage(parts, arrivals, devices)

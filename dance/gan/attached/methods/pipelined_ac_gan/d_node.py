@@ -81,6 +81,7 @@ class PipelinedDNode(Role):
             self._updates,
             self.sectors,
             noise_only=False,
+            matcher=links.matcher,
         )
         self._writer = OrderWriter(self, self._generator, is_remote=links.node != MAIN_RANK)
         self._levels = make_levels(setup.options.codecs)
@@ -290,6 +291,9 @@ class PipelinedDNode(Role):
         self._generator.load_state_dict(site_state["generator"])
         self._updates.overflow = site_state.get("site_overflow", 0.0)
         self._gossip.load_state_dict(None if self.has_joined else site_state.get("slices"))
+
+    def match(self, real: object, max_error: float) -> object:
+        return self._links.matcher.match(real, max_error)
 
     def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
         refuse_third_optimizer(optimizer)

@@ -18,8 +18,8 @@ from dance.gan.attached.base import trees
 from dance.gan.attached.base.codec_choice import CodecChoice
 from dance.gan.attached.base.role import MAIN_RANK
 from dance.gan.attached.base.rules import resolve_method
+from dance.gan.attached.coding.headers import refine_kind
 from dance.gan.attached.links.peer_links import Links
-from dance.gan.attached.links.tensors import refine_kind
 from dance.gan.attached.methods.pipelined_ac_gan.messages import (
     StepReport,
 )
@@ -126,6 +126,8 @@ class _SiteWindow:
     busy_s: float = 0.0
     waits_ms: list[int] = field(default_factory=list)  # the site's total after each round
     clock_offset_s: float | None = None
+    nbytes_up: list[int] = field(default_factory=list)  # the link's totals, likewise
+    nbytes_down: list[int] = field(default_factory=list)
     numels_up: Counter[str] = field(default_factory=Counter)
     numels_down: Counter[str] = field(default_factory=Counter)
 
@@ -191,6 +193,8 @@ class Tuner:
             window = self._windows[site]
             window.busy_s += report.busy_us / 1e6
             window.waits_ms.append(report.wait_ms)
+            window.nbytes_up.append(self._links.tallies[site].received_nbytes)
+            window.nbytes_down.append(self._links.tallies[site].sent_nbytes)
             window.clock_offset_s = report.clock_offset_s
             _count(window.numels_up, [call.inputs for call in report.calls.values()], "input")
             feedback = [update.feedback for update in report.updates if isinstance(update, Gradients)]
@@ -208,7 +212,7 @@ class Tuner:
             self.lag = self._choose_lag(circuits)
         step_s = circuits[self.lag].predict_step_s(self.lag)
         for site in self._windows:
-            if self._links.estimate_to(site) is not None:
+            if self._links.rates.estimate_to(site) is not None:
                 self._site_levels[site] = self._choose_level(site, step_s)
         if is_automatic and self._options.every is None:
             round_s = max(map(self._time_gossip, self._windows))
@@ -219,7 +223,7 @@ class Tuner:
     def _choose_lag(self, circuits: Sequence[Circuit]) -> int:
         site = max(self._windows, key=self._time_busier_direction)
         window = self._windows[site]
-        wait_s = (window.waits_ms[-1] - window.waits_ms[0]) / 1e3 / (self._window_rounds - 1)
+        wait_s = _find_mean_increase(window.waits_ms) / 1e3
         step_s = window.busy_s / self._window_rounds + wait_s
         is_link_slow = 2 * self._time_busier_direction(site) > circuits[0].total_s
         if self.lag == 1 and is_link_slow and self._fits_bucket(site):
@@ -229,14 +233,17 @@ class Tuner:
         return choose_lag(circuits, self.lag)
 
     def _time_busier_direction(self, site: int) -> float:
-        return max(self._time_bytes(site, self._site_levels[site]))
+        return max(self._time_messages(site))
 
     def _fits_bucket(self, site: int) -> bool:
-        return self._count_bytes(self._windows[site].numels_down, STANDARD_LEVEL) < _BUCKET_NBYTES
+        return _find_mean_increase(self._windows[site].nbytes_down) < _BUCKET_NBYTES
 
     def _choose_level(self, site: int, step_s: float) -> int:
         loads_s = [sum(self._time_bytes(site, level)) / share for level, share in enumerate(_LEVEL_SHARES)]
-        if self._fits_bucket(site):
+        packets_s = sum(self._time_bytes(site, self._site_levels[site]))
+        if packets_s > 0:  # images may take far fewer bytes than their packets
+            loads_s[STANDARD_LEVEL] *= sum(self._time_messages(site)) / packets_s
+        if self._count_bytes(self._windows[site].numels_down, STANDARD_LEVEL) < _BUCKET_NBYTES:
             loads_s[0] = math.inf
         return self._level_choices[site].choose(loads_s, step_s, self._num_rounds)
 
@@ -268,7 +275,7 @@ class Tuner:
 
     def _time_link(self, site: int) -> Circuit:
         """Returns the circuit of ``site`` without its compute times."""
-        up_s, down_s = self._time_bytes(site, self._site_levels[site])
+        up_s, down_s = self._time_messages(site)
         gossip_s = self._time_gossip(site) / self.gossip_every
         return Circuit(up_s + down_s + self._estimate_round_trip_s(site), max(up_s, down_s) + gossip_s)
 
@@ -282,11 +289,18 @@ class Tuner:
         path = estimate_path(group=None)
         return 0.0 if path is None else path.round_trip_s
 
-    def _time_bytes(self, site: int, level: int) -> tuple[float, float]:
-        """Returns the seconds that the tensors of a step take from ``site`` and to it."""
+    def _time_messages(self, site: int) -> tuple[float, float]:
+        """Returns the seconds that the messages of a step have taken from ``site`` and to it."""
         window = self._windows[site]
-        up_s = _predict_s(self._links.estimate_from(site), self._count_bytes(window.numels_up, level))
-        down_s = _predict_s(self._links.estimate_to(site), self._count_bytes(window.numels_down, level))
+        up_s = _predict_s(self._links.rates.estimate_from(site), _find_mean_increase(window.nbytes_up))
+        down_s = _predict_s(self._links.rates.estimate_to(site), _find_mean_increase(window.nbytes_down))
+        return up_s, down_s
+
+    def _time_bytes(self, site: int, level: int) -> tuple[float, float]:
+        """Returns the seconds that the tensors of a step would take as the packets of ``level``."""
+        window = self._windows[site]
+        up_s = _predict_s(self._links.rates.estimate_from(site), self._count_bytes(window.numels_up, level))
+        down_s = _predict_s(self._links.rates.estimate_to(site), self._count_bytes(window.numels_down, level))
         return up_s, down_s
 
     def _count_bytes(self, numels: Mapping[str, int], level: int) -> int:
@@ -296,7 +310,11 @@ class Tuner:
     def _time_gossip(self, site: int) -> float:
         """Returns the seconds in which ``site`` sends all slices, if its own uplink is what limits it."""
         num_neighbours = min(_RING_NEIGHBOURS, len(self._windows) - 1)
-        return _predict_s(self._links.estimate_from(site), num_neighbours * self._gossip_nbytes)
+        return _predict_s(self._links.rates.estimate_from(site), num_neighbours * self._gossip_nbytes)
+
+
+def _find_mean_increase(totals: Sequence[int]) -> float:
+    return (totals[-1] - totals[0]) / (len(totals) - 1)
 
 
 def _count(numels: Counter[str], tree: object, kind: str) -> None:
@@ -304,6 +322,6 @@ def _count(numels: Counter[str], tree: object, kind: str) -> None:
         numels[refine_kind(tensor, kind)] += tensor.numel()
 
 
-def _predict_s(link: LinkEstimate | None, nbytes: int) -> float:
+def _predict_s(link: LinkEstimate | None, nbytes: float) -> float:
     """A pipeline sends all the time, so only the sustained rate counts."""
     return 0.0 if link is None else 8 * nbytes / (1e6 * link.rate_mbps)

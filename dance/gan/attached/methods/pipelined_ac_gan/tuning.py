@@ -5,9 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dance.codecs import Codec
-from dance.codecs import codec as to_codec
 from dance.gan.attached.base.arguments import Options
-from dance.gan.attached.base.codecs import Codecs
+from dance.gan.attached.base.codecs import LIMITS, Codecs
 from dance.gan.attached.base.rules import (
     MAX_LAG,
     MEAN_CODEC,
@@ -16,11 +15,10 @@ from dance.gan.attached.base.rules import (
 DEFAULT_GOSSIP_EVERY = 20
 RARE_GOSSIP_EVERY = 160
 GOSSIP_INTERVALS = (DEFAULT_GOSSIP_EVERY, 40, 80, RARE_GOSSIP_EVERY)
-# From finest to coarsest. Fewer bits for images or inputs would spoil the samples.
 LEVELS = (
-    {"input": "fp16", "sample": "fp16", "image": "int8", "feedback": "eden:bits=4"},
-    {"input": "int8", "sample": "int8", "image": "int4", "feedback": "eden:bits=2"},
-    {"input": "int8", "sample": "int8", "image": "int4", "feedback": "eden:bits=1"},
+    {kind: limits.fine for kind, limits in LIMITS.items()},
+    {kind: limits.safe for kind, limits in LIMITS.items()},
+    {kind: limits.congested for kind, limits in LIMITS.items()},
 )
 STANDARD_LEVEL = 1
 _MAX_AUTOMATIC_LAG = 6  # beyond it, more steps no longer make up for the loss in quality
@@ -52,5 +50,4 @@ def get_max_lag(options: Options) -> int:
 
 def make_levels(codecs: Codecs) -> list[dict[str, Codec]]:
     """Returns the codecs of each level by kind. Those that the script has set apply at all levels."""
-    levels = [{kind: to_codec(text) for kind, text in level.items()} for level in LEVELS]
-    return [{"discriminator": MEAN_CODEC, **level, **codecs.fixed_codecs} for level in levels]
+    return [{**level, "discriminator": MEAN_CODEC, **codecs.fixed_codecs} for level in LEVELS]

@@ -1,4 +1,4 @@
-"""Tensors as bytes: exact, or in a codec after their columns or channels were brought to a common scale.
+"""The forms of `columns` in torch's operations, for GPUs and for the dtypes that the core lacks.
 
 Codecs round relative to the largest value of a block, which would erase a table's small columns. After
 scaling, the error of each column is a fixed share of that column's own range. A CUDA tensor is scaled,
@@ -11,7 +11,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Literal, TypedDict
+from typing import Literal
 
 import torch
 from torch import Tensor
@@ -21,13 +21,10 @@ from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet
 from dance.distributed.device_packets import coding_device
 from dance.distributed.pcie import Downloads, move_packet, upload_tensor
-from dance.gan.attached.base.trees import DTYPES
+from dance.gan.attached.coding.headers import Encoding, Header, make_header
 
-_NAMES_BY_DTYPE = {dtype: name for name, dtype in DTYPES.items()}
-MAX_DIMENSIONS = 16
 _MIN_NUMEL = 256  # smaller tensors travel exactly
 _MIN_SCALE = 1e-37  # avoids a division by zero in a constant column
-_MIN_IMAGE_DIMENSIONS = 4  # batch, channel, height and width
 _WITHIN_COLUMN = (0, 2)  # the dimensions to reduce in a tensor of shape (before, columns, after)
 
 # "raw" and "int8" are exact. A packet is "scaled" by the largest magnitude of each column, or "ranged"
@@ -35,38 +32,6 @@ _WITHIN_COLUMN = (0, 2)  # the dimensions to reduce in a tensor of shape (before
 Form = Literal["raw", "int8", "scaled", "ranged"]
 FORMS: tuple[Form, ...] = ("raw", "int8", "scaled", "ranged")  # by their numbers in the core
 _SCALES_PER_COLUMN = {"scaled": 1, "ranged": 2}
-
-
-class Header(TypedDict):
-    """The description that a receiver needs beside the bytes of a tensor, in JSON values."""
-
-    dtype: str
-    shape: list[int]
-    order: list[int]  # of the dimensions in memory, which selects the kernels of convolutions
-    on_cpu: bool
-    form: Form
-
-
-def refine_kind(tensor: Tensor, kind: str) -> str:
-    """Returns "image" for samples with two or more spatial dimensions, and otherwise ``kind``."""
-    if kind == "sample" and tensor.dim() >= _MIN_IMAGE_DIMENSIONS and min(tensor.shape[-2:]) > 1:
-        return "image"
-    return kind
-
-
-def make_header(tensor: Tensor) -> Header:
-    """Returns the header of ``tensor`` in the raw form. Raises ValueError for an unusual tensor."""
-    dtype = _NAMES_BY_DTYPE.get(tensor.dtype)
-    if dtype is None or tensor.layout != torch.strided or tensor.dim() > MAX_DIMENSIONS:
-        raise ValueError(f"a {tensor.layout} tensor of {tensor.dtype} and {tensor.dim()} dimensions")
-    shape = tensor.shape
-    order = list(_find_memory_order(shape, tensor.stride()))
-    return {"dtype": dtype, "shape": list(shape), "order": order, "on_cpu": tensor.is_cpu, "form": "raw"}
-
-
-@lru_cache(maxsize=256)
-def _find_memory_order(shape: torch.Size, strides: tuple[int, ...]) -> tuple[int, ...]:
-    return tuple(torch.empty_strided(shape, strides, device="meta").dim_order())
 
 
 def is_compressible(tensor: Tensor, codec: Codec | None) -> bool:
@@ -81,12 +46,12 @@ def choose_scaling(kind: str) -> Form:
     return "scaled" if kind == "feedback" else "ranged"
 
 
-def to_raw_bytes(tensor: Tensor) -> tuple[Header, bytes]:
+def to_raw_bytes(tensor: Tensor) -> Encoding:
     """Returns the header and the exact bytes of a tensor on the CPU."""
     header = make_header(tensor)
     if tensor.dtype is torch.bfloat16:  # which NumPy lacks
         tensor = tensor.detach().view(torch.int16)
-    return header, tensor.numpy(force=True).transpose(header["order"]).tobytes()
+    return Encoding(header, tensor.numpy(force=True).transpose(header["order"]).tobytes())
 
 
 @dataclass(frozen=True)
@@ -148,7 +113,7 @@ class Outgoing:
         return _Body("raw", _view_bytes(self._tensor.permute(self.header["order"])))
 
 
-def to_bytes(tensors: Sequence[Outgoing]) -> list[tuple[Header, bytes]]:
+def to_bytes(tensors: Sequence[Outgoing]) -> list[Encoding]:
     """Returns the header and the bytes of each tensor. It waits twice for a GPU, however many there are."""
     checks: list[Tensor] = []
     for tensor in tensors:
@@ -157,35 +122,14 @@ def to_bytes(tensors: Sequence[Outgoing]) -> list[tuple[Header, bytes]]:
     bodies = [tensor.encode(check_results) for tensor in tensors]
     packets = [body.packet for body in bodies if body.packet is not None]
     downloads = Downloads(packets, [body.exact_bytes for body in bodies])
-    encodings: list[tuple[Header, bytes]] = []
+    encodings: list[Encoding] = []
     for tensor, body in zip(tensors, bodies, strict=True):
         data = downloads.get_tensor(body.exact_bytes).numpy().tobytes()
         if body.packet is not None:
             data += downloads.get_packet(body.packet).to_bytes()
         header: Header = {**tensor.header, "form": body.form}
-        encodings.append((header, data))
+        encodings.append(Encoding(header, data))
     return encodings
-
-
-def count_elements(header: Header) -> int:
-    """Checks an untrusted ``header``, and returns a bound on the elements that `allocate` would need."""
-    shape = header["shape"]
-    if len(shape) > MAX_DIMENSIONS:
-        raise ValueError(f"a tensor has more than {MAX_DIMENSIONS} dimensions")
-    if header["form"] not in FORMS:
-        raise ValueError(f"a tensor has the unknown form {header['form']!r}")
-    numel = 1
-    for size in shape:
-        if type(size) is not int or size < 0:
-            raise ValueError("a tensor has an invalid shape")
-        numel *= size or 1  # an empty dimension must not hide a huge one
-    return numel
-
-
-def allocate(header: Header, device: torch.device) -> Tensor:
-    """Returns an empty tensor for ``header``, where tensors for ``device`` are decoded."""
-    dtype = DTYPES[header["dtype"]]
-    return torch.empty_permuted(header["shape"], header["order"], dtype=dtype, device=coding_device(device))
 
 
 def fill(tensor: Tensor, header: Header, data: memoryview) -> None:
@@ -220,10 +164,16 @@ def _normalize_columns(columns: Tensor, form: Form) -> tuple[Tensor, Tensor]:
     return fraction.mul_(2).sub_(1), torch.stack([minimum, maximum])
 
 
-def _decode_columns(data: memoryview, form: Form, shape: torch.Size, device: torch.device) -> Tensor:
+def count_scales_nbytes(form: str, shape: torch.Size) -> int:
+    """Returns the bytes before the packet."""
+    _, column_count, _ = fold_shape(shape)
+    return torch.float32.itemsize * column_count * _SCALES_PER_COLUMN[form]
+
+
+def _decode_columns(data: memoryview, form: str, shape: torch.Size, device: torch.device) -> Tensor:
     """Returns the float32 tensor whose scales and packet are in ``data``."""
     leading_size, column_count, trailing_size = fold_shape(shape)
-    scales_nbytes = torch.float32.itemsize * column_count * _SCALES_PER_COLUMN[form]
+    scales_nbytes = count_scales_nbytes(form, shape)
     scales = _read_tensor(data[:scales_nbytes], torch.float32).view(-1, 1, column_count, 1)
     expected_format = (None, (shape.numel(),), "float32")  # any codec, but this shape and dtype
     packet = Packet.from_bytes(data[scales_nbytes:], expected_format)

@@ -1,0 +1,66 @@
+"""`Budget`: the bits per value that matched images may take on one link, in one direction."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+# The shares of a step for which messages may fill a site's link, and the hub's. Finer images than the
+# coarsest gain little, so they must cost little time.
+_LINK_SHARE = 0.125
+_HUB_SHARE = 0.25
+_MIN_LINK_S = 0.005  # shorter transfers cannot be told from the scheduler's delays
+_WINDOW_STEPS = 4
+# Short messages pass a token bucket at once, so a slow link may look fast until longer ones have tried it.
+_MAX_GROWTH = 2.0
+_FIRST_BITS = 3.0
+_MAX_BITS = 16.0
+
+
+def divide_hub_link(rates_mbps: Collection[float]) -> float:
+    """Returns the rate with which each site may reckon, given the estimates of all in one direction.
+
+    The hub's link is only known to be as fast as the fastest of them. Slow sites leave their rest to the
+    others.
+    """
+    free_mbps = _HUB_SHARE / _LINK_SHARE * max(rates_mbps)
+    for num_slower, rate_mbps in enumerate(sorted(rates_mbps)):
+        fair_mbps = free_mbps / (len(rates_mbps) - num_slower)
+        if rate_mbps > fair_mbps:
+            return fair_mbps
+        free_mbps -= rate_mbps
+    return max(rates_mbps)
+
+
+class Budget:
+    """It falls at once, and rises gradually. Matched images get what the rest of their messages leaves."""
+
+    def __init__(self) -> None:
+        self.bits = 0.0
+        self._matched_numel = 0
+        self._other_nbytes = 0
+        self._num_steps = 0
+
+    def count_message(self, nbytes: int) -> None:
+        self._other_nbytes += nbytes
+
+    def count_matched(self, numel: int, nbytes: int) -> None:
+        """Counts an image within a message."""
+        self._matched_numel += numel
+        self._other_nbytes -= nbytes
+
+    def count_steps(self, count: int) -> bool:
+        """Returns whether `renew` is due."""
+        if not self._matched_numel:
+            self._other_nbytes = 0
+            return False
+        self._num_steps += count
+        return self._num_steps >= _WINDOW_STEPS
+
+    def renew(self, rate_mbps: float, step_s: float) -> None:
+        link_s = max(_LINK_SHARE * step_s, _MIN_LINK_S) * self._num_steps
+        free_bits = 1e6 * rate_mbps * link_s - 8 * self._other_nbytes
+        most_bits = min(max(_MAX_GROWTH * self.bits, _FIRST_BITS), _MAX_BITS)
+        self.bits = round(min(max(free_bits / self._matched_numel, 0.0), most_bits), 2)
+        self._matched_numel = 0
+        self._other_nbytes = 0
+        self._num_steps = 0

@@ -1,0 +1,136 @@
+"""How each kind of image travels under ``codec="auto"``. An object serves one image of repeated messages."""
+
+from __future__ import annotations
+
+import math
+from operator import truediv
+
+from torch import Tensor
+
+from dance.gan.attached.base.codecs import find_least_feedback_bits
+from dance.gan.attached.coding.columns import ColumnCodec
+from dance.gan.attached.coding.cosine import CosineCodec, Rounding
+from dance.gan.attached.coding.deflate import deflate
+from dance.gan.attached.coding.headers import Encoding
+from dance.gan.attached.coding.images import (
+    Floats,
+    measure_ranges,
+    measure_rms,
+    unify_scales,
+    view_as_volumes,
+)
+from dance.gan.attached.coding.matching import Allowance
+from dance.gan.attached.coding.rates import GAIN, RateControl, predict_step_change
+from dance.gan.attached.coding.tensor_codec import decode_beside
+
+_CONTEST_MESSAGES = 16  # a contest decodes both results, which doubles the time of a message
+_STEP_PER_ERROR = 0.95 * math.sqrt(12)  # of rounding to the nearest, with a margin for chance
+_SEED_MASK = 0xFFFFFFFF
+_MIN_MATCHED_NBYTES = 128  # below this, headers and tables would leave no room for the feedback
+
+
+def measure_errors(encoding: Encoding, images: Tensor) -> Floats:
+    """Returns the root mean square error of each channel."""
+    errors = decode_beside(encoding, images).float().sub_(images)
+    return measure_rms(errors, unit=max(measure_ranges(errors).widths))
+
+
+def _propose_rounding(images: Tensor, packets: ColumnCodec) -> Rounding | None:
+    """Returns a rounding whose steps are the scales of the channels; None if they have none.
+
+    It keeps the range, so that the output of a sigmoid stays a probability.
+    """
+    ranges = measure_ranges(images)
+    if not ranges.is_finite or not any(ranges.widths):
+        return None
+    if packets.kind == "feedback":
+        scales = unify_scales(measure_rms(images, unit=max(ranges.widths)))
+        return Rounding(scales, [0.0] * len(scales), ranges.lows, ranges.highs) if all(scales) else None
+    seed = packets.seed & _SEED_MASK
+    return Rounding(
+        unify_scales(ranges.widths), ranges.centers, ranges.lows, ranges.highs, seed, is_stochastic=True
+    )
+
+
+class Contest:
+    """For samples and feedback that are not matched: the smaller error in no more bytes than a packet has."""
+
+    def __init__(self) -> None:
+        self._rate = RateControl()
+        self._num_messages = 0
+        self._prefers_cosine = True
+
+    def encode(self, images: Tensor, packets: ColumnCodec) -> Encoding:
+        is_due = self._num_messages % _CONTEST_MESSAGES == 0
+        self._num_messages += 1
+        rounding = _propose_rounding(images, packets) if is_due or self._prefers_cosine else None
+        cosine = None if rounding is None else self._rate.encode(images, rounding, packets.count_bits(images))
+        if rounding is None or cosine is None:
+            return packets.encode(images)
+        if not is_due:
+            return cosine
+        packet = packets.encode(images)
+        cosine_errors = measure_errors(cosine, images)
+        packet_errors = measure_errors(packet, images)
+        # It must also win relative to each channel's scale, or one of large units would decide alone.
+        self._prefers_cosine = all(
+            math.hypot(*map(truediv, cosine_errors, units)) < math.hypot(*map(truediv, packet_errors, units))
+            for units in (rounding.steps, [1.0] * len(rounding.steps))
+        )
+        return cosine if self._prefers_cosine else packet
+
+
+def encode_source(images: Tensor, packets: ColumnCodec) -> Encoding:
+    """Returns a source image with at most a packet's error in each channel, so masks stay exact."""
+    packet = packets.encode(images)
+    if packet.header["form"] == "ranged":
+        errors = measure_errors(packet, images)
+        ranges = measure_ranges(images)
+        steps = [_STEP_PER_ERROR * error for error in unify_scales(errors)]
+        cosine = CosineCodec(Rounding(steps, ranges.centers, ranges.lows, ranges.highs)).encode(images)
+        if cosine is not None and len(cosine.data) < len(packet.data):
+            pairs = zip(measure_errors(cosine, images), errors, strict=True)
+            if all(cosine_error <= error for cosine_error, error in pairs):
+                return cosine
+    return deflate(packet)
+
+
+class MatchedFeedback:
+    """Spends the link's bits, and most of them on low frequencies."""
+
+    def __init__(self) -> None:
+        self._rate = RateControl()
+
+    def encode(self, grad: Tensor, packets: ColumnCodec, bits: float) -> Encoding | None:
+        rounding = _propose_rounding(grad, packets)
+        if rounding is None:
+            return None
+        side = math.sqrt(view_as_volumes(grad).shape[2:].numel())
+        bits = max(bits, find_least_feedback_bits(side), 8 * _MIN_MATCHED_NBYTES / grad.numel())
+        return self._rate.encode(grad, rounding._replace(is_tilted=True), bits)
+
+
+class MatchedSamples:
+    """For all samples of one shape, which share the rounding of a step, so that one real batch fits them all.
+
+    Spare bits make the steps finer, but a lack of them never makes the steps coarser than the site allows.
+    Otherwise noisy samples would get coarse steps, which hide more noise from the discriminator.
+    """
+
+    def __init__(self) -> None:
+        self._fineness = 1.0  # the steps, relative to the coarsest
+        self._seed = -1
+        self._last_bits: float | None = None
+
+    def encode(self, images: Tensor, allowance: Allowance, bits: float, seed: int) -> Encoding | None:
+        """``seed`` changes with each step."""
+        if seed != self._seed and self._last_bits is not None:
+            change = predict_step_change(self._last_bits, bits) ** GAIN if bits > 0 else math.inf
+            self._fineness = min(max(self._fineness * change, allowance.least_fineness), 1.0)
+        self._seed = seed
+        steps = [self._fineness * step for step in allowance.steps]
+        rounding = Rounding(steps, allowance.centers, seed=seed & _SEED_MASK, is_stochastic=True)
+        encoding = CosineCodec(rounding).encode(images)
+        if encoding is not None:
+            self._last_bits = 8 * len(encoding.data) / images.numel()
+        return encoding

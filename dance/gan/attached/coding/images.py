@@ -1,0 +1,97 @@
+"""Which tensors count as images, and the statistics of their channels."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TypeAlias
+
+import torch
+from torch import Tensor
+
+from dance.distributed.pcie import Downloads
+
+Floats: TypeAlias = Sequence[float]  # one for each channel
+Shape: TypeAlias = tuple[int, ...]  # of one image, without the batch
+
+BLOCK_SIDE = 8
+_HEIGHT = 3  # reducing this dimension first is fast in every memory format
+_OTHER_DIMENSIONS = (0, 2, 3)  # beside the channels, after that reduction
+_SIMILAR_RATIO = 2.0  # between the scales of colours
+
+
+def has_image_shape(shape: Sequence[int]) -> bool:
+    """Returns whether a batch has channels, and planes of at least one block."""
+    if len(shape) not in (4, 5) or 0 in shape:
+        return False
+    plane = shape[-3:-1] if shape[-1] < BLOCK_SIDE else shape[-2:]
+    return min(plane) >= BLOCK_SIDE
+
+
+def count_channels(shape: Sequence[int]) -> int:
+    return shape[1] if _has_channels_first(shape) else shape[-1]
+
+
+def _has_channels_first(shape: Sequence[int]) -> bool:
+    return shape[-1] >= BLOCK_SIDE or not has_image_shape(shape)
+
+
+def view_as_volumes(images: Tensor) -> Tensor:
+    """Returns a view of the shape (batch, channels, depth, height, width)."""
+    if not _has_channels_first(images.shape):
+        images = images.movedim(-1, 1)
+    return images.unsqueeze(2) if images.dim() == 4 else images
+
+
+@dataclass(frozen=True)
+class Ranges:
+    lows: Floats
+    highs: Floats
+
+    @property
+    def widths(self) -> Floats:
+        return [high - low for low, high in zip(self.lows, self.highs, strict=True)]
+
+    @property
+    def centers(self) -> Floats:
+        return [(low + high) / 2 for low, high in zip(self.lows, self.highs, strict=True)]
+
+    @property
+    def is_finite(self) -> bool:
+        return math.isfinite(sum(self.widths))
+
+
+def measure_ranges(images: Tensor) -> Ranges:
+    volumes = view_as_volumes(images)
+    lows = volumes.amin(_HEIGHT).amin(_OTHER_DIMENSIONS)
+    highs = volumes.amax(_HEIGHT).amax(_OTHER_DIMENSIONS)
+    return Ranges(*_download(torch.stack([lows, highs])).tolist())
+
+
+def measure_rms(images: Tensor, unit: float) -> Floats:
+    """Returns the root mean squares. Dividing by ``unit`` keeps the squares within the range of float32."""
+    unit = max(unit, torch.finfo(torch.float32).tiny)
+    squares = view_as_volumes(images).float().div(unit).square_()
+    means = squares.mean(_HEIGHT).mean(_OTHER_DIMENSIONS)
+    return [unit * math.sqrt(mean) for mean in _download(means).tolist()]
+
+
+def measure_spreads(images: Tensor, unit: float) -> Floats:
+    """Returns the standard deviations, as `measure_rms` does."""
+    volumes = view_as_volumes(images).float()
+    means = volumes.mean(_HEIGHT).mean(_OTHER_DIMENSIONS)
+    return measure_rms(volumes - means.view(-1, 1, 1, 1), unit)
+
+
+def unify_scales(scales: Floats) -> Floats:
+    """Returns the least of similar scales for all, so that grey has no colour. Unlike units stay apart.
+
+    A constant channel gets the least scale of the others.
+    """
+    least_scale = min((scale for scale in scales if scale > 0), default=0.0)
+    return [scale if scale > _SIMILAR_RATIO * least_scale else least_scale for scale in scales]
+
+
+def _download(tensor: Tensor) -> Tensor:
+    return Downloads(tensors=[tensor]).get_tensor(tensor) if tensor.is_cuda else tensor

@@ -1,0 +1,205 @@
+"""`AttachedGan.match` at a site: rounds real images as the samples were, and allows coarse samples in return.
+
+Real images and samples are paired by their shape without the batch.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import MutableMapping, Sequence
+from dataclasses import dataclass, field
+from operator import is_
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils.weak import WeakTensorKeyDictionary
+
+from dance.gan.attached.base import trees
+from dance.gan.attached.base.codecs import COARSEST_STEP, FINEST_STEP
+from dance.gan.attached.base.role import LOG
+from dance.gan.attached.coding.headers import Encoding
+from dance.gan.attached.coding.images import (
+    Floats,
+    Shape,
+    has_image_shape,
+    measure_ranges,
+    measure_spreads,
+    unify_scales,
+)
+from dance.gan.attached.coding.tensor_codec import find_codec
+
+AllowanceRow = tuple[Shape, Floats, Floats, float, bool]  # in a message
+MAX_SHAPES = 32
+_MEASURE_STEPS = 8  # after so many first batches, one in so many is measured, since that waits for a GPU
+_MEMORY_BATCHES = 8
+_STEP_PER_MAX_ERROR = 2.0  # stochastic rounding has a standard deviation of at most half a step
+_MIN_NEWS = 0.1  # the relative change of a step that is worth a message
+
+
+class Allowance(NamedTuple):
+    """The coarsest rounding that a site accepts for samples of one shape."""
+
+    steps: Floats
+    centers: Floats
+    least_fineness: float  # the share of these steps that is as fine as int8
+    has_max_error: bool
+
+    def resembles(self, other: Allowance) -> bool:
+        """Returns whether this one may stand for ``other``."""
+        most = 1.0 if other.has_max_error else 1 + _MIN_NEWS
+        ratios = [step / other_step for step, other_step in zip(self.steps, other.steps, strict=True)]
+        return self.has_max_error == other.has_max_error and all(
+            1 - _MIN_NEWS <= ratio <= most for ratio in ratios
+        )
+
+
+def read_allowances(rows: Sequence[AllowanceRow]) -> dict[Shape, Allowance]:
+    """Returns a peer's allowances. Raises ValueError or TypeError; the core checks the numbers' range."""
+    if len(rows) > MAX_SHAPES:
+        raise ValueError(f"it matches {len(rows)} shapes of images, and the limit is {MAX_SHAPES}")
+    return {
+        tuple(shape): Allowance(
+            [*map(float, steps)], [*map(float, centers)], float(fineness), bool(has_max_error)
+        )
+        for shape, steps, centers, fineness, has_max_error in rows
+    }
+
+
+class _RealImages:
+    """The moving statistics of one tensor that a script matches in each step."""
+
+    def __init__(self) -> None:
+        self.max_error = math.inf
+        self.spreads: Floats = ()
+        self.widths: Floats = ()
+        self.centers: Floats = ()
+        self._num_batches = 0
+
+    def observe(self, images: Tensor) -> None:
+        self._num_batches += 1
+        if self._num_batches > _MEASURE_STEPS and self._num_batches % _MEASURE_STEPS:
+            return
+        ranges = measure_ranges(images)
+        spreads = measure_spreads(images, unit=max(ranges.widths))
+        if any(ranges.widths) and 0 < sum(spreads) < math.inf:
+            self.spreads = self._blend(self.spreads, unify_scales(spreads))
+            self.widths = self._blend(self.widths, unify_scales(ranges.widths))
+            self.centers = self._blend(self.centers, ranges.centers)
+
+    def _blend(self, means: Floats, values: Floats) -> Floats:
+        weight = 1 / min(self._num_batches, _MEMORY_BATCHES)
+        return [mean + weight * (value - mean) for mean, value in zip(means or values, values, strict=True)]
+
+
+def _make_allowance(reals: Sequence[_RealImages]) -> Allowance:
+    """The tensor of the smallest units decides, since all share one rounding."""
+    max_step = _STEP_PER_MAX_ERROR * min(real.max_error for real in reals)
+    spreads = map(min, zip(*(real.spreads for real in reals), strict=True))
+    widths = map(min, zip(*(real.widths for real in reals), strict=True))
+    steps = [min(COARSEST_STEP * spread, max_step) for spread in spreads]
+    fineness = min(FINEST_STEP * width / step for width, step in zip(widths, steps, strict=True))
+    return Allowance(steps, reals[0].centers, fineness, math.isfinite(max_step))
+
+
+@dataclass
+class _Outputs:
+    """The generator's latest outputs of one shape, and the real images for them."""
+
+    encodings: list[Encoding] = field(default_factory=list)
+    dtype: torch.dtype = torch.float32
+    reals: list[_RealImages] = field(default_factory=list)
+
+
+class Matcher:
+    """Samples may be coarse while the script matches as many tensors of their shape as one call returns."""
+
+    def __init__(self) -> None:
+        self.allowances: dict[Shape, Allowance] = {}
+        # Of the samples that wait for their step.
+        self._encodings: MutableMapping[Tensor, Encoding] = WeakTensorKeyDictionary()
+        self._outputs: dict[Shape, _Outputs] = {}  # the most recent shape is last
+        self._num_matches = Counter[Shape]()  # in this step, for each shape that has occurred in it
+        self._has_warned = False
+
+    def record(self, tensors: Sequence[Tensor], encodings: Sequence[Encoding]) -> None:
+        """Notes how the samples among the ``tensors`` of a message have arrived."""
+        for tensor, encoding in zip(tensors, encodings, strict=True):
+            if encoding.header.get("kind") in ("image", "sample") and tensor.is_floating_point():
+                self._encodings[tensor] = encoding
+
+    def adopt(self, tensors: Sequence[Tensor]) -> None:
+        """Notes that the script gets the outputs of a call. Those of a validation were not recorded."""
+        encodings_by_shape: dict[Shape, list[Encoding]] = {}
+        for tensor in tensors:
+            encoding = self._encodings.pop(tensor, None)
+            if encoding is None:
+                continue
+            shape = tuple(tensor.shape[1:])
+            outputs = self._outputs.pop(shape, _Outputs())
+            outputs.dtype = tensor.dtype
+            outputs.encodings = encodings_by_shape.setdefault(shape, [])
+            outputs.encodings.append(encoding)
+            self._outputs[shape] = outputs
+            self._num_matches.setdefault(shape, 0)
+        for shape in list(self._outputs)[:-MAX_SHAPES]:
+            del self._outputs[shape]
+            self.allowances.pop(shape, None)
+
+    def end_step(self) -> None:
+        """Withdraws the allowances that the script has not used."""
+        for shape, count in self._num_matches.items():
+            num_outputs = len(self._outputs[shape].encodings) if shape in self._outputs else 0
+            if count < num_outputs:
+                self.allowances.pop(shape, None)
+            if 0 < count < num_outputs:
+                self._warn(
+                    f"got {count} of the shape {shape}, but the generator returns {num_outputs}, so they "
+                    "stay fine; pass it a real batch for each, as in gan.match([real, real])"
+                )
+        self._num_matches.clear()
+
+    def match(self, real: object, max_error: float) -> object:
+        structure, tensors = trees.split(real)
+        if self._outputs and not any(tensor.shape[1:] in self._outputs for tensor in tensors):
+            self._warn(
+                f"got the shapes {[tuple(tensor.shape) for tensor in tensors]}, but a sample has one of "
+                f"{list(self._outputs)}, so nothing is matched; call it after the generator, with real "
+                "images of the samples' size"
+            )
+        results = [self._match_tensor(tensor, max_error) for tensor in tensors]
+        return real if all(map(is_, results, tensors)) else trees.join(structure, results)
+
+    def _warn(self, text: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            LOG.warning("dance.gan: gan.match %s", text)
+
+    def _match_tensor(self, real: Tensor, max_error: float) -> Tensor:
+        shape = tuple(real.shape[1:])
+        if shape not in self._outputs or not real.is_floating_point() or not real.numel():
+            return real
+        if has_image_shape(real.shape):
+            self._allow(real.detach(), max_error)
+        outputs = self._outputs[shape]
+        codec, *other_codecs = (find_codec(item.header["form"]).recover(item) for item in outputs.encodings)
+        if codec is None or any(other != codec for other in other_codecs):
+            return real
+        rounded = codec.round(real.detach().to(outputs.dtype)).to(real.dtype)
+        return rounded + (real - real.detach()) if real.requires_grad else rounded
+
+    def _allow(self, real: Tensor, max_error: float) -> None:
+        shape = tuple(real.shape[1:])
+        outputs = self._outputs[shape]
+        index = self._num_matches[shape]
+        self._num_matches[shape] += 1
+        if index == len(outputs.reals):
+            outputs.reals.append(_RealImages())
+        outputs.reals[index].max_error = max_error
+        outputs.reals[index].observe(real)
+        measured_reals = [images for images in outputs.reals if images.spreads]
+        if min(index + 1, len(measured_reals)) >= len(outputs.encodings):
+            allowance = _make_allowance(measured_reals)
+            if shape not in self.allowances or not self.allowances[shape].resembles(allowance):
+                self.allowances[shape] = allowance
