@@ -65,21 +65,17 @@ class Garments(Task):
     """Fashion-MNIST, enlarged to 64 pixels and dyed at random. A small GAN learns it within a minute."""
 
     site_batch = 8
-    steps = 1000
+    steps = 800
     mbps = 1.5
 
     def __init__(self) -> None:
-        pixels = load_dataset("fashion-mnist").images[:4000] / 255
+        pixels = (load_dataset("fashion-mnist").images[:4000] + 1) / 2
         shades = functional.interpolate(pixels, 64, mode="bicubic").clamp(0, 1)
         dyes = 0.3 + 0.7 * torch.rand(len(shades), 3, 1, 1, generator=torch.Generator().manual_seed(0))
         self._test_images, self.images = (1 - 2 * shades * dyes).tensor_split([_TEST_IMAGES])
 
     def make_generator(self) -> nn.Module:
-        layers = [nn.Linear(_NOISE_SIZE, 1024), nn.Unflatten(1, (64, 4, 4))]
-        for before, after in pairwise((64, 48, 32, 16)):
-            layers += [nn.BatchNorm2d(before), nn.ReLU(), nn.ConvTranspose2d(before, after, 4, 2, 1)]
-        layers += [nn.BatchNorm2d(16), nn.ReLU(), nn.ConvTranspose2d(16, 3, 4, 2, 1), nn.Tanh()]
-        return nn.Sequential(*layers)
+        return _Pyramid()
 
     def make_inputs(self, real: Tensor) -> Tensor:
         return torch.randn(len(real), _NOISE_SIZE)
@@ -92,7 +88,7 @@ class Photographs(Task):
     """256 pixels. Its generator filters stored photographs, in place of one that has trained for days."""
 
     site_batch = 2
-    steps = 150
+    steps = 100
     mbps = 2.0
 
     def __init__(self) -> None:
@@ -103,6 +99,32 @@ class Photographs(Task):
 
     def make_inputs(self, real: Tensor) -> Tensor:
         return torch.randint(len(self.images), (len(real),))
+
+
+class _Pyramid(nn.Module):
+    """A DCGAN that sums a picture from each resolution."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.stem = nn.Sequential(
+            nn.Linear(_NOISE_SIZE, 1024), nn.Unflatten(1, (64, 4, 4)), nn.BatchNorm2d(64), nn.ReLU()
+        )
+        self.stages = nn.ModuleList()
+        self.heads = nn.ModuleList()
+        for before, after in pairwise((64, 48, 32, 16)):
+            self.stages.append(
+                nn.Sequential(nn.ConvTranspose2d(before, after, 4, 2, 1), nn.BatchNorm2d(after), nn.ReLU())
+            )
+            self.heads.append(nn.Conv2d(after, 3, 1))
+        self.detail = nn.Sequential(nn.Conv2d(16, 12, 1), nn.PixelShuffle(2))
+
+    def forward(self, noise: Tensor) -> Tensor:
+        features = self.stem(noise).contiguous(memory_format=torch.channels_last)
+        picture = torch.zeros(())
+        for stage, head in zip(self.stages, self.heads, strict=True):
+            features = stage(features)
+            picture = functional.interpolate(picture + head(features), scale_factor=2, mode="bilinear")
+        return picture.add(self.detail(features), alpha=0.3).tanh()
 
 
 class _Album(nn.Module):

@@ -83,23 +83,42 @@ examples:
   dance bench --codec int8 topk:ratio=0.01 --operation encode encode_feedback --numel 64Ki 16Mi
   dance bench --peers --codec int8    # with torch, fbgemm, piquant, bitsandbytes ... if installed
   dance bench --ac-gan dcgan stylegan # the kernels of a step of AC-GAN
+  dance bench --images                # only the codecs of a GAN's images
   dance bench --device cuda --numel 64Mi --json > bench.json
   dance bench --device cuda --llama   # only that step"""
     arguments = merge_repeats(arguments, ("--codec", "--operation", "--numel", "--ac-gan"))
     config = parse(bench.BenchConfig, "dance bench", description, arguments)
 
+    skips_codecs = config.llama or config.images
     if config.json:
-        report = {} if config.llama else bench.report(config, bench.measure(config))
-        print(json.dumps(report | _report_llama(config), indent=1))
+        report = {} if skips_codecs else bench.report(config, bench.measure(config))
+        print(json.dumps(report | _report_images(config) | _report_llama(config), indent=1))
         return 0
-    measurements = None if config.llama else _print_codecs(config)
+    measurements = None if skips_codecs else _print_codecs(config)
     try:
+        if config.includes_images:
+            from dance.cli.bench import images  # it needs torch
+
+            images.print_images(config, images.measure_images(config))
         if config.includes_llama:
             print(bench.measure_llama(config).describe(), end="\n" if config.llama else "\n\n")
     finally:
         if measurements is not None and not config.ac_gan:
             print(bench.summarize(config, measurements))
     return 0
+
+
+def _report_images(config: BenchConfig) -> dict[str, object]:
+    if not config.includes_images:
+        return {}
+    from dance.cli.bench import images  # it needs torch
+
+    try:
+        return {"images": [asdict(result) for result in images.measure_images(config)]}
+    except Exception as error:
+        if config.images:
+            raise
+        return {"images": {"failed": str(error)}}  # the results of the codecs must not get lost
 
 
 def _report_llama(config: BenchConfig) -> dict[str, object]:

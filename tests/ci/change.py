@@ -20,6 +20,7 @@ REQUIRED = {
     "tests/codecs/test_bits.py": (*_CODEC_SOURCES, "cmake/", "tests/reference/"),
     "tests/codecs/test_ptx.py::test_kernels_equal_the_cpu[sm_90-2]": (*_CODEC_SOURCES, "cuda/"),
     "tests/codecs/test_ptx.py::test_the_passes_of_lowrank": ("csrc/lowrank/", "cuda/lowrank"),
+    "tests/codecs/test_ptx.py::test_the_passes_of_images": ("csrc/images/", "cuda/images"),
 }
 
 # The tests of sources that no test imports, by the starts of their paths in tests/. The first match counts.

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-TARGETS = ("frame", "decode", "round_trip", "targets", "patch")
+TARGETS = ("frame", "decode", "round_trip", "targets", "patch", "image")
 
 
 def program(name: str) -> str:

@@ -111,6 +111,12 @@ def test_the_passes_of_lowrank_give_the_bits_of_the_cpu(architecture: str) -> No
     assert ran.returncode == 0, ran.stderr
 
 
+@pytest.mark.parametrize("architecture", [build.HOPPER, T4_BEYOND_CI])
+def test_the_passes_of_images_give_the_bits_of_the_cpu(architecture: str) -> None:
+    ran = run_on_gpu("images", architecture=architecture)
+    assert ran.returncode == 0, ran.stderr
+
+
 def test_recommended_codecs_are_cheap_and_their_sums_take_one_launch() -> None:
     build.require_machine_code()
     counts = {(count.subject, count.quantity): count.value for count in kernels.measure()}

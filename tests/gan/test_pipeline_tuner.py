@@ -8,8 +8,10 @@ import torch
 
 from dance.bandwidth import LinkEstimate
 from dance.gan.attached.base.codecs import Codecs
+from dance.gan.attached.coding.tally import Tally
 from dance.gan.attached.methods.pipelined_ac_gan.messages import StepReport
 from dance.gan.attached.methods.pipelined_ac_gan.tuner import Circuit, Tuner, choose_lag
+from dance.gan.attached.methods.pipelined_ac_gan.tuning import LEVELS
 from dance.gan.attached.protocol.requests import CallResult, Gradients
 
 IMAGES = torch.zeros(80, 1, 28, 28)  # 33 kB in int4, and 17 kB of feedback at two bits
@@ -53,14 +55,19 @@ def tune(
     )
     discriminators = SimpleNamespace(trained_parameters=lambda: [torch.zeros(num_weights)])
     links = SimpleNamespace(assign_codecs=lambda *_: None, get_clock_offset_s=lambda _: 1000.0)
+    links.tallies = {site: Tally() for site in (1, 2, 3)}
     tuner = Tuner(SimpleNamespace(options=options, discriminators=discriminators), links)
     feedback = Gradients([[(0, 0)]], True, 1.0, [], [[images]])
     for rates, round_trip_s in phases:
         estimates = {site: LinkEstimate(rate_mbps=rate, latency_s=0) for site, rate in enumerate(rates, 1)}
-        links.estimate_to = links.estimate_from = estimates.get
+        links.rates = SimpleNamespace(estimate_to=estimates.get, estimate_from=estimates.get)
         report = StepReport(None, [], 30_000, 0, round_trip_s - 1000.0, False, None, [feedback], {})
         for _ in range(150):
             report = replace(report, wait_ms=report.wait_ms + wait_ms(tuner.lag))
+            for site, tally in links.tallies.items():
+                codecs = LEVELS[tuner.tune(site).level]
+                tally.sent_nbytes += codecs["image"].packet_nbytes(images.numel())
+                tally.received_nbytes += codecs["feedback"].packet_nbytes(images.numel())
             tuner.record_samples(dict.fromkeys(estimates, CallResult(images, [0], None)))
             tuner.record_round(dict.fromkeys(estimates, report), time_g_node(tuner.lag))
         yield [tuner.tune(site) for site in estimates]

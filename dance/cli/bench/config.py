@@ -53,7 +53,7 @@ class BenchConfig:
     """Time only the kernels of a step of the pipelined AC-GAN, at the sizes of these networks: int4 for
     images, eden:bits=2 for feedback, and eden:bits=3 and mix for gossip."""
     images: bool = False
-    """Time only the codecs of a GAN's images, from tensors to bytes and back; it needs torch. They also follow
+    """Time only the codecs of a GAN's images, from tensors to bytes and back; it needs torch. They follow
     the other codecs with --ac-gan, or if you name no codecs, operations or sizes."""
 
     @property

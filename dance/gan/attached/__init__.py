@@ -23,6 +23,7 @@ Terms:
     saving                checkpoints
     cluster, diagnostics  who takes part; warnings and progress lines
     links                 messages as bytes, in codecs that suit the measured link
+    coding                tensors as bytes, by their shapes
     base                  the settings of a run, and the script's networks and loaders
 """
 

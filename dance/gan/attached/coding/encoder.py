@@ -28,6 +28,7 @@ from dance.gan.attached.coding.matching import Allowance
 from dance.gan.attached.coding.torch_columns import is_compressible
 
 _ERROR_MESSAGES = 16  # one in so many is decoded by its sender, for the statistics
+_MIN_MASK_DIMENSIONS = 3  # a map of classes has no channels
 _MAX_CONTESTED_BITS = 9.0  # no code of the cosine codec has the precision of fp16
 
 
@@ -120,8 +121,11 @@ def _add_kind(encoding: Encoding, kind: str) -> Encoding:
 
 
 def _is_image(tensor: Tensor, kind: str, codec: Codec) -> bool:
-    is_roundable = tensor.is_floating_point() or kind == "input"  # which may be a mask
-    return is_roundable and has_image_shape(tensor.shape) and is_compressible(tensor, codec)
+    if not is_compressible(tensor, codec):
+        return False
+    if tensor.is_floating_point():
+        return has_image_shape(tensor.shape)
+    return kind == "input" and tensor.dim() >= _MIN_MASK_DIMENSIONS
 
 
 def _note_error(encoding: Encoding, images: Tensor, stream: _Stream) -> None:
